@@ -2,6 +2,9 @@
 //!
 //! The kernel writes after the producer's position, and the reader frees what it has read by moving its own one. Both are at the
 //! beginning of a page; the records follow, in a part that is mapped twice in a row, so none is in two pieces.
+//!
+//! A record that is written at the reader's position wakes the reader, which costs the writer an interrupt. So the reader's position
+//! stays a record behind until the reader finds no further one.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -29,6 +32,8 @@ pub struct RecordQueue {
     page_bytes: usize,
     /// Length of the part for records, a power of 2.
     bytes: usize,
+    /// Position of the next record.
+    next: usize,
 }
 
 impl RecordQueue {
@@ -44,7 +49,7 @@ impl RecordQueue {
         let map = Map::create(name, shape, None)?;
         let read = Mapping::new(&map, 0, page_bytes, libc::PROT_READ | libc::PROT_WRITE)?;
         let written = Mapping::new(&map, page_bytes, page_bytes + 2 * bytes, libc::PROT_READ)?;
-        Ok(RecordQueue { map, read, written, page_bytes, bytes })
+        Ok(RecordQueue { map, read, written, page_bytes, bytes, next: 0 })
     }
 
     /// The map that programs write to.
@@ -56,9 +61,10 @@ impl RecordQueue {
     /// `None`.
     pub fn take(&mut self) -> Option<Vec<u8>> {
         loop {
-            let at = self.read.position().load(Ordering::Relaxed);
+            let at = self.next;
+            self.read.position().store(at, Ordering::Release);
             // The kernel looks whether everything was read after it has added a record, and only then wakes the reader. So the
-            // store below must not pass this load.
+            // store above must not pass this load.
             fence(Ordering::SeqCst);
             if at == self.written.position().load(Ordering::Acquire) {
                 return None;
@@ -82,8 +88,7 @@ impl RecordQueue {
                 };
                 record
             });
-            let next = at.wrapping_add((HEADER_BYTES + length).next_multiple_of(8));
-            self.read.position().store(next, Ordering::Release);
+            self.next = at.wrapping_add((HEADER_BYTES + length).next_multiple_of(8));
             if record.is_some() {
                 return record;
             }
