@@ -3,7 +3,7 @@
 //!
 //! Datagrams between two ends can be translated, too, as a shortcut beside a socket that has the port of this host, see [`datagrams`].
 //!
-//! Workers decide about each connection, add it and remove it. A slot of the translations is used again only after all programs
+//! Workers decide about each connection, add it and end it. A slot of the translations is used again only after all programs
 //! have ended that may have found it for an earlier connection (`Nat::recycle`); nothing waits for that. The kernel does use the
 //! memory of removed entries of its hash tables again at once, so programs compare the ends of each packet with those in the slot.
 //!
@@ -49,6 +49,9 @@ pub struct Connection {
 /// Parts of [`NatValue::kind`].
 const PUBLISHED: u32 = 1;
 const UDP: u32 = 2;
+
+/// Stands for the network in the ends of a [`Disabled`] connection.
+const NO_NETWORK: u32 = from_outside(0);
 
 /// Packets that one end of a connection has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -97,6 +100,9 @@ pub struct Nat(Arc<Shared>);
 struct Shared {
     maps: Arc<Maps>,
     slots: Mutex<Slots>,
+    /// Whether each slot is unused, but programs may still read it. Without a lock, since a thread that runs only in idle time
+    /// sets these.
+    removed: Box<[AtomicBool]>,
     datagrams: Mutex<Datagrams>,
     /// Number of times that all datagrams were ended. Changes only while `datagrams` is locked.
     epoch: AtomicU64,
@@ -113,8 +119,6 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Slots {
     free: Vec<u32>,
-    /// Slots that programs may still read.
-    removed: Vec<u32>,
     /// Connections of an earlier process, by their ports.
     left: BTreeMap<PortId, Vec<(u32, Connection)>>,
 }
@@ -148,7 +152,12 @@ pub struct Translation {
     nat: Nat,
     slot: u32,
     connection: Connection,
+    is_stopped: bool,
 }
+
+/// A connection that is no longer translated. No other one can have its ends until this is dropped, which takes two system calls.
+#[derive(Debug)]
+pub struct Disabled(Translation);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -240,6 +249,7 @@ impl Nat {
         Ok(Nat(Arc::new(Shared {
             maps,
             slots: Mutex::new(slots),
+            removed: (0..TRANSLATIONS_MAX).map(|_| AtomicBool::new(false)).collect(),
             datagrams: Mutex::new(datagrams),
             epoch: AtomicU64::new(0),
             host_ends: Mutex::default(),
@@ -360,10 +370,10 @@ impl Nat {
         let slot = lock(&self.0.slots).free.pop().ok_or(io::ErrorKind::StorageFull)?;
         if let Err(error) = self.0.maps.write_nat(slot, connection.value(host_end)).and_then(|()| open(slot))
         {
-            lock(&self.0.slots).removed.push(slot);
+            self.note_removed(slot);
             return Err(error);
         }
-        Ok(Translation { nat: self.clone(), slot, connection })
+        Ok(self.translation(slot, connection))
     }
 
     /// Takes over the connections of a port that an earlier process has left.
@@ -379,8 +389,11 @@ impl Nat {
         if left.is_empty() {
             slots.left.remove(&port);
         }
-        let taken = taken.into_iter();
-        taken.map(|(slot, connection)| Translation { nat: self.clone(), slot, connection }).collect()
+        taken.into_iter().map(|(slot, connection)| self.translation(slot, connection)).collect()
+    }
+
+    fn translation(&self, slot: u32, connection: Connection) -> Translation {
+        Translation { nat: self.clone(), slot, connection, is_stopped: false }
     }
 
     /// Removes the connections and datagrams that an earlier process has left of ports other than these.
@@ -391,9 +404,15 @@ impl Nat {
         left.flatten().try_for_each(Translation::remove)
     }
 
+    fn note_removed(&self, slot: u32) {
+        self.0.removed[slot as usize].store(true, Ordering::Release);
+    }
+
     /// Frees the slots of removed connections. Waits for the programs that may still read them.
     pub(crate) fn recycle(&self) -> io::Result<()> {
-        let removed = std::mem::take(&mut lock(&self.0.slots).removed);
+        let take = |flag: &AtomicBool| flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire);
+        let removed: Vec<u32> =
+            (0..TRANSLATIONS_MAX).filter(|slot| take(&self.0.removed[*slot as usize])).collect();
         if removed.is_empty() {
             return Ok(());
         }
@@ -441,8 +460,12 @@ impl Translation {
     /// Ends the translation. Packets that come after this has returned are for the host's own sockets, or a worker.
     ///
     /// # Errors
-    /// Those of the kernel, for example when it has ended before.
-    pub fn stop(&self) -> io::Result<()> {
+    /// Those of the kernel.
+    pub fn stop(&mut self) -> io::Result<()> {
+        // Its ends may be another connection's by now.
+        if std::mem::replace(&mut self.is_stopped, true) {
+            return Ok(());
+        }
         if self.connection.is_udp {
             return self.nat.close_datagrams(self.connection.port, self.slot);
         }
@@ -454,10 +477,42 @@ impl Translation {
     ///
     /// # Errors
     /// Those of [`Translation::stop`].
-    pub fn remove(self) -> io::Result<()> {
+    pub fn remove(mut self) -> io::Result<()> {
+        self.free()
+    }
+
+    fn free(&mut self) -> io::Result<()> {
         let stopped = self.stop();
-        lock(&self.nat.0.slots).removed.push(self.slot);
+        self.nat.note_removed(self.slot);
         stopped
+    }
+
+    /// Ends the translation without a system call: the slot gets ends that no packet has. The rest of its removal is left to the
+    /// thread that drops the result.
+    ///
+    /// # Errors
+    /// Those of the kernel. Then it is removed at once.
+    pub fn disable(self) -> io::Result<Disabled> {
+        let disabled = Disabled(self);
+        let Translation { nat, slot, .. } = &disabled.0;
+        let mut value = nat.0.maps.read_nat(*slot)?;
+        // Programs that have found it before still need its addresses and ports.
+        (value.sent_ends.network, value.received_ends.network) = (NO_NETWORK, NO_NETWORK);
+        nat.0.maps.write_nat(*slot, value)?;
+        Ok(disabled)
+    }
+}
+
+impl Disabled {
+    pub fn connection(&self) -> &Connection {
+        &self.0.connection
+    }
+}
+
+impl Drop for Disabled {
+    fn drop(&mut self) {
+        // Nothing can be done about an error.
+        let _ = self.0.free();
     }
 }
 

@@ -248,6 +248,11 @@ impl Io {
     pub(super) fn wake_at(&mut self, key: FlowKey, at: Instant) {
         self.scheduler.wake_at(key, at);
     }
+
+    /// As [`Io::wake_at`], but up to some milliseconds later, together with other flows.
+    fn wake_about(&mut self, key: FlowKey, at: Instant) {
+        self.scheduler.wake_at(key, self.scheduler.next_tick(at));
+    }
 }
 
 pub(super) struct Uplink {

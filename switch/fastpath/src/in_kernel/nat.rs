@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::socket::{MsgFlags, send};
@@ -14,7 +15,7 @@ use vswitch_sys::packet::{PacketSocket, VNET_BYTES};
 use super::fabric::{Fabric, port, run};
 use super::frames::{ethernet, ipv4, ipv6};
 use crate::filter::{self, Place};
-use crate::nat::{Connection, HostInterface, Sent, Translation, Uplink};
+use crate::nat::{Connection, HostInterface, Nat, Sent, Translation, Uplink};
 use crate::program::{Check, from_container, from_uplink, to_container};
 use crate::{FastPath, LICENSE, LOOPBACK, ONLY_ANSWERS, PortEntry};
 
@@ -512,6 +513,49 @@ fn a_slot_is_used_again_after_a_pause() {
     nat.recycle().unwrap();
     next.remove().unwrap();
     assert_eq!(nat.add(site.connection).unwrap().slot(), slot);
+}
+
+#[test]
+fn a_disabled_connection_passes_nothing_and_keeps_its_ends_until_it_is_dropped() {
+    for is_ipv6 in [false, true] {
+        let mut site = Site::without(None, is_ipv6);
+        let nat = site.fabric.fast.nat();
+        let passes = |site: &Site| {
+            [site.send(&site.outgoing(ACK, b"")).is_some(), site.receive(&site.incoming(ACK, b"")).is_some()]
+        };
+        assert_eq!(passes(&site), [true; 2]);
+        let disabled = replace_translation(&mut site).disable().unwrap();
+        assert_eq!(passes(&site), [false; 2]);
+        assert_eq!(nat.add(site.connection).unwrap_err().kind(), std::io::ErrorKind::AlreadyExists);
+        drop(disabled);
+        let mut next = nat.add(site.connection).unwrap();
+        assert_eq!(passes(&site), [true; 2]);
+
+        // One that was stopped has left its ends to others.
+        next.stop().unwrap();
+        let disabled = next.disable().unwrap();
+        let _last = nat.add(site.connection).unwrap();
+        drop(disabled);
+        assert_eq!(passes(&site), [true; 2]);
+    }
+}
+
+/// Takes the site's translation, and gives it one between other ends.
+fn replace_translation(site: &mut Site) -> Translation {
+    let remote = SocketAddr::new(site.connection.remote.ip(), 443);
+    let other = site.fabric.fast.nat().add(Connection { remote, ..site.connection }).unwrap();
+    std::mem::replace(&mut site.translation, other)
+}
+
+#[test]
+fn the_next_process_frees_the_ends_of_a_disabled_connection() {
+    let mut site = Site::without(None, false);
+    let disabled = replace_translation(&mut site).disable().unwrap();
+    let next = Nat::load(Arc::clone(&site.fabric.fast.maps)).unwrap();
+    let taken: Vec<_> = next.take_over(PortId(1)).iter().map(Translation::slot).collect();
+    assert_eq!(taken, [site.translation.slot()]);
+    assert!(site.fabric.fast.nat().add(site.connection).is_ok());
+    drop(disabled);
 }
 
 #[test]

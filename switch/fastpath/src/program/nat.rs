@@ -6,7 +6,7 @@
 //! container's eth0 <── to_container <- u <────────── from_uplink <───── uplink
 //! ```
 //!
-//! Between two programs, the mark beside a packet has the interface that it leaves by. Connections begin and are removed by
+//! Between two programs, the mark beside a packet has the interface that it leaves by. Connections are begun and ended by
 //! workers alone: the first packet of each takes the slow path. That of a client of a published port passes the host's firewall, and
 //! gets a seal on its way by which [`first_packet`](super::first_packet) knows that the answers can come this way, too.
 //!

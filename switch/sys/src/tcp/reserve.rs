@@ -4,8 +4,8 @@
 //! ss(8) shows it. It drops what it receives, and does not answer.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::os::fd::{AsFd, AsRawFd};
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
@@ -14,12 +14,17 @@ use crate::bpf::Program;
 /// TCP_SEND_QUEUE, whose first number a socket in repair mode can choose.
 const SENT: i32 = 2;
 
-/// A socket that can reserve a connection.
+/// IP_LOCAL_PORT_RANGE, since Linux 6.3: the ports from which connect(2) chooses.
+const LOCAL_PORT_RANGE: i32 = 51;
+
+/// A socket that can reserve a connection, and another one after that.
 #[derive(Debug)]
 pub struct ReservingSocket {
-    socket: OwnedFd,
+    socket: TcpStream,
     /// See [`cookie`]. It is asked for in advance.
     cookie: u64,
+    /// The own end that it keeps for life, if any.
+    bound: Option<SocketAddr>,
 }
 
 impl ReservingSocket {
@@ -40,45 +45,71 @@ impl ReservingSocket {
             sockopt::set_socket_reuseaddr(&socket, true)?;
         }
         let cookie = cookie(&socket)?;
-        Ok(ReservingSocket { socket, cookie })
+        Ok(ReservingSocket { socket: socket.into(), cookie, bound: None })
     }
 
-    /// The number that the socket keeps when it has reserved a connection, see [`cookie`].
+    /// The socket's number, see [`cookie`].
     pub fn cookie(&self) -> u64 {
         self.cookie
     }
 
-    /// Reserves the connection from `own` to `to`. The kernel chooses what `own` leaves open: an unspecified address, and port 0.
-    /// `first` is the number of the first segment from `own`: if this host cannot send that, the socket has the error.
+    /// The only own end that further connections can have; `None` if they can have any.
+    pub fn bound(&self) -> Option<SocketAddr> {
+        self.bound
+    }
+
+    /// The socket, to read its own end and its errors.
+    pub fn stream(&self) -> &TcpStream {
+        &self.socket
+    }
+
+    /// Reserves the connection from `own` to `to`, and binds the socket to `own`.
     ///
     /// # Errors
     /// Those of bind(2) and connect(2); EADDRINUSE if a service listens on the port, and the socket is not for that.
-    pub fn reserve(self, own: SocketAddr, to: SocketAddr, first: u32) -> io::Result<TcpStream> {
-        // A new socket has this number.
-        if first != 0 {
-            set_option(&self.socket, libc::SOL_TCP, libc::TCP_QUEUE_SEQ, &first)?;
+    pub fn reserve(&mut self, own: SocketAddr, to: SocketAddr) -> io::Result<()> {
+        if self.bound != Some(own) {
+            rustix::net::bind(&self.socket, &own)?;
+            self.bound = Some(own);
         }
-        rustix::net::bind(&self.socket, &own)?;
-        rustix::net::connect(&self.socket, &to)?;
-        Ok(self.socket.into())
+        Ok(rustix::net::connect(&self.socket, &to)?)
     }
-}
 
-/// Frees the ends of a reserved connection, without a word to the remote end. The socket keeps its own address and port, for
-/// [`reserve_next`].
-///
-/// # Errors
-/// Those of connect(2).
-pub fn release(reserved: impl AsFd) -> io::Result<()> {
-    Ok(rustix::net::connect_unspec(reserved)?)
-}
+    /// Reserves a connection to `to` from the address that the kernel chooses, and from a port of `ip_local_port_range`: this one, or
+    /// any for 0. `first` is the number of its first segment: if this host cannot send that, the socket has the error.
+    ///
+    /// The socket is bound only where it has to be: before Linux 6.3, for a port that another socket is bound to, and for any port.
+    /// bind(2) prefers odd ports, and so leaves the even ones to the containers whose connect(2) has chosen them.
+    ///
+    /// # Errors
+    /// Those of [`ReservingSocket::reserve`]; EADDRNOTAVAIL if the ends are taken.
+    pub fn reserve_from_port(&mut self, port: u16, to: SocketAddr, first: u32) -> io::Result<()> {
+        set_option(&self.socket, libc::SOL_TCP, libc::TCP_QUEUE_SEQ, &first)?;
+        let range = u32::from(port) << 16 | u32::from(port);
+        let has_range = set_option(&self.socket, libc::SOL_IP, LOCAL_PORT_RANGE, &range).is_ok();
+        if has_range && port != 0 && rustix::net::connect(&self.socket, &to).is_ok() {
+            return Ok(());
+        }
+        let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        self.reserve(SocketAddr::new(any, port), to)
+    }
 
-/// Reserves another connection with a socket after [`release`].
-///
-/// # Errors
-/// Those of connect(2).
-pub fn reserve_next(released: impl AsFd, to: SocketAddr) -> io::Result<()> {
-    Ok(rustix::net::connect(released, &to)?)
+    /// Frees the ends of its connection, without a word to the remote end.
+    ///
+    /// # Errors
+    /// Those of connect(2).
+    pub fn release(&self) -> io::Result<()> {
+        Ok(rustix::net::connect_unspec(&self.socket)?)
+    }
+
+    /// Forgets the errors of a released connection. The kernel would keep that of an ICMP message for the next one.
+    ///
+    /// # Errors
+    /// Those of getsockopt(2).
+    pub fn forget_errors(&self) -> io::Result<()> {
+        while self.socket.take_error()?.is_some() {}
+        Ok(())
+    }
 }
 
 /// Number of packets that a reserved connection's socket has dropped. They should not have come to it.
@@ -161,18 +192,18 @@ fn get_option(socket: impl AsFd, level: i32, name: i32, numbers: &mut [u32]) -> 
 #[cfg(test)]
 mod tests {
     use std::io::ErrorKind;
-    use std::net::{Ipv4Addr, TcpListener};
+    use std::net::TcpListener;
+    use std::process::Command;
 
     use super::*;
     use crate::bpf::{Instruction, ProgramKind};
+    use crate::ip::PacketSender;
+    use crate::netns::NetNs;
+
+    const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
     /// Needs root on the machine.
-    #[test]
-    fn in_kernel_a_reserved_connection_is_silent_and_nobody_elses() {
-        let here = IpAddr::from(Ipv4Addr::LOCALHOST);
-        let listener = TcpListener::bind((here, 0)).unwrap();
-        listener.set_nonblocking(true).unwrap();
-        let to = listener.local_addr().unwrap();
+    fn open(is_ipv4: bool, is_of_service: bool) -> ReservingSocket {
         // `r0 = 0`, and the end: no byte of any packet.
         let silence = [(0xb7, 0), (0x95, 0)].map(|(code, immediate)| Instruction {
             code,
@@ -180,32 +211,127 @@ mod tests {
             ..Default::default()
         });
         let silence = Program::load_as(ProgramKind::SocketFilter, "silence", c"GPL", &silence, &[]).unwrap();
-        let reserve = |own, to| ReservingSocket::open(true, &silence, false).unwrap().reserve(own, to, 1);
-        let reserve_of_service =
-            |own, to| ReservingSocket::open(true, &silence, true).unwrap().reserve(own, to, 1);
-        let reserved = reserve(SocketAddr::new(here, 0), to).unwrap();
-        let own = reserved.local_addr().unwrap();
-        assert_eq!(reserve(own, to).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
-        assert_eq!(strays(&reserved).unwrap(), 0);
+        ReservingSocket::open(is_ipv4, &silence, is_of_service).unwrap()
+    }
+
+    fn reserve(own: SocketAddr, to: SocketAddr, is_of_service: bool) -> io::Result<ReservingSocket> {
+        let mut socket = open(true, is_of_service);
+        socket.reserve(own, to).map(|()| socket)
+    }
+
+    fn ends(socket: &ReservingSocket) -> (SocketAddr, SocketAddr) {
+        (socket.stream().local_addr().unwrap(), socket.stream().peer_addr().unwrap())
+    }
+
+    #[test]
+    fn in_kernel_a_reserved_connection_is_silent_and_nobody_elses() {
+        let listener = TcpListener::bind((HERE, 0)).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let to = listener.local_addr().unwrap();
+        let reserved = reserve(SocketAddr::new(HERE, 0), to, false).unwrap();
+        let (own, _) = ends(&reserved);
+        assert_eq!(reserve(own, to, false).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
+        assert_eq!(strays(reserved.stream()).unwrap(), 0);
         drop(reserved);
-        assert!(reserve(own, to).is_ok());
-        assert_eq!(reserve(to, own).unwrap_err().kind(), ErrorKind::AddrInUse);
-        let served = reserve_of_service(to, own).unwrap();
-        assert_eq!(served.local_addr().unwrap(), to);
-        assert_eq!(reserve_of_service(to, own).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
-        release(&served).unwrap();
-        let other = reserve_of_service(to, own).unwrap();
-        assert_eq!(reserve_next(&served, own).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
+        assert!(reserve(own, to, false).is_ok());
+        assert_eq!(reserve(to, own, false).unwrap_err().kind(), ErrorKind::AddrInUse);
+        let mut served = reserve(to, own, true).unwrap();
+        assert_eq!((ends(&served), served.bound()), ((to, own), Some(to)));
+        assert_eq!(reserve(to, own, true).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
+        served.release().unwrap();
+        let mut other = reserve(to, own, true).unwrap();
+        assert_eq!(served.reserve(to, own).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
         drop(served);
-        release(&other).unwrap();
+        other.release().unwrap();
         let next = SocketAddr::new(Ipv4Addr::new(127, 0, 0, 2).into(), own.port());
-        reserve_next(&other, next).unwrap();
-        assert_eq!((other.local_addr().unwrap(), other.peer_addr().unwrap()), (to, next));
-        assert_eq!(reserve_of_service(to, next).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
-        let served = other;
-        assert_ne!(cookie(&served).unwrap(), cookie(&listener).unwrap());
+        other.reserve(to, next).unwrap();
+        assert_eq!(ends(&other), (to, next));
+        assert_eq!(reserve(to, next, true).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
+        assert_ne!(other.cookie(), cookie(&listener).unwrap());
         assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
         // The loopback interface takes 65,536 bytes, but IPv4 packets are shorter.
-        assert_eq!(path_mtu(here, to).unwrap(), 65_535);
+        assert_eq!(path_mtu(HERE, to).unwrap(), 65_535);
+    }
+
+    /// Runs a test in a network namespace of its own, where all ports are free.
+    fn alone(test: impl FnOnce() + Send) {
+        let run = || {
+            assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+            test();
+        };
+        NetNs::create().unwrap().run(run).unwrap();
+    }
+
+    #[test]
+    fn in_kernel_a_socket_serves_connections_from_other_ports() {
+        alone(|| {
+            for here in [HERE, Ipv6Addr::LOCALHOST.into()] {
+                let at = |port| SocketAddr::new(here, port);
+                let new = || open(here.is_ipv4(), false);
+                let mut socket = new();
+                for port in [40_000, 40_001, 50_002] {
+                    socket.reserve_from_port(port, at(80), 7).unwrap();
+                    assert_eq!(ends(&socket), (at(port), at(80)));
+                    assert!(socket.stream().take_error().unwrap().is_none());
+                    assert!(new().reserve_from_port(port, at(80), 7).is_err());
+                    assert!(new().reserve(at(port), at(80)).is_err());
+                    assert!(new().reserve_from_port(port, at(81), 7).is_ok());
+                    socket.release().unwrap();
+                    assert!(new().reserve_from_port(port, at(80), 7).is_ok());
+                    if socket.bound().is_some() {
+                        socket = new();
+                    }
+                }
+                // Its last port is taken, and it has all others again.
+                let mut other = new();
+                other.reserve_from_port(50_002, at(80), 7).unwrap();
+                socket.reserve_from_port(0, at(80), 7).unwrap();
+                assert_eq!(ends(&socket).0.port() % 2, 1);
+                // A port that a socket is bound to can be shared, too.
+                let port = ends(&socket).0.port();
+                assert!(new().reserve_from_port(port, at(81), 7).is_ok());
+            }
+        });
+    }
+
+    /// Tells the host that the first segment of a connection cannot reach its destination.
+    fn report_unreachable((own, to): (SocketAddr, SocketAddr), first: u32) {
+        let header = |protocol| [0x45, 0, 0, 0, 0, 0, 0, 0, 64, protocol, 0, 0, 127, 0, 0, 1, 127, 0, 0, 1];
+        let ports = [own, to].map(|end| end.port().to_be_bytes());
+        let mut message =
+            [&[3, 1, 0, 0, 0, 0, 0, 0], &header(6)[..], ports.as_flattened(), &first.to_be_bytes()].concat();
+        let sum: u32 = message.as_chunks().0.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum();
+        let checksum = !((sum % 0xffff) as u16);
+        message[2..4].copy_from_slice(&checksum.to_be_bytes());
+        PacketSender::open().unwrap().send(&[&header(1)[..], &message].concat(), HERE).unwrap();
+    }
+
+    #[test]
+    fn in_kernel_the_next_connection_of_a_socket_has_no_error_of_the_last_one() {
+        alone(|| {
+            let to = SocketAddr::new(HERE, 80);
+            let mut socket = open(true, false);
+            socket.reserve_from_port(40_000, to, 7).unwrap();
+            report_unreachable(ends(&socket), 7);
+            let error = socket.stream().take_error().unwrap();
+            assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::HostUnreachable));
+            report_unreachable(ends(&socket), 7);
+            socket.release().unwrap();
+            socket.forget_errors().unwrap();
+            socket.reserve_from_port(40_000, to, 8).unwrap();
+            assert!(socket.stream().take_error().unwrap().is_none());
+        });
+    }
+
+    #[test]
+    fn in_kernel_a_service_gets_a_port_of_connections_and_then_keeps_it() {
+        alone(|| {
+            let at = |port| SocketAddr::new(HERE, port);
+            let mut before = open(true, false);
+            before.reserve_from_port(40_000, at(80), 7).unwrap();
+            let _service = TcpListener::bind(at(40_000)).unwrap();
+            let refused = open(true, false).reserve_from_port(40_000, at(81), 7);
+            assert_eq!(refused.unwrap_err().kind(), ErrorKind::AddrInUse);
+        });
     }
 }

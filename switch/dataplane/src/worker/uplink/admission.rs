@@ -16,19 +16,22 @@ const FLOWS_PER_PORT_MAX: u32 = 16_384;
 /// looks at all flows.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
+/// Number of connections that give way at once, if that makes room. The next ones get their memory, of which the kernel keeps only some
+/// at hand.
+const DISPLACED_AT_ONCE: usize = 8;
+
 /// Connections that may give way to others.
 #[derive(Debug, Default)]
 pub(super) struct Displaceable {
-    /// The container whose connections the last search was for; `None`: any.
-    of: Option<PortId>,
-    /// Keys of those that it has found, the next one last.
-    keys: Vec<FlowKey>,
+    /// Keys that the last search among a container's connections has found, the next one last; `None`: among all.
+    keys: Map<Option<PortId>, Vec<FlowKey>>,
     /// Time at which a search found none, for each container.
     exhausted: Map<PortId, Instant>,
 }
 
 impl Displaceable {
     pub(super) fn forget(&mut self, port: PortId) {
+        self.keys.remove(&Some(port));
         self.exhausted.remove(&port);
     }
 }
@@ -57,21 +60,21 @@ impl Uplink {
         }
         let is_own = self.counts.get(&port).is_some_and(|count| *count >= FLOWS_PER_PORT_MAX);
         let of = is_own.then_some(port);
-        if self.displaceable.of == of && self.displace_found(now) {
+        if self.displace_found(port, of, now) {
             return;
         }
-        self.displaceable.keys = self.find_displaceable(of, now);
-        self.displaceable.of = of;
-        if !self.displace_found(now) {
+        let found = self.find_displaceable(of, now);
+        self.displaceable.keys.insert(of, found);
+        if !self.displace_found(port, of, now) {
             self.displaceable.exhausted.insert(port, now);
         }
     }
 
-    /// Ends some of the connections that the last search has found. Returns whether there was one.
-    fn displace_found(&mut self, now: Instant) -> bool {
+    /// Ends some of the connections that the last search has found, to make room for `port`. Returns whether there was one.
+    fn displace_found(&mut self, port: PortId, of: Option<PortId>, now: Instant) -> bool {
         let mut count = 0;
-        while count < CLOSED_AT_ONCE
-            && let Some(key) = self.displaceable.keys.pop()
+        while (count < DISPLACED_AT_ONCE || count < CLOSED_AT_ONCE && !self.has_room(port))
+            && let Some(key) = self.displaceable.keys.get_mut(&of).and_then(Vec::pop)
         {
             // Since then it may have ended, or begun anew.
             if self.flows.get(key).is_some_and(|flow| flow.yields(now).is_some()) {

@@ -20,9 +20,12 @@ use super::super::share::{Account, Cost};
 use super::FlowKey;
 use vswitch_datapath::forward::tables::Map;
 
-/// Shortest time for which the timer is set for a later deadline. Flows that are due meanwhile are woken together: each connection through
-/// the kernel is looked at twice, and thousands may begin in a second.
+/// Shortest time for which the timer is set for a later deadline. Flows that are due meanwhile are woken together.
 const PAUSE: Duration = Duration::from_millis(2);
+
+/// Distance of the times at which flows are woken that can wait. Each connection through the kernel is looked at twice, thousands may
+/// begin in a second, and the timer costs as much as one of them.
+const TICK: Duration = Duration::from_millis(6);
 
 pub(super) struct FlowScheduler {
     flows: SecondaryMap<FlowKey, ScheduledFlow>,
@@ -35,6 +38,7 @@ pub(super) struct FlowScheduler {
     pub(super) timer: TimerFd,
     /// Time for which `timer` is set.
     set_for: Option<Instant>,
+    first_tick: Instant,
 }
 
 /// Scheduling state of a flow.
@@ -74,6 +78,7 @@ impl FlowScheduler {
             timers: BTreeSet::new(),
             timer: TimerFd::new(ClockId::CLOCK_MONOTONIC, flags)?,
             set_for: None,
+            first_tick: Instant::now(),
         })
     }
 
@@ -191,6 +196,12 @@ impl FlowScheduler {
         }
         flow.wakes_at = Some(at);
         self.timers.insert((at, key));
+    }
+
+    /// The first multiple of [`TICK`] after this time.
+    pub(super) fn next_tick(&self, at: Instant) -> Instant {
+        let past = at.saturating_duration_since(self.first_tick).as_nanos() % TICK.as_nanos();
+        at + (TICK - Duration::from_nanos(past as u64))
     }
 
     /// Takes a flow whose time has come.
@@ -311,6 +322,15 @@ mod tests {
         assert_eq!(time_to_wait(now + second, now), second);
         assert_eq!(time_to_wait(now + PAUSE / 100, now), PAUSE);
         assert_eq!(time_to_wait(now, now + second), Duration::from_micros(1));
+    }
+
+    #[test]
+    fn flows_that_can_wait_are_woken_at_the_next_tick() {
+        let (scheduler, _) = scheduler(&[]);
+        let tick = scheduler.first_tick + TICK * 1_000_000;
+        let ticks = [Duration::from_nanos(1), TICK / 2, TICK].map(|early| scheduler.next_tick(tick - early));
+        assert_eq!(ticks, [tick; 3]);
+        assert_eq!(scheduler.next_tick(tick), tick + TICK);
     }
 
     #[test]

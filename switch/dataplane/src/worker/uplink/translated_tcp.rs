@@ -181,7 +181,7 @@ pub(super) fn begin(
     let key = uplink.add(tuple, Flow::Translated(Box::new(flow))).map_err(not_ready)?;
     uplink.io.cells().add(GatewayCounter::TranslatedFlows, 1);
     *uplink.io.opening.entry(tuple.port).or_default() += 1;
-    uplink.io.wake_at(key, tx.now + FIRST_LOOK);
+    uplink.io.wake_about(key, tx.now + FIRST_LOOK);
     Ok(())
 }
 
@@ -253,7 +253,7 @@ impl TranslatedFlow {
     pub(super) fn leave(&mut self, io: &mut Io) {
         self.settle(io);
         if let Some(translator) = &mut io.translator {
-            translator.served.remove(&self.reservation.cookie);
+            translator.served.remove(&self.reservation.socket.cookie());
         }
     }
 
@@ -316,7 +316,8 @@ impl TranslatedFlow {
         let destination = self.translation.connection().remote;
         now.saturating_duration_since(self.opened_at) >= SENT_AGAIN_FROM
             && self.translation.sent().is_ok_and(|[_, remote]| remote.packets == 0)
-            && tcp::strays(&self.reservation.socket).is_ok_and(|strays| strays == self.reservation.strays)
+            && tcp::strays(self.reservation.socket.stream())
+                .is_ok_and(|strays| strays == self.reservation.strays)
             && io
                 .translator
                 .as_ref()
@@ -383,14 +384,14 @@ impl TranslatedFlow {
             State::Closed => idle_max.min(LOOK_MAX),
             _ => age.clamp(FIRST_LOOK, LOOK_MAX),
         };
-        io.wake_at(key, tx.now + pause.min(idle_max - idle));
+        io.wake_about(key, tx.now + pause.min(idle_max - idle));
         After::Keep
     }
 
     /// Whether this host has given up the first packet, as it would for its own programs: nothing has answered, or a neighbour is not
     /// there.
     fn is_given_up(&self, age: Duration) -> bool {
-        matches!(self.reservation.socket.take_error(), Ok(Some(_)))
+        matches!(self.reservation.socket.stream().take_error(), Ok(Some(_)))
             || age >= SYN_TIME_MIN && age >= syn_time()
     }
 
@@ -426,7 +427,7 @@ impl TranslatedFlow {
         if State::of(sent) == State::Closed {
             return false;
         }
-        let strays = tcp::strays(&self.reservation.socket).unwrap_or(self.reservation.strays);
+        let strays = tcp::strays(self.reservation.socket.stream()).unwrap_or(self.reservation.strays);
         let are_more = strays != std::mem::replace(&mut self.reservation.strays, strays);
         if sent[1].packets != self.sent[1].packets {
             (self.missed_since, self.asked_at) = (None, None);
@@ -470,7 +471,7 @@ impl TranslatedFlow {
     }
 
     /// Ends a connection that the kernel can no longer translate. One that was not answered yet begins anew, as a socket.
-    fn give_up(&self, are_missed: bool, io: &mut Io, tx: &TxContext<'_>) {
+    fn give_up(&mut self, are_missed: bool, io: &mut Io, tx: &TxContext<'_>) {
         if let (true, false, Some(translator)) = (are_missed, self.is_published(), &mut io.translator) {
             translator.unfit.add(self.translation.connection().remote, SocketReason::HostNat, tx.now);
         }
@@ -568,18 +569,18 @@ impl TranslatedFlow {
         }
     }
 
-    /// Ends the translation. If a container's connection is over, its ends stay reserved for a moment, so the caller must not need them
-    /// immediately.
+    /// Ends the translation. If a container's connection is over, its ends are freed a moment later.
     pub(super) fn retire(self, io: &mut Io) {
-        let is_over = State::of(&self.sent) == State::Closed;
-        let Some(translator) = io.translator.as_ref().filter(|_| is_over) else { return self.end(io) };
-        let Connection { host, is_published, .. } = *self.translation.connection();
-        // Nothing can be done about an error.
-        let _ = self.translation.remove();
-        if is_published {
-            translator.reservations.release(self.reservation, host);
-        } else {
-            translator.reservations.close(self.reservation);
+        let Some(translator) = io.translator.as_ref().filter(|_| self.is_closed()) else {
+            return self.end(io);
+        };
+        if self.is_published() {
+            // At once, since a client that finds its ends taken has the socket serve all clients for a while. Nothing can be done about
+            // an error.
+            let _ = self.translation.remove();
+            translator.reservations.release(self.reservation);
+        } else if let Ok(disabled) = self.translation.disable() {
+            translator.reservations.release_soon(disabled, self.reservation);
         }
     }
 
@@ -589,10 +590,15 @@ impl TranslatedFlow {
         let sent = self.read_sent().unwrap_or(self.sent);
         // Nothing can be done about an error.
         let _ = self.translation.remove();
+        let Some(translator) = &io.translator else { return };
+        let is_over = State::of(&sent) == State::Closed;
+        // The socket of a client would keep the published port, which may have been removed.
+        if is_over && !connection.is_published {
+            return translator.reservations.release(self.reservation);
+        }
         drop(self.reservation);
         let expected = sent[1].acknowledged;
-        if let (true, Some(translator)) = (State::of(&sent) != State::Closed && expected != 0, &io.translator)
-        {
+        if !is_over && expected != 0 {
             translator.send_empty(&connection, expected, 0, RST, &mut io.room);
             // An end that has not acknowledged its last data yet ignores the reset. It answers a question, and this host, which has
             // no such connection now, refuses the answer with the right number.

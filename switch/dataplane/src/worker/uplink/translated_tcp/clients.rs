@@ -16,7 +16,7 @@ use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::egress::{Service, reach};
 use vswitch_datapath::gateway::packet::{Envelope, pseudo_header};
-use vswitch_datapath::gateway::tcp::segment::{Segment, Seq, TcpAddresses, mss};
+use vswitch_datapath::gateway::tcp::segment::{Segment, TcpAddresses, mss};
 use vswitch_fastpath::first_packets::{FirstPacket, FirstPackets, Received};
 use vswitch_fastpath::nat::Nat;
 use vswitch_proto::api::{GatewayCounter, SocketReason};
@@ -104,7 +104,7 @@ impl Translator {
     /// Takes what comes to a socket that keeps the ends of a connection: segments in fragments, and a client's first packet, since it may
     /// begin anew.
     pub(super) fn expect_packets(&mut self, reservation: &Reservation, tuple: FlowTuple) {
-        self.served.insert(reservation.cookie, ServedSocket { tuple, listener: None });
+        self.served.insert(reservation.socket.cookie(), ServedSocket { tuple, listener: None });
     }
 
     /// Gives a client's first packet to the host again, whose socket answers.
@@ -137,7 +137,7 @@ impl Io {
     fn note_client(&mut self, key: FlowKey, port: PortId, now: Instant) {
         self.cells().add(GatewayCounter::TranslatedFlows, 1);
         *self.half_open.entry(port).or_default() += 1;
-        self.wake_at(key, now + FIRST_LOOK);
+        self.wake_about(key, now + FIRST_LOOK);
     }
 
     /// Removes a connection from those whose clients have not answered.
@@ -370,7 +370,7 @@ fn translate(
     syn: &ClientSyn<'_>,
 ) -> Result<TranslatedFlow, SocketReason> {
     translator.check(tx, tuple.port, syn.client)?;
-    let reserved = translator.reservations.reserve(syn.host, syn.client, Seq(0), true);
+    let reserved = translator.reservations.reserve_for_client(syn.host, syn.client);
     let reservation = reserved.map_err(not_ready)?;
     let translation = translator.add(&tuple, &addresses, [syn.host, syn.client], true, tx.now)?;
     if translation.connection().uplink != interface {

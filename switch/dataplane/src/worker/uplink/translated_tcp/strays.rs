@@ -19,8 +19,8 @@ impl TranslatedFlow {
         // No socket has checked it.
         let parsed = Segment::parse(transport).filter(|_| sum.bytes(transport).is_intact());
         let Some((segment, payload)) = parsed else { return };
-        // It may be of the client that the socket has served before.
-        if transport[..2] != remote.port().to_be_bytes() {
+        // It may be of the connection that the socket has served before.
+        if transport[..4] != *[remote, host].map(|end| end.port().to_be_bytes()).as_flattened() {
             return;
         }
         let finished_at = segment.has(FIN).then(|| (segment.seq + segment.units(payload.len())).0);

@@ -152,14 +152,14 @@ impl Translator {
         first: Seq,
         now: Instant,
     ) -> Result<(Reservation, Translation), SocketReason> {
-        let any = any_like(remote);
-        let reserve = |port| self.reservations.reserve(SocketAddr::new(any, port), remote, first, false);
+        self.reservations.release_now(tuple);
+        let reserve = |port| self.reservations.reserve_for_container(port, remote, first);
         let reservation = match reserve(port) {
             Err(e) if matches!(e.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable) => reserve(0),
             reserved => reserved,
         };
         let reservation = reservation.map_err(not_ready)?;
-        let host = reservation.socket.local_addr().map_err(not_ready)?;
+        let host = reservation.socket.stream().local_addr().map_err(not_ready)?;
         if self.is_taken(PROTOCOL_TCP, [host, remote], now) {
             // A socket leaves it to the host to tell them apart.
             return Err(SocketReason::HostNat);
