@@ -1,9 +1,10 @@
 //! Connections that get the ends or the socket of one that is over.
 
 use std::io::{Read, Write};
-use std::thread;
+use std::{fs, thread};
 
 use vswitch_proto::api::Flow;
+use vswitch_tests::netns::inside;
 use vswitch_tests::outside::SERVER;
 use vswitch_tests::wait::wait_until;
 
@@ -21,6 +22,9 @@ fn small_site() -> Site {
     site.lab.limit_descriptors((4 * FLOWS).into());
     site.lab.start();
     site.run("c", &["--net=net"]);
+    // The tests choose ports below these, which no closed connection of the container may have.
+    let set_range = || fs::write("/proc/sys/net/ipv4/ip_local_port_range", "50000 60000");
+    inside(&site.lab.netns("c"), set_range).expect("root may set it");
     wait_until_ready(&site);
     site
 }

@@ -16,8 +16,8 @@ const FLOWS_PER_PORT_MAX: u32 = 16_384;
 /// looks at all flows.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
-/// Number of connections that give way at once, if that makes room. The next ones get their memory, of which the kernel keeps only some
-/// at hand.
+/// Number of connections that give way at once, if that makes room. It is small so that the kernel can reuse their memory for the next
+/// connections: it caches only a few freed entries.
 const DISPLACED_AT_ONCE: usize = 8;
 
 /// Connections that may give way to others.

@@ -23,8 +23,8 @@ use vswitch_datapath::forward::tables::Map;
 /// Shortest time for which the timer is set for a later deadline. Flows that are due meanwhile are woken together.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Distance of the times at which flows are woken that can wait. Each connection through the kernel is looked at twice, thousands may
-/// begin in a second, and the timer costs as much as one of them.
+/// Interval at which flows that can wait are woken together. Each connection through the kernel is looked at twice, thousands may
+/// begin in a second, and each timer event costs as much as a connection.
 const TICK: Duration = Duration::from_millis(6);
 
 pub(super) struct FlowScheduler {
