@@ -329,13 +329,9 @@ impl Docker {
         members
     }
 
-    /// Calls the plugin as an engine does, and returns the JSON of the response. Calls may be repeated.
+    /// See [`call_plugin`].
     pub fn call(&self, path: &str, body: &str) -> Value {
-        eventually(&format!("POST {path} {body}"), || {
-            let answer = http::Request::new("POST", path).body(body).send(&self.lab.path(PLUGIN))?;
-            ensure!(!is_late(&answer.body), "{answer:?}");
-            serde_json::from_str(&answer.body).with_context(|| format!("{answer:?}"))
-        })
+        call_plugin(&self.lab, path, body)
     }
 
     /// Lets the kernel look for neighbours for longer than a busy machine may stop the switch.
@@ -460,4 +456,13 @@ impl Drop for Docker {
 /// Whether an error is one after which to try again.
 pub(crate) fn is_late(error: &str) -> bool {
     LATE.iter().any(|reason| error.contains(reason))
+}
+
+/// Calls the plugin as an engine does, and returns the JSON of the response. Calls may be repeated.
+pub fn call_plugin(lab: &Lab, path: &str, body: &str) -> Value {
+    eventually(&format!("POST {path} {body}"), || {
+        let answer = http::Request::new("POST", path).body(body).send(&lab.path(PLUGIN))?;
+        ensure!(!is_late(&answer.body), "{answer:?}");
+        serde_json::from_str(&answer.body).with_context(|| format!("{answer:?}"))
+    })
 }

@@ -53,6 +53,7 @@ mod isolation;
 mod kill_switches;
 mod labs;
 mod labs_over_hosts;
+mod leases;
 mod lost_interfaces;
 mod metrics;
 mod names;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use vswitch_proto::api::{Created, Error, ErrorKind, Pruned, Warned};
-use vswitch_proto::command::{Addresses, Attachment, NewEndpoint, Reserve, SharedChange};
+use vswitch_proto::command::{Addresses, Attachment, NewEndpoint, Reserve};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId, RequestId};
 
 use super::Control;
@@ -24,9 +24,7 @@ use super::order::{Ordered, Subject};
 use crate::host::allocator::Allocator;
 use crate::host::drivers::DriverError;
 use crate::shared::{cluster_failed, error, find_network, random_bytes, random_request_id, rejected};
-use vswitch_consensus::service::ClusterError;
-use vswitch_state::shared::SharedApplied;
-use vswitch_state::{Applied, LookupError, Rejected};
+use vswitch_state::{Applied, LookupError};
 
 /// Time that a request waits for the cluster to say whether a network that is not known here exists.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -249,40 +247,14 @@ impl<'a> Change<'a> {
         name: &Name,
         attachment: Attachment,
     ) -> Result<(), Error> {
-        let attachment = attachment.shared();
-        let refused = match self.propose_lease(container, name, &attachment).await {
-            Err(ClusterError::Rejected(refused)) if refused.kind() == ErrorKind::Conflict => refused,
-            reserved => return reserved.map_err(cluster_failed),
-        };
-        // After a crash or a power cut, this node still has its earlier leases, until they are released.
-        let is_own = matches!(refused, Rejected::AlreadyLeased { .. });
-        if !(leases::release(self.control).await.map_err(cluster_failed)? || is_own) {
-            return Err(rejected(&refused));
-        }
-        self.propose_lease(container, name, &attachment).await.map_err(cluster_failed)
-    }
-
-    async fn propose_lease(
-        &mut self,
-        container: ContainerId,
-        name: &Name,
-        attachment: &Attachment,
-    ) -> Result<(), ClusterError> {
         let endpoint = EndpointId(random_bytes());
         self.held.push(self.control.leases.hold(endpoint));
+        let network = attachment.network;
         let request =
-            Reserve { endpoint, container, container_name: name.clone(), attachment: attachment.clone() };
-        let proposed =
-            self.control.daemon.cluster.propose(SharedChange::Reserve(request), random_request_id());
-        // A lease that comes later is not held, so it is released.
-        match proposed.await.map_err(ClusterError::without_effect)? {
-            SharedApplied::Reserved { endpoint, addresses } => {
-                let leased = NewEndpoint { id: endpoint, lease: Some(addresses) };
-                self.endpoints.insert(attachment.network, leased);
-                Ok(())
-            }
-            _ => Err(ClusterError::Unexpected),
-        }
+            Reserve { endpoint, container, container_name: name.clone(), attachment: attachment.shared() };
+        let addresses = leases::reserve(self.control, request).await.map_err(cluster_failed)?;
+        self.endpoints.insert(network, NewEndpoint { id: endpoint, lease: Some(addresses) });
+        Ok(())
     }
 }
 

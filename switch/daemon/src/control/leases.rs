@@ -15,7 +15,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use vswitch_proto::command::SharedChange;
+use vswitch_proto::api::ErrorKind;
+use vswitch_proto::command::{Addresses, Reserve, SharedChange};
 use vswitch_proto::id::EndpointId;
 
 use super::Control;
@@ -24,6 +25,7 @@ use crate::shared::waits::{Pauses, Wanted};
 use vswitch_consensus::service::ClusterError;
 use vswitch_state::Snapshot;
 use vswitch_state::claims::{self, claims};
+use vswitch_state::shared::SharedApplied;
 use vswitch_sys::lock;
 
 /// Pause between two comparisons, which look at all leases: changes elsewhere come by the thousand.
@@ -123,14 +125,29 @@ async fn settle(control: &Control) -> Result<(), ClusterError> {
     Ok(())
 }
 
-/// Releases the leases that neither have an endpoint nor are held. Returns whether there were any.
-pub async fn release(control: &Control) -> Result<bool, ClusterError> {
-    let mut releases = find_claims(control);
-    releases.retain(|claim| matches!(claim, SharedChange::Release { .. }));
-    for release in &releases {
-        control.daemon.cluster.propose(release.clone(), random_request_id()).await?;
+/// Reserves a lease, which the caller [holds](Leases::hold). One that comes late is no longer held, so it is released.
+///
+/// A lease of this node that is about to be released may be in the way: that of an endpoint which has just ended, or one from
+/// before a crash. So after a conflict such leases are released, and the request is made once more. That is done also if none is
+/// found, since [`settle`] may have released it after the refusal.
+pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, ClusterError> {
+    let propose = |change| control.daemon.cluster.propose(change, random_request_id());
+    let request = SharedChange::Reserve(request);
+    let reserved = async {
+        match propose(request.clone()).await {
+            Err(ClusterError::Rejected(refusal)) if refusal.kind() == ErrorKind::Conflict => {}
+            answer => return answer,
+        }
+        let is_release = |claim: &SharedChange| matches!(claim, SharedChange::Release { .. });
+        for release in find_claims(control).into_iter().filter(is_release) {
+            propose(release).await?;
+        }
+        propose(request).await
+    };
+    match reserved.await.map_err(ClusterError::without_effect)? {
+        SharedApplied::Reserved { addresses, .. } => Ok(addresses),
+        _ => Err(ClusterError::Unexpected),
     }
-    Ok(!releases.is_empty())
 }
 
 /// Compares this node's state with that of its cluster, if it is in one.
@@ -142,8 +159,9 @@ fn find_claims(control: &Control) -> Vec<SharedChange> {
     if seen.node.is_none() {
         return Vec::new();
     }
-    let newer = seen.shared.changed_leases(&before);
-    held.extend(newer.iter().filter_map(|change| change.after).map(|lease| lease.endpoint));
+    let changed = seen.shared.changed_leases(&before);
+    let newer = changed.iter().filter(|change| change.before.is_none());
+    held.extend(newer.filter_map(|change| change.after).map(|lease| lease.endpoint));
     claims(seen.view(), &held)
 }
 

@@ -23,7 +23,7 @@ use super::address::{PoolId, given};
 use super::endpoint::provisional_name;
 use super::planned::Planned;
 use super::{Docker, invalid};
-use crate::control::leases::settle_soon;
+use crate::control::leases::{self, settle_soon};
 use crate::networks::reclaim::adjust;
 use crate::networks::{overlay, subnets};
 use crate::shared::{cluster_failed, error, random_bytes, random_request_id, rejected};
@@ -323,14 +323,10 @@ async fn reserve(docker: &Docker, attachment: Attachment, until: Instant) -> Res
         container_name: provisional_name(&endpoint),
         attachment,
     };
-    match ask(docker, SharedChange::Reserve(request), until).await? {
-        SharedApplied::Reserved { endpoint, addresses } => {
-            let reservation = Reservation { endpoint, network, addresses };
-            note(docker, DockerChange::Reserve(reservation)).await?;
-            Ok(reservation)
-        }
-        _ => Err(cluster_failed(ClusterError::Unexpected)),
-    }
+    let reserved = async { leases::reserve(&docker.control, request).await.map_err(cluster_failed) };
+    let reservation = Reservation { endpoint, network, addresses: in_time(until, reserved).await? };
+    note(docker, DockerChange::Reserve(reservation)).await?;
+    Ok(reservation)
 }
 
 pub(super) fn is_leased(seen: &Snapshot, reservation: &Reservation) -> bool {
@@ -380,7 +376,7 @@ pub async fn settle_by(docker: &Docker, until: Instant) {
 /// # Errors
 /// When the cluster refuses it, or does not answer by `until`.
 pub async fn ask(docker: &Docker, change: SharedChange, until: Instant) -> Result<SharedApplied, Error> {
-    // A lease that comes late is released.
+    // A release that comes late does no harm.
     let may_last = matches!(change, SharedChange::RemoveNetwork { .. });
     let failed = |error: ClusterError| cluster_failed(if may_last { error } else { error.without_effect() });
     let asked = docker.control.daemon.cluster.propose(change, random_request_id());
