@@ -9,11 +9,12 @@ use anyhow::ensure;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
 };
+use nix::sys::time::TimeVal;
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::{OTHER_SERVER, SERVER, address};
 use vswitch_tests::packet::Packet;
 use vswitch_tests::pattern::Pattern;
-use vswitch_tests::wait::{eventually, wait_until};
+use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
 use super::in_kernel::fragments::{cut_packets, reassembled};
 use super::in_kernel::{exchange_some, flows, forge, path_to, reason_to, site as site_in_kernel};
@@ -31,9 +32,20 @@ impl Served {
         Served::at(site_in_kernel())
     }
 
+    fn with_few_descriptors() -> Served {
+        let mut site = site_in_kernel();
+        site.lab.term();
+        site.lab.limit_descriptors(1024);
+        site.lab.start();
+        Served::at(site)
+    }
+
     fn at(site: Site) -> Served {
         site.run("web", &["--net=net", "-p", "8080:80"]);
         let listeners = address(0).map(|host| site.listen("web", (site.address("web", host), 80)));
+        for listener in &listeners {
+            setsockopt(listener, sockopt::ReceiveTimeout, &TimeVal::new(DEADLINE.as_secs() as _, 0)).unwrap();
+        }
         let served = Served { site, listeners };
         for host in address(0) {
             eventually("the kernel carries connections", || {
@@ -87,11 +99,7 @@ fn clients_of_published_ports_pass_the_kernel() {
 #[test]
 fn clients_take_the_place_of_those_that_are_gone() {
     const CLIENTS: u64 = 2000;
-    let mut site = site_in_kernel();
-    site.lab.term();
-    site.lab.limit_descriptors(1024);
-    site.lab.start();
-    let served = Served::at(site);
+    let served = Served::with_few_descriptors();
     let hosts = address(0);
     for number in 0..CLIENTS {
         let host = hosts[usize::from(number % 3 == 0)];
@@ -361,20 +369,34 @@ fn strangers_do_not_get_into_a_clients_connection() {
 /// The host protects itself better against a flood of first packets.
 #[test]
 fn a_flood_of_first_packets_keeps_no_client_out() {
-    let served = Served::new();
+    a_client_is_served_after_a_flood(&Served::new(), 1024);
+}
+
+/// A container can then have fewer flows than the flood may begin with many descriptors.
+#[test]
+fn a_flood_of_first_packets_keeps_no_client_out_with_few_descriptors() {
+    let mut served = Served::with_few_descriptors();
+    a_client_is_served_after_a_flood(&served, 1024);
+    // The next daemon takes over what the flood has begun.
+    served.site.lab.kill9();
+    served.site.lab.start();
+    a_client_is_served_after_a_flood(&served, 8192);
+}
+
+fn a_client_is_served_after_a_flood(served: &Served, first_port: u16) {
     let (site, host) = (&served.site, address(0)[0]);
     // No machine has the addresses of these clients.
-    let script = "import socket,struct
+    let script = "import socket,struct,sys
 def csum(b):
     n=sum(struct.unpack('>%dH'%(len(b)//2),b)); n=(n>>16)+(n&65535); n+=n>>16; return ~n&65535
 r=socket.socket(socket.AF_INET,socket.SOCK_RAW,socket.IPPROTO_RAW)
 dst=socket.inet_aton('198.51.100.10')
 for i in range(6000):
     src=socket.inet_aton('203.0.113.%d'%(128+i%60)); a=src+dst
-    t=struct.pack('>HHIIBBHHH',1024+i,8080,i,0,0x50,2,1000,0,0)
+    t=struct.pack('>HHIIBBHHH',int(sys.argv[1])+i,8080,i,0,0x50,2,1000,0,0)
     t=t[:16]+struct.pack('>H',csum(a+struct.pack('>HH',6,20)+t))+t[18:]
     r.sendto(struct.pack('>BBHHHBBH',0x45,0,40,0,0,64,6,0)+a+t,('198.51.100.10',0))";
-    let done = site.outside.distant().run(&["python3", "-c", script]);
+    let done = site.outside.distant().run(&["python3", "-c", script, &first_port.to_string()]);
     assert_eq!(done.code, 0, "{done:?}");
     let (_, client, server) = served.visit(host);
     exchange(&client, &server, 1 << 20);

@@ -48,7 +48,7 @@ use hairpin::HairpinTable;
 use mappings::Mappings;
 use published_tcp::AcceptedConnection;
 use scheduler::FlowScheduler;
-use translated_tcp::{CheckedRules, Translator, UnfitFlow};
+use translated_tcp::{CheckedRules, HalfOpen, Translator, UnfitFlow};
 use udp::{ReceiveBuffer, SendBatch};
 
 pub use hairpin::Divert;
@@ -180,8 +180,8 @@ pub(super) struct Io {
     next_id: u32,
     /// Number of connections that each container has begun and that are not open yet.
     opening: Map<PortId, u32>,
-    /// Number of translated connections to each container whose clients have not answered it yet.
-    half_open: Map<PortId, u32>,
+    /// Translated connections whose clients have not answered yet.
+    half_open: HalfOpen,
     /// Data of each container that sockets did not take yet, bytes.
     held: Map<PortId, usize>,
     /// Whether sockets for IPv4 and IPv6 have a peek offset, see [`vswitch_sys::tcp::can_peek_from`].
@@ -285,6 +285,9 @@ impl Uplink {
         let can_peek_from = vswitch_sys::tcp::can_peek_from();
         epoll.add(&scheduler.timer, EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, TIMER))?;
         let descriptor = Arc::new(epoll.0.try_clone()?);
+        let part = DESCRIPTORS_PART * peers.count() as u64;
+        let descriptors = usize::try_from(limits::descriptors() / part).unwrap_or(usize::MAX);
+        let flows_max = FLOWS_MAX.min(descriptors);
         let io = Io {
             epoll,
             scheduler,
@@ -296,7 +299,7 @@ impl Uplink {
             errors: Map::default(),
             next_id: 0,
             opening: Map::default(),
-            half_open: Map::default(),
+            half_open: HalfOpen::new(flows_max),
             held: Map::default(),
             can_peek_from,
             scratch: vec![0; if can_peek_from == [true; 2] { 0 } else { 1 << 16 }].into(),
@@ -310,15 +313,13 @@ impl Uplink {
             has_clients: false,
             unfit: Vec::new(),
         };
-        let part = DESCRIPTORS_PART * peers.count() as u64;
-        let descriptors = usize::try_from(limits::descriptors() / part).unwrap_or(usize::MAX);
         Ok(Uplink {
             flows: SlotMap::with_key(),
             keys: Map::default(),
             counts: Map::default(),
             mappings: Mappings::default(),
             fragments: Reassembler::default(),
-            flows_max: FLOWS_MAX.min(descriptors),
+            flows_max,
             displaceable: Displaceable::default(),
             checked: Map::default(),
             closing: Vec::new(),
@@ -698,7 +699,7 @@ impl Uplink {
         self.checked.remove(&port);
         self.io.scheduler.forget(port);
         self.io.opening.remove(&port);
-        self.io.half_open.remove(&port);
+        self.io.half_open.forget(port);
         self.io.held.remove(&port);
         self.io.errors.remove(&port);
         self.fragments.forget(port);

@@ -32,12 +32,14 @@ use reservations::Reservation;
 
 pub(super) mod clients;
 mod destination_notes;
+mod half_open;
 mod reservations;
 mod rules;
 mod strays;
 mod translator;
 mod uplink_routes;
 
+pub(super) use half_open::HalfOpen;
 pub(super) use rules::CheckedRules;
 pub(super) use translator::Translator;
 pub(super) use uplink_routes::UplinkRoute;
@@ -260,7 +262,11 @@ impl TranslatedFlow {
     /// Notes that it is open, or never will be.
     fn settle(&mut self, io: &mut Io) {
         if std::mem::take(&mut self.is_opening) {
-            if self.is_published() { io.settle_client(self.tuple.port) } else { io.settle(self.tuple.port) }
+            if self.is_published() {
+                io.half_open.settle(self.tuple.port);
+            } else {
+                io.settle(self.tuple.port);
+            }
         }
     }
 
@@ -644,9 +650,13 @@ pub(in super::super) fn take_over(uplink: &mut Uplink, port: PortId, now: Instan
             translator.expect_packets(&reservation, tuple);
         }
         let flow = TranslatedFlow::new(tuple, addresses, translation, reservation, now);
-        let flow = TranslatedFlow { sent, ..flow };
+        let is_opening = is_published && State::of(&sent) == State::Connecting;
+        let flow = TranslatedFlow { sent, is_opening, ..flow };
         // It was admitted.
         if let Ok(key) = uplink.add(tuple, Flow::Translated(Box::new(flow))) {
+            if is_opening {
+                uplink.io.half_open.add(port);
+            }
             uplink.io.wake_at(key, now + LINGER);
         }
     }

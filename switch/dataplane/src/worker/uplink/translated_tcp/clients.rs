@@ -33,10 +33,6 @@ use super::{FIRST_LOOK, State, TranslatedFlow, Translator, not_ready};
 /// Most clients that are served before other flows have their turn.
 const BURST: usize = 16;
 
-/// Most connections to one container whose clients have not answered it yet. For further ones, the host's own protection against
-/// such floods is better (SYN cookies), and costs the worker nothing.
-const HALF_OPEN_MAX: u32 = 1024;
-
 /// Time for which the socket serves all clients of a port after one that did not fit. A client that has got no answer sends its first
 /// packet again after a second, some older ones after three.
 const PAUSE: Duration = Duration::from_secs(4);
@@ -126,8 +122,7 @@ impl Io {
         if self.nat.as_ref().is_some_and(Nat::is_open) {
             self.open_translator();
         }
-        let is_flooded = self.half_open.get(&port).is_some_and(|clients| *clients >= HALF_OPEN_MAX);
-        let translator = self.translator.as_mut().filter(|_| !is_flooded);
+        let translator = self.translator.as_mut().filter(|_| self.half_open.has_room(port));
         translator.is_some_and(|translator| {
             translator.nat.is_open() && translator.nat.admits(port) && !translator.routes.has_policies(tx.now)
         })
@@ -136,15 +131,8 @@ impl Io {
     /// Notes a translated connection whose client has not answered yet.
     fn note_client(&mut self, key: FlowKey, port: PortId, now: Instant) {
         self.cells().add(GatewayCounter::TranslatedFlows, 1);
-        *self.half_open.entry(port).or_default() += 1;
+        self.half_open.add(port);
         self.wake_about(key, now + FIRST_LOOK);
-    }
-
-    /// Removes a connection from those whose clients have not answered.
-    pub(super) fn settle_client(&mut self, port: PortId) {
-        if let Some(clients) = self.half_open.get_mut(&port) {
-            *clients = clients.saturating_sub(1);
-        }
     }
 }
 

@@ -1,0 +1,89 @@
+//! Bounds on the translated connections whose clients have not answered yet.
+//!
+//! Anybody can begin these from forged addresses, and they give way to no other flow. So they never get all the room of a container or of
+//! a worker: real clients need it when the host's own protection (SYN cookies) has taken over.
+
+use vswitch_datapath::forward::tables::Map;
+use vswitch_proto::id::PortId;
+
+/// Most of them for one container. For further ones, the host's protection is better, and costs the worker nothing.
+const PER_PORT_MAX: usize = 1024;
+
+/// Reciprocal of the part of a worker's flows that they may be.
+const FLOWS_PART: usize = 2;
+
+#[derive(Debug)]
+pub(in super::super) struct HalfOpen {
+    counts: Map<PortId, usize>,
+    total: usize,
+    total_max: usize,
+}
+
+impl HalfOpen {
+    /// None yet, in a worker that may have this many flows.
+    pub(in super::super) fn new(flows_max: usize) -> HalfOpen {
+        HalfOpen { counts: Map::default(), total: 0, total_max: flows_max / FLOWS_PART }
+    }
+
+    /// Whether a container may have another one. As with flows, none has more than what is left for the others.
+    pub(super) fn has_room(&self, port: PortId) -> bool {
+        let count = self.counts.get(&port).copied().unwrap_or(0);
+        count < PER_PORT_MAX.min(self.total_max.saturating_sub(self.total))
+    }
+
+    pub(super) fn add(&mut self, port: PortId) {
+        *self.counts.entry(port).or_default() += 1;
+        self.total += 1;
+    }
+
+    /// Removes one whose client has answered, or never will.
+    pub(super) fn settle(&mut self, port: PortId) {
+        if let Some(count) = self.counts.get_mut(&port).filter(|count| **count > 0) {
+            *count -= 1;
+            self.total -= 1;
+        }
+    }
+
+    /// Removes all of a container that is gone.
+    pub(in super::super) fn forget(&mut self, port: PortId) {
+        self.total -= self.counts.remove(&port).unwrap_or(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Adds as many as there is room for, and returns their number.
+    fn flood(half_open: &mut HalfOpen, port: u32) -> usize {
+        let mut count = 0;
+        while half_open.has_room(PortId(port)) {
+            half_open.add(PortId(port));
+            count += 1;
+        }
+        count
+    }
+
+    #[test]
+    fn floods_leave_half_of_a_workers_flows() {
+        for (flows_max, first) in [(512, 128), (2048, 512), (65_536, 1024)] {
+            let mut half_open = HalfOpen::new(flows_max);
+            assert_eq!(flood(&mut half_open, 0), first);
+            assert!(half_open.has_room(PortId(1)), "the kernel still serves the clients of others");
+            let others: usize = (1..100).map(|port| flood(&mut half_open, port)).sum();
+            assert_eq!(first + others, flows_max / 2);
+        }
+    }
+
+    #[test]
+    fn room_comes_back() {
+        let mut half_open = HalfOpen::new(512);
+        assert_eq!(flood(&mut half_open, 0), 128);
+        half_open.settle(PortId(0));
+        assert_eq!(flood(&mut half_open, 0), 1);
+        half_open.forget(PortId(0));
+        // The flows of a container that is gone may end later.
+        half_open.settle(PortId(0));
+        assert_eq!(flood(&mut half_open, 1), 128);
+    }
+}
