@@ -707,6 +707,11 @@ fn a_machine_behind_the_host_keeps_its_connections() {
 /// Packets pass the rules for address translation before the bridge's own interface has them.
 #[test]
 fn a_bridge_with_the_hosts_rules_is_left_to_sockets() {
+    // Loading the module here would send the traffic of this machine's own bridges through its firewall.
+    if !Path::new("/proc/sys/net/bridge").exists() {
+        eprintln!("skipped: this kernel's bridges do not call the firewall; modprobe br_netfilter adds that");
+        return;
+    }
     let site = site();
     let set = |value: &str| {
         let files = "/proc/sys/net/bridge/bridge-nf-call-ip*tables";
