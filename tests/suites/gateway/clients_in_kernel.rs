@@ -18,7 +18,7 @@ use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
 use super::in_kernel::fragments::{cut_packets, reassembled};
 use super::in_kernel::{exchange_some, flows, forge, path_to, reason_to, site as site_in_kernel};
-use super::site::{GATEWAY, Site, exchange, patient, reset};
+use super::site::{GATEWAY, Site, exchange, patient, reset, stop_listening};
 
 /// A daemon whose gateway uses the kernel where it can, the container `c`, and `web`, which serves on port 80 as port 8080 of
 /// the host.
@@ -129,7 +129,7 @@ fn clients_take_the_place_of_those_that_are_gone() {
 #[test]
 fn a_port_without_a_server_refuses_at_once() {
     let Served { site, listeners } = Served::new();
-    drop(listeners);
+    listeners.into_iter().for_each(stop_listening);
     for host in address(0) {
         // Without a gateway it would be the same: `wait-for-it` and health checks rely on that.
         let refused = site.outside.dial((host, 8080).into()).unwrap_err();

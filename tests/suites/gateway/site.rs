@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::thread;
 
-use nix::sys::socket::{setsockopt, sockopt};
 use vswitch_tests::cluster::{Cluster, daemon};
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::address;
@@ -167,8 +166,13 @@ pub fn receive_all(mut from: &TcpStream, seed: u64, bytes: usize) {
     assert_eq!(from.read(&mut [0]).expect("the end follows"), 0);
 }
 
-/// Closes a connection with RST instead of FIN.
+/// Closes a connection with RST instead of FIN. close(2) would not do that at once while another test starts a program, whose process
+/// has a copy of each descriptor.
 pub fn reset(stream: TcpStream) {
-    let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
-    setsockopt(&stream, sockopt::Linger, &at_once).expect("it is a socket");
+    rustix::net::connect_unspec(stream).expect("it is a socket");
+}
+
+/// Closes a listening socket at once, see [`reset`].
+pub fn stop_listening(listener: TcpListener) {
+    rustix::net::connect_unspec(listener).expect("it is a socket");
 }
