@@ -14,7 +14,7 @@ use vswitch_tests::{Cluster, Lab};
 /// Time for a proposal to reach the leader's socket.
 const HEAD_START: Duration = Duration::from_millis(150);
 
-/// The request is first, and both are answered together, in about one round of four.
+/// Only about one round in four has the order that matters: the request is refused, and the release follows at once.
 const ROUNDS: usize = 12;
 
 fn leader_and_follower(cluster: &Cluster) -> (&Lab, &Lab) {

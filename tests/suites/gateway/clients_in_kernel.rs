@@ -372,7 +372,7 @@ fn a_flood_of_first_packets_keeps_no_client_out() {
     a_client_is_served_after_a_flood(&Served::new(), 1024);
 }
 
-/// A container can then have fewer flows than the flood may begin with many descriptors.
+/// With few descriptors, 1,024 half-open connections would be more than a container's share of the flows.
 #[test]
 fn a_flood_of_first_packets_keeps_no_client_out_with_few_descriptors() {
     let mut served = Served::with_few_descriptors();
