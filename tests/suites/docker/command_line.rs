@@ -49,7 +49,8 @@ fn verbs(help: &str) -> Vec<String> {
     lines.filter_map(|line| line.split_whitespace().next().map(String::from)).collect()
 }
 
-/// Both sides have the same networks, apart from the predefined ones.
+/// Both sides have the same networks, apart from the predefined ones. Filters of events also match the start of an id, and ids are
+/// random, so no name or filter value here consists of hexadecimal digits only.
 #[test]
 #[expect(clippy::too_many_lines, reason = "one engine for all comparisons")]
 fn filters_and_templates_give_what_docker_gives() {
@@ -57,7 +58,7 @@ fn filters_and_templates_give_what_docker_gives() {
     for (name, subnet, label) in [
         ("web-1", "10.91.0.0/24", "tier=front"),
         ("web-10", "10.92.0.0/24", "tier=back"),
-        ("db", "10.93.0.0/24", "store"),
+        ("sql", "10.93.0.0/24", "store"),
     ] {
         let create = [
             "network",
@@ -87,19 +88,19 @@ fn filters_and_templates_give_what_docker_gives() {
         &["name=^web-1$"][..],
         &["name=web-1"],
         &["name=eb"],
-        &["name=^(db|web-10)$"],
+        &["name=^(sql|web-10)$"],
         &["name=.", "type=custom"],
-        &["name=web", "name=db"],
+        &["name=web", "name=sql"],
         &["name=^$"],
         &["label=tier"],
         &["label=tier=front"],
         &["label=tier", "label=store"],
         &["type=builtin"],
         &["type=custom"],
-        &["driver=bridge", "name=db"],
+        &["driver=bridge", "name=sql"],
         &["driver=null"],
         &["driver=brid"],
-        &["scope=local", "name=db"],
+        &["scope=local", "name=sql"],
         &["scope=swarm"],
         &["dangling=true"],
         &["dangling=0"],
@@ -118,7 +119,7 @@ fn filters_and_templates_give_what_docker_gives() {
         "table {{.Name}}\\t{{.Label \"com.example.a-b\"}}\\t{{upper .Driver}}",
         "{{printf \"%-8s|%5.2s|%q\" .Name .Driver .Scope}}",
         "{{range $i, $l := split .Name \"-\"}}{{if $i}}+{{end}}{{$l}}{{end}}\\n{{title .Scope}} {{truncate .Name 2}} {{pad .Name 1 1}}|",
-        "{{with .Name}}{{len .}}{{else}}none{{end}} {{slice .Name 1}} {{index .Name 0}} {{eq .Name \"db\" \"web-1\"}} {{lt .Name \"e\"}}",
+        "{{with .Name}}{{len .}}{{else}}none{{end}} {{slice .Name 1}} {{index .Name 0}} {{eq .Name \"sql\" \"web-1\"}} {{lt .Name \"t\"}}",
     ] {
         ls(&["--filter", "type=custom", "--format", format]);
     }
@@ -135,12 +136,12 @@ fn filters_and_templates_give_what_docker_gives() {
         "{{define \"net\"}}<{{.Name}}>{{end}}{{template \"net\" .}}{{/* no */}} {{- $n := .Name}} {{$n}} {{$n | printf \"%s/%d\" `a` 3 | lower}}",
         "{{.Name}}\\n{{print 1 2 \"x\"}} {{and .Attachable .Name}} {{or .Internal \"no\"}} {{not .Internal}} {{html \"<\"}} {{js \"'\"}} {{urlquery \"a b\"}}",
     ] {
-        inspect(&["-v", "-f", format, "web-1", "db"]);
+        inspect(&["-v", "-f", format, "web-1", "sql"]);
     }
     for wrong in
         ["{{.Nope}}", "{{.Name.x}}", "{{index .Labels 1}}", "{{upper .Labels}}", "{{nope .}}", "{{if .Name}}"]
     {
-        let words = ["network", "inspect", "-f", wrong, "db"];
+        let words = ["network", "inspect", "-f", wrong, "sql"];
         let (theirs, ours) = (docker.docker(&words), docker.ctl(&words));
         assert!(theirs.code != 0 && ours.code != 0, "{wrong}: {theirs:?} {ours:?}");
     }
@@ -159,11 +160,11 @@ fn past_events_are_those_of_docker(docker: &Docker) {
         &["network=web-1"][..],
         &["network=eb-1"],
         &["container=web-1"],
-        &["network=web-1", "network=db"],
+        &["network=web-1", "network=sql"],
         &["type=network", "event=create", "network=web"],
         &["type=container", "network=web"],
         &["event=creat", "network=web"],
-        &["scope=local", "network=db"],
+        &["scope=local", "network=sql"],
         &["label=tier", "network=web"],
         &["network"],
     ] {
