@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use anyhow::ensure;
+use serde_json::json;
+use vswitch_tests::cni::Pod;
 use vswitch_tests::wait::{eventually, wait_until};
-use vswitch_tests::{Host, Lab};
+use vswitch_tests::{Cluster, Host, Lab};
 
 /// Whether it consists of twelve hexadecimal digits.
 fn is_short_id(name: &str) -> bool {
@@ -146,4 +148,33 @@ fn a_reader_never_sees_half_a_file() {
             }
         }
     });
+}
+
+/// Whether a name resolves in a container, through /etc/hosts and through the gateway.
+fn resolves(lab: &Lab, container: &str, name: &str) -> [bool; 2] {
+    let hosts = lab.exec_ok(container, &["cat", "/etc/hosts"]);
+    let in_file = hosts.lines().filter(|line| line.split('\t').nth(1) == Some(name)).count();
+    assert!(in_file <= 1, "{hosts}");
+    [in_file == 1, lab.exec(container, &["busybox", "nslookup", "-type=a", &format!("{name}.")]).code == 0]
+}
+
+#[test]
+fn dotted_names_resolve_except_those_of_pods() {
+    let cluster = Cluster::joined(2);
+    let [here, there] = &cluster.labs[..] else { panic!("there are two nodes") };
+    for (driver, subnet, neighbor) in [("bridge", "10.5.0.0/24", here), ("overlay", "10.6.0.0/24", there)] {
+        let [network, client, name, hostname, pod] =
+            ["net", "client", "c1.net1", "www.example", "pod.example"].map(|name| format!("{name}-{driver}"));
+        let net = format!("--net={network}");
+        here.ok(&["network", "create", "--internal", "-d", driver, "--subnet", subnet, &network]);
+        neighbor.run_idle(&client, &[&net]);
+        let config = json!({ "cniVersion": "1.1.0", "name": network, "type": "vswitch" });
+        Pod { config, ..Pod::new(here, &pod) }.does(here, "ADD");
+        here.run_idle(&name, &[&net, "--hostname", &hostname]);
+        for known in [&name, &hostname, &format!("{name}.{network}"), &format!("{pod}.{network}")] {
+            wait_until(known, || resolves(neighbor, &client, known), |found| *found == [true; 2]);
+        }
+        neighbor.assert_reaches(&client, &name);
+        assert_eq!(resolves(neighbor, &client, &pod), [false; 2], "{pod}");
+    }
 }

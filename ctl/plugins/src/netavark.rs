@@ -38,9 +38,6 @@ const DRIVER_OPTION: &str = "vswitch.driver";
 /// Podman's option for the MTU, and the daemon's.
 const MTU_OPTIONS: [&str; 2] = ["mtu", "com.docker.network.driver.mtu"];
 
-/// Length of the id that Podman adds to a container's aliases.
-const SHORT_ID_BYTES: usize = 12;
-
 /// A network of Podman, as far as this plugin reads it.
 #[derive(Deserialize)]
 struct PodmanNetwork {
@@ -313,7 +310,7 @@ fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
         settings: EndpointConfig {
             origin: request.network.name.clone(),
             routes: routes(&request.network)?,
-            ..settings(&request.network_options, &request.container_id)?
+            ..settings(&request.network_options)?
         },
         publish: ports(request.port_mappings.as_deref().unwrap_or_default())?,
     };
@@ -353,7 +350,7 @@ fn interface(options: &Options) -> Result<InterfaceName, String> {
     name.parse().map_err(|error| format!("{name}: {error}"))
 }
 
-fn settings(options: &Options, container_id: &str) -> Result<EndpointConfig, String> {
+fn settings(options: &Options) -> Result<EndpointConfig, String> {
     let mut config = EndpointConfig::default();
     for (option, value) in options.options.iter().flatten() {
         if option != RATE_OPTION {
@@ -373,18 +370,9 @@ fn settings(options: &Options, container_id: &str) -> Result<EndpointConfig, Str
     }
     let mac = options.static_mac.as_deref().filter(|mac| !mac.is_empty());
     config.mac = mac.map(|mac| mac.parse().map_err(|error| format!("{mac}: {error}"))).transpose()?;
-    config.aliases = aliases(options.aliases.as_deref().unwrap_or_default(), container_id);
+    // Podman adds the short id and the host name. Aliases that are not valid names are skipped.
+    config.aliases = options.aliases.iter().flatten().filter_map(|alias| alias.parse().ok()).collect();
     Ok(config)
-}
-
-/// Names that a container was given for a network. Podman adds its short id, and after that its host name. With dots, that may
-/// be a name of the world, which only an alias replaces. What cannot be a name is not asked for either.
-fn aliases(told: &[String], container_id: &str) -> Vec<Name> {
-    let is_id = |alias: &String| alias.len() == SHORT_ID_BYTES && container_id.starts_with(alias.as_str());
-    let given = told.iter().position(is_id).unwrap_or(told.len());
-    let (given, added) = told.split_at(given);
-    let added = added.iter().filter(|name| !name.contains('.'));
-    given.iter().chain(added).filter_map(|alias| alias.parse().ok()).collect()
 }
 
 fn ports(mappings: &[NetavarkPort]) -> Result<Vec<PortRequest>, String> {
@@ -474,18 +462,6 @@ mod tests {
     }
 
     #[test]
-    fn a_host_name_with_dots_is_no_alias() {
-        let told = |names: &[&str]| -> Vec<String> {
-            let names: Vec<String> = names.iter().map(|&name| name.into()).collect();
-            aliases(&names, &"0123456789ab".repeat(6)[..64]).iter().map(Name::to_string).collect()
-        };
-        let id = "0123456789ab";
-        assert_eq!(told(&["shop.example.test", "a b", id, "db.example.test"]), ["shop.example.test", id]);
-        assert_eq!(told(&["www", id, "dbhost"]), ["www", id, "dbhost"]);
-        assert_eq!(told(&["shop.example.test"]), ["shop.example.test"]);
-    }
-
-    #[test]
     fn settings_without_effect_are_refused() {
         for (settings, told) in [
             (r#""network_interface":"br7""#, "--interface-name"),
@@ -504,9 +480,7 @@ mod tests {
         assert!(refused.contains("a first and a last address"), "{refused}");
         let options = r#"{"interface_name":"eth0","options":{"host_interface_name":"v7"}}"#;
         assert!(
-            settings(&serde_json::from_str(options).unwrap(), "")
-                .unwrap_err()
-                .contains("host_interface_name")
+            settings(&serde_json::from_str(options).unwrap()).unwrap_err().contains("host_interface_name")
         );
     }
 

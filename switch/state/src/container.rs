@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use vswitch_proto::command::{
     Attachment, ContainerKind, CreateContainer, Driver, LabSpec, Limits, NetnsIdentity, NetworkKind,
-    NewEndpoint, Owner, PortRequest, PublishedPort, Rate, RestartPolicy, Scope, Start,
+    NewEndpoint, Owner, PortRequest, PublishedPort, Rate, RestartPolicy, Runtime, Scope, Start,
 };
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
@@ -136,13 +136,26 @@ impl Container {
         self.lab()?.hostname.as_deref()
     }
 
-    /// Names in a network that are known on other nodes beside its own name: its aliases, and its host name. That may have dots,
-    /// and would hide a name of the world if it were an alias.
+    /// Whether it was connected by a CNI runtime such as Kubernetes. Any tenant can choose a pod's name, so a dotted one must not
+    /// shadow a real DNS name.
+    pub fn is_pod(&self) -> bool {
+        self.kind.runtime() == Some(Runtime::Cni)
+    }
+
+    /// Names that resolve like aliases in all of its networks: its own name if that has dots, and its host name.
+    pub fn implicit_aliases(&self) -> impl Iterator<Item = Name> {
+        let dotted = Some(&self.name).filter(|name| name.as_str().contains('.') && !self.is_pod());
+        dotted.cloned().into_iter().chain(self.given_hostname().and_then(|name| name.parse().ok()))
+    }
+
+    /// Aliases in its lease for a network. A lease does not say whether it belongs to a pod, so the implicit aliases are included.
     pub fn shared_aliases(&self, network: &NetworkId) -> Vec<Name> {
         let mut aliases = self.attachment(network).map_or_else(Vec::new, |a| a.aliases.clone());
-        let hostname = self.given_hostname().filter(|name| !name.contains('.'));
-        let hostname = hostname.and_then(|name| name.parse().ok()).filter(|name| !aliases.contains(name));
-        aliases.extend(hostname.filter(|_| aliases.len() < ALIASES_MAX));
+        for name in self.implicit_aliases() {
+            if aliases.len() < ALIASES_MAX && !aliases.contains(&name) {
+                aliases.push(name);
+            }
+        }
         aliases
     }
 

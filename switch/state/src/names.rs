@@ -5,7 +5,8 @@
 //! the addresses, its name, its name with the network's, and its aliases likewise; after these, likewise ordered, the
 //! short id of each, and the host name that it was given. Fields are separated by a tab. In a network of the cluster it is for each container that has a lease, on whichever node.
 //!
-//! A container's name with dots might be one of the world, so it is there only with the network's. An alias was given on purpose.
+//! A pod's dotted name could shadow a real DNS name, so it is listed only with the network's name appended. All other names
+//! were chosen by someone who controls the daemon.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -141,7 +142,7 @@ pub struct Resolvable<'a> {
     pub name: &'a Name,
     /// Its name, aliases, short id and host name.
     pub names: BTreeSet<String>,
-    /// Aliases with dots, which are found without the network's name too.
+    /// Dotted names that also resolve without the network's name.
     pub full_aliases: BTreeSet<String>,
     pub addresses: Addresses,
 }
@@ -154,6 +155,8 @@ pub fn resolvable<'a>(view: View<'a>, id: &NetworkId) -> Vec<Resolvable<'a>> {
 struct NetworkMember<'a> {
     id: &'a ContainerId,
     name: &'a Name,
+    /// Whether `name` resolves without the network's name.
+    has_bare_name: bool,
     aliases: &'a [Name],
     /// The host name, if it was given one. Leases have it among the aliases.
     hostname: Option<&'a str>,
@@ -170,8 +173,9 @@ impl<'a> NetworkMember<'a> {
         let names = [self.name].into_iter().chain(self.aliases).map(Name::to_string);
         let name = self.name;
         let addresses = self.addresses;
-        let full_aliases = self.aliases.iter().filter(|alias| has_dots(alias.as_str()));
-        let full_aliases = full_aliases.map(Name::to_string).collect();
+        let bare = self.aliases.iter().chain(self.has_bare_name.then_some(name)).map(Name::as_str);
+        let full_aliases =
+            bare.chain(self.hostname).filter(|name| has_dots(name)).map(str::to_owned).collect();
         let names = names.chain([self.id.short()]).chain(self.hostname.map(str::to_owned)).collect();
         Resolvable { name, names, full_aliases, addresses }
     }
@@ -185,6 +189,8 @@ fn members<'a>(view: View<'a>, id: &NetworkId, viewer: Option<&Container>) -> Ve
         let member = |lease: &'a super::shared::Lease| NetworkMember {
             id: &lease.container,
             name: &lease.container_name,
+            has_bare_name: !has_dots(lease.container_name.as_str())
+                || lease.aliases.contains(&lease.container_name),
             aliases: &lease.aliases,
             hostname: None,
             addresses: lease.addresses,
@@ -198,7 +204,8 @@ fn members<'a>(view: View<'a>, id: &NetworkId, viewer: Option<&Container>) -> Ve
         let id = container.shown_id();
         let name = &container.name;
         let hostname = container.given_hostname();
-        Some(NetworkMember { id, name, aliases, hostname, addresses: interface.granted() })
+        let has_bare_name = !has_dots(name.as_str()) || !container.is_pod() || aliases.contains(name);
+        Some(NetworkMember { id, name, has_bare_name, aliases, hostname, addresses: interface.granted() })
     };
     let members = view.local.endpoints_in(id).filter_map(|e| Some((e, view.member(e)?)));
     members.filter_map(member).collect()
@@ -209,11 +216,11 @@ fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>) -> String
     let mut text = String::new();
     for member in &members {
         for address in member.addresses.ips() {
-            if !has_dots(member.name.as_str()) {
+            if member.has_bare_name {
                 push_line(&mut text, address, member.name);
             }
             push_line(&mut text, address, format_args!("{}.{}", member.name, network.name));
-            for alias in member.aliases {
+            for alias in member.aliases.iter().filter(|alias| *alias != member.name) {
                 push_line(&mut text, address, alias);
                 push_line(&mut text, address, format_args!("{alias}.{}", network.name));
             }
@@ -222,7 +229,7 @@ fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>) -> String
     for member in &members {
         for address in member.addresses.ips() {
             push_line(&mut text, address, member.id.short());
-            if let Some(hostname) = member.hostname.filter(|name| !has_dots(name) && !member.has(name)) {
+            if let Some(hostname) = member.hostname.filter(|name| !member.has(name)) {
                 push_line(&mut text, address, hostname);
             }
         }
@@ -240,7 +247,9 @@ fn has_dots(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use vswitch_proto::command::{Attachment, Command, ContainerKind, ExtraHost, LabSpec, Settings};
+    use vswitch_proto::command::{
+        AdoptSpec, Attachment, Command, ContainerKind, ExtraHost, LabSpec, Runtime, Settings,
+    };
 
     use super::super::testing::{Lab, adopted, bridge, id32, pool, to};
     use super::*;
@@ -374,11 +383,14 @@ ff02::2 ip6-allrouters
     }
 
     #[test]
-    fn a_name_with_dots_is_one_of_its_network_and_an_alias_is_whole() {
+    fn a_pods_dotted_name_needs_the_name_of_the_network() {
         let mut lab = Lab::new();
         let network = lab.named("bridge");
         let wanted = Attachment { aliases: vec!["shop.example.test".parse().unwrap()], ..to(network) };
-        let c = lab.run("db.prod.svc.cluster.local", vec![wanted]).unwrap();
+        let ContainerKind::Adopted(spec) = adopted(1) else { panic!("it is adopted") };
+        let pod = ContainerKind::Adopted(AdoptSpec { runtime: Some(Runtime::Cni), ..spec });
+        let c = lab.container("db.prod.svc.cluster.local", pod, vec![wanted]).unwrap();
+        lab.start(c).unwrap();
         let text = hosts_file(View::alone(&lab.state), &c);
         let names = "172.17.0.2\tdb.prod.svc.cluster.local.bridge\n\
             172.17.0.2\tshop.example.test\n172.17.0.2\tshop.example.test.bridge\n";

@@ -32,6 +32,8 @@ pub fn a_container_finds_names_of_each_of_its_networks(hosts: &mut [Docker]) {
     for name in ["b1.blue", "r1.red"] {
         one.assert_pings("both", name);
     }
+    two.starts("b2.example", &["--net=blue"]);
+    one.wait_for_ping("both", "b2.example");
     // The qualified name uses this host's local name of the network.
     one.wait_for_ping("both", "r1.front");
     two.starts("r2", &["--net=red"]);

@@ -52,11 +52,10 @@ fn names_come_from_the_hosts_name_server() {
         assert_eq!(resolve(&site, "d", "ahosts", name), ["10.4.0.2".parse().unwrap()].into(), "{name}");
         assert_eq!(names.asked(name), [], "{name}");
     }
-    // A container hides a name of the world only by an alias.
+    // A container's dotted name and its aliases take precedence over real names.
     site.run("four.example", &["--net=four", "--network-alias=both.example"]);
     let own = ["10.4.0.4".parse().unwrap()];
-    assert_eq!(resolve(&site, "d", "ahosts", "four.example"), [SERVER[0]].into());
-    for name in ["four.example.four", "both.example", "both.example.four"] {
+    for name in ["four.example", "four.example.four", "both.example", "both.example.four"] {
         assert_eq!(resolve(&site, "d", "ahosts", name), own.into(), "{name}");
     }
 }

@@ -140,8 +140,14 @@ where
 {
     let control = change.control;
     let has_leases = !change.endpoints.is_empty();
+    let container = if let Some(Subject::Container(id)) = subject { Some(id) } else { None };
     let made = in_task(change, subject, make).await;
-    if made.is_err() && has_leases {
+    // A new lease lacks the implicit aliases, which should resolve as soon as the request is answered.
+    let has_implicit_aliases = || {
+        let state = control.state();
+        container.and_then(|id| state.container(&id)).is_some_and(|c| c.implicit_aliases().next().is_some())
+    };
+    if has_leases && (made.is_err() || has_implicit_aliases()) {
         settle_soon(control).await;
     }
     made

@@ -428,15 +428,9 @@ impl Settings {
     fn checked(self, container: ContainerId, name: &Option<Name>) -> BTreeMap<EndpointId, EngineEndpoint> {
         let attached = self.networks.unwrap_or_default().into_values();
         let endpoints = attached.filter_map(|attached| {
-            let given = attached.aliases.clone().unwrap_or_default();
             let names = attached.dns_names.or(attached.aliases);
-            let is_alias = |alias: &Name| {
-                // Newer engines list the host name too. With dots, it may be a name of the world, which only an alias replaces.
-                let is_given = || given.iter().any(|given| given == alias.as_str());
-                Some(alias) != name.as_ref()
-                    && *alias.as_str() != container.short()
-                    && (!alias.as_str().contains('.') || is_given())
-            };
+            let is_alias =
+                |alias: &Name| Some(alias) != name.as_ref() && *alias.as_str() != container.short();
             let aliases =
                 names.map(|names| names.iter().filter_map(|n| n.parse().ok()).filter(is_alias).collect());
             let addresses = [&attached.ipv4, &attached.ipv6].into_iter().filter_map(|ip| ip.parse().ok());
@@ -484,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_name_with_dots_is_no_alias() {
+    fn host_names_are_aliases() {
         let json = format!(
             r#"{{"Networks":{{"blue":{{"EndpointID":"{ID}","Aliases":["shop.example.test"],
                 "DNSNames":["c3","shop.example.test","777344ef4943","dbhost.example.test"]}},
@@ -496,7 +490,7 @@ mod tests {
         let aliases = found.values().map(|endpoint| endpoint.aliases.clone().unwrap());
         assert_eq!(
             aliases.flatten().map(|name| name.to_string()).collect::<Vec<_>>(),
-            ["shop.example.test", "dbhost"]
+            ["shop.example.test", "dbhost.example.test", "dbhost"]
         );
     }
 

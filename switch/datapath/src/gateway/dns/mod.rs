@@ -7,8 +7,8 @@
 //! The names of all networks of a container are resolved for it, whichever of their gateways it asks.
 //!
 //! # Names with dots
-//! These may be names of the world, which no container may hide by its name: below the network's own name only are they those
-//! of containers. An alias with dots is an exception, since it was given for this purpose. It has addresses only, so other
+//! A dotted name could shadow a real DNS name, so it resolves only below the network's own name, unless the tables list it as an
+//! alias. They do so for all dotted names except those of pods. An alias has addresses only, so other
 //! records are those of the world; and another server that is asked for it gives its own answer. Some engines have a resolver
 //! that passes queries on to such servers, and cannot ask the gateway first. For their containers it makes no difference which
 //! server is asked.
