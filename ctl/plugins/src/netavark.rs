@@ -194,15 +194,16 @@ fn create(input: &[u8]) -> Result<Value, String> {
 /// # Errors
 /// For a setting that networks of vswitch do not have.
 fn check_supported(podman: &PodmanNetwork) -> Result<(), String> {
-    let has_driver =
-        podman.ipam_options.iter().flatten().any(|(key, value)| key == "driver" && !value.is_empty());
+    // `host-local` describes what vswitch does, and `none` is what `podman network inspect` shows for its networks.
+    let ipam_driver = podman.ipam_options.as_ref().and_then(|options| options.get("driver"));
+    let has_other_ipam = ipam_driver.is_some_and(|name| !["", "host-local", "none"].contains(&name.as_str()));
     let unsupported = [
         (
             podman.network_interface.as_ref().is_some_and(|name| !name.is_empty()),
             "--interface-name",
             "there is no bridge on the host",
         ),
-        (has_driver, "--ipam-driver", "vswitch assigns the addresses"),
+        (has_other_ipam, "--ipam-driver", "vswitch assigns the addresses"),
         (
             podman.network_dns_servers.iter().flatten().next().is_some(),
             "--dns",

@@ -157,6 +157,11 @@ fn networks_of_podman_say_what_is_wrong() {
     );
     assert!(refused(&podman, &["--interface-name=br7", "blue"]).contains("--interface-name"));
     assert_says(&refused(&podman, &["-o", "vswitch.driver=macvlan", "red"]), &["macvlan"]);
+    assert_says(&refused(&podman, &["--ipam-driver=dhcp", "red"]), &["--ipam-driver"]);
+    for ipam in ["host-local", "none"] {
+        podman.does(&["network", "create", "-d", "vswitch", "--ipam-driver", ipam, &format!("with-{ipam}")]);
+    }
+    assert_eq!(podman.inspect_network("with-host-local").ipam.config.len(), 1);
     // An existing one is taken as it is.
     let created = ["network", "create", "-d", "vswitch", "-o", "vswitch.network=blue", "mine"];
     podman.does(&created);
