@@ -6,7 +6,7 @@ use core::net::{AddrParseError, IpAddr, Ipv6Addr, SocketAddr};
 use core::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 /// Default port for connections between nodes.
 pub const NODE_PORT: u16 = 7946;
@@ -27,6 +27,53 @@ pub fn canonical(prefix: IpNet) -> IpNet {
     let IpNet::V6(net) = prefix else { return prefix };
     let mapped = net.addr().to_ipv4_mapped().zip(net.prefix_len().checked_sub(MAPPED_PREFIX_LEN));
     mapped.and_then(|(ip, len)| Ipv4Net::new(ip, len).ok()).map_or(prefix, IpNet::V4)
+}
+
+/// A prefix in CIDR notation, as a user wrote it.
+///
+/// Unlike [`IpNet`], it refuses leading zeros in an IPv4 address, which some programs read as octal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Prefix(pub IpNet);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParsePrefixError {
+    #[error("invalid IP address syntax; expected a prefix such as 10.5.0.0/24")]
+    Malformed,
+    #[error("leading zeros are not allowed in {0}, because some programs read them as octal; remove them")]
+    LeadingZeros(String),
+}
+
+impl FromStr for Prefix {
+    type Err = ParsePrefixError;
+
+    fn from_str(text: &str) -> Result<Prefix, ParsePrefixError> {
+        let prefix = text.parse().map_err(|_| ParsePrefixError::Malformed)?;
+        let address = text.split('/').next().unwrap_or(text);
+        match address.parse::<IpAddr>() {
+            Ok(_) => Ok(Prefix(prefix)),
+            Err(_) if address.contains('.') => Err(ParsePrefixError::LeadingZeros(text.into())),
+            Err(_) => Err(ParsePrefixError::Malformed),
+        }
+    }
+}
+
+impl TryFrom<String> for Prefix {
+    type Error = ParsePrefixError;
+
+    fn try_from(text: String) -> Result<Prefix, ParsePrefixError> {
+        text.parse()
+    }
+}
+
+/// Deserializes a field of a request as a [`Prefix`].
+pub(crate) fn prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<IpNet, D::Error> {
+    Ok(Prefix::deserialize(deserializer)?.0)
+}
+
+/// Deserializes an optional field of a request as a [`Prefix`].
+pub(crate) fn optional_prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpNet>, D::Error> {
+    Ok(Option::<Prefix>::deserialize(deserializer)?.map(|prefix| prefix.0))
 }
 
 /// Address in the form `HOST[:PORT]`, with an IP address or a host name; an IPv6 address with a port is in
@@ -163,6 +210,17 @@ mod tests {
             assert_eq!(canonical(text.parse().unwrap()), plain.parse().unwrap(), "{text}");
         }
         assert_eq!("::ffff:10.8.0.1".parse::<HostPort>().unwrap().as_ip(), "10.8.0.1:7946".parse().ok());
+    }
+
+    #[test]
+    fn prefixes_with_leading_zeros_are_refused() {
+        for text in ["10.60.0.0/24", "0.0.0.0/0", "2001:0db8::/32", "::ffff:10.0.0.0/104"] {
+            assert_eq!(text.parse(), Ok(Prefix(text.parse().unwrap())));
+        }
+        for text in ["010.060.000.000/24", "10.0.00.0/24", "::ffff:010.0.0.0/104"] {
+            assert_eq!(text.parse::<Prefix>(), Err(ParsePrefixError::LeadingZeros(text.into())));
+        }
+        assert_eq!("10.0.0.0".parse::<Prefix>(), Err(ParsePrefixError::Malformed));
     }
 
     #[test]

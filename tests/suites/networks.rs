@@ -302,3 +302,23 @@ fn inspect_has_the_keys_of_docker() {
     let keys = "{{.Attachable}} {{.Ingress}} {{.ConfigOnly}} {{.ConfigFrom.Network}}| {{.Internal}}";
     assert_eq!(show(keys, "net"), "false false false | false\n");
 }
+
+#[test]
+fn prefixes_with_leading_zeros_are_refused() {
+    let lab = Lab::new();
+    for flag in [
+        "--subnet=010.060.000.000/24",
+        "--opt=vswitch.egress.allow=192.0.2.1,010.0.0.0/8",
+        "--opt=vswitch.egress.deny=010.0.0.0/8",
+        "--route=010.9.0.0/16=10.1.0.7",
+    ] {
+        for kind in ["--driver=bridge", "--driver=overlay", "--config-only"] {
+            let refused = lab.ctl(&["network", "create", kind, "--subnet=10.1.0.0/16", flag, "new"]);
+            assert!(refused.code != 0 && refused.stderr.contains("leading zeros"), "{flag}: {refused:?}");
+        }
+    }
+    let answer = lab.http("POST", "/v1/networks", r#"{"name":"new","pools":[{"subnet":"010.1.0.0/16"}]}"#);
+    assert!(answer.status == 400 && answer.body.contains("leading zeros"), "{answer:?}");
+    let pod = vswitch_tests::cni::Pod::new(&lab, "pod").with("subnet", "010.5.0.0/24".into());
+    assert!(pod.fails(&lab, "ADD", 7).contains("leading zeros"));
+}

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use vswitch_proto::address::Prefix;
 use vswitch_proto::id::Name;
 
 use crate::hosts::Copies;
@@ -158,6 +159,8 @@ impl Management {
         // With 'auto', the program that makes the network chooses the subnet.
         let given = |key: &str| texts.get(key).filter(|text| text.text != "auto");
         let network = address(given("network"), "name of a network")?;
+        // `Ipv4Net` alone would accept leading zeros.
+        address::<Prefix>(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?;
         Ok(Management {
             network: network.unwrap_or_else(|| "clab".parse().expect("it is a name")),
             ipv4: address(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?,

@@ -359,10 +359,12 @@ pub struct Event {
 /// Subnet and its reserved addresses, as used in requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
+    #[serde(deserialize_with = "crate::address::prefix")]
     pub subnet: IpNet,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::address::optional_prefix")]
     pub ip_range: Option<IpNet>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aux_addresses: BTreeMap<String, IpAddr>,

@@ -181,7 +181,7 @@ struct Raw {
     default_address_pool: Option<Vec<AddressPool>>,
     /// Gateway address and prefix length of the network bridge, when it is made at the first start
     #[arg(long, value_name = "IP/LENGTH", env = "VSWITCH_BIP")]
-    bip: Option<IpNet>,
+    bip: Option<vswitch_proto::address::Prefix>,
     /// Addresses and prefixes that no container may reach through its gateway; may be given several times
     #[arg(long, value_name = "CIDR[,CIDR...]", env = "VSWITCH_EGRESS_DENY", value_delimiter = ',')]
     egress_deny: Option<Vec<Destination>>,
@@ -675,6 +675,9 @@ pub(super) mod tests {
             (&["--workers", "0"][..], None, "workers is 0"),
             (&["--mtu", "70000"], None, "mtu is 70000"),
             (&["--bip", "10.0.0.0/24"], None, "bip is 10.0.0.0/24"),
+            (&[], Some("bip = \"010.0.0.1/24\""), "leading zeros"),
+            (&[], Some("egress-deny = [\"010.0.0.0/8\"]"), "leading zeros"),
+            (&[], Some("default-address-pool = [\"base=010.0.0.0/16,size=24\"]"), "not an address pool"),
             (&["--bip", "fd00::1/64"], None, "bip is fd00::1/64"),
             (&[], Some("default-address-pool = [\"base=10.0.0.1/8,size=24\"]"), "did you mean 10.0.0.0/8?"),
             (&[], Some("default-address-pool = [\"base=10.0.0.0/16,size=8\"]"), "the size 8 does not fit"),

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use vswitch_datapath::gateway::egress::{self, Egress};
-use vswitch_proto::address;
+use vswitch_proto::address::{self, ParsePrefixError, Prefix};
+use vswitch_proto::command::ROUTE_OPTION;
 
 use super::{Network, Rejected, VXLAN_REMOTE_OPTION};
 
@@ -66,6 +67,23 @@ pub fn spell_alike(options: &mut BTreeMap<String, String>) {
             .map(|text| plain(text).unwrap_or_else(|| text.into()))
             .collect::<Vec<_>>()
             .join(",");
+    }
+}
+
+/// Checks that no prefix in the options of a new network has leading zeros. Stored networks may have them, so `apply` accepts them.
+pub fn check_prefix_options(options: &BTreeMap<String, String>) -> Result<(), String> {
+    for option in [EGRESS_ALLOW_OPTION, EGRESS_DENY_OPTION, ROUTE_OPTION] {
+        let mut words = options.get(option).into_iter().flat_map(|value| value.split([',', '=']));
+        words.try_for_each(check_no_leading_zeros).map_err(|error| format!("invalid {option}: {error}"))?;
+    }
+    Ok(())
+}
+
+/// Checks that a text is not a prefix with leading zeros. Other mistakes are left to [`prefix`].
+pub fn check_no_leading_zeros(text: &str) -> Result<(), ParsePrefixError> {
+    match text.trim().parse::<Prefix>() {
+        Err(error @ ParsePrefixError::LeadingZeros(_)) => Err(error),
+        Ok(_) | Err(ParsePrefixError::Malformed) => Ok(()),
     }
 }
 

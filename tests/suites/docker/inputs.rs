@@ -167,6 +167,8 @@ const NETWORKS: &[Input] = &[
     by_docker_only(&["--subnet=10.81.0.9/24"], HOST_BITS).until_docker(25),
     refused(&["--subnet=10.81.0.0/24", "--gateway=10.82.0.1"]),
     refused(&["--subnet=10.81.0.0"]),
+    refused(&["--subnet=010.060.000.000/24"]),
+    refused(&["--subnet=10.81.0.0/24", "--ip-range=10.81.0.064/26"]),
     refused(&["--subnet=10.81.0.0/24", "--internal=yes"]),
     refused(&["--subnet=10.81.0.0/24", "--label=a b=c"]),
     refused(&["default"]),

@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
-use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use vswitch_proto::address;
+use vswitch_proto::address::{self, Prefix};
 use vswitch_proto::api::{NetworkCreate, Pool};
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, Rate};
 use vswitch_proto::id::{MacAddr, Name};
@@ -228,9 +227,9 @@ fn network(keys: &mut Keys, name: &str) -> Result<(NetworkCreate, bool, Vec<&'st
         create.options.insert(MTU_OPTION.into(), mtu.to_string());
     }
     let gateway = keys.take("gateway")?;
-    let ip_range = keys.take("ipRange")?;
-    match keys.take::<IpNet>("subnet")? {
-        Some(subnet) => {
+    let ip_range = keys.take("ipRange")?.map(|Prefix(range)| range);
+    match keys.take("subnet")? {
+        Some(Prefix(subnet)) => {
             create.pools.push(Pool { subnet, gateway, ip_range, aux_addresses: BTreeMap::new() });
         }
         None if gateway.is_some() || ip_range.is_some() => {
@@ -241,7 +240,7 @@ fn network(keys: &mut Keys, name: &str) -> Result<(NetworkCreate, bool, Vec<&'st
         }
         None => {}
     }
-    if let Some(subnet) = keys.take::<IpNet>("subnet6")? {
+    if let Some(Prefix(subnet)) = keys.take("subnet6")? {
         create.ipv6 = true;
         create.pools.push(Pool { subnet, gateway: None, ip_range: None, aux_addresses: BTreeMap::new() });
     }

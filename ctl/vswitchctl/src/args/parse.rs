@@ -72,10 +72,10 @@ impl FromStr for Ip {
 pub struct Subnet(pub IpNet);
 
 impl FromStr for Subnet {
-    type Err = ipnet::AddrParseError;
+    type Err = address::ParsePrefixError;
 
-    fn from_str(text: &str) -> Result<Subnet, ipnet::AddrParseError> {
-        text.parse().map(|subnet| Subnet(address::canonical(subnet)))
+    fn from_str(text: &str) -> Result<Subnet, address::ParsePrefixError> {
+        text.parse().map(|address::Prefix(subnet)| Subnet(address::canonical(subnet)))
     }
 }
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::Deserialize;
 use vswitch_proto::address::canonical;
-use vswitch_state::egress::{self, Mistake};
+use vswitch_state::egress;
 
 /// Address or prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -13,10 +13,11 @@ use vswitch_state::egress::{self, Mistake};
 pub(super) struct Destination(pub(super) IpNet);
 
 impl FromStr for Destination {
-    type Err = Mistake;
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Destination, Mistake> {
-        egress::prefix(text).map(|prefix| Destination(canonical(prefix)))
+    fn from_str(text: &str) -> Result<Destination, String> {
+        egress::check_no_leading_zeros(text).map_err(|error| error.to_string())?;
+        egress::prefix(text).map(|prefix| Destination(canonical(prefix))).map_err(|error| error.to_string())
     }
 }
 

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 use serde::Deserialize;
-use vswitch_proto::address::canonical;
+use vswitch_proto::address::{Prefix, canonical};
 
 use super::{ConfigError, Raw};
 
@@ -25,7 +25,7 @@ impl FromStr for AddressPool {
         let mut size = None;
         for field in text.split(',') {
             match field.split_once('=') {
-                Some(("base", value)) => base = value.parse::<IpNet>().ok().map(canonical),
+                Some(("base", value)) => base = value.parse().ok().map(|Prefix(base)| canonical(base)),
                 Some(("size", value)) => size = value.parse::<u8>().ok(),
                 _ => return Err(format!("{field:?} is neither base=PREFIX nor size=LENGTH")),
             }
@@ -48,7 +48,7 @@ impl FromStr for AddressPool {
 
 /// The address of the gateway of the default network, with the prefix length of its subnet.
 pub(super) fn bip(raw: &Raw) -> Result<Option<IpNet>, ConfigError> {
-    let Some(bip) = raw.bip else { return Ok(None) };
+    let Some(Prefix(bip)) = raw.bip else { return Ok(None) };
     let is_host = match bip {
         IpNet::V4(net) => {
             (8..=30).contains(&net.prefix_len())

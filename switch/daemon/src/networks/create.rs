@@ -14,7 +14,7 @@ use crate::host::allocator::Allocator;
 use crate::host::drivers;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
 use vswitch_state::configuration::{CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION};
-use vswitch_state::egress::spell_alike;
+use vswitch_state::egress::{check_prefix_options, spell_alike};
 use vswitch_state::{Rejected, default_pools};
 
 /// Attempts to choose a subnet for a network that asks for none.
@@ -22,6 +22,7 @@ const CHOICES: usize = 8;
 
 pub async fn create(change: Change<'_>, request: NetworkCreate) -> Result<Created, Error> {
     let control = change.control;
+    check_prefix_options(&request.options).map_err(|message| error(ErrorKind::Invalid, message))?;
     let mut request = configuration::resolve(request, &control.state())?;
     spell_alike(&mut request.options);
     let kind = kind(&request)?;

@@ -24,7 +24,7 @@ use crate::control::order::Subject;
 use crate::endpoints::owned::report_reclaimed;
 use crate::networks::reclaim::remove_with_endpoints;
 use crate::shared::random_request_id;
-use vswitch_state::egress::spell_alike;
+use vswitch_state::egress::{check_prefix_options, spell_alike};
 use vswitch_state::plan::Settings;
 use vswitch_state::{Network, Pool, Snapshot};
 
@@ -35,6 +35,7 @@ pub async fn create(
     mut request: docker::CreateNetwork,
     until: Instant,
 ) -> Result<Answer, Error> {
+    check_prefix_options(&request.options.generic).map_err(invalid)?;
     spell_alike(&mut request.options.generic);
     let kind = take_kind(&mut request)?;
     let bound = request.options.generic.get(NETWORK_OPTION).map(|name| parse_name(name)).transpose()?;
