@@ -258,6 +258,16 @@ fn a_runtime_chooses_addresses_names_and_ports() {
     };
     assert_eq!(podman.does(&lab, "ADD")["ips"][0]["address"], "10.5.0.78/24");
     assert_eq!(lab.ok(&["ps", "--filter=name=old", "--format={{.Owner}}"]), "podman\n");
+    let lower = Pod { arguments: "ip=10.5.0.9;mac=02:00:00:00:00:09".into(), ..Pod::new(&lab, "lower") };
+    let args = json!({ "cni": { "ips": ["10.5.0.10"], "mac": "02:00:00:00:00:10" } });
+    for (pod, address, mac) in [
+        (lower, "10.5.0.9/24", "02:00:00:00:00:09"),
+        (Pod::new(&lab, "args").with("args", args), "10.5.0.10/24", "02:00:00:00:00:10"),
+    ] {
+        let added = pod.does(&lab, "ADD");
+        assert_eq!(added["ips"][0]["address"], address);
+        assert_eq!(added["interfaces"][0]["mac"], mac);
+    }
 }
 
 #[test]

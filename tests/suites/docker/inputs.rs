@@ -106,6 +106,8 @@ const RUN: &[Input] = &[
     taken(&["--dns=::ffff:192.0.2.53", "--dns= 192.0.2.54"], "grep ^nameserver /etc/resolv.conf"),
     refused(&["--dns=10.1"]),
     refused(&["--dns="]),
+    refused(&["--dns-search=a.example,b.example"]),
+    refused(&["--dns-search=a.example;b.example"]),
     taken(&["-eE1=a=b", "-eE2=", "-eE3", "-eE4=\u{fc} "], "env | grep ^E[1-4] | sort"),
     refused(&["-e", ""]),
     taken(&["--env-file=/tmp/in/bom"], "env | grep ^B[1-4] | sort | od -c"),

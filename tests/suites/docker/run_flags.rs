@@ -38,6 +38,7 @@ fn flags_of_run_mean_the_same_in_docker_and_in_the_lab_runner() {
         (vec!["-v", "/tmp/data:/data/deep"], "cat /data/deep/file; ls /data"),
         (vec!["--mount", "type=bind,source=/tmp/data,target=/m,readonly"], "cat /m/file; >/m/x || echo ro"),
         (vec!["--hostname=www", "--domainname=a.example"], "hostname; cat /proc/sys/kernel/domainname"),
+        (vec!["--hostname=my_host"], "hostname"),
         // The name of a container has hexadecimal digits only.
         (vec!["--add-host=sql:192.0.2.7", "--add-host=sql6:2001:db8::7"], "grep sql /etc/hosts"),
         (vec!["--dns=192.0.2.53", "--dns-search=a.example", "--dns-option=ndots:1"], resolver),

@@ -147,7 +147,8 @@ impl Config {
         };
         let runtime = keys.take::<Map<String, Value>>("runtimeConfig")?.unwrap_or_default();
         let mut runtime = Keys { place: "runtimeConfig.", left: runtime };
-        let settings = RuntimeConfig::parse(&mut runtime, &name)?;
+        let mut settings = RuntimeConfig::parse(&mut runtime, &name)?;
+        settings.add_config_arguments(keys.left.get("args"))?;
         if addresses == Addresses::Own {
             // Runtimes give what the capabilities in the file ask for. Those for other plugins are theirs.
             runtime.end()?;
@@ -173,7 +174,6 @@ impl Config {
         if !is_removal {
             check_others(&addresses, keys, ipam)?;
         }
-        let runtime = settings;
         Ok(Config {
             version,
             name,
@@ -183,7 +183,7 @@ impl Config {
             has_host,
             absent,
             addresses,
-            runtime,
+            runtime: settings,
             dns,
             previous,
             valid,
@@ -304,15 +304,29 @@ impl RuntimeConfig {
         Ok(config)
     }
 
-    /// Adds what a runtime gives in `CNI_ARGS` (CNI's conventions, "CNI_ARGS"): `IP` and `MAC`. Others have no effect.
+    /// Adds `IP` and `MAC` of `CNI_ARGS` (CNI's conventions, "CNI_ARGS"), in upper or lower case. Other arguments are ignored.
     pub(super) fn add_arguments(&mut self, arguments: &BTreeMap<String, String>) -> Result<(), Failure> {
-        for text in arguments.get("IP").into_iter().flat_map(|addresses| addresses.split(',')) {
-            self.add_address("IP in CNI_ARGS", text)?;
+        for (key, text) in arguments {
+            let place = format!("{key} in CNI_ARGS");
+            if key.trim().eq_ignore_ascii_case("IP") {
+                text.split(',').try_for_each(|address| self.add_address(&place, address))?;
+            } else if key.trim().eq_ignore_ascii_case("MAC") {
+                let invalid = |error| Failure::config(format!("{place} is {text:?}: {error}"));
+                self.mac = Some(text.parse().map_err(invalid)?);
+            }
         }
-        if let Some(text) = arguments.get("MAC") {
-            let invalid = |error| Failure::config(format!("MAC in CNI_ARGS is {text:?}: {error}"));
-            self.mac = Some(text.parse().map_err(invalid)?);
+        Ok(())
+    }
+
+    /// Adds `ips` and `mac` of `args.cni` in the configuration (CNI's conventions, "args in network config"). As in the reference
+    /// plugins, `runtimeConfig.mac` takes precedence.
+    fn add_config_arguments(&mut self, args: Option<&Value>) -> Result<(), Failure> {
+        let Some(cni) = args.and_then(|args| args["cni"].as_object()) else { return Ok(()) };
+        let mut keys = Keys { place: "args.cni.", left: cni.clone() };
+        for text in keys.take::<Vec<String>>("ips")?.unwrap_or_default() {
+            self.add_address("args.cni.ips", &text)?;
         }
+        self.mac = self.mac.or(keys.take("mac")?);
         Ok(())
     }
 

@@ -35,7 +35,7 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "IP")]
     dns: Vec<Ip>,
     /// Set a DNS option
-    #[arg(long = "dns-option", alias = "dns-opt", value_name = "OPTION")]
+    #[arg(long = "dns-option", alias = "dns-opt", value_name = "OPTION", value_delimiter = ',')]
     dns_options: Vec<String>,
     /// Set a DNS search domain; '.' for none
     #[arg(long, value_name = "DOMAIN")]

@@ -201,7 +201,7 @@ fn check(request: &api::Run) -> Result<(), Error> {
     }
     if let Some(hostname) = request.hostname.as_deref().filter(|name| !is_hostname(name)) {
         return invalid(format!(
-            "{hostname:?} is not a host name; it takes letters, digits, '.' and '-', at most 63 characters"
+            "{hostname:?} is not a host name; it takes letters, digits, '.', '_' and '-', at most 63 characters"
         ));
     }
     if request.networks.iter().any(|network| !network.endpoint.routes.is_empty()) {
@@ -220,9 +220,9 @@ fn check(request: &api::Run) -> Result<(), Error> {
 }
 
 /// Whether a name is a host name by RFC 1123 section 2.1, and no longer than a label, so that it is one word in
-/// /etc/hosts.
+/// /etc/hosts. Underscores are allowed too, as in Docker.
 fn is_hostname(name: &str) -> bool {
-    let allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'.';
+    let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
     let edges = [name.bytes().next(), name.bytes().last()];
     name.len() <= 63
         && name.bytes().all(allowed)
@@ -263,9 +263,9 @@ mod tests {
         assert!(run(|r| r.command = vec!["a\0".into()]).is_err());
         assert!(run(|r| r.workdir = Some("tmp".into())).is_err());
         assert!(run(|r| r.rootfs = Some("dir".into())).unwrap_err().contains("not absolute"));
-        for bad in ["", "-a", "a-", "a_b", "a b", &"x".repeat(64)] {
+        for bad in ["", "-a", "a-", "a,b", "a b", &"x".repeat(64)] {
             assert!(!is_hostname(bad), "{bad}");
         }
-        assert!(is_hostname("web-1.lab"));
+        assert!(is_hostname("web-1.lab") && is_hostname("my_host"));
     }
 }

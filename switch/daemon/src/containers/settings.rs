@@ -206,6 +206,10 @@ fn check_resolver(settings: &Settings) -> Result<(), Error> {
     }
     let is_word =
         |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control());
+    let is_separator = |c: char| c.is_ascii_punctuation() && !matches!(c, '.' | '-' | '_');
+    if let Some(domain) = dns.search.iter().find(|domain| domain.contains(is_separator)) {
+        return refuse(format!("{domain:?} is not a valid domain; give --dns-search once for each domain"));
+    }
     let mut words =
         settings.extra_hosts.iter().map(|extra| &extra.name).chain(&dns.search).chain(&dns.options);
     match words.find(|word| !is_word(word)) {
