@@ -24,7 +24,7 @@ fn wait_for(lab: &Lab, command: &str, texts: &[&str]) -> String {
     eventually(&format!("{command} tells {texts:?}"), || {
         let shown = lab.ctl(&[command]);
         let found = shown.stdout.lines().find(|line| texts.iter().all(|text| line.contains(text)));
-        let is_problem = shown.stdout.contains("\nProblems:\n");
+        let is_problem = ["\nProblems:\n", "\nNot checked:\n"].iter().any(|part| shown.stdout.contains(part));
         ensure!(shown.code == i32::from(is_problem), "{shown:?}");
         found.map(str::to_owned).ok_or_else(|| anyhow::anyhow!("{shown:?}"))
     })
@@ -406,8 +406,10 @@ fn nodes_that_do_not_answer_hide_no_others() {
         let mut wanted: Vec<String> = (0..10).map(|index| format!("host{index}")).collect();
         wanted.sort();
         assert_eq!(answered, wanted, "{shown:?}");
-        let told = [shown.stdout.as_str(), &shown.stderr].concat();
-        silent.iter().for_each(|index| assert!(told.contains(&format!("node host{index} ")), "{shown:?}"));
+        assert!(shown.code == 1 && !shown.stdout.contains("No problems"), "{shown:?}");
+        silent
+            .iter()
+            .for_each(|index| assert!(shown.stdout.contains(&format!("node host{index} ")), "{shown:?}"));
     }
 }
 

@@ -129,7 +129,7 @@ pub enum Command {
     #[command(
         after_help = "The states of the nodes are compared with each other, and with the interfaces, addresses, routes and names \
 in running containers, the tables of the workers, and those of the fast path. Nothing is changed. The exit code is 1 if something \
-differs.\n\n\
+differs or could not be checked.\n\n\
 Fields of templates: {{.nodes}} {{range .findings}}{{.node}} {{.severity}} {{.message}}{{end}} {{.unseen}}\n\n\
 Example: vswitchctl verify --format json"
     )]
@@ -137,8 +137,8 @@ Example: vswitchctl verify --format json"
     /// Find what keeps containers from reaching each other, and what helps
     #[command(
         after_help = "All nodes send datagrams of several lengths to each other as they do for containers, look at themselves, and tell \
-frames that were dropped in the last minute. Nothing is changed. It takes a few seconds. The exit code is 1 if something does not work, \
-and 0 for warnings.\n\n\
+frames that were dropped in the last minute. Nothing is changed. It takes a few seconds. The exit code is 1 if something does not work \
+or could not be checked, and 0 for warnings.\n\n\
 Fields of templates: {{.nodes}} {{range .findings}}{{.node}} {{.severity}} {{.message}}{{end}} {{.unseen}}\n\n\
 Example: vswitchctl doctor"
     )]

@@ -5,27 +5,31 @@ use vswitch_proto::id::Name;
 
 use crate::args::DiagnosisArgs;
 use crate::client::{Call, Client};
-use crate::failure::{FAILED, Failure, print, warn};
+use crate::failure::{FAILED, Failure, print};
 use crate::listing::show;
 
-/// Prints what `GET /v1/PATH` finds. The exit code is 1 if something does not work.
+/// Prints what `GET /v1/PATH` finds. The exit code is 1 if something does not work or could not be checked.
 pub async fn execute(client: &Client, path: &str, args: DiagnosisArgs) -> Result<u8, Failure> {
     let found: Diagnosis = client.fetch(Call::get(&[path])).await?;
     print(show(args.format.as_ref(), &found, for_people)?)?;
-    if args.format.is_none() {
-        found.unseen.iter().for_each(warn);
-    }
     let is_error = |finding: &Finding| finding.severity == Severity::Error;
-    Ok(if found.findings.iter().any(is_error) { FAILED } else { 0 })
+    Ok(if found.findings.iter().any(is_error) || !found.unseen.is_empty() { FAILED } else { 0 })
 }
 
 fn for_people(found: &Diagnosis) -> String {
     let names: Vec<&str> = found.nodes.iter().map(Name::as_str).collect();
     let [problems, warnings] = [Severity::Error, Severity::Warning].map(|kind| lines(&found.findings, kind));
-    let problems =
-        if problems.is_empty() { "No problems.\n".into() } else { format!("Problems:\n{problems}") };
-    let warnings = if warnings.is_empty() { warnings } else { format!("Warnings:\n{warnings}") };
-    format!("Nodes: {}\n{problems}{warnings}", names.join(", "))
+    let unseen: String = found.unseen.iter().map(|line| format!("  - {line}\n")).collect();
+    let mut text = format!("Nodes: {}\n", names.join(", "));
+    if problems.is_empty() && unseen.is_empty() {
+        text.push_str("No problems.\n");
+    }
+    for (heading, lines) in [("Problems", problems), ("Not checked", unseen), ("Warnings", warnings)] {
+        if !lines.is_empty() {
+            text.push_str(&format!("{heading}:\n{lines}"));
+        }
+    }
+    text
 }
 
 /// One line for each message, with all nodes that it is about.
@@ -72,5 +76,7 @@ mod tests {
         );
         found.findings.clear();
         assert_eq!(for_people(&found), "Nodes: one, two\nNo problems.\n");
+        found.unseen.push("node three took too long".into());
+        assert_eq!(for_people(&found), "Nodes: one, two\nNot checked:\n  - node three took too long\n");
     }
 }

@@ -202,7 +202,9 @@ async fn look(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagno
     let (inside, unseen) = look_inside(host, expected_containers(daemon, &seen, &tables), deadline).await;
     messages.extend(inside);
     let reading = Arc::clone(daemon);
-    messages.extend(blocking(move || missing_names(&reading, &seen, deadline)).await);
+    let (missing, unread) = blocking(move || missing_names(&reading, &seen, deadline)).await;
+    messages.extend(missing);
+    let unseen = unseen.max(unread);
     let name = daemon.cluster.name();
     let finding = |message| Finding { node: Some(name.clone()), severity: Severity::Error, message };
     let findings = messages.into_iter().map(finding).collect();
@@ -269,12 +271,18 @@ fn outdated_programs(daemon: &Daemon, seen: &Snapshot, wanted: &Tables) -> Vec<S
     ports.chain(far).map(outdated).collect()
 }
 
-/// Compares the names files of the containers, as many as there is time for. They may have further lines.
-fn missing_names(daemon: &Daemon, seen: &Snapshot, deadline: Instant) -> Vec<String> {
+/// Compares the names files of the containers, as many as there is time for. They may have further lines. Also returns
+/// the number of files that were not compared.
+fn missing_names(daemon: &Daemon, seen: &Snapshot, deadline: Instant) -> (Vec<String>, usize) {
     let view = seen.view();
     let mut files = HostsFiles::new(view);
     let running = seen.local.containers().filter(|c| c.is_lab() && c.phase == Phase::Running);
-    let missing = running.take_while(|_| Instant::now() < deadline).filter_map(|container| {
+    let mut unread = 0;
+    let missing = running.filter_map(|container| {
+        if Instant::now() >= deadline {
+            unread += 1;
+            return None;
+        }
         let path = daemon.container_dir(&container.id).join("hosts");
         let written = fs::read(&path).ok()?;
         let (told, remedy) =
@@ -282,7 +290,7 @@ fn missing_names(daemon: &Daemon, seen: &Snapshot, deadline: Instant) -> Vec<Str
         let remedy = remedy.unwrap_or_else(|| restart(container));
         Some(format!("{}: its /etc/hosts lacks {told}: {remedy}", container.name))
     });
-    missing.collect()
+    (missing.collect(), unread)
 }
 
 /// Lines that a names file lacks, and the command that adds them: the container sees the same file.
