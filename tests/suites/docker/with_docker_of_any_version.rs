@@ -70,6 +70,27 @@ fn what_a_lost_engine_has_left_can_be_removed() {
 }
 
 #[test]
+fn a_container_cannot_be_in_networks_with_overlapping_subnets() {
+    let docker = Docker::new();
+    docker.ok(&["network", "create", "--subnet=10.7.0.0/24", "ours"]);
+    docker.does(&["network", "create", "-d", "vswitch", "--subnet=10.7.0.0/16", "theirs"]);
+    docker.ok_again(&["network", "inspect", "theirs"]);
+    docker.run_idle("running", &["--net=ours"]);
+    docker.ok(&["create", "--name=created", "--net=ours"]);
+    docker.sh("ip netns add space");
+    for command in [
+        &["network", "connect", "theirs", "running"][..],
+        &["network", "connect", "theirs", "created"],
+        &["run", "--net=ours", "--net=theirs", "--", "true"],
+        &["adopt", "--netns=/run/netns/space", "--net=ours", "--net=theirs", "--name=adopted"],
+    ] {
+        let parts = ["network ours (10.7.0.0/24) and network theirs (10.7.0.0/16)", "--subnet"];
+        assert_says(&docker.fails(command, 4), &parts);
+    }
+    assert!(docker.inspect_network("theirs").containers.is_empty());
+}
+
+#[test]
 fn containers_of_an_engine_are_captured_and_impaired() {
     let docker = Docker::new();
     a_capture_has_what_a_container_with_less_processor_time_sends(&docker);

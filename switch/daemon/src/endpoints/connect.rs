@@ -23,7 +23,8 @@ use crate::host::drivers::DriverError;
 use crate::host::{blocking, routes};
 use crate::shared::{error, find_container, lookup_failed, random_bytes, random_request_id, rejected};
 use vswitch_runtime::files;
-use vswitch_state::{Endpoint, LookupError, Network, State};
+use vswitch_state::default_pools::overlapping;
+use vswitch_state::{Endpoint, LookupError, Network, State, View};
 
 /// Longest name that a client has for a network, bytes.
 const ORIGIN_BYTES_MAX: usize = 255;
@@ -145,6 +146,31 @@ fn check_connection(network: &Network) -> Result<(), Error> {
     Err(error(ErrorKind::Conflict, message))
 }
 
+/// Checks that a container's new network overlaps with none of its others. Networks of a Docker engine, and overlay networks that
+/// were created on another node, can overlap with local ones.
+fn check_subnets(
+    view: View<'_>,
+    container: &Name,
+    others: &[Attachment],
+    new: &Attachment,
+) -> Result<(), Error> {
+    let network_of =
+        |attachment: &Attachment| view.network(&attachment.network).filter(|_| !attachment.is_bare);
+    let subnets = |network: &Network| network.pools.iter().map(|pool| pool.subnet).collect::<Vec<_>>();
+    let Some(network) = network_of(new) else { return Ok(()) };
+    for other in others.iter().filter_map(network_of).filter(|other| other.id != network.id) {
+        if let Some((subnet, other_subnet)) = overlapping(&subnets(network), &subnets(other)) {
+            let message = format!(
+                "{container} cannot be in both network {} ({other_subnet}) and network {} ({subnet}), because their subnets \
+                 overlap; create one of them again with another --subnet",
+                other.name, network.name
+            );
+            return Err(error(ErrorKind::Conflict, message));
+        }
+    }
+    Ok(())
+}
+
 fn random_mac() -> MacAddr {
     let [first, rest @ ..]: [u8; 6] = random_bytes();
     let [b, c, d, e, f] = rest;
@@ -181,6 +207,9 @@ async fn forget_routes(control: &Control, id: ContainerId, interface: Option<&In
 pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment) -> Result<Warned, Error> {
     let control = &turn.control;
     let network = attachment.network;
+    if let Some(found) = control.state().container(&container) {
+        check_subnets(control.snapshot().view(), &found.name, &found.attachments, &attachment)?;
+    }
     note_networks(control, std::slice::from_ref(&attachment)).await?;
     let undo = Command::Disconnect { container, network };
     let endpoint = turn.endpoint(&network);
@@ -219,6 +248,7 @@ pub async fn attachments(
     let mut attachments = Vec::with_capacity(networks.len());
     for RunNetwork { network, endpoint } in networks {
         let attachment = attachment(change, &network, endpoint).await?;
+        check_subnets(change.control.snapshot().view(), name, &attachments, &attachment)?;
         if attachment.scope == Scope::Cluster {
             change.lease(container, name, &attachment, None).await?;
         }
