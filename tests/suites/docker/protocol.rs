@@ -48,6 +48,39 @@ fn unexpected_calls_are_answered_and_change_nothing() {
     docker.clears();
 }
 
+/// The engine never lists a network that was created by direct calls, so the daemon takes it for forgotten.
+#[test]
+fn a_refused_network_does_not_replace_a_forgotten_one() {
+    let docker = Docker::with(&["--docker-grace-s=600"]);
+    let pool = json!({"AddressSpace": "vswitch", "Pool": "10.7.0.0/24", "SubPool": "", "V6": false});
+    docker.call("/IpamDriver.RequestPool", &pool.to_string());
+    assert_eq!(docker.call("/NetworkDriver.CreateNetwork", &create_network()), json!({}));
+    let create = |flags: &[&str]| {
+        docker.docker(
+            &[&["network", "create", "-d", "vswitch", "--subnet=10.7.0.0/24"], flags, &["new"]].concat(),
+        )
+    };
+    let exists = || docker.ctl(&["network", "inspect", NETWORK]).code == 0;
+    // A second network, created later, shows when the daemon regards both as forgotten.
+    let later = create_network().replace(NETWORK, ENDPOINT).replace("10.7.", "10.8.");
+    assert_eq!(docker.call("/NetworkDriver.CreateNetwork", &later), json!({}));
+    let replace_later =
+        || docker.docker(&["network", "create", "-d", "vswitch", "--subnet=10.8.0.0/24", "later"]);
+    wait_until("the networks count as forgotten", replace_later, |made| made.code == 0);
+    for ipam in ["--ipam-driver=default", "--ipam-driver=vswitch"] {
+        for (option, told) in
+            [("vswitch.egres=off", "vswitch.egres"), ("vswitch.route=10.9.0.0/16=10.1.0.1", "no subnet")]
+        {
+            assert_says(&create(&[ipam, "-o", option]).stderr, &[told]);
+            assert!(exists(), "{ipam} {option}");
+        }
+    }
+    assert_eq!(create(&["--ipam-driver=vswitch"]).code, 0);
+    assert!(!exists());
+    docker.starts("c1", &["--net=new"]);
+    docker.assert_pings("c1", "10.7.0.1");
+}
+
 fn the_same_call_twice_is_answered_the_same(docker: &Docker) {
     let create_endpoint = json!({
         "NetworkID": NETWORK, "EndpointID": ENDPOINT, "Options": null,

@@ -104,9 +104,6 @@ pub(super) fn parse_name(name: &str) -> Result<Name, Error> {
 pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Result<Answer, Error> {
     in_turn(Change::new(control), Some(Subject::Subnets), move |turn| async move {
         let control = &turn.control;
-        if let Some(subnet) = request.pool {
-            take_subnets_from_forgotten(control, &[subnet]).await?;
-        }
         let seen = control.snapshot();
         let mut occupied = subnets::routes().await;
         let chosen = match request.pool {
@@ -114,6 +111,8 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
             None => subnets::for_engine(&control.daemon.config, &seen, request.v6, &occupied)?,
         };
         occupied.extend(seen.shared.networks().flat_map(|n| &n.pools).map(|pool| pool.subnet));
+        // An existing pool can be used again. Its network, if forgotten, is removed once the new one has been checked.
+        let new_subnet = request.pool.filter(|subnet| seen.local.address_pool(subnet).is_none());
         let request = DockerChange::RequestPool {
             subnet: request.pool.or(chosen),
             ip_range: request.sub_pool,
@@ -121,6 +120,7 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
             occupied,
             seed: random_bytes(),
         };
+        take_subnets_from_forgotten(control, new_subnet.as_slice(), &request).await?;
         match propose(control, turn.id, request).await?.0 {
             Applied::PoolGiven { subnet } => {
                 Ok(Answer::Pool(Pool { id: PoolId::Local(subnet).to_string(), subnet }))

@@ -6,7 +6,8 @@ use ipnet::IpNet;
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
 use vswitch_proto::command::{
-    CreateNetwork, DockerChange, DockerNetwork, Driver, NetworkKind, PoolRequest, Scope, SharedChange,
+    CreateNetwork, DockerChange, DockerNetwork, Driver, Envelope, NetworkKind, PoolRequest, Scope,
+    SharedChange,
 };
 use vswitch_proto::docker::{
     self, ADDRESS_SPACE, Answer, IpamData, NETWORK_OPTION, NO_ADDRESS_SPACE, WIRE_OPTION,
@@ -23,10 +24,10 @@ use crate::control::commit::commit;
 use crate::control::order::Subject;
 use crate::endpoints::owned::report_reclaimed;
 use crate::networks::reclaim::remove_with_endpoints;
-use crate::shared::random_request_id;
+use crate::shared::{random_request_id, rejected};
 use vswitch_state::egress::{check_prefix_options, spell_alike};
 use vswitch_state::plan::Settings;
-use vswitch_state::{Network, Pool, Snapshot};
+use vswitch_state::{Network, Pool, Snapshot, State};
 
 /// Makes a network for the engine: one of this node, or a binding to one of the cluster, which is made first if it is absent.
 /// Afterwards all nodes know of the binding, if the cluster answers.
@@ -120,7 +121,6 @@ async fn create_here(
         }
         let network = local(&seen, &planned, request, kind)?;
         let subnets: Vec<IpNet> = network.pools.iter().map(|pool| pool.subnet).collect();
-        take_subnets_from_forgotten(control, &subnets).await?;
         let undo = DockerChange::RemoveNetwork { network: network.id };
         let record = DockerNetwork {
             id: network.id,
@@ -129,6 +129,7 @@ async fn create_here(
             internal: network.internal,
         };
         let add = DockerChange::AddNetwork { network: record, local: Some(network) };
+        take_subnets_from_forgotten(control, &subnets, &add).await?;
         commit(control, turn.id, add, Some(undo.into())).await?;
         Ok(Answer::NOTHING)
     })
@@ -136,19 +137,29 @@ async fn create_here(
 }
 
 /// Removes networks that the engine has forgotten and that overlap with these subnets: it uses the subnets again long before
-/// its leftovers are removed.
-pub async fn take_subnets_from_forgotten(control: &Control, wanted: &[IpNet]) -> Result<(), Error> {
+/// its leftovers are removed. Removes nothing if `change`, which needs the subnets, is going to be refused anyway.
+pub async fn take_subnets_from_forgotten(
+    control: &Control,
+    wanted: &[IpNet],
+    change: &DockerChange,
+) -> Result<(), Error> {
     let overlaps =
         |pool: &Pool| wanted.iter().any(|other| other.contains(&pool.subnet) || pool.subnet.contains(other));
     let state = control.state();
     let now = std::time::Instant::now();
-    let forgotten: Vec<NetworkId> = state
+    let in_the_way: Vec<NetworkId> = state
         .networks()
         .filter(|network| state.belongs_to_docker(&network.id) && network.pools.iter().any(overlaps))
-        .filter(|network| control.daemon.engine_lists.is_forgotten(&network.id, now))
         .map(|network| network.id)
         .collect();
-    for network in forgotten {
+    let is_forgotten = |network| control.daemon.engine_lists.is_forgotten(network, now);
+    if in_the_way.is_empty() || !in_the_way.iter().all(is_forgotten) {
+        return Ok(());
+    }
+    // An empty state refuses only what is wrong with the change itself.
+    let trial = Envelope { request_id: random_request_id(), at_ms: 0, command: change.clone().into() };
+    State::new().apply(&trial).map_err(|refusal| rejected(&refusal))?;
+    for network in in_the_way {
         remove_with_endpoints(control, &network, random_request_id()).await?;
         report_reclaimed(&control.daemon.feed, "network", network.to_string());
     }
