@@ -190,6 +190,29 @@ fn with_driver(host: &Host, test: impl FnOnce(&Kernel<'_>)) {
 }
 
 #[test]
+fn containers_get_name_servers_that_they_can_reach() {
+    let lab = Lab::new();
+    vswitch_tests::outside::own_configuration(&lab);
+    lab.sh("mkdir -p /run/systemd/resolve");
+    with_driver(&lab, |_| {
+        lab.ok(&["network", "create", "-d", "kernel", "--subnet=10.5.0.0/24", "ext"]);
+        let servers = |flag: &str, own: &str, upstream: &str| {
+            let lines = |servers: &str| {
+                servers.split_whitespace().map(|ip| format!("nameserver {ip}\n")).collect::<String>()
+            };
+            fs::write(lab.path("/etc/resolv.conf"), lines(own)).unwrap();
+            fs::write(lab.path("/run/systemd/resolve/resolv.conf"), lines(upstream)).unwrap();
+            let file = lab.ok(&["run", "--rm", flag, "--", "cat", "/etc/resolv.conf"]);
+            file.lines().filter_map(|line| line.strip_prefix("nameserver ")).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(servers("--net=ext", "127.0.0.53", "192.0.2.1 fe80::1%lo"), "192.0.2.1");
+        assert_eq!(servers("--net=ext", "::1 192.0.2.2", "192.0.2.1"), "192.0.2.2");
+        assert_eq!(servers("--net=ext", "127.0.0.1", ""), "");
+        assert_eq!(servers("--net=host", "127.0.0.53", "192.0.2.1"), "127.0.0.53");
+    });
+}
+
+#[test]
 fn containers_have_interfaces_of_a_driver_that_is_not_ours() {
     let lab = Lab::new();
     with_driver(&lab, |driver| {

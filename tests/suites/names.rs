@@ -178,3 +178,23 @@ fn dotted_names_resolve_except_those_of_pods() {
         assert_eq!(resolves(neighbor, &client, &pod), [false; 2], "{pod}");
     }
 }
+
+#[test]
+fn a_container_in_the_hosts_network_has_the_hosts_file() {
+    let lab = Lab::new();
+    let file = "127.0.0.1 localhost\n192.0.2.7 nas lab # the host\n";
+    lab.sh(&format!("printf '{file}' >/tmp/hosts; mount --bind /tmp/hosts /etc/hosts"));
+    let flags = ["--net=host", "--add-host=extra:192.0.2.8", "--add-host=gateway:host-gateway"];
+    let found =
+        |name: &str| lab.ok(&[&["run", "--rm"], &flags[..], &["--", "getent", "hosts", name]].concat());
+    for name in ["nas", "lab"] {
+        assert_eq!(found(name), lab.sh(&format!("getent hosts {name}")));
+    }
+    assert!(found("extra").starts_with("192.0.2.8 ") && found("gateway").starts_with("127.0.0.1 "));
+    // The file is written again when the container changes.
+    lab.run_idle("c", &flags);
+    lab.ok(&["rename", "c", "d"]);
+    lab.ok(&["restart", "-t0", "d"]);
+    assert!(lab.exec_ok("d", &["cat", "/etc/hosts"]).starts_with(file));
+    wait_until("nothing differs", || lab.ctl(&["verify"]), |verified| verified.code == 0);
+}

@@ -165,6 +165,12 @@ impl Container {
 }
 
 impl State {
+    /// Whether a container is attached to the network `host`.
+    pub fn is_on_host_network(&self, container: &Container) -> bool {
+        let mut networks = container.attachments.iter().filter_map(|a| self.network(&a.network));
+        networks.any(|network| network.driver == Driver::Host)
+    }
+
     pub(super) fn create_container(
         &mut self,
         request: &CreateContainer,

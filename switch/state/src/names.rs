@@ -11,7 +11,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use vswitch_proto::command::Addresses;
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
@@ -59,7 +59,10 @@ impl<'a> HostsFiles<'a> {
         text.push_str(LOCALHOST);
         for extra in container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts) {
             // Without a network the host is not reached.
-            let Some(address) = extra.address.or_else(|| name_server(self.view, &container.id)) else {
+            let loopback =
+                self.view.local.is_on_host_network(container).then_some(Ipv4Addr::LOCALHOST.into());
+            let Some(address) = extra.address.or(loopback).or_else(|| name_server(self.view, &container.id))
+            else {
                 continue;
             };
             writeln!(text, "{address}\t{}", extra.name).expect("a String takes what it is given");
@@ -77,6 +80,17 @@ impl<'a> HostsFiles<'a> {
             Cow::Owned(network_lines(self.view, network, Some(viewer)))
         }
     }
+}
+
+/// Hosts file of a container in the host's network: the host's own file, as in Docker, followed by the lines of `own` that were
+/// given with `--add-host` or whose name the host lacks.
+pub fn after_host_file(host: &str, own: &str, container: &Container) -> String {
+    let entries = host.lines().map(|line| line.split('#').next().unwrap_or(line));
+    let known: BTreeSet<&str> = entries.flat_map(|entry| entry.split_whitespace().skip(1)).collect();
+    let extra_hosts = container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts);
+    let is_needed = |name: &str| !known.contains(name) || extra_hosts.iter().any(|extra| extra.name == name);
+    let added = own.lines().filter(|line| line.split_whitespace().nth(1).is_some_and(is_needed));
+    host.lines().chain(added).flat_map(|line| [line, "\n"]).collect()
 }
 
 /// The gateway that a container asks for names: that of its default route, or else of its first network. Each of them knows

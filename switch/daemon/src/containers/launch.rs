@@ -9,18 +9,17 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use vswitch_proto::api::{Error, ErrorKind, Exit};
-use vswitch_proto::command::{ContainerKind, Driver};
+use vswitch_proto::command::ContainerKind;
 use vswitch_proto::id::ContainerId;
 
 use super::exit::exited;
 use super::needs::network_owner;
 use crate::control::Control;
 use crate::host::blocking;
-use crate::host::name_servers::read_resolv_conf;
+use crate::host::name_servers::{read_hosts, read_resolv_conf, read_resolv_conf_for_namespace};
 use crate::shared::error;
 use vswitch_runtime::files::{self, ResolverWay};
 use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup};
-use vswitch_state::Container;
 use vswitch_state::names::{self, hosts_file};
 
 /// Time for a container's namespaces and mounts, and for the start of its command. They take milliseconds, unless the
@@ -54,7 +53,7 @@ pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
         files: control.daemon.container_dir(id),
         spec: spec.clone(),
         hostname: container.hostname(),
-        host_network: on_host_network(control, container),
+        host_network: seen.local.is_on_host_network(container),
         hidden: vec![control.daemon.config.data_dir.clone()],
         network_of: None,
         cgroup: None,
@@ -71,7 +70,18 @@ pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
         ResolverWay::Gateway(names::name_server(seen.view(), id))
     };
     let daemon = Arc::clone(&control.daemon);
-    let prepared = blocking(move || prepare(launch, &hosts, &read_resolv_conf(&daemon.config), way));
+    let container = container.clone();
+    let prepared = blocking(move || {
+        let config = &daemon.config;
+        let (hosts, resolv_conf) = if launch.host_network {
+            (names::after_host_file(&read_hosts(config), &hosts, &container), read_resolv_conf(config))
+        } else if way == ResolverWay::Host && launch.spec.settings.dns.servers.is_empty() {
+            (hosts, read_resolv_conf_for_namespace(config))
+        } else {
+            (hosts, read_resolv_conf(config))
+        };
+        prepare(launch, &hosts, &resolv_conf, way)
+    });
     let launch = prepared.await.map_err(|reason| error(ErrorKind::Failed, reason))?;
     let maker = timeout(MAKER_TIMEOUT, MAKERS.acquire()).await;
     let launched = timeout(LAUNCH_TIMEOUT, vswitch_runtime::create(&launch));
@@ -87,16 +97,10 @@ fn share_network(control: &Control, launch: &mut Launch, owner: &ContainerId) ->
     launch.network_of = Some(shim.network_owner());
     launch.files = control.daemon.container_dir(&owner.id);
     launch.hostname = owner.hostname();
-    launch.host_network = on_host_network(control, &owner);
+    launch.host_network = control.state().is_on_host_network(&owner);
     let domain = owner.lab().and_then(|spec| spec.settings.domainname.clone());
     launch.spec.settings.domainname = domain;
     Ok(())
-}
-
-fn on_host_network(control: &Control, container: &Container) -> bool {
-    let state = control.state();
-    let mut networks = container.attachments.iter().filter_map(|a| state.network(&a.network));
-    networks.any(|network| network.driver == Driver::Host)
 }
 
 /// Remembers a shim, and waits for the end of its process in a task.

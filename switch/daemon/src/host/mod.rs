@@ -16,6 +16,7 @@ use vswitch_dataplane::netlink;
 use vswitch_dataplane::tap::{Offloads, Tap, TapConfig};
 use vswitch_dataplane::worker::{DetachError, PortConfig};
 use vswitch_runtime::files::{self, Written};
+use vswitch_state::names::after_host_file;
 use vswitch_state::plan::{Action, Attach, DefaultRoute};
 use vswitch_state::{Container, State};
 use vswitch_sys::lock;
@@ -319,7 +320,15 @@ impl Host {
         let dir = self.daemon.container_dir(id);
         let held_open = || lock(&self.held_open);
         let timeout = if held_open().contains(id) { Duration::ZERO } else { files::HOSTS_TIMEOUT };
+        let on_host =
+            state.is_on_host_network(container).then(|| (Arc::clone(&self.daemon), container.clone()));
         let write = move || {
+            let hosts = match on_host {
+                Some((daemon, container)) => {
+                    after_host_file(&name_servers::read_hosts(&daemon.config), &hosts, &container)
+                }
+                None => hosts,
+            };
             files::write_name_server(&dir, name_server, timeout)?;
             files::write_hosts(&dir, &hosts, timeout)
         };

@@ -23,6 +23,12 @@ use vswitch_datapath::gateway::dns::{self, Servers};
 use vswitch_dataplane::netlink;
 
 const FILE: &str = "/etc/resolv.conf";
+/// Files in which local stub resolvers list the servers that they ask: systemd-resolved, NetworkManager and dnsmasq.
+const UPSTREAM_FILES: [&str; 3] = [
+    "/run/systemd/resolve/resolv.conf",
+    "/run/NetworkManager/no-stub-resolv.conf",
+    "/run/dnsmasq/resolv.conf",
+];
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pause after a change of addresses or routes, since others follow.
@@ -222,11 +228,41 @@ async fn ask(socket: &UdpSocket, id: [u8; 2], is_recursive: bool, question: &[u8
 
 /// The `resolv.conf(5)` of this host. An unreadable file is as good as none. Bytes that are not text can only be in comments.
 pub fn read_resolv_conf(config: &Config) -> String {
+    read_host_file(config, FILE)
+}
+
+/// The `hosts(5)` of this host; empty if it cannot be read.
+pub fn read_hosts(config: &Config) -> String {
+    read_host_file(config, "/etc/hosts")
+}
+
+fn read_host_file(config: &Config, path: &str) -> String {
     let read = match &config.docker_of_user {
-        Some(engine) => engine.read_host_file(FILE),
-        None => std::fs::read(FILE),
+        Some(engine) => engine.read_host_file(path),
+        None => std::fs::read(path),
     };
     String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()
+}
+
+/// The host's `resolv.conf` for a container that has its own network namespace and no gateway to ask. Servers on the host's loopback
+/// or on one of its links are out of reach from there. If there are no others, those behind a local stub resolver are used.
+pub fn read_resolv_conf_for_namespace(config: &Config) -> String {
+    let is_reachable = |server: &SocketAddr| match server {
+        SocketAddr::V4(server) => !server.ip().is_loopback(),
+        SocketAddr::V6(server) => !server.ip().to_canonical().is_loopback() && server.scope_id() == 0,
+    };
+    let own = read_resolv_conf(config);
+    let upstream = UPSTREAM_FILES.iter().map(|path| read_host_file(config, path));
+    let usable =
+        std::iter::once(own.clone()).chain(upstream).find(|text| listed(text).iter().any(is_reachable));
+    let text = usable.unwrap_or_else(|| {
+        tracing::warn!(
+            "the host has no name server that a container of another driver can reach; give one with --dns"
+        );
+        format!("# The host has no name server that this container can reach. Give one with --dns.\n{own}")
+    });
+    let lines = text.lines().filter(|line| listed(line).iter().all(is_reachable));
+    lines.flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Name servers in a `resolv.conf(5)`, and how they are asked; without any, the one of this host.

@@ -277,6 +277,8 @@ fn missing_names(daemon: &Daemon, seen: &Snapshot, deadline: Instant) -> (Vec<St
     let view = seen.view();
     let mut files = HostsFiles::new(view);
     let running = seen.local.containers().filter(|c| c.is_lab() && c.phase == Phase::Running);
+    // Those in the host's network have a copy of the host's file.
+    let running = running.filter(|container| !seen.local.is_on_host_network(container));
     let mut unread = 0;
     let missing = running.filter_map(|container| {
         if Instant::now() >= deadline {
