@@ -172,3 +172,32 @@ fn default_stands_for_the_network_bridge() {
     assert_eq!(lab.http("POST", "/v1/networks", r#"{"name":"default"}"#).status, 201);
     assert!(lab.fails(&["run", "--rm", "--net=default", "--", "true"], 2).contains("ambiguous"));
 }
+
+#[test]
+fn control_characters_in_values_are_escaped() {
+    let lab = Lab::new();
+    let (value, escaped) = ("a\u{1b}[2J\n\tb\u{9b}", r"a\u{1b}[2J\n\tb\u{9b}");
+    let label = format!("--label=k={value}");
+    lab.ok(&["network", "create", &label, "net"]);
+    lab.ok(&["run", "-d", "--name=c", &label, "--", "sh", "-c", "sleep 1000; :", value]);
+    let topology = "name: t\ntopology:\n  nodes:\n    n: {kind: linux}\n";
+    std::fs::create_dir(lab.path(format!("/tmp/{value}"))).unwrap();
+    let file = format!("/tmp/{value}/t.clab.yml");
+    std::fs::write(lab.path(&file), topology).unwrap();
+    lab.ok(&["lab", "up", &file]);
+    for command in [
+        &["ps", "--format=table {{.Labels}}\\t{{.Names}}"][..],
+        &["ps", "--format=table {{.Label \"k\"}}"],
+        &["network", "ls", "--format=table {{.Labels}}"],
+        &["events", "--since=1h", "--until=0s"],
+        &["lab", "ls"],
+        &["lab", "ls", "--format=raw"],
+    ] {
+        let shown = lab.ok(command);
+        let is_safe = !shown.contains(|c: char| c.is_control() && c != '\n');
+        assert!(is_safe && shown.contains(escaped), "{command:?}: {shown:?}");
+    }
+    let top = lab.ok(&["top", "c"]);
+    assert!(!top.contains(['\u{1b}', '\u{9b}']), "{top:?}");
+    assert_eq!(lab.ok(&["inspect", "-f", "{{.Config.Labels.k}}", "c"]), format!("{value}\n"));
+}

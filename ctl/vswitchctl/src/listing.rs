@@ -2,6 +2,7 @@
 #![deny(clippy::disallowed_methods)]
 
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::Serialize;
 use vswitch_template::{Problem, Template, TemplateError, Value};
@@ -116,11 +117,13 @@ impl Listing {
             ListFormat::TableOf(template) => {
                 let mut cells = vec![split(&template.render_headings(&self.heading_values())?)];
                 for value in &values {
-                    cells.push(split(&template.render(value)?));
+                    cells.push(split(&template.render(&escaped(value))?));
                 }
-                Ok(table::layout(&cells))
+                Ok(table::layout_verbatim(&cells))
             }
-            ListFormat::Raw => lines(&builtin(&self.raw(quiet)), &values),
+            ListFormat::Raw => {
+                lines(&builtin(&self.raw(quiet)), &values.iter().map(escaped).collect::<Vec<_>>())
+            }
             ListFormat::Json => Ok(values.iter().map(json_line).collect()),
             ListFormat::Template(template) => lines(template, &values),
         }
@@ -161,6 +164,21 @@ fn heading(field: &str) -> String {
 
 fn builtin(template: &str) -> Template {
     template.parse().expect("templates of the program itself are valid")
+}
+
+/// Escapes the control characters in all strings of a value. Those in the template itself, such as tabs between columns, stay.
+fn escaped(value: &Value) -> Value {
+    let entries = |entries: &[(Arc<str>, Value)]| {
+        entries.iter().map(|(key, value)| (table::escaped(key).into(), escaped(value))).collect()
+    };
+    match value {
+        Value::String(text) => table::escaped(text).into(),
+        Value::List(items) => Value::List(items.iter().map(escaped).collect()),
+        Value::Struct(fields) => Value::Struct(entries(fields)),
+        Value::Map(map) => Value::Map(entries(map)),
+        Value::Lookup(map) => Value::Lookup(entries(map)),
+        Value::Null | Value::Unset | Value::UnsetMap | Value::Bool(_) | Value::Number(_) => value.clone(),
+    }
 }
 
 fn split(row: &str) -> Vec<String> {

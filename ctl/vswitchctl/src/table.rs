@@ -7,13 +7,37 @@ use std::collections::BTreeMap;
 const WIDTH_MIN: usize = 10;
 const PADDING: usize = 3;
 
-/// Lays out rows of cells; the first row has the headings. Every row ends with a newline.
+/// Lays out rows of cells; the first row has the headings. Every row ends with a newline. Control characters are
+/// [escaped].
 pub fn layout(rows: &[Vec<String>]) -> String {
     aligned(rows, WIDTH_MIN)
 }
 
 /// As [`layout`], with another smallest width of a column.
 pub fn aligned(rows: &[Vec<String>], width_min: usize) -> String {
+    let rows = rows.iter().map(|row| row.iter().map(|cell| escaped(cell)).collect());
+    pad(&rows.collect::<Vec<_>>(), width_min)
+}
+
+/// As [`layout`], but keeps control characters, for cells that the user's own template produced.
+pub fn layout_verbatim(rows: &[Vec<String>]) -> String {
+    pad(rows, WIDTH_MIN)
+}
+
+/// Replaces control characters by escapes such as `\n` and `\u{1b}`, so that a value cannot control the terminal or forge a line.
+pub fn escaped(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() {
+            out.extend(c.escape_default());
+        } else {
+            out.push(c);
+        }
+    }
+    out
+}
+
+fn pad(rows: &[Vec<String>], width_min: usize) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns)
         .map(|column| {

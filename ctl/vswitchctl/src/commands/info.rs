@@ -25,7 +25,8 @@ struct Lines(String);
 
 impl Lines {
     fn add(&mut self, level: usize, key: &str, value: impl Display) {
-        self.0.push_str(&format!("{:level$}{key}: {value}\n", ""));
+        let line = crate::table::escaped(&format!("{key}: {value}"));
+        self.0.push_str(&format!("{:level$}{line}\n", ""));
     }
 
     /// Adds a line unless the value is empty.

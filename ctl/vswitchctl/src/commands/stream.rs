@@ -15,6 +15,7 @@ use crate::failure::{FAILED, Failure, complain, output_failure, print};
 use crate::filter::{event_matches, scope};
 use crate::listing::ItemFormat;
 use crate::output::Shown;
+use crate::table::escaped;
 
 pub async fn logs(client: &Client, args: LogsArgs) -> Result<u8, Failure> {
     let mut call = Call::get(&["containers", &args.container, "logs"])
@@ -142,7 +143,7 @@ fn for_people(row: &EventRow<'_>, zone: &TimeZone) -> String {
     let facts: Vec<String> =
         row.actor.attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let time = rfc3339_ms(at_ms(row.at_ms), zone);
-    format!("{time} {} {} {} ({})\n", row.kind, row.action, row.id, facts.join(", "))
+    format!("{time} {} {} {} ({})\n", row.kind, row.action, row.id, escaped(&facts.join(", ")))
 }
 
 #[cfg(test)]
