@@ -55,6 +55,22 @@ fn byte_of(c: char) -> Option<u8> {
     u32::from(c).checked_sub(BYTE_ZERO).and_then(|byte| u8::try_from(byte).ok()).filter(|byte| *byte >= 0x80)
 }
 
+/// Key for natural order, in which `net-2` comes before `net-10`: runs of digits are compared as numbers.
+pub fn natural_key(text: &str) -> (Vec<u8>, String) {
+    let mut key = Vec::with_capacity(text.len());
+    for run in text.as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit()) {
+        if run[0].is_ascii_digit() {
+            let digits = &run[run.iter().take_while(|digit| **digit == b'0').count()..];
+            // As in Docker, a number comes before any other character. A longer number is larger.
+            key.extend([0, u8::try_from(digits.len()).unwrap_or(u8::MAX)]);
+            key.extend(digits);
+        } else {
+            key.extend(run);
+        }
+    }
+    (key, text.into())
+}
+
 /// Finds the candidate that a misspelt word probably stands for: the nearest one, if at most one in three letters of the longer word
 /// is wrong. Two swapped neighbours count as one wrong letter, and another case as none.
 pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
@@ -153,6 +169,13 @@ mod tests {
             prop_assert_eq!(to_bytes(&from_bytes(&bytes)), bytes);
             prop_assert_eq!(to_bytes(&from_bytes(text.as_bytes())), text.as_bytes());
         }
+    }
+
+    #[test]
+    fn numbers_in_names_are_compared_as_numbers() {
+        let sorted =
+            ["", "2", "10", "net", "net3", "net-2", "net-2a", "net-009", "net-10", "net-10-1", "net-a"];
+        assert!(sorted.is_sorted_by_key(|name| natural_key(name)));
     }
 
     #[test]

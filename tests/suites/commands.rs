@@ -201,3 +201,34 @@ fn control_characters_in_values_are_escaped() {
     assert!(!top.contains(['\u{1b}', '\u{9b}']), "{top:?}");
     assert_eq!(lab.ok(&["inspect", "-f", "{{.Config.Labels.k}}", "c"]), format!("{value}\n"));
 }
+
+#[test]
+fn a_detached_exec_keeps_running() {
+    let lab = Lab::new();
+    lab.run_idle("c", &[]);
+    for flags in ["-d", "-dit"] {
+        // It writes more than a pipe holds, and only after the client has gone.
+        let script =
+            format!("until [ -e /tmp/go{flags} ]; do sleep 0.05; done; seq 100000 && touch /tmp/done{flags}");
+        assert_eq!(lab.ok(&["exec", flags, "c", "sh", "-c", &script]), "");
+        lab.exec_ok("c", &["touch", &format!("/tmp/go{flags}")]);
+        let is_done = || lab.file("c", &format!("/tmp/done{flags}")).exists();
+        vswitch_tests::wait::wait_until("the command finishes", is_done, |is_done| *is_done);
+    }
+    assert_eq!(lab.ok(&["exec", "-d", "c", "sh", "-c", "no-such-program"]), "");
+    assert!(lab.fails(&["exec", "-d", "c", "no-such-program"], 127).contains("no-such-program"));
+    assert!(lab.fails(&["exec", "--privileged", "c", "true"], 2).contains("--privileged is not supported"));
+}
+
+#[test]
+fn too_many_ports_are_refused_with_their_limit() {
+    let lab = Lab::new();
+    for (command, limit) in [
+        (&["run", "--expose=1-65535"][..], "at most 1024 ports"),
+        (&["create", "-p", "1-65535:1-65535"], "at most 1024 ports"),
+        (&["port", "add", "c", "1-65535:1-65535"], "at most 2048 ports"),
+    ] {
+        assert!(lab.fails(command, 2).contains(limit), "{command:?}");
+    }
+    lab.ok(&["create", "--expose=1-1024"]);
+}

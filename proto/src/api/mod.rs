@@ -124,6 +124,10 @@ pub const CAPTURE_HEADER: &str = "vswitch-capture";
 
 /// Maximum size of a request body in bytes.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of ports that `run` publishes and exposes for one container.
+pub const RUN_PORTS_MAX: usize = 1024;
+/// Maximum number of published ports of one container. A port on all addresses counts once for each IP version.
+pub const PUBLISHED_MAX: usize = 2 * RUN_PORTS_MAX;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {

@@ -108,7 +108,7 @@ pub const ENDPOINTS_MAX: usize = 16384;
 pub const INTERFACES_MAX: usize = 64;
 pub const ALIASES_MAX: usize = 64;
 /// Largest number of ports of the host that lead to one container: each is a socket.
-pub const PUBLISHED_MAX: usize = 2048;
+pub const PUBLISHED_MAX: usize = vswitch_proto::api::PUBLISHED_MAX;
 pub const AUX_ADDRESSES_MAX: usize = 256;
 
 /// Requests in one generation; 4,096 to 4,608 are remembered in all. Only this node makes requests, one at a time.

@@ -228,3 +228,14 @@ fn sorted(text: &str) -> Vec<&str> {
     lines.sort_unstable();
     lines
 }
+
+#[test]
+fn networks_are_listed_in_dockers_order() {
+    let docker = Docker::new();
+    for name in ["net-10", "net-2", "net3", "net-2a", "Net"] {
+        docker.does(&["network", "create", "--config-only", name]);
+        docker.ok(&["network", "create", "--config-only", name]);
+    }
+    let ls = ["network", "ls", "--format={{.Name}}"];
+    assert_eq!(docker.ok(&ls).trim_end(), docker.does(&ls));
+}

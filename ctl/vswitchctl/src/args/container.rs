@@ -278,6 +278,9 @@ pub struct AttachArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Example: vswitchctl exec -it container1 sh")]
 pub struct ExecArgs {
+    /// Run the command in the background and discard its output
+    #[arg(short, long)]
+    pub detach: bool,
     /// Keep standard input open and forward it
     #[arg(short, long)]
     pub interactive: bool,

@@ -37,7 +37,7 @@ pub use management::*;
 pub use network::*;
 pub use parse::{Ip, Socket, Subnet, socket_at};
 pub use pflag::flatten;
-pub use ports::{Exposed, Published, container_port};
+pub use ports::{Exposed, Published, check_port_count, container_port};
 pub use switch::*;
 pub use trace::*;
 

@@ -106,6 +106,17 @@ impl FromStr for Exposed {
     }
 }
 
+/// Checks the number of ports that flags name. Each port of a range is sent by itself, so a long range would exceed the size of a
+/// request before the daemon could name its limit.
+pub fn check_port_count(count: usize, max: usize) -> Result<(), String> {
+    if count <= max {
+        return Ok(());
+    }
+    Err(format!(
+        "{count} ports were given, but a container publishes and exposes at most {max} ports; give shorter ranges"
+    ))
+}
+
 fn protocol(text: &str) -> Result<Protocol, String> {
     match text.to_ascii_lowercase().as_str() {
         "" | "tcp" => Ok(Protocol::Tcp),

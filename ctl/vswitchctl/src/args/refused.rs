@@ -125,6 +125,8 @@ const RUN: &[Refused] = &[
     value("volumes-from", "volumes are directories of the host; give the same --volume to both containers"),
 ];
 
+const EXEC: &[Refused] = &[boolean("privileged", NO_SANDBOX)];
+
 const NETWORK_CREATE: &[Refused] = &[
     boolean("ingress", "there is no swarm, and so no routing mesh"),
     Refused {
@@ -146,6 +148,7 @@ pub fn add(command: Command) -> Command {
     let command = NEW_CONTAINER.iter().fold(command, |command, name| {
         add_below(add_below(command, &[name], RUN), &["container", name], RUN)
     });
+    let command = add_below(add_below(command, &["exec"], EXEC), &["container", "exec"], EXEC);
     [("create", NETWORK_CREATE), ("connect", NETWORK_CONNECT)]
         .into_iter()
         .fold(command, |command, (verb, flags)| add_below(command, &["network", verb], flags))

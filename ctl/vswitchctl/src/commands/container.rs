@@ -194,7 +194,7 @@ pub async fn adopt(client: &Client, args: AdoptArgs) -> Result<u8, Failure> {
         netns: netns.map_err(|_| Failure::usage("--netns: the path is not UTF-8"))?,
         labels: args.labels.into_iter().collect(),
         networks,
-        publish: args.publish.into_iter().flat_map(|published| published.0).collect(),
+        publish: super::switch::port_requests(args.publish)?,
         id: None,
         runtime: None,
     };

@@ -11,6 +11,7 @@ use vswitch_proto::api::{
     ListedPort, Topology, TopologyContainer, TopologyHost, TopologyInterface, TopologyNetwork,
 };
 use vswitch_proto::id::NetworkId;
+use vswitch_proto::text::natural_key;
 
 use crate::args::{GraphArgs, GraphFormat};
 use crate::client::{Call, Client};
@@ -96,7 +97,7 @@ fn diagram(topology: &Topology) -> Diagram {
     let mut diagram = Diagram::default();
     let mut places = Places::new();
     let mut networks: Vec<&TopologyNetwork> = topology.networks.iter().collect();
-    networks.sort_by(|a, b| a.name.cmp(&b.name));
+    networks.sort_by_cached_key(|network| natural_key(network.name.as_str()));
     for network in &networks {
         places.insert((None, network.id), diagram.networks.len());
         diagram.networks.push(describe(network));
@@ -136,7 +137,7 @@ fn add_host(diagram: &mut Diagram, places: &mut Places, host: &TopologyHost, at:
         members.contains(&network.id) || !matches!(network.name.as_str(), "bridge" | "host")
     };
     let mut networks: Vec<&TopologyNetwork> = host.networks.iter().filter(is_shown).collect();
-    networks.sort_by(|a, b| a.name.cmp(&b.name));
+    networks.sort_by_cached_key(|network| natural_key(network.name.as_str()));
     let first = diagram.networks.len();
     for network in networks {
         places.insert((Some(at), network.id), diagram.networks.len());
@@ -144,7 +145,7 @@ fn add_host(diagram: &mut Diagram, places: &mut Places, host: &TopologyHost, at:
     }
     let place = |id: NetworkId| places.get(&(Some(at), id)).or_else(|| places.get(&(None, id))).copied();
     let mut containers: Vec<&TopologyContainer> = host.containers.iter().collect();
-    containers.sort_by_key(|container| by_number(container.name.as_str()));
+    containers.sort_by_cached_key(|container| natural_key(container.name.as_str()));
     let unlisted = match host.unlisted {
         0 => None,
         unlisted => Some(format!("{unlisted} more containers")),
@@ -158,12 +159,6 @@ fn add_host(diagram: &mut Diagram, places: &mut Places, host: &TopologyHost, at:
         networks: (first..diagram.networks.len()).collect(),
         nodes: containers.into_iter().map(|container| node(container, place)).collect(),
     }
-}
-
-/// Key by which `web-2` comes before `web-10`.
-fn by_number(name: &str) -> (&str, u64, &str) {
-    let word = name.trim_end_matches(|c: char| c.is_ascii_digit());
-    (word, name[word.len()..].parse().unwrap_or(0), name)
 }
 
 fn describe(network: &TopologyNetwork) -> Network {

@@ -8,6 +8,7 @@ use vswitch_proto::api::{
     Connect, Container, Created, Disconnect, Interface, Interfaces, Network, NetworkCreate,
 };
 use vswitch_proto::command::ROUTE_OPTION;
+use vswitch_proto::text::natural_key;
 use vswitch_template::Lookup;
 
 use super::outcome::{Outcomes, print_created};
@@ -75,7 +76,7 @@ async fn ls(client: &Client, args: NetworkLsArgs) -> Result<u8, Failure> {
     LISTING.check(&args.format, &NetworkRow::default())?;
     let mut networks: Vec<Network> = client.fetch(Call::get(&["networks"])).await?;
     networks.retain(|network| network_matches(network, &args.filters));
-    networks.sort_by(|a, b| a.name.cmp(&b.name));
+    networks.sort_by_cached_key(|network| natural_key(network.name.as_str()));
     let now = now();
     let rows: Vec<NetworkRow> =
         networks.into_iter().map(|network| row(network, args.no_trunc, now.time_zone())).collect();

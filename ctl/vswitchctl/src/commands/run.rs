@@ -9,21 +9,25 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use vswitch_client::Stream;
-use vswitch_proto::api::{Container, Created, Exec, Exit, Network, Run, RunNetwork};
+use vswitch_proto::api::stream::Frame;
+use vswitch_proto::api::{Container, Created, Exec, Exit, Network, RUN_PORTS_MAX, Run, RunNetwork};
 use vswitch_proto::text::{from_bytes, to_bytes};
 
 use super::outcome::print_created;
-use crate::args::{AttachArgs, ExecArgs, NetworkArgs, RunArgs};
+use crate::args::{AttachArgs, ExecArgs, NetworkArgs, RunArgs, check_port_count};
 use crate::client::{Call, Client};
 use crate::detach::DetachKeys;
 use crate::failure::{CONFLICT, FAILED, Failure, complain, warn};
 use crate::key_files;
+use crate::output::Shown;
 use crate::session::{End, Options, Session, SignalsTo};
 use crate::table::short_id;
 use crate::terminal;
 
 /// Exit code of a command that does not exist.
 const NO_PROGRAM: u8 = 127;
+/// Maximum wait for the start of a detached command. The shims of earlier versions do not signal it.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVAL_POLL: Duration = Duration::from_millis(20);
 /// One minute, after which a container that has ended should have been removed, also on a busy machine.
 const REMOVAL_POLLS_MAX: u32 = 3000;
@@ -90,6 +94,9 @@ pub async fn create(client: &Client, args: RunArgs) -> Result<u8, Failure> {
 
 /// Builds the request from the flags and the files that they name.
 pub async fn request(client: &Client, args: RunArgs) -> Result<Run, Failure> {
+    let settings = args.settings.settings();
+    check_port_count(settings.publish.len() + settings.expose.len(), RUN_PORTS_MAX)
+        .map_err(Failure::usage)?;
     let shared_with = args.network.shared_with().map_err(Failure::usage)?;
     let networks = if shared_with.is_some() { Vec::new() } else { networks(client, &args.network).await? };
     let mut labels: BTreeMap<String, String> = BTreeMap::new();
@@ -114,7 +121,7 @@ pub async fn request(client: &Client, args: RunArgs) -> Result<Run, Failure> {
         rootfs: args.rootfs.map(absolute).transpose()?,
         workdir: args.workdir.filter(|directory| !directory.is_empty()),
         labels,
-        settings: args.settings.settings(),
+        settings,
         start: false,
     })
 }
@@ -277,19 +284,23 @@ pub async fn attach(client: &Client, args: AttachArgs) -> Result<u8, Failure> {
 }
 
 pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
-    terminal::check_tty(args.interactive, args.tty)?;
+    let stdin = args.interactive && !args.detach;
+    terminal::check_tty(stdin, args.tty)?;
     let request = Exec {
         command: args.command,
         env: all_environment(&args.env_files, args.env)?,
         tty: args.tty,
-        stdin: args.interactive,
+        stdin,
         workdir: args.workdir.filter(|directory| !directory.is_empty()),
         user: args.user.filter(|user| !user.is_empty()),
     };
     let size = terminal::size().filter(|_| request.tty);
     let (stream, number) = client.exec(&args.container, &request, size).await?;
+    if args.detach {
+        return leave_running(stream).await;
+    }
     let options = Options {
-        stdin: args.interactive,
+        stdin,
         tty: args.tty,
         detach_keys: args.detach_keys,
         signals_to: match number {
@@ -306,6 +317,32 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
         End::Exit(code) => Ok(exit_code(code)),
         End::Detached => Ok(detached()),
     }
+}
+
+/// Detaches from a command once it runs, which the shim signals by closing the connection.
+///
+/// # Errors
+/// When its program cannot be started.
+async fn leave_running(mut stream: Stream) -> Result<u8, Failure> {
+    // This fails if the command has ended already, which the frames below show.
+    let _ = stream.writer.send(&[Frame::Detach]).await;
+    let outcome = async {
+        let mut last_error = Vec::new();
+        while let Ok(Some(frame)) = stream.reader.next().await {
+            match Shown::of(frame)? {
+                Shown::Out(_) => {}
+                Shown::Err(data) => last_error = data,
+                Shown::Exit(code) => {
+                    // The exit code of a program that did run is not reported, as in Docker.
+                    if let (126 | 127, Some(reason)) = (code, last_error.strip_prefix(b"vswitch: ")) {
+                        return Err(Failure::new(exit_code(code), String::from_utf8_lossy(reason)));
+                    }
+                }
+            }
+        }
+        Ok(0)
+    };
+    tokio::time::timeout(DETACH_TIMEOUT, outcome).await.unwrap_or(Ok(0))
 }
 
 /// Variables from files, then those from `--env`, which take precedence.

@@ -1,13 +1,15 @@
 //! Commands for ports, the forwarding table and counters. Rows are types of the API, whose fields templates use.
 
 use serde::Serialize;
+use vswitch_proto::api::PUBLISHED_MAX;
 use vswitch_proto::api::{
     Counter, DropList, DropTotal, FdbChange, FdbEntry, FdbFlush, Flushed, GatewayStats, Migrated, Port,
     PortChange, PortCounters, Stats, TrafficStats, TunnelStats, Unit,
 };
+use vswitch_proto::command::PortRequest;
 
 use crate::age::duration;
-use crate::args::{FdbCommand, PortCommand, Published, StatsArgs};
+use crate::args::{FdbCommand, PortCommand, Published, StatsArgs, check_port_count};
 use crate::client::{Call, Client};
 use crate::failure::{Failure, print, warn};
 use crate::listing::{Listing, show};
@@ -64,11 +66,11 @@ pub async fn ports(client: &Client, command: PortCommand) -> Result<u8, Failure>
         }
         PortCommand::Add { container, ports } => {
             let call = Call::post(&["containers", &container, "ports"]);
-            client.perform_warned(call.body(&change(ports))).await?;
+            client.perform_warned(call.body(&change(ports)?)).await?;
         }
         PortCommand::Rm { container, ports } => {
             let call = Call::delete(&["containers", &container, "ports"]);
-            client.perform(call.body(&change(ports))).await?;
+            client.perform(call.body(&change(ports)?)).await?;
         }
         PortCommand::Migrate { container } => {
             let mut call = Call::post(&["ports", "migrate"]);
@@ -85,8 +87,15 @@ pub async fn ports(client: &Client, command: PortCommand) -> Result<u8, Failure>
     Ok(0)
 }
 
-fn change(ports: Vec<Published>) -> PortChange {
-    PortChange { ports: ports.into_iter().flat_map(|published| published.0).collect() }
+fn change(ports: Vec<Published>) -> Result<PortChange, Failure> {
+    Ok(PortChange { ports: port_requests(ports)? })
+}
+
+/// The single ports of `--publish` values.
+pub(super) fn port_requests(ports: Vec<Published>) -> Result<Vec<PortRequest>, Failure> {
+    let ports: Vec<PortRequest> = ports.into_iter().flat_map(|published| published.0).collect();
+    check_port_count(ports.len(), PUBLISHED_MAX).map_err(Failure::usage)?;
+    Ok(ports)
 }
 
 pub async fn fdb(client: &Client, command: FdbCommand) -> Result<u8, Failure> {

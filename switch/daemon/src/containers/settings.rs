@@ -2,11 +2,10 @@
 
 use std::path::{Component, Path};
 
-use vswitch_proto::api::{Error, ErrorKind, Run};
+use vswitch_proto::api::{Error, ErrorKind, RUN_PORTS_MAX, Run};
 use vswitch_proto::command::{Bind, Limits, PublishMode, RestartPolicy, Settings};
 
 use crate::shared::error;
-use vswitch_state::PUBLISHED_MAX;
 
 /// Docker's.
 const MEMORY_BYTES_MIN: u64 = 6 << 20;
@@ -16,8 +15,6 @@ const NANOS_PER_CPU: u64 = 1_000_000_000;
 const MOUNTS_MAX: usize = 256;
 /// Lines of its hosts file and of its resolv.conf, and other lists.
 const LIST_MAX: usize = 256;
-/// Ports that one container publishes and exposes: each published one takes two sockets.
-const PORTS_MAX: usize = PUBLISHED_MAX / 2;
 
 fn refuse<T>(message: impl Into<String>) -> Result<T, Error> {
     Err(error(ErrorKind::Invalid, message))
@@ -79,8 +76,8 @@ fn check_shared_network(request: &Run) -> Result<(), Error> {
 }
 
 fn check_ports(settings: &Settings) -> Result<(), Error> {
-    if settings.publish.len() + settings.expose.len() > PORTS_MAX {
-        return refuse(format!("a container publishes and exposes at most {PORTS_MAX} ports"));
+    if settings.publish.len() + settings.expose.len() > RUN_PORTS_MAX {
+        return refuse(format!("a container publishes and exposes at most {RUN_PORTS_MAX} ports"));
     }
     let exposed = settings.expose.iter().map(|exposed| exposed.port);
     if settings.publish.iter().map(|request| request.container_port).chain(exposed).any(|port| port == 0) {

@@ -2,6 +2,7 @@
 
 use vswitch_proto::api::{Impaired, ImpairmentStats};
 use vswitch_proto::command::{Attachment, Impairment, Percent, Time, decimal};
+use vswitch_proto::text::natural_key;
 
 use crate::shared::Daemon;
 use vswitch_state::{Container, Interface, Snapshot};
@@ -21,7 +22,8 @@ pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     });
     let mut impaired: Vec<Impaired> =
         links.filter_map(|(container, attachment)| describe(daemon, &seen, container, attachment)).collect();
-    impaired.sort_by(|a, b| (&a.container, &a.interface).cmp(&(&b.container, &b.interface)));
+    impaired
+        .sort_by_cached_key(|row| (natural_key(row.container.as_str()), natural_key(row.interface.as_str())));
     impaired
 }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 use vswitch_proto::api::{Error, ErrorKind, FdbChange, FdbEntry, FdbKind, Port, PortCounters, Stats};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{Name, PortId, Vni};
+use vswitch_proto::text::natural_key;
 
 use super::{drops, socket_reasons};
 use crate::shared::fabric::Fabric;
@@ -105,7 +106,7 @@ pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntr
             age_s: row.age.map(|age| age.as_secs()),
         });
     }
-    entries.sort_by(|a, b| (&a.network, a.mac).cmp(&(&b.network, b.mac)));
+    entries.sort_by_cached_key(|entry| (natural_key(entry.network.as_str()), entry.mac));
     Ok(entries)
 }
 

@@ -18,6 +18,7 @@ pub(super) fn take(shim: &mut Supervisor, id: u64) -> bool {
             if id == INIT && task.is_start_requested {
                 on_started(shim);
             }
+            shim.release_detached(id);
             return false;
         }
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,

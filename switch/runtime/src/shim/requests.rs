@@ -43,7 +43,10 @@ fn on_frame(shim: &mut Supervisor, id: u64, frame: Frame) {
         Frame::Stdin(_) => {}
         Frame::StdinClosed => close_input(shim, id),
         Frame::Resize { rows, columns } => task.resize(rows, columns),
-        Frame::Detach if matches!(role, Role::Exec { .. }) => task.detach(),
+        Frame::Detach if matches!(role, Role::Exec { .. }) => {
+            task.detach();
+            shim.release_detached(id);
+        }
         // A client of the container itself detaches by closing its connection.
         Frame::Detach => {}
         _ => shim.refuse(id, "this frame is not allowed here"),

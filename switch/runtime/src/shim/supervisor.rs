@@ -1,7 +1,7 @@
 //! State of a shim: its container, the processes it has forked, and its clients.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use super::bounds::Bounds;
 use super::client::{Client, Role};
@@ -66,6 +66,15 @@ impl Supervisor {
             client.refuse(line);
         }
         self.leave_exec(id);
+    }
+
+    /// Closes the connection of a client that has detached from its exec, once the program runs. Until then the client can still
+    /// learn that the program could not be started.
+    pub(super) fn release_detached(&mut self, id: u64) {
+        let is_due = self.tasks.get(&id).is_some_and(|task| task.is_detached && task.runs());
+        if let Some(client) = self.clients.get_mut(&id).filter(|_| is_due) {
+            client.close_soon(Instant::now());
+        }
     }
 
     pub(super) fn remove_client(&mut self, id: u64) {

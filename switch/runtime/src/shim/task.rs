@@ -63,7 +63,7 @@ pub(super) struct Task {
     /// The client of this exec has gone.
     pub(super) is_left: bool,
     /// The client has detached, leaving the process running.
-    is_detached: bool,
+    pub(super) is_detached: bool,
     stdout: Option<File>,
     stderr: Option<File>,
     /// Size for a terminal that is not open yet.

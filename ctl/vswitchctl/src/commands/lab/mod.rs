@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use serde::Serialize;
 use vswitch_lab::HostName;
 use vswitch_proto::id::Name;
+use vswitch_proto::text::natural_key;
 
 use super::run;
 use crate::args::{Command, LabCommand, LabExecArgs, Verb, parse_from};
@@ -143,11 +144,8 @@ impl Wanted {
         if let Some(file) = &self.file {
             check(&seen, &self.name, here, file)?;
         }
-        let is_one = seen.len() == 1;
         let mut members: Vec<Member> = seen.into_values().flat_map(|seen| seen.members).collect();
-        if !is_one {
-            members.sort_by(|one, other| one.node.cmp(&other.node));
-        }
+        members.sort_by_cached_key(|member| (!member.is_own, natural_key(&member.node)));
         match sites.silent.into_values().next() {
             Some(failure) if members.is_empty() => Err(failure),
             None if members.is_empty() => Err(no_lab(&self.name)),
@@ -179,7 +177,9 @@ async fn ls(client: &Client, quiet: bool, format: &ListFormat) -> Result<u8, Fai
             (row.name, row.file) = (member.lab_name.clone(), file.into());
         }
     }
-    print(LABS.print(format, quiet, &labs.into_values().collect::<Vec<_>>())?)?;
+    let mut labs: Vec<LabRow> = labs.into_values().collect();
+    labs.sort_by_cached_key(|lab| natural_key(&lab.name));
+    print(LABS.print(format, quiet, &labs)?)?;
     Ok(0)
 }
 

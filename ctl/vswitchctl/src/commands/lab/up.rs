@@ -52,7 +52,7 @@ pub async fn execute(client: Client, args: LabUpArgs) -> Result<u8, Failure> {
     if members.is_empty() {
         return Err(no_lab(&up.lab.name));
     }
-    members.sort_by(|one, other| (!one.is_own, &one.node).cmp(&(!other.is_own, &other.node)));
+    members.sort_by_cached_key(|member| (!member.is_own, vswitch_proto::text::natural_key(&member.node)));
     show(&members, &args.format)
 }
 
