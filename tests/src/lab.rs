@@ -25,6 +25,11 @@ pub const FABRIC: &str = "/run/vswitchd-tmp-vswitch.netns";
 /// Path of the daemon's default socket on the machine.
 pub const SOCKET: &str = "/run/vswitch/vswitchd.sock";
 
+/// Docker's default address pools. Daemons of tests get them unless they ask otherwise, because most tests use the addresses of
+/// Docker's networking guide.
+const DOCKER_POOLS: &str = "--default-address-pool=base=172.17.0.0/16,size=16 base=172.18.0.0/15,size=16 \
+    base=172.20.0.0/14,size=16 base=172.24.0.0/13,size=16 base=192.168.0.0/16,size=20";
+
 /// A [`Host`] with a `vswitchd`, which is ready when the constructor returns. The daemon's log is printed
 /// when a test fails.
 pub struct Lab {
@@ -38,6 +43,8 @@ pub struct Lab {
     /// Maximum number of file descriptors of the daemon; `None` for the default.
     descriptors: Option<u32>,
     arguments: Vec<String>,
+    /// Whether the daemon uses its own default address pools instead of [`DOCKER_POOLS`].
+    has_own_pools: bool,
     /// Logs of previous daemons.
     past: String,
     /// Socket that is passed to each daemon at its start.
@@ -65,6 +72,14 @@ impl Lab {
         lab
     }
 
+    /// Starts a daemon with the default address pools that users get.
+    pub fn with_own_pools(host: Host, arguments: &[&str]) -> Lab {
+        let mut lab = Lab::without_daemon(host, arguments);
+        lab.has_own_pools = true;
+        lab.start();
+        lab
+    }
+
     /// Starts a daemon with a limit on its file descriptors.
     pub fn with_descriptors(descriptors: u32, arguments: &[&str]) -> Lab {
         let mut lab = Lab::without_daemon(Host::new(), arguments);
@@ -84,6 +99,7 @@ impl Lab {
             clock: String::new(),
             descriptors: None,
             arguments,
+            has_own_pools: false,
             past: String::new(),
             passed: None,
             host,
@@ -123,6 +139,11 @@ impl Lab {
             (missing, _) => vec!["/mnt/without", missing, "/mnt/vswitchd"],
         };
         command.extend(["--data-dir", DATA_DIR]);
+        if !self.has_own_pools
+            && !self.arguments.iter().any(|flag| flag.starts_with("--default-address-pool"))
+        {
+            command.push(DOCKER_POOLS);
+        }
         command.extend(self.arguments.iter().map(String::as_str));
         self.daemon = Some(match &self.passed {
             Some(socket) => {

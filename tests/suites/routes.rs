@@ -3,6 +3,7 @@
 
 use vswitch_tests::cluster::Cluster;
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
 /// Creates a machine whose VPN has these routes.
@@ -105,18 +106,37 @@ fn pools_and_the_bridge_address_are_the_operators_to_choose() {
     assert_eq!(subnets, ["10.210.0.0/24", "fd00:210::/64"]);
 }
 
-/// Docker recreates its bridge at each start, but this network is preserved with its containers.
+/// The route is that of a Docker engine that was installed after the default network had got 172.17.0.0/16.
 #[test]
-fn a_bridge_address_that_comes_too_late_is_said_to_have_no_effect() {
+fn the_advice_for_an_overlap_with_the_default_network_works() {
     let mut lab = Lab::new();
-    assert!(!lab.ok(&["info"]).contains("--bip"));
-    assert_eq!(lab.term(), 0);
-    lab.start_with(&["--bip=10.200.0.1/24"]);
-    assert_eq!(subnet(&lab, "bridge"), "172.17.0.0/16");
-    let info = lab.ctl(&["info"]);
-    let said = "--bip 10.200.0.1/24 has no effect: network bridge was made with 172.17.0.0/16";
-    assert!([info.stdout, info.stderr].concat().contains(said), "{}", lab.log());
-    lab.wait_for_log(said);
+    lab.run_idle("c", &[]);
+    lab.run_idle("fixed", &["--ip=172.17.0.9"]);
+    lab.sh("ip link add docker0 type bridge; ip addr add 172.17.0.1/16 dev docker0; ip link set docker0 up");
+    let told = wait_until("info has advice", || lab.ctl(&["info"]).stderr, |told| told.contains("--bip"));
+    let bip = told.split('`').find(|part| part.starts_with("--bip ")).unwrap().replace(' ', "=");
+    assert_eq!(bip, "--bip=172.18.0.1/16");
+    let restart = |lab: &mut Lab, arguments: &[&str]| {
+        assert_eq!(lab.term(), 0);
+        lab.start_with(arguments);
+        (subnet(lab, "bridge"), lab.ctl(&["info"]).stderr)
+    };
+    // First running containers are in the way, then a fixed address.
+    for step in [&["stop", "-t0", "c", "fixed"][..], &["network", "disconnect", "bridge", "fixed"]] {
+        let (subnet, told) = restart(&mut lab, &[&bip]);
+        assert_eq!(subnet, "172.17.0.0/16");
+        assert_says(&told, &["--bip 172.18.0.1/16 has no effect yet", "stop the containers"]);
+        lab.ok(step);
+    }
+    for arguments in [&[bip.as_str()][..], &[]] {
+        let (subnet, told) = restart(&mut lab, arguments);
+        assert!(subnet == "172.18.0.0/16" && !told.contains("--bip"), "{subnet}: {told}");
+    }
+    lab.ok(&["start", "c"]);
+    assert_eq!(lab.address("c", "bridge"), "172.18.0.2");
+    lab.assert_reaches("c", "172.18.0.1");
+    lab.ok(&["network", "create", "--subnet=10.9.0.0/24", "other"]);
+    assert_says(&restart(&mut lab, &["--bip=10.9.0.1/16"]).1, &["overlaps with network other"]);
 }
 
 #[test]

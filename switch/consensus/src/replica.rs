@@ -125,6 +125,11 @@ impl Replica {
         }
     }
 
+    /// Replaces the log by a snapshot of the state. A failure is logged, and the next proposal opens the store again.
+    pub fn compact(&mut self) {
+        self.group.compact_now();
+    }
+
     fn outcome(&self, envelope: &Envelope) -> Option<Result<Applied, Rejected>> {
         StateMachine::outcome(self.state().as_ref(), &envelope.request_id)
     }

@@ -171,7 +171,7 @@ struct Raw {
     /// MTU of containers' interfaces in bytes, unless their network sets one [default: 1500]
     #[arg(long, value_name = "BYTES", env = "VSWITCH_MTU")]
     mtu: Option<u32>,
-    /// Pool for subnets of networks that ask for none; may be given several times [default: Docker's]
+    /// Pool for subnets of networks that ask for none; may be given several times [default: subnets of 10.112.0.0/12]
     #[arg(
         long,
         value_name = "base=PREFIX,size=LENGTH",
@@ -179,7 +179,7 @@ struct Raw {
         value_delimiter = ' '
     )]
     default_address_pool: Option<Vec<AddressPool>>,
-    /// Gateway address and prefix length of the network bridge, when it is made at the first start
+    /// Gateway address and prefix length of the network bridge; a change takes effect at a start when no container is running in it
     #[arg(long, value_name = "IP/LENGTH", env = "VSWITCH_BIP")]
     bip: Option<vswitch_proto::address::Prefix>,
     /// Addresses and prefixes that no container may reach through its gateway; may be given several times
@@ -306,7 +306,7 @@ pub struct Config {
     pub poll_us: u32,
     /// Bytes.
     pub mtu: u32,
-    /// Default address pools in the order in which they are used; empty for Docker's.
+    /// Default address pools in the order in which they are used; empty for the standard ones.
     pub default_address_pools: Vec<AddressPool>,
     /// The gateway of the network bridge, with the prefix length of its subnet.
     pub bip: Option<IpNet>,

@@ -33,7 +33,7 @@ use crate::control::jobs::Part;
 use crate::control::reconcile::follow_from_nothing;
 use crate::endpoints::ports::{leave_to_podman, publish_soon, publish_while_run, reserve_again};
 use crate::host::blocking;
-use crate::networks::create::create_builtin;
+use crate::networks::create::{create_builtin, move_bridge};
 use crate::networks::subnets;
 use crate::shared::published::Reserved;
 use crate::shared::random_request_id;
@@ -59,9 +59,6 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
             made.map_err(|error| anyhow::anyhow!("cannot make the network {name}: {}", error.message))?;
         }
     }
-    if let Some(warning) = subnets::unmet_bip(&control.daemon.config, &control.state()) {
-        tracing::warn!("{warning}");
-    }
     let before = control.snapshot();
     find_shims(control).await;
     remove_unknown(control)?;
@@ -70,6 +67,12 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     if let Some(host) = control.state().host_port().map(|host| host.id) {
         // After a boot it has another namespace, in which it is connected again.
         vanished(control, host).await;
+    }
+    // Containers that ended with the last boot no longer count as running, and none has been restarted yet.
+    if let Err(error) = move_bridge(control).await
+        && let Some(warning) = subnets::unmet_bip(&control.daemon.config, &control.snapshot())
+    {
+        tracing::warn!(reason = %error.message, "{warning}");
     }
     look_for_vanished(control);
     leave_to_podman(control).await;

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use vswitch_proto::id::NetworkId;
 
-use super::ipam::{self, default_ipv4, number, overlap};
+use super::ipam::{self, default_ipv4, number, overlap, v4};
 
 /// A prefix, and the length of the prefixes that it is cut into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,8 +26,19 @@ pub struct Choice {
     pub route: Option<IpNet>,
 }
 
+/// The pools that are used unless others are configured: 10.112.0.0/16 to 10.126.0.0/16, then 10.127.0.0/16 in /20s.
+///
+/// Docker avoids only subnets that the host has routes to, so it would not notice ours. Its own pools are therefore the last
+/// resort, for hosts that route all of 10.0.0.0/8 elsewhere, and are used from the end that Docker reaches last.
+pub fn standard_pools() -> Vec<DefaultPool> {
+    let large = (112..=126).map(|second| (v4([10, second, 0, 0], 16), 16));
+    let own = large.chain([(v4([10, 127, 0, 0], 16), 20)]);
+    let own = own.map(|(base, prefix_len)| DefaultPool { base, prefix_len });
+    own.chain(docker_pools().into_iter().rev()).collect()
+}
+
 /// Docker's pools: 172.17.0.0/16 to 172.31.0.0/16, then 192.168.0.0/20 to 192.168.240.0/20.
-pub fn docker_pools() -> Vec<DefaultPool> {
+fn docker_pools() -> Vec<DefaultPool> {
     default_ipv4().map(|base| DefaultPool { base, prefix_len: base.prefix_len() }).collect()
 }
 
@@ -133,6 +144,17 @@ mod tests {
         assert_eq!(chosen(&["172.17.0.0/16"], &all), ("172.18.0.0/16".into(), some("172.18.0.0/16")));
         assert_eq!(choose(&docker_pools(), false, &nets(&all), &[]), None);
         assert_eq!(choose(&docker_pools(), true, &[], &[]), None);
+    }
+
+    #[test]
+    fn the_standard_pools_leave_dockers_subnets_for_last() {
+        let chosen = |taken: &[&str], routes: &[&str]| {
+            choose(&standard_pools(), false, &nets(taken), &nets(routes)).unwrap().subnet.to_string()
+        };
+        assert_eq!(chosen(&[], &[]), "10.112.0.0/16");
+        assert_eq!(chosen(&[], &["0.0.0.0/1", "128.0.0.0/1"]), "10.112.0.0/16");
+        assert_eq!(chosen(&[], &["10.0.0.0/8"]), "192.168.240.0/20");
+        assert_eq!(chosen(&["10.112.0.0/12", "192.168.0.0/16"], &[]), "172.31.0.0/16");
     }
 
     #[test]

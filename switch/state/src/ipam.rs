@@ -54,7 +54,7 @@ const RESERVED: [(IpNet, ReservedRange); 8] = [
     (v6(0xff00, 8), ReservedRange::Multicast),
 ];
 
-const fn v4(octets: [u8; 4], prefix: u8) -> IpNet {
+pub(super) const fn v4(octets: [u8; 4], prefix: u8) -> IpNet {
     let [a, b, c, d] = octets;
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), prefix))
 }

@@ -122,7 +122,7 @@ impl State {
         kept
     }
 
-    fn forget_addresses(&mut self, is_it: impl Fn(&(NetworkId, ContainerId)) -> bool) {
+    pub(super) fn forget_addresses(&mut self, is_it: impl Fn(&(NetworkId, ContainerId)) -> bool) {
         if self.memory.kept.keys().any(&is_it) {
             self.memory_mut().kept.retain(|place, _| !is_it(place));
         }

@@ -18,7 +18,7 @@ use super::configuration::{
 use super::ipam::{self, Pool};
 use super::rejected::Holder;
 use super::{
-    Applied, BIG_TCP_OPTION, FASTPATH_OPTION, IPV6_MTU_MIN, MTU_MIN, MTU_OPTION, NETWORKS_MAX,
+    Applied, BIG_TCP_OPTION, Container, FASTPATH_OPTION, IPV6_MTU_MIN, MTU_MIN, MTU_OPTION, NETWORKS_MAX,
     PORT_SECURITY_OPTION, REMOTES_MAX, Rejected, SERVERS_OPTION, State, VXLAN_ID_OPTION,
     VXLAN_INNER_VLAN_OPTION, VXLAN_REMOTE_OPTION, egress, routes,
 };
@@ -199,7 +199,34 @@ impl State {
         request: &CreateNetwork,
         at_ms: u64,
     ) -> Result<Applied, Rejected> {
-        self.make_network(request, at_ms, |_| true)
+        match self.network(&request.id) {
+            Some(old) if old.builtin && request.builtin && old.driver == Driver::Bridge => {
+                self.move_bridge(request)
+            }
+            _ => self.make_network(request, at_ms, |_| true),
+        }
+    }
+
+    /// Gives the default network another subnet. It keeps its id, so stopped containers stay attached to it.
+    fn move_bridge(&mut self, request: &CreateNetwork) -> Result<Applied, Rejected> {
+        let id = request.id;
+        let old = self.network(&id).ok_or(Rejected::UnknownNetwork(id))?;
+        let others = subnets(self.networks().filter(|other| other.id != id));
+        let moved = Network { pools: ipam::pools(request, &others, &[])?, ..old.clone() };
+        let is_in_the_way = |container: &&Container| {
+            let attachment = container.attachment(&id);
+            attachment.is_some_and(|wanted| container.is_live() || moved.check_wanted(wanted).is_err())
+        };
+        let holders = self.containers().filter(is_in_the_way);
+        let holders: Vec<Holder> =
+            holders.map(|c| Holder { container: c.name.clone(), node: None }).collect();
+        if !holders.is_empty() {
+            return Err(in_use(old, holders));
+        }
+        self.forget_addresses(|(network, _)| *network == id);
+        self.networks.insert(id, Arc::new(moved));
+        self.ledgers.insert(id, Arc::default());
+        Ok(Applied::NetworkCreated { network: id })
     }
 
     /// Makes a network. `matters` says which other networks it may not overlap with.

@@ -37,3 +37,26 @@ pub fn a_subnet_is_free_as_soon_as_its_network_is_gone(docker: &Docker) {
     docker.ok(&["rm", "-f", "guest"]);
     docker.wait_until_nothing_is_left();
 }
+
+/// vswitchd starts first, and then both take turns, so each one chooses subnets before and after the other.
+#[test]
+fn docker_and_vswitch_choose_different_subnets() {
+    let docker =
+        Docker::beside(vswitch_tests::Lab::with_own_pools(vswitch_tests::Host::new(), &["--docker-plugin"]));
+    let format = "--format={{range .IPAM.Config}}{{.Subnet}}{{end}}";
+    let mut subnets = vec![
+        docker.ok(&["network", "inspect", format, "bridge"]),
+        docker.does(&["network", "inspect", format, "bridge"]),
+    ];
+    for (index, flags) in
+        [&[][..], &["-d", "vswitch", "--ipam-driver=vswitch"], &["-d", "vswitch"]].iter().enumerate()
+    {
+        let [ours, theirs] = ["ours", "theirs"].map(|side| format!("{side}{index}"));
+        docker.ok(&["network", "create", &ours]);
+        docker.does(&[&["network", "create"], *flags, &[&theirs]].concat());
+        subnets.push(docker.ok(&["network", "inspect", format, &ours]));
+        subnets.push(docker.does(&["network", "inspect", format, &theirs]));
+    }
+    let different: std::collections::BTreeSet<&str> = subnets.iter().map(|subnet| subnet.trim()).collect();
+    assert!(different.len() == 8 && different.iter().all(|subnet| subnet.ends_with("/16")), "{subnets:?}");
+}

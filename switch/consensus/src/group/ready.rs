@@ -163,10 +163,19 @@ impl<M: StateMachine> Group<M> {
     }
 
     fn compact_when_due(&mut self) -> Result<(), Failure> {
+        if self.state.is_snapshot_due(&self.settings.snapshot_policy) { self.compact() } else { Ok(()) }
+    }
+
+    /// Replaces the log by a snapshot, whether or not one is due.
+    pub(crate) fn compact_now(&mut self) {
+        if let Err(failure) = self.compact() {
+            self.fail(failure);
+        }
+    }
+
+    fn compact(&mut self) -> Result<(), Failure> {
         let policy = &self.settings.snapshot_policy;
-        let Some(raft) = self.raft.as_mut().filter(|_| self.state.is_snapshot_due(policy)) else {
-            return Ok(());
-        };
+        let Some(raft) = self.raft.as_mut() else { return Ok(()) };
         let snapshot = self.state.snapshot();
         raft.compact(&snapshot, policy.trailing, self.state.level())?;
         self.state.note_snapshot(&snapshot);

@@ -29,7 +29,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("workers", "1"),
     ("pin-cpus", "[1]"),
     ("default-address-pool", r#"["base=10.10.0.0/16,size=24"]"#),
-    ("bip", r#""172.17.0.1/16""#),
+    ("bip", r#""10.112.0.1/16""#),
     ("egress-deny", r#"["10.0.0.0/8"]"#),
     ("metrics-listen", r#""127.0.0.1:9469""#),
     ("docker-plugin", r#""/run/docker/plugins/vswitch.sock""#),

@@ -45,6 +45,12 @@ pub async fn propose(
     Ok((applied, begun))
 }
 
+/// Replaces this node's log by a snapshot, so that its commands are never replayed.
+pub async fn compact(control: &Control) {
+    let mut core = control.core.lock().await;
+    tokio::task::block_in_place(|| core.replica.compact());
+}
+
 /// Proposes a command and waits for the host.
 ///
 /// # Errors

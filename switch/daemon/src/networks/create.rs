@@ -8,7 +8,7 @@ use vswitch_proto::id::NetworkId;
 use super::{configuration, kind, overlay, pool, subnets};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
-use crate::control::commit::{commit, record};
+use crate::control::commit::{commit, compact, record};
 use crate::control::order::Subject;
 use crate::host::allocator::Allocator;
 use crate::host::drivers;
@@ -165,10 +165,27 @@ fn has_taken_one_of(control: &Control, pools: &[PoolRequest]) -> bool {
     default_pools::overlapping(&wanted, &taken).is_some()
 }
 
+/// Gives the default network the subnet and gateway of `--bip`, if it has others.
+///
+/// # Errors
+/// When a container in it is running or has a fixed address outside the new subnet, or another network overlaps with that subnet.
+pub async fn move_bridge(control: &Control) -> Result<(), Error> {
+    let state = control.state();
+    let Some(bridge) = subnets::bridge_to_move(&control.daemon.config, &state) else { return Ok(()) };
+    put_builtin(control, bridge.id, bridge.name.as_str(), Driver::Bridge).await?;
+    // An earlier version would refuse this command when it replays the log, but it can read the resulting state.
+    compact(control).await;
+    Ok(())
+}
+
 /// Makes one of the three default networks, which exist on each node.
 pub async fn create_builtin(control: &Control, name: &str, driver: Driver) -> Result<(), Error> {
+    put_builtin(control, NetworkId(random_bytes()), name, driver).await
+}
+
+async fn put_builtin(control: &Control, id: NetworkId, name: &str, driver: Driver) -> Result<(), Error> {
     let mut command = CreateNetwork {
-        id: NetworkId(random_bytes()),
+        id,
         name: name.parse().expect("the names of the default networks are names"),
         driver,
         pools: Vec::new(),

@@ -35,6 +35,8 @@ struct Overlap {
     route: IpNet,
     /// This host's own address is in the subnet, so that it is the LAN.
     is_lan: bool,
+    /// It is the default network, which cannot be removed.
+    is_builtin: bool,
 }
 
 /// Looks after every change of networks, and now and then at the routes, for as long as the daemon runs.
@@ -80,7 +82,7 @@ pub async fn look(daemon: &Daemon) -> Option<String> {
         here.ipv4.map(IpAddr::from).into_iter().chain(here.ipv6.map(IpAddr::from)).collect();
     let seen = daemon.snapshot();
     let overlaps = overlaps(seen.view().networks(), &routes, &own);
-    let problem = describe(&overlaps);
+    let problem = describe(&overlaps, || subnets::free_bip(&daemon.config, &seen, &routes));
     if daemon.problems.set(ProblemArea::Subnets, problem.clone())
         && let Some((_, message)) = &problem
     {
@@ -100,7 +102,7 @@ fn overlaps<'a>(
         let subnets: Vec<IpNet> = network.pools.iter().map(|pool| pool.subnet).collect();
         let (subnet, route) = default_pools::overlapping(&subnets, &routes)?;
         let is_lan = own.iter().any(|address| subnet.contains(address));
-        Some(Overlap { network: network.name.clone(), subnet, route, is_lan })
+        Some(Overlap { network: network.name.clone(), subnet, route, is_lan, is_builtin: network.builtin })
     };
     let mut found: Vec<Overlap> = networks.filter_map(of).collect();
     found.sort_by_key(|overlap| !overlap.is_lan);
@@ -113,19 +115,18 @@ fn overlaps<'a>(
 /// When it has a route to one of them.
 pub async fn check_host_routes(network: &Network) -> Result<(), Error> {
     let routes = subnets::read_routes().await.map_err(|reason| error(ErrorKind::Failed, reason))?;
-    let Some(Overlap { subnet, route, network, .. }) = overlaps(std::iter::once(network), &routes, &[]).pop()
-    else {
-        return Ok(());
-    };
+    let found = overlaps(std::iter::once(network), &routes, &[]);
+    let Some(Overlap { subnet, route, network, .. }) = found.first() else { return Ok(()) };
     let message = format!(
         "the host cannot be connected to network {network}: its route to {route} leads elsewhere and overlaps with {subnet}; \
-         make the network again with another --subnet, or remove that route"
+         {}, or remove that route",
+        remedy(&found, || None)
     );
     Err(error(ErrorKind::Conflict, message))
 }
 
 /// Problem of overlaps, the LAN first. A part of a VPN is a warning: each subnet may lie within one.
-fn describe(overlaps: &[Overlap]) -> Option<(Severity, String)> {
+fn describe(overlaps: &[Overlap], free_bip: impl FnOnce() -> Option<IpNet>) -> Option<(Severity, String)> {
     let first = overlaps.first()?;
     let named: Vec<String> = overlaps
         .iter()
@@ -142,11 +143,23 @@ fn describe(overlaps: &[Overlap]) -> Option<(Severity, String)> {
         true => (Severity::Error, "containers of this host do not reach its own LAN"),
         false => (Severity::Warning, "containers of this host do not reach all that it has routes to"),
     };
-    let message = format!(
-        "{what}: {}{more}; remove the network and make it again with another --subnet, or leave this route",
-        named.join(", ")
-    );
+    let message =
+        format!("{what}: {}{more}; {}, or remove that route", named.join(", "), remedy(overlaps, free_bip));
     Some((severity, message))
+}
+
+/// How to give these networks other subnets.
+fn remedy(overlaps: &[Overlap], free_bip: impl FnOnce() -> Option<IpNet>) -> String {
+    let Some(bridge) = overlaps.iter().find(|overlap| overlap.is_builtin) else {
+        return "remove the network and make it again with another --subnet".into();
+    };
+    let bip = free_bip().map_or_else(|| "IP/LENGTH".into(), |bip| bip.to_string());
+    let others =
+        if overlaps.len() > 1 { ", and make the other networks again with another --subnet" } else { "" };
+    format!(
+        "stop the containers in network {} and restart vswitchd with `--bip {bip}` (`bip` in vswitchd.toml){others}",
+        bridge.network
+    )
 }
 
 /// Prefixes that other nodes are to know, see [`NodeInfo::prefixes`](vswitch_proto::command::NodeInfo): few, and the same
@@ -203,16 +216,17 @@ mod tests {
             subnet: subnet.parse().unwrap(),
             route: route.parse().unwrap(),
             is_lan,
+            is_builtin: false,
         };
-        assert_eq!(describe(&[]), None);
-        let (severity, message) = describe(&[overlap("10.0.0.0/24", "10.0.0.0/16", true)]).unwrap();
+        assert_eq!(describe(&[], || None), None);
+        let (severity, message) = describe(&[overlap("10.0.0.0/24", "10.0.0.0/16", true)], || None).unwrap();
         assert_eq!(severity, Severity::Error);
         assert!(
             message.contains("its own LAN: 10.0.0.0/16 overlaps with 10.0.0.0/24 of network blue;"),
             "{message}"
         );
         let vpn = vec![overlap("10.0.0.0/24", "10.0.0.0/8", false); 5];
-        let (severity, message) = describe(&vpn).unwrap();
+        let (severity, message) = describe(&vpn, || None).unwrap();
         assert_eq!(severity, Severity::Warning);
         assert!(message.contains(", and 2 more;"), "{message}");
     }

@@ -124,23 +124,47 @@ pub fn bridge_pool(config: &Config) -> Option<PoolRequest> {
     Some(PoolRequest { gateway: Some(bip.addr()), ..plain(bip.trunc()) })
 }
 
-/// A warning if `--bip` differs from the subnet and gateway that the default network already has.
-pub fn unmet_bip(config: &Config, state: &State) -> Option<String> {
+/// The default network, if its subnet or gateway differs from `--bip`.
+pub fn bridge_to_move<'a>(config: &Config, state: &'a State) -> Option<&'a Network> {
     let bip = config.bip?;
     let bridge = state.networks().find(|network| network.builtin && network.driver == Driver::Bridge)?;
     let is_met = |pool: &Pool| pool.subnet == bip.trunc() && pool.gateway == bip.addr();
-    if bridge.pools.iter().any(is_met) {
-        return None;
-    }
+    (!bridge.pools.iter().any(is_met)).then_some(bridge)
+}
+
+/// A warning if the default network could not be moved to `--bip` at the start.
+pub fn unmet_bip(config: &Config, seen: &Snapshot) -> Option<String> {
+    let bip = config.bip?;
+    let bridge = bridge_to_move(config, &seen.local)?;
     let has = bridge.pools.iter().map(|pool| pool.subnet.to_string()).collect::<Vec<_>>().join(", ");
+    let mut others = seen.view().networks().filter(|other| other.id != bridge.id);
+    let overlaps = |other: &&Network| {
+        default_pools::overlapping(&[bip.trunc()], &subnets([*other].into_iter()).collect::<Vec<_>>())
+            .is_some()
+    };
+    let remedy = match others.find(overlaps) {
+        Some(other) => format!("it overlaps with network {}, so choose another one", other.name),
+        None => {
+            "stop the containers in that network, disconnect the host and those with a fixed --ip from it"
+                .into()
+        }
+    };
     Some(format!(
-        "--bip {bip} has no effect: network {} was made with {has} at the first start; leave --bip away, or start with \
-         another --data-dir",
+        "--bip {bip} has no effect yet, and network {} still has {has}: {remedy}, and restart vswitchd",
         bridge.name
     ))
 }
 
-/// Subnet for an engine that asks for none, from the configured pools. The engine itself skips subnets that overlap with a
+/// A value for `--bip` that overlaps with no network and no route, if there is one.
+pub fn free_bip(config: &Config, seen: &Snapshot, routes: &[IpNet]) -> Option<IpNet> {
+    let taken: Vec<IpNet> = subnets(seen.view().networks()).collect();
+    let pools = [default_address_pools(config), default_pools::standard_pools()].concat();
+    let choice =
+        default_pools::choose(&pools, false, &taken, routes).filter(|choice| choice.route.is_none())?;
+    IpNet::new(choice.subnet.hosts().next()?, choice.subnet.prefix_len()).ok()
+}
+
+/// Subnet for an engine that asks for none, from the default address pools. The engine itself skips subnets that overlap with a
 /// route, so none such is returned.
 pub fn for_engine(
     config: &Config,
@@ -150,7 +174,7 @@ pub fn for_engine(
 ) -> Result<Option<IpNet>, Error> {
     let pools = default_address_pools(config);
     let is_family = |pool: &DefaultPool| matches!(pool.base, IpNet::V6(_)) == ipv6;
-    if config.default_address_pools.is_empty() || !pools.iter().any(is_family) {
+    if !pools.iter().any(is_family) {
         return Ok(None);
     }
     let networks = seen.local.networks().chain(seen.shared.networks());
@@ -160,7 +184,7 @@ pub fn for_engine(
     choice.map(|choice| Some(choice.subnet)).ok_or_else(|| error(ErrorKind::Conflict, message))
 }
 
-/// The configured default address pools, or Docker's.
+/// The configured default address pools, or the standard ones.
 fn default_address_pools(config: &Config) -> Vec<DefaultPool> {
     let configured: Vec<DefaultPool> = config
         .default_address_pools
@@ -168,7 +192,11 @@ fn default_address_pools(config: &Config) -> Vec<DefaultPool> {
         .map(|pool| DefaultPool { base: pool.base, prefix_len: pool.size })
         .collect();
     let has_ipv4 = configured.iter().any(|pool| matches!(pool.base, IpNet::V4(_)));
-    if has_ipv4 { configured } else { configured.into_iter().chain(default_pools::docker_pools()).collect() }
+    if has_ipv4 {
+        configured
+    } else {
+        configured.into_iter().chain(default_pools::standard_pools()).collect()
+    }
 }
 
 fn subnets<'a>(networks: impl Iterator<Item = &'a Network>) -> impl Iterator<Item = IpNet> {

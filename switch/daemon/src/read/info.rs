@@ -182,7 +182,7 @@ pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
     let problems = daemon.problems.list().into_iter();
     let mut faults: Vec<_> = problems.map(|problem| (problem.severity, problem.message)).collect();
     let mut warn = |message| faults.push((Severity::Warning, message));
-    subnets::unmet_bip(&daemon.config, &daemon.state()).into_iter().for_each(&mut warn);
+    subnets::unmet_bip(&daemon.config, &daemon.snapshot()).into_iter().for_each(&mut warn);
     if daemon.config.is_of_user {
         rights::missing().into_iter().for_each(&mut warn);
     }
