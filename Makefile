@@ -81,7 +81,6 @@ test: ## run every test
 	@packaging/setup test $(if $(LAB),,docker newer)
 	@$(if $(LAB),$(LAB) true)
 	@$(MAKE) --no-print-directory test-programs
-	$(if $(LAB),$(CARGO) test --locked --offline --workspace --test suites rootless:: -- --ignored)
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then $(MAKE) --no-print-directory test-nextest; \
 	else $(MAKE) --no-print-directory test-cargo; fi
 
@@ -89,35 +88,42 @@ test: ## run every test
 test-programs:
 	$(CARGO) build --locked --workspace --bins --tests
 
+# Every pass runs, even if an earlier one failed. `$(PASS) NAME COMMAND...` runs one, and `$(PASS)` alone reports them all.
+PASSES := $(CARGO_TARGET_DIR)/passes
+PASS := tests/pass $(PASSES)
+NEXTEST = $(CARGO) nextest run --locked --offline --workspace -j $(JOBS) $(if $(CI),--profile ci)
+CARGO_TEST = $(CARGO) test --locked --offline --workspace --no-fail-fast
+# The engines that work here. If that cannot be found out, the pass with an engine of this name fails.
+ENGINES = $$($(DEBUG)/engines || echo unknown)
+OWN_DAEMONS = $(if $(LAB),$(PASS) "this user's own daemons" $(CARGO_TEST) --test suites rootless:: -- --ignored)
+
 # rustdoc reads one library after the other, so the tests of traffic run meanwhile.
 test-nextest:
-	@engines=$$($(DEBUG)/engines) || exit 1; log=$(CARGO_TARGET_DIR)/doc-tests.log; \
-	$(CARGO) test --locked --workspace --doc >"$$log" 2>&1 & documentation=$$!; \
-	for engine in $$engines; do \
-	  echo "traffic with $$engine"; \
-	  VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(LAB) $(CARGO) nextest run --locked --offline --workspace -j $(JOBS) \
-	    -E '$(ALL_TRAFFIC)' $(if $(CI),--profile ci) || { wait; exit 1; }; \
+	@rm -rf $(PASSES)
+	@$(OWN_DAEMONS)
+	@log=$(CARGO_TARGET_DIR)/doc-tests.log; $(PASS) documentation $(CARGO_TEST) --doc >"$$log" 2>&1 & \
+	for engine in $(ENGINES); do \
+	  VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(PASS) "traffic with $$engine" $(LAB) $(NEXTEST) -E '$(ALL_TRAFFIC)'; \
 	done; \
-	wait "$$documentation"; code=$$?; cat "$$log"; exit "$$code"
-	@[ -n "$(LAB)" ] || { echo "daemons of an ordinary user"; \
-	  VSWITCH_TEST_ROOTLESS=yes $(CARGO) nextest run --locked --offline --workspace -j $(JOBS) \
-	    -E '$(ROOTLESS_SOME)' $(if $(CI),--profile ci) -- $(OTHERS_NAMESPACES); }
-	@[ -n "$(LAB)" ] || { echo "the gateway with sockets"; \
-	  VSWITCH_GATEWAY=sockets $(CARGO) nextest run --locked --offline --workspace -j $(JOBS) \
-	    -E '$(BY_SOCKETS)' $(if $(CI),--profile ci); }
-	$(LAB) $(CARGO) nextest run --locked --offline --workspace -j $(JOBS) $(if $(CI),--profile ci) -- $(SKIP)
+	wait; cat "$$log"
+	@[ -n "$(LAB)" ] || VSWITCH_TEST_ROOTLESS=yes $(PASS) "daemons of an ordinary user" \
+	  $(NEXTEST) -E '$(ROOTLESS_SOME)' -- $(OTHERS_NAMESPACES)
+	@[ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" $(NEXTEST) -E '$(BY_SOCKETS)'
+	@$(PASS) "all tests" $(LAB) $(NEXTEST) -- $(SKIP)
+	@$(PASS)
 
 test-cargo:
-	@engines=$$($(DEBUG)/engines) || exit 1; for engine in $$engines; do \
-	  echo "traffic with $$engine"; \
-	  VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(LAB) $(CARGO) test --locked --offline --workspace \
-	    --test suites -- $(addsuffix ::,$(TRAFFIC)) || exit 1; \
+	@rm -rf $(PASSES)
+	@$(OWN_DAEMONS)
+	@for engine in $(ENGINES); do \
+	  VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(PASS) "traffic with $$engine" \
+	    $(LAB) $(CARGO_TEST) --test suites -- $(addsuffix ::,$(TRAFFIC)); \
 	done
-	@[ -n "$(LAB)" ] || { echo "the gateway with sockets"; \
-	  VSWITCH_GATEWAY=sockets $(CARGO) test --locked --offline --workspace --test suites gateway:: \
-	    -- $(addprefix --skip gateway::,$(EITHER_WAY)); }
-	$(LAB) $(CARGO) test --locked --offline --workspace --test suites fairness::
-	$(LAB) $(CARGO) test --locked --offline --workspace -- --skip fairness:: $(SKIP)
+	@[ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" \
+	  $(CARGO_TEST) --test suites gateway:: -- $(addprefix --skip gateway::,$(EITHER_WAY))
+	@$(PASS) fairness $(LAB) $(CARGO_TEST) --test suites fairness::
+	@$(PASS) "all tests" $(LAB) $(CARGO_TEST) -- --skip fairness:: $(SKIP)
+	@$(PASS)
 
 test-rootless: ## run the tests of networks with daemons of an ordinary user, whom the tests make (root)
 	@packaging/setup test docker
