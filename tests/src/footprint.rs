@@ -16,7 +16,8 @@ pub struct Footprint {
     processes: Vec<String>,
     /// Namespaces of all kinds that have a process, except those of the daemon: an ordinary user's makes new ones at each start.
     namespaces: BTreeSet<PathBuf>,
-    /// Mount points of pid 1 and of the daemon.
+    /// Mount points of pid 1 and of the daemon, except those that the machine started with. Most of those are copies of the real
+    /// machine's, and vanish when another program removes their mount point.
     mounts: Vec<String>,
     /// Interfaces in the machine's own network namespace, but for the gateway's, which is made beside the daemon's start.
     interfaces: String,
@@ -44,10 +45,11 @@ impl Footprint {
         for link in children(&lab.path(format!("/proc/{daemon}/ns"))) {
             footprint.namespaces.remove(&fs::read_link(link).unwrap_or_default());
         }
+        let inherited: BTreeSet<_> = lab.first_mounts.lines().filter_map(mount).collect();
         for pid in ["1", &daemon] {
             let mounts = fs::read_to_string(lab.path(format!("/proc/{pid}/mountinfo"))).unwrap_or_default();
-            let points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-            footprint.mounts.extend(points.map(String::from));
+            let own = mounts.lines().filter_map(mount).filter(|mount| !inherited.contains(mount));
+            footprint.mounts.extend(own.map(|[.., point]| point.to_owned()));
         }
         let descriptors = children(&lab.path(format!("/proc/{daemon}/fd")));
         let links = descriptors.iter().filter_map(|fd| fs::read_link(fd).ok());
@@ -63,7 +65,7 @@ impl Footprint {
 
     /// Whether nothing was leaked since `before`. A process, namespace or descriptor of that time may have ended: the
     /// daemon's own work was under way, too.
-    fn has_no_more_than(&self, before: &Footprint) -> bool {
+    pub fn has_no_more_than(&self, before: &Footprint) -> bool {
         has_no_more(&self.processes, &before.processes)
             && self.namespaces.is_subset(&before.namespaces)
             && has_no_more(&self.descriptors, &before.descriptors)
@@ -93,6 +95,12 @@ impl Lab {
             Ok(())
         });
     }
+}
+
+/// Device, root and mount point in a line of `mountinfo`. They are the same in every copy of a mount namespace.
+fn mount(line: &str) -> Option<[&str; 3]> {
+    let mut fields = line.split(' ').skip(2);
+    Some([fields.next()?, fields.next()?, fields.next()?])
 }
 
 /// Whether each of these is in `before` as often.

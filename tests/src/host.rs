@@ -41,6 +41,8 @@ pub struct Host {
     pid: u32,
     /// Pid 1 exits when this is closed.
     lifeline: Option<ChildStdin>,
+    /// Content of `/proc/1/mountinfo` when the machine started.
+    pub(crate) first_mounts: String,
 }
 
 impl Host {
@@ -92,7 +94,7 @@ impl Host {
 
     /// The machine that the tests run on, for an ordinary user, whose daemons are apart from all others anyway.
     pub fn real() -> Host {
-        Host { init: None, pid: std::process::id(), lifeline: None }
+        Host { init: None, pid: std::process::id(), lifeline: None, first_mounts: String::new() }
     }
 
     fn start(root: Option<PathBuf>) -> Host {
@@ -109,7 +111,9 @@ impl Host {
         let stdout = init.stdout.take().expect("stdout was piped");
         BufReader::new(stdout).read_line(&mut line).expect("host-init prints its pid");
         let pid = line.trim().parse().expect("a machine needs root, and a kernel with namespaces");
-        Host { init: Some(init), pid, lifeline }
+        let first_mounts =
+            std::fs::read_to_string(format!("/proc/{pid}/mountinfo")).expect("pid 1 is running");
+        Host { init: Some(init), pid, lifeline, first_mounts }
     }
 
     /// Pid of the machine's pid 1, as seen from outside.

@@ -258,3 +258,26 @@ fn a_container_cannot_command_its_daemon_by_whatever_path() {
     lab.run_idle("keeper", &["-v", "/run/links:/run/links"]);
     assert_eq!(ps("keeper", &[], "/run/links/hard").code, 1, "a volume beside the socket");
 }
+
+/// The outer machine stands in for the real one, on which another program deletes a network namespace.
+#[test]
+fn a_footprint_has_the_mounts_of_its_own_machine_only() {
+    use nix::sched::{CloneFlags, unshare};
+    use vswitch_tests::footprint::Footprint;
+    let on_outer_machine = || {
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        let sh = |script: &str| {
+            assert!(std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success())
+        };
+        sh(
+            "mount --make-rprivate /; mount -t tmpfs tmpfs /run; touch /run/other; unshare --net=/run/other true",
+        );
+        let lab = Lab::new();
+        let before = Footprint::of(&lab);
+        sh("umount /run/other; rm /run/other");
+        lab.wait_for_footprint(&before);
+        lab.sh("mkdir /tmp/leak; mount -t tmpfs tmpfs /tmp/leak");
+        assert!(!Footprint::of(&lab).has_no_more_than(&before));
+    };
+    std::thread::spawn(on_outer_machine).join().unwrap();
+}
