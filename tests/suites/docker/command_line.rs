@@ -42,6 +42,27 @@ fn every_flag_of_docker_has_a_row() {
     assert!(missing.is_empty(), "docs/docker-cli.md has no row for {missing:?}");
 }
 
+#[test]
+fn every_flag_of_dockers_container_commands_is_known() {
+    let mut unknown = Vec::new();
+    let mut seen = 0;
+    for verb in "attach events exec inspect kill logs ps restart rm start stop update".split(' ') {
+        let help = Command::new("docker").args([verb, "--help"]).output().expect("docker runs");
+        let flags = helped(&String::from_utf8_lossy(&help.stdout));
+        for flag in flags.into_iter().flat_map(|(long, short)| [Some(long), short]).flatten() {
+            seen += 1;
+            // With --help, the command only parses its flags.
+            let ours =
+                Command::new(vswitch_tests::binary("vswitchctl")).args([verb, &flag, "1", "--help"]).output();
+            let said = ours.expect("vswitchctl runs").stderr;
+            if String::from_utf8_lossy(&said).contains(&format!("unexpected argument '{flag}'")) {
+                unknown.push(format!("{verb} {flag}"));
+            }
+        }
+    }
+    assert!(seen > 50 && unknown.is_empty(), "{unknown:?} of {seen} flags");
+}
+
 /// Commands listed by Docker's help.
 fn verbs(help: &str) -> Vec<String> {
     let list = help.split("Commands:").nth(1).unwrap_or_default();

@@ -270,6 +270,9 @@ pub struct AttachArgs {
     /// Do not attach standard input
     #[arg(long)]
     pub no_stdin: bool,
+    /// Forward signals to the container
+    #[arg(long, action = ArgAction::Set, default_value_t = true, hide_default_value = true, value_name = "true|false")]
+    pub sig_proxy: bool,
     /// Name or id of the container
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub container: String,
@@ -405,6 +408,9 @@ pub struct RmArgs {
     /// Kill running containers first
     #[arg(short, long)]
     pub force: bool,
+    /// Accepted for compatibility with docker; containers have no anonymous volumes to remove
+    #[arg(short, long)]
+    volumes: bool,
     #[command(flatten)]
     pub references: References,
 }

@@ -125,7 +125,47 @@ const RUN: &[Refused] = &[
     value("volumes-from", "volumes are directories of the host; give the same --volume to both containers"),
 ];
 
-const EXEC: &[Refused] = &[boolean("privileged", NO_SANDBOX)];
+const NO_ATTACH: &str = "start the container, then use 'vswitchctl attach' or 'vswitchctl logs -f'";
+const NO_CHECKPOINTS: &str = "there are no checkpoints";
+const SIZE: Refused = boolean("size", "containers have no writable layer to measure").short('s');
+const SIGNAL: Refused = value("signal", "use --stop-signal of run, or 'vswitchctl kill --signal'").short('s');
+
+/// Refused flags of the other commands for containers. Each also applies after `container`.
+const VERBS: &[(&str, &[Refused])] = &[
+    ("exec", &[boolean("privileged", NO_SANDBOX)]),
+    ("inspect", &[SIZE]),
+    ("logs", &[boolean("details", "logs have no extra attributes")]),
+    ("ps", &[SIZE]),
+    ("restart", &[SIGNAL]),
+    ("rm", &[boolean("link", NO_LINKS).short('l')]),
+    (
+        "start",
+        &[
+            boolean("attach", NO_ATTACH).short('a'),
+            value("checkpoint", NO_CHECKPOINTS),
+            value("checkpoint-dir", NO_CHECKPOINTS),
+            value("detach-keys", NO_ATTACH),
+            boolean("interactive", NO_ATTACH).short('i'),
+        ],
+    ),
+    ("stop", &[SIGNAL]),
+    (
+        "update",
+        &[
+            neutral("blkio-weight", &["0"], NO_BLOCK_IO),
+            neutral("cpu-period", &["0"], NO_CPU),
+            neutral("cpu-quota", &["0"], NO_CPU),
+            neutral("cpu-rt-period", &["0"], NO_CPU),
+            neutral("cpu-rt-runtime", &["0"], NO_CPU),
+            neutral("cpu-shares", &["0"], NO_CPU).short('c'),
+            value("cpuset-cpus", NO_CPU),
+            value("cpuset-mems", NO_CPU),
+            neutral("kernel-memory", &["0"], NO_MEMORY),
+            neutral("memory-reservation", &["0"], NO_MEMORY),
+            neutral("memory-swap", &["0"], NO_MEMORY),
+        ],
+    ),
+];
 
 const NETWORK_CREATE: &[Refused] = &[
     boolean("ingress", "there is no swarm, and so no routing mesh"),
@@ -148,7 +188,9 @@ pub fn add(command: Command) -> Command {
     let command = NEW_CONTAINER.iter().fold(command, |command, name| {
         add_below(add_below(command, &[name], RUN), &["container", name], RUN)
     });
-    let command = add_below(add_below(command, &["exec"], EXEC), &["container", "exec"], EXEC);
+    let command = VERBS.iter().fold(command, |command, (name, flags)| {
+        add_below(add_below(command, &[name], flags), &["container", name], flags)
+    });
     [("create", NETWORK_CREATE), ("connect", NETWORK_CONNECT)]
         .into_iter()
         .fold(command, |command, (verb, flags)| add_below(command, &["network", verb], flags))
@@ -235,7 +277,12 @@ mod tests {
 
     #[test]
     fn every_reason_is_one_short_line() {
-        for flag in RUN.iter().chain(NETWORK_CREATE).chain(NETWORK_CONNECT) {
+        for flag in RUN
+            .iter()
+            .chain(NETWORK_CREATE)
+            .chain(NETWORK_CONNECT)
+            .chain(VERBS.iter().flat_map(|verb| verb.1))
+        {
             let reason = flag.reason;
             assert!(!reason.is_empty() && reason.len() < 120, "--{}: {reason}", flag.long);
             assert!(!reason.contains('\n') && !reason.ends_with('.'), "--{}: {reason}", flag.long);

@@ -272,7 +272,11 @@ pub async fn attach(client: &Client, args: AttachArgs) -> Result<u8, Failure> {
         stdin: container.config.open_stdin && !args.no_stdin,
         tty: container.config.tty,
         detach_keys: args.detach_keys,
-        signals_to: SignalsTo::Container(container.id.clone()),
+        signals_to: if args.sig_proxy {
+            SignalsTo::Container(container.id.clone())
+        } else {
+            SignalsTo::ThisProcess
+        },
         redraw: true,
     };
     terminal::check_tty(options.stdin, options.tty)?;
