@@ -209,6 +209,11 @@ fn containers_get_name_servers_that_they_can_reach() {
         assert_eq!(servers("--net=ext", "::1 192.0.2.2", "192.0.2.1"), "192.0.2.2");
         assert_eq!(servers("--net=ext", "127.0.0.1", ""), "");
         assert_eq!(servers("--net=host", "127.0.0.53", "192.0.2.1"), "127.0.0.53");
+        lab.run_idle("moved", &[]);
+        lab.ok(&["network", "connect", "ext", "moved"]);
+        lab.ok(&["network", "disconnect", "bridge", "moved"]);
+        let file = || lab.exec_ok("moved", &["cat", "/etc/resolv.conf"]);
+        wait_until("it asks the host's server", file, |file| file.contains("nameserver 192.0.2.1\n"));
     });
 }
 

@@ -16,7 +16,7 @@ use vswitch_dataplane::netlink;
 use vswitch_dataplane::tap::{Offloads, Tap, TapConfig};
 use vswitch_dataplane::worker::{DetachError, PortConfig};
 use vswitch_runtime::files::{self, Written};
-use vswitch_state::names::after_host_file;
+use vswitch_state::names;
 use vswitch_state::plan::{Action, Attach, DefaultRoute};
 use vswitch_state::{Container, State};
 use vswitch_sys::lock;
@@ -320,14 +320,18 @@ impl Host {
         let dir = self.daemon.container_dir(id);
         let held_open = || lock(&self.held_open);
         let timeout = if held_open().contains(id) { Duration::ZERO } else { files::HOSTS_TIMEOUT };
-        let on_host =
-            state.is_on_host_network(container).then(|| (Arc::clone(&self.daemon), container.clone()));
+        let is_on_host = state.is_on_host_network(container);
+        let is_elsewhere = names::is_elsewhere(vswitch_state::View::alone(state), container);
+        let special = (is_on_host || is_elsewhere).then(|| (Arc::clone(&self.daemon), container.clone()));
         let write = move || {
-            let hosts = match on_host {
-                Some((daemon, container)) => {
-                    after_host_file(&name_servers::read_hosts(&daemon.config), &hosts, &container)
+            let (hosts, name_server) = match special {
+                Some((daemon, container)) if is_on_host => {
+                    let of_host = name_servers::read_hosts(&daemon.config);
+                    (names::after_host_file(&of_host, &hosts, &container), name_server)
                 }
-                None => hosts,
+                // A container that has left its last network of ours has no gateway to ask.
+                Some((daemon, container)) => (hosts, name_servers::direct_server(&daemon.config, &container)),
+                None => (hosts, name_server),
             };
             files::write_name_server(&dir, name_server, timeout)?;
             files::write_hosts(&dir, &hosts, timeout)

@@ -21,6 +21,7 @@ use crate::config::Config;
 use crate::shared::{Daemon, random_bytes};
 use vswitch_datapath::gateway::dns::{self, Servers};
 use vswitch_dataplane::netlink;
+use vswitch_state::Container;
 
 const FILE: &str = "/etc/resolv.conf";
 /// Files in which local stub resolvers list the servers that they ask: systemd-resolved, NetworkManager and dnsmasq.
@@ -256,13 +257,16 @@ pub fn read_resolv_conf_for_namespace(config: &Config) -> String {
     let usable =
         std::iter::once(own.clone()).chain(upstream).find(|text| listed(text).iter().any(is_reachable));
     let text = usable.unwrap_or_else(|| {
-        tracing::warn!(
-            "the host has no name server that a container of another driver can reach; give one with --dns"
-        );
         format!("# The host has no name server that this container can reach. Give one with --dns.\n{own}")
     });
     let lines = text.lines().filter(|line| listed(line).iter().all(is_reachable));
     lines.flat_map(|line| [line, "\n"]).collect()
+}
+
+/// The first name server for a container that has no gateway to ask: one of `--dns`, or one of the host's.
+pub fn direct_server(config: &Config, container: &Container) -> Option<IpAddr> {
+    let given = container.lab().and_then(|spec| spec.settings.dns.servers.first().copied());
+    given.or_else(|| listed(&read_resolv_conf_for_namespace(config)).first().map(SocketAddr::ip))
 }
 
 /// Name servers in a `resolv.conf(5)`, and how they are asked; without any, the one of this host.
