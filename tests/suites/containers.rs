@@ -267,7 +267,7 @@ fn a_footprint_has_the_mounts_of_its_own_machine_only() {
     let on_outer_machine = || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let sh = |script: &str| {
-            assert!(std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success())
+            assert!(std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success());
         };
         sh(
             "mount --make-rprivate /; mount -t tmpfs tmpfs /run; touch /run/other; unshare --net=/run/other true",
