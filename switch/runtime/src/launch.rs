@@ -3,12 +3,22 @@
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use vswitch_proto::command::LabSpec;
+use vswitch_proto::command::{LabSpec, Settings};
 use vswitch_proto::id::ContainerId;
 
 use vswitch_sys::process;
+
+/// Seconds between the stop signal and SIGKILL, for a container without a setting of its own.
+const STOP_TIMEOUT_S: u32 = 10;
+
+/// Returns the signal that stops a container, and the time it has to exit before it is killed.
+pub fn stop_settings(settings: &Settings) -> (i32, Duration) {
+    let timeout_s = settings.stop_timeout_s.unwrap_or(STOP_TIMEOUT_S);
+    (settings.stop_signal.unwrap_or(libc::SIGTERM), Duration::from_secs(timeout_s.into()))
+}
 
 /// A container as its shim makes it: the content of `config.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

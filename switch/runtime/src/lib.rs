@@ -70,8 +70,8 @@
 //!
 //! # Running under systemd
 //!
-//! The daemon's unit needs `KillMode=process`: shims are in the control group of the daemon, and without that setting a
-//! restart of the unit ends every container.
+//! A shim starts in the control group of the daemon, which then moves it to a scope unit of its own. The daemon's unit still needs
+//! `KillMode=process`, for containers that have no scope: without that setting a restart of the unit would end them.
 #![forbid(unsafe_code)]
 
 pub mod cgroup;
@@ -90,9 +90,9 @@ pub use client::create::{LaunchError, create, create_with};
 pub use client::executable::{ShimExecutable, ShimMissing, find_shim};
 pub use client::handle::Shim;
 pub use client::log_stream::{LogOptions, logs};
-pub use client::reconnect::{Found, find_running, ran_before_boot, reconnect};
+pub use client::reconnect::{Found, find_running, ran_before_boot, reconnect, was_stopped_at_shutdown};
 pub use client::rpc::ShimError;
 pub use container::privileges::{capability_name, is_resource};
 pub use container::sysctls::check as check_sysctl;
 pub use container::volumes::{path_in, tmpfs_options};
-pub use launch::{Launch, NetworkOwner};
+pub use launch::{Launch, NetworkOwner, stop_settings};

@@ -72,6 +72,9 @@ pub(super) struct Status {
     #[serde(default)]
     pub(super) boot_id: Option<u128>,
     pub(super) started: bool,
+    /// The shim was asked by a signal to stop the container, as happens when the host shuts down.
+    #[serde(default)]
+    pub(super) stopped_by_host: bool,
 }
 
 /// The first [`Status::protocol`] with `exec_in`, and with requests of more than 64 KiB.

@@ -17,9 +17,11 @@ use super::needs::network_owner;
 use crate::control::Control;
 use crate::host::blocking;
 use crate::host::name_servers::{read_hosts, read_resolv_conf, read_resolv_conf_for_namespace};
+use crate::host::systemd::{self, Scope};
 use crate::shared::error;
 use vswitch_runtime::files::{self, ResolverWay};
-use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup};
+use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup, stop_settings};
+use vswitch_state::Container;
 use vswitch_state::names::{self, hosts_file};
 
 /// Time for a container's namespaces and mounts, and for the start of its command. They take milliseconds, unless the
@@ -70,11 +72,11 @@ pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
         ResolverWay::Gateway(names::name_server(seen.view(), id))
     };
     let daemon = Arc::clone(&control.daemon);
-    let container = container.clone();
+    let copy = container.clone();
     let prepared = blocking(move || {
         let config = &daemon.config;
         let (hosts, resolv_conf) = if launch.host_network {
-            (names::after_host_file(&read_hosts(config), &hosts, &container), read_resolv_conf(config))
+            (names::after_host_file(&read_hosts(config), &hosts, &copy), read_resolv_conf(config))
         } else if way == ResolverWay::Host && launch.spec.settings.dns.servers.is_empty() {
             (hosts, read_resolv_conf_for_namespace(config))
         } else {
@@ -86,9 +88,25 @@ pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
     let maker = timeout(MAKER_TIMEOUT, MAKERS.acquire()).await;
     let launched = timeout(LAUNCH_TIMEOUT, vswitch_runtime::create(&launch));
     let shim = launched.await.map_err(|_| no_answer("it was not made", LAUNCH_TIMEOUT))?;
+    let shim = shim.map_err(|e| not_launched(&e))?;
+    let scope = scope_of(container, &launch, &shim);
+    watch(control, *id, shim);
+    systemd::start_scope(&control.daemon.config, &scope).await;
     drop(maker);
-    watch(control, *id, shim.map_err(|e| not_launched(&e))?);
     Ok(())
+}
+
+/// Describes the systemd scope of a container whose command has not started yet.
+fn scope_of(container: &Container, launch: &Launch, shim: &Shim) -> Scope {
+    // A container with limits stays in the control group that enforces them. Its shim stops it all the same.
+    let init = launch.cgroup.is_none().then(|| shim.init_pid());
+    Scope {
+        // The scope of the previous run may still exist.
+        name: format!("vswitch-{}-{}.scope", container.id.short(), shim.pid()),
+        description: format!("vswitch container {}", container.name),
+        pids: [shim.pid()].into_iter().chain(init).collect(),
+        stop_timeout: stop_settings(&launch.spec.settings).1,
+    }
 }
 
 /// Gives a container the network namespace, host name and names files of `owner`.

@@ -14,6 +14,7 @@ use super::start::{Reason, start};
 use super::stop::stop;
 use crate::control::Control;
 use crate::control::change::Change;
+use crate::host::systemd;
 use crate::shared::restarts::Kept;
 use crate::shared::waits::Wanted;
 use crate::shared::{Daemon, find_container};
@@ -31,8 +32,14 @@ pub fn restart_if_wanted(control: &Control, id: &ContainerId) {
 /// Schedules restarts at the start of the daemon: of every container that does not run although its policy asks for it.
 pub fn restart_all(control: &Control) {
     let state = control.state();
-    for container in state.containers().filter(|c| c.wants_restart() && c.started_at_ms.is_some()) {
-        schedule(control, container.id, Duration::ZERO, Reason::ByPolicy);
+    for container in state.containers().filter(|c| c.wants_restart_after_boot() && c.started_at_ms.is_some())
+    {
+        // A shutdown does not count against the retries of `on-failure`.
+        if vswitch_runtime::was_stopped_at_shutdown(&control.daemon.container_dir(&container.id)) {
+            restart_after_boot(control, &container.id);
+        } else if container.wants_restart() {
+            schedule(control, container.id, Duration::ZERO, Reason::ByPolicy);
+        }
     }
 }
 
@@ -71,6 +78,10 @@ async fn start_again(control: Control, id: ContainerId, reason: Reason) -> Resul
     let is_wanted = || control.state().container(&id).is_some_and(wants);
     if !is_wanted() {
         return Ok(());
+    }
+    // systemd stops the containers before the daemon, and would not stop this one a second time.
+    if systemd::is_shutting_down(&control.daemon.config).await {
+        return Err("the host is shutting down".into());
     }
     match start(Change::new(&control), &id.to_string(), reason).await {
         Err(failure) if is_wanted() => Err(failure.message),

@@ -14,11 +14,8 @@ use crate::control::commit::commit;
 use crate::control::leases::settle_soon;
 use crate::shared::waits::Wanted;
 use crate::shared::{error, find_container};
-use vswitch_runtime::Shim;
+use vswitch_runtime::{Shim, stop_settings};
 use vswitch_state::{Container, Phase, View};
-
-/// Seconds between the signal to stop and SIGKILL, for a container without a setting of its own.
-const STOP_TIMEOUT_S: u32 = 10;
 
 /// Keeps the restart policy of a container from starting it, also after a restart of the daemon if the policy asks for that.
 async fn stop_by_hand(control: &Control, id: &ContainerId) -> Result<(), Error> {
@@ -63,10 +60,9 @@ pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>)
     let container = find_container(seen.view(), reference)?;
     shims::of_lab(&control.daemon, container)?;
     stop_by_hand(control, &container.id).await?;
-    let settings = container.lab().map(|spec| &spec.settings);
-    let signal = settings.and_then(|settings| settings.stop_signal).unwrap_or(nix::libc::SIGTERM);
-    let own_s = settings.and_then(|settings| settings.stop_timeout_s).unwrap_or(STOP_TIMEOUT_S);
-    let timeout = timeout.unwrap_or(Duration::from_secs(own_s.into()));
+    let spec = container.lab().expect("containers of other kinds were refused above");
+    let (signal, own_timeout) = stop_settings(&spec.settings);
+    let timeout = timeout.unwrap_or(own_timeout);
     let id = container.id;
     // A container that is being started is stopped as soon as its command runs. A start that takes too long is ended.
     let began = Instant::now();

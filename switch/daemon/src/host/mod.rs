@@ -42,6 +42,7 @@ pub mod podman;
 pub mod ports;
 pub mod routes;
 pub mod sandbox;
+pub mod systemd;
 pub mod tunnels;
 pub mod underlay_trial;
 mod underlay_watch;

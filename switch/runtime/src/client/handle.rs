@@ -59,6 +59,11 @@ impl Shim {
         }
     }
 
+    /// Pid of the shim in the daemon's pid namespace.
+    pub fn pid(&self) -> i32 {
+        self.0.status.shim_pid
+    }
+
     /// Pid of the container's first process in the daemon's pid namespace.
     pub fn init_pid(&self) -> i32 {
         self.0.status.init_pid

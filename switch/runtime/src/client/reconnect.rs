@@ -87,6 +87,12 @@ pub fn ran_before_boot(dir: &Path) -> bool {
     files::read_status(dir).is_ok_and(|status| status.is_some_and(|status| status.is_of_earlier_boot()))
 }
 
+/// Whether the last run of the container whose directory is `dir` was stopped by a shutdown of the host.
+pub fn was_stopped_at_shutdown(dir: &Path) -> bool {
+    let status = files::read_status(dir).ok().flatten();
+    status.is_some_and(|status| status.stopped_by_host && status.is_of_earlier_boot())
+}
+
 /// Process id of a shim that runs; `containers` has the directories of the containers. All shims are in one user namespace.
 pub fn find_running(containers: &Path) -> Option<i32> {
     let directories = std::fs::read_dir(containers).ok()?.flatten();

@@ -13,7 +13,8 @@ use super::client::{Client, POLL_INTERVAL};
 use super::output::{self, HoldBudget};
 use super::supervisor::{INIT, Supervisor};
 use super::task::{End, Task};
-use super::{exit, notes, requests};
+use super::{exit, is_stop_request, notes, requests};
+use crate::launch::stop_settings;
 use vswitch_sys::process;
 
 /// Pause of accepting connections when there is no free descriptor.
@@ -35,12 +36,14 @@ pub(super) struct EventLoop {
     budget: HoldBudget,
     /// When to accept connections again, after an error.
     accept_at: Option<Instant>,
+    /// When to kill the container, after it was sent its stop signal.
+    kill_at: Option<Instant>,
 }
 
 impl EventLoop {
     pub(super) fn new(shim: Supervisor, listener: UnixListener, signals: SignalFd) -> EventLoop {
         let budget = HoldBudget::new(Instant::now());
-        EventLoop { shim, listener, signals, next_client: INIT + 1, budget, accept_at: None }
+        EventLoop { shim, listener, signals, next_client: INIT + 1, budget, accept_at: None, kill_at: None }
     }
 
     /// Serves until the container has ended and its clients have received all output.
@@ -60,6 +63,9 @@ impl EventLoop {
                 break ended;
             }
             let now = Instant::now();
+            if self.kill_at.take_if(|at| *at <= now).is_some() {
+                self.signal_init(libc::SIGKILL);
+            }
             output::drop_late_clients(&mut self.shim, now);
             self.shim.clients.retain(|_, client| !client.is_done(now));
         };
@@ -94,6 +100,7 @@ impl EventLoop {
         }
         let has_timer = !held.is_empty()
             || self.accept_at.is_some()
+            || self.kill_at.is_some()
             || clients.values().any(|client| client.has_deadline() || client.is_behind());
         let timeout = if has_timer {
             PollTimeout::try_from(POLL_INTERVAL.min(ACCEPT_PAUSE)).expect("it is short")
@@ -168,14 +175,28 @@ impl EventLoop {
         }
     }
 
-    /// Empties the signalfd. SIGTERM kills the container; SIGCHLD is handled by [`exit::reap`].
-    fn read_signals(&self) -> io::Result<()> {
+    /// Empties the signalfd. SIGCHLD is handled by [`exit::reap`].
+    fn read_signals(&mut self) -> io::Result<()> {
         while let Some(signal) = self.signals.read_signal()? {
-            if signal.ssi_signo == libc::SIGTERM as u32 {
-                // Fails only when init has ended.
-                let _ = process::send_signal(Pid::from_raw(self.shim.status.init_pid), libc::SIGKILL);
+            if is_stop_request(&signal) && self.kill_at.is_none() {
+                self.begin_stop();
             }
         }
         Ok(())
+    }
+
+    /// Sends the container its stop signal and starts the stop timeout. If its command has not started, it is killed at once.
+    fn begin_stop(&mut self) {
+        let (signal, timeout) = stop_settings(&self.shim.launch.spec.settings);
+        let runs = self.shim.init().runs();
+        self.signal_init(if runs { signal } else { libc::SIGKILL });
+        self.kill_at = Some(Instant::now() + timeout);
+        self.shim.status.stopped_by_host = true;
+        self.shim.write_status();
+    }
+
+    fn signal_init(&self, signal: i32) {
+        // Fails only when init has ended.
+        let _ = process::send_signal(Pid::from_raw(self.shim.status.init_pid), signal);
     }
 }

@@ -19,7 +19,7 @@ use vswitch_proto::api::Exit;
 use super::client::{Client, POLL_INTERVAL, Role};
 use super::supervisor::{INIT, Supervisor};
 use super::task::Task;
-use super::{notes, output};
+use super::{is_stop_request, notes, output};
 use crate::protocol::{Answer, KILLED};
 use crate::{cgroup, files};
 
@@ -96,7 +96,7 @@ pub(super) fn conclude(shim: &mut Supervisor, exit: &Exit) {
 }
 
 /// Sends queued output to the clients, all of which are closing. Returns when each has received it, has gone, or is
-/// late (there is no time limit for the foreground client and those of execs), and on SIGTERM.
+/// late (there is no time limit for the foreground client and those of execs), and on a request to stop.
 pub(super) fn linger(mut clients: BTreeMap<u64, Client>, signals: &SignalFd) -> io::Result<()> {
     loop {
         let now = Instant::now();
@@ -116,7 +116,7 @@ pub(super) fn linger(mut clients: BTreeMap<u64, Client>, signals: &SignalFd) -> 
             Err(error) => return Err(error.into()),
         }
         while let Some(signal) = signals.read_signal()? {
-            if signal.ssi_signo == libc::SIGTERM as u32 {
+            if is_stop_request(&signal) {
                 return Ok(());
             }
         }

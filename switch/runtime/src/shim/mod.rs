@@ -19,7 +19,8 @@
 //! 8. The end of an exec's connection hangs up a terminal and has no effect on other processes, since a restart of the
 //!    daemon looks the same. The daemon reports a client that has gone for good by `hang_up`.
 //!
-//! SIGTERM ends the container, and then the shim as after any other end.
+//! SIGTERM and [`STOP_REQUEST`] stop the container as `vswitchctl stop` does: its first process gets the stop signal, and SIGKILL
+//! after the stop timeout. The shim does this itself because the daemon may be gone when the host shuts down.
 
 mod bounds;
 mod client;
@@ -44,7 +45,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::signalfd::{SfdFlags, SignalFd, siginfo};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{chdir, setsid};
 use vswitch_proto::api::Exit;
@@ -59,6 +60,14 @@ use supervisor::Supervisor;
 use task::{Forked, Task};
 use vswitch_sys::netns::boot_id;
 use vswitch_sys::{limits, process};
+
+/// Signal that asks a shim to stop its container, for senders that signal a whole control group, as systemd does. Processes
+/// ignore SIGURG by default, so the container sees only its own stop signal.
+pub const STOP_REQUEST: Signal = Signal::SIGURG;
+
+fn is_stop_request(signal: &siginfo) -> bool {
+    [Signal::SIGTERM, STOP_REQUEST].iter().any(|request| *request as u32 == signal.ssi_signo)
+}
 
 #[derive(Debug, thiserror::Error)]
 enum SetupError {
@@ -180,6 +189,7 @@ fn watch_signals() -> io::Result<SignalFd> {
     let mut watched = SigSet::empty();
     watched.add(Signal::SIGCHLD);
     watched.add(Signal::SIGTERM);
+    watched.add(STOP_REQUEST);
     let mut blocked = watched;
     blocked.add(Signal::SIGHUP);
     blocked.add(Signal::SIGINT);
@@ -251,6 +261,7 @@ fn status_of(task: &Task, launch: &Launch) -> Result<Status, SetupError> {
         init_start_ticks: process::start_ticks(init_pid).ok_or(SetupError::InitEnded)?,
         boot_id: boot_id().ok(),
         started: false,
+        stopped_by_host: false,
     };
     files::write_status(&launch.dir, &status).step("write shim.json")?;
     Ok(status)

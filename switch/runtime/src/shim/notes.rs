@@ -4,7 +4,6 @@ use std::io;
 
 use super::client::Role;
 use super::supervisor::{INIT, Supervisor};
-use crate::files;
 use crate::protocol::{Answer, Note};
 
 /// Handles the next [`Note`] of a task. False when there is none at present, or there will be no more.
@@ -34,9 +33,7 @@ fn on_started(shim: &mut Supervisor) {
     let failure = shim.tasks[&INIT].failure.clone();
     if failure.is_none() {
         shim.status.started = true;
-        if let Err(error) = files::write_status(&shim.launch.dir, &shim.status) {
-            eprintln!("cannot write shim.json: {error}");
-        }
+        shim.write_status();
     }
     let answer = failure.map_or(Answer::Done, Answer::Exited);
     for client in shim.clients.values_mut().filter(|client| client.role == Role::Starting) {

@@ -6,6 +6,7 @@ use std::time::{Instant, SystemTime};
 use super::bounds::Bounds;
 use super::client::{Client, Role};
 use super::task::Task;
+use crate::files;
 use crate::launch::Launch;
 use crate::log::{self, Stream};
 use crate::protocol::{Answer, Status};
@@ -85,6 +86,12 @@ impl Supervisor {
     fn leave_exec(&mut self, client: u64) {
         if let Some(task) = self.tasks.get_mut(&client) {
             task.leave();
+        }
+    }
+
+    pub(super) fn write_status(&self) {
+        if let Err(error) = files::write_status(&self.launch.dir, &self.status) {
+            eprintln!("cannot write shim.json: {error}");
         }
     }
 

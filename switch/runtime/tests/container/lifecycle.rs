@@ -8,6 +8,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use vswitch_proto::command::{LabSpec, Settings};
+use vswitch_runtime::shim::STOP_REQUEST;
 use vswitch_runtime::{Found, ShimError, find_running, reconnect};
 use vswitch_sys::netns::start_time;
 
@@ -174,8 +175,24 @@ async fn an_init_that_lost_its_death_signal_is_ended_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_terminated_shim_ends_its_container_in_good_order() {
-    let (lab, shim) = started(sh("sleep 1000")).await;
+async fn a_terminated_shim_gives_its_container_the_stop_signal_and_time() {
+    for (request, stop_signal, trapped) in
+        [(Signal::SIGTERM, None, "TERM"), (STOP_REQUEST, Some(libc::SIGUSR1), "USR1")]
+    {
+        let script = format!("trap 'sleep 0.3; exit 7' {trapped}; : >/tmp/ready; sleep 1000 & wait");
+        let settings = Settings { stop_signal, stop_timeout_s: Some(600), ..Settings::default() };
+        let (lab, shim) = started(LabSpec { settings, ..sh(&script) }).await;
+        let ready = format!("/proc/{}/root/tmp/ready", shim.init_pid());
+        until("the handler is installed", || fs::exists(&ready).unwrap()).await;
+        kill(Pid::from_raw(lab.shim_pid().unwrap()), request).unwrap();
+        assert_eq!(shim.wait().await.exit_code, 7, "{request}");
+    }
+}
+
+#[tokio::test]
+async fn a_terminated_shim_kills_its_container_after_the_stop_timeout() {
+    let settings = Settings { stop_timeout_s: Some(1), ..Settings::default() };
+    let (lab, shim) = started(LabSpec { settings, ..sh("sleep 1000") }).await;
     kill(Pid::from_raw(lab.shim_pid().unwrap()), Signal::SIGTERM).unwrap();
     let exit = shim.wait().await;
     assert_eq!((exit.exit_code, exit.error.as_str()), (137, ""));
