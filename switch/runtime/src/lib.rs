@@ -92,7 +92,7 @@ pub use client::handle::Shim;
 pub use client::log_stream::{LogOptions, logs};
 pub use client::reconnect::{Found, find_running, ran_before_boot, reconnect, was_stopped_at_shutdown};
 pub use client::rpc::ShimError;
-pub use container::privileges::{capability_name, is_resource};
+pub use container::privileges::{can_grant, capability_name, is_resource};
 pub use container::sysctls::check as check_sysctl;
 pub use container::volumes::{path_in, tmpfs_options};
 pub use launch::{Launch, NetworkOwner, stop_settings};

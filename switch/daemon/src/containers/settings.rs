@@ -180,6 +180,12 @@ fn check_privileges(settings: &Settings) -> Result<(), Error> {
             return refuse(format!("invalid {flag}: unknown capability: {name:?}; write it as NET_ADMIN"));
         }
     }
+    if let Some(name) = settings.cap_add.iter().find(|name| !vswitch_runtime::can_grant(name)) {
+        return refuse(format!(
+            "cannot add the capability {name}, which vswitchd itself lacks: under systemd, add \
+             CapabilityBoundingSet=CAP_{name} with `systemctl edit vswitchd`, and restart vswitchd"
+        ));
+    }
     for limit in &settings.ulimits {
         let unbounded = |value: i64| if value < 0 { u64::MAX } else { value as u64 };
         if !vswitch_runtime::is_resource(&limit.name) {

@@ -12,6 +12,7 @@ use std::path::Path;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
+use nix::sys::stat::{Mode, umask};
 use nix::unistd::{sethostname, setsid};
 use vswitch_proto::api::Exit;
 
@@ -35,12 +36,17 @@ pub(crate) fn run_init(launch: &Launch, stdio: [OwnedFd; 3], channel: OwnedFd) -
         if let Some(group) = &launch.cgroup {
             cgroup::enter(group).map_err(cannot("enter the control group"))?;
         }
+        // The shim's own umask would close new mount points to all users but root.
+        umask(Mode::from_bits_truncate(0o022));
         make_namespaces(launch).map_err(cannot("make the namespaces"))?;
         let mut warn = |line: String| report(channel, &Note::Warning(one_short_line(&line)), None);
         mounts::build(launch, &mut warn).map_err(|error| Exit {
             exit_code: if error.is_root() { NO_ROOT } else { NOT_EXECUTABLE },
             error: error.to_string(),
         })?;
+        if !launch.host_network && launch.network_of.is_none() {
+            sysctls::apply_defaults();
+        }
         let terminal = open_terminal(&program, None, channel)?;
         wait_for_start(channel);
         sysctls::apply(&launch.spec.settings.sysctls).map_err(setup_failed)?;

@@ -5,9 +5,9 @@
 //! missing part that is not essential is reported to `warn`; any other is an error.
 
 use std::ffi::CStr;
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, umount2};
@@ -124,8 +124,10 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
         return Err(MountError::ShowsData(root.into()));
     }
     mount::enter_root(root).step("enter the root directory")?;
-    for name in ["proc", "sys", "dev", "etc", "tmp"] {
-        match fs::create_dir(Path::new("/").join(name)) {
+    for (path, mode) in
+        [("/proc", 0o755), ("/sys", 0o755), ("/dev", 0o755), ("/etc", 0o755), ("/tmp", 0o1777)]
+    {
+        match fs::create_dir(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode))) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(error).step("make the directories that the root directory lacks");
             }
@@ -176,6 +178,10 @@ fn populate(sources: Sources, launch: &Launch, warn: &mut dyn FnMut(String)) -> 
     mount_proc(sources.proc, launch.host_network, warn)?;
     mount_sys(sources.sys, warn)?;
     mount_dev(sources.devices, launch.spec.settings.shm_bytes, warn)?;
+    if launch.spec.tty {
+        // The container's terminal is the first one of its new /dev/pts.
+        symlink("pts/0", "/dev/console").step("make the links of /dev")?;
+    }
     for (name, tree) in sources.own_files {
         let path = Path::new("/etc").join(name);
         if let Err(error) = make_file(&path).and_then(|()| tree.attach(&path)) {
@@ -230,7 +236,7 @@ fn mount_dev(
 ) -> Result<(), MountError> {
     let dev = Path::new("/dev");
     mount::mount_new("tmpfs", dev, MsFlags::MS_NOSUID, "mode=755,size=64k").step("mount /dev")?;
-    for directory in ["net", "pts", "shm"] {
+    for directory in ["mqueue", "net", "pts", "shm"] {
         fs::create_dir(dev.join(directory)).step("make the directories of /dev")?;
     }
     for (name, tree) in devices {
@@ -250,6 +256,8 @@ fn mount_dev(
     let size = shm_bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
     mount::mount_new("tmpfs", &shm, flags | MsFlags::MS_NODEV, &format!("mode=1777{size}"))
         .step("mount /dev/shm")?;
+    // A kernel may lack POSIX message queues.
+    let _ = mount::mount_new("mqueue", &dev.join("mqueue"), flags | MsFlags::MS_NODEV, "");
     for (link, target) in [
         ("ptmx", "pts/ptmx"),
         ("fd", "/proc/self/fd"),

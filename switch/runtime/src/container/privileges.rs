@@ -12,7 +12,7 @@ use nix::unistd::{Gid, Uid, fchown, setgroups, setresgid, setresuid};
 use vswitch_proto::command::{Settings, Ulimit};
 
 use super::accounts::{self, Account};
-use vswitch_sys::process;
+use vswitch_sys::{process, text};
 
 const RESOURCES: [(&str, Resource); 15] = [
     ("core", Resource::RLIMIT_CORE),
@@ -37,6 +37,15 @@ pub fn capability_name(text: &str) -> Option<String> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
     (name == "ALL" || process::capability(name).is_some()).then(|| name.to_owned())
+}
+
+/// Whether this process can pass a capability on to a container, which requires it to be in its bounding set. `name` is in the
+/// stored form. `ALL` stands for all those that it can pass on.
+pub fn can_grant(name: &str) -> bool {
+    let status = text::read("/proc/self/status").unwrap_or_default();
+    let bounding_set =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapBnd:")?.trim(), 16).ok());
+    process::capability(name).zip(bounding_set).is_none_or(|(capability, set)| set & capability != 0)
 }
 
 pub fn is_resource(name: &str) -> bool {

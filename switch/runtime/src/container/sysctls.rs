@@ -29,6 +29,15 @@ fn path(name: &str) -> PathBuf {
     Path::new("/proc/sys").join(turned.collect::<String>())
 }
 
+/// Lets every user of a new network namespace bind any port and send pings, as in Docker. Where /proc/sys is read-only, the
+/// kernel's defaults remain.
+pub(super) fn apply_defaults() {
+    let _ = fs::write(path("net.ipv4.ip_unprivileged_port_start"), "0");
+    // In a user namespace, the kernel only accepts groups that are mapped.
+    let ranges = ["0 2147483647", "0 65535", "0 0"];
+    let _ = ranges.iter().find(|range| fs::write(path("net.ipv4.ping_group_range"), range).is_ok());
+}
+
 /// Writes settings. To be called in the container's namespaces, with its /proc mounted. The error is one line.
 pub(super) fn apply(sysctls: &BTreeMap<String, String>) -> Result<(), String> {
     for (name, value) in sysctls {

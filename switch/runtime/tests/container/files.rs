@@ -34,7 +34,7 @@ async fn etc_proc_sys_and_dev_are_its_own() {
                   echo x > /sys/class/net/lo/mtu; hostname";
     let (_, out, err) = run(sh(script)).await;
     let expected = "box1\nbox1\n127.0.0.1\tlocalhost\n# none\nlo\n/proc/1\nLOOPBACK,UP\n3\n\
-                    fd\nfull\nnet\nnull\nptmx\npts\nrandom\nshm\nstderr\nstdin\nstdout\ntty\nurandom\nzero\n\
+                    fd\nfull\nmqueue\nnet\nnull\nptmx\npts\nrandom\nshm\nstderr\nstdin\nstdout\ntty\nurandom\nzero\n\
                     /dev/net: tun /dev/pts: ptmx\n1\nbox1\n";
     assert_eq!(out, expected, "{err}");
     assert_eq!(err.matches("Read-only file system").count(), 2, "{err}");
