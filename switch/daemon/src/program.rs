@@ -8,6 +8,7 @@ use std::sync::Arc;
 use clap::CommandFactory;
 
 use crate::config::{self, Arguments, Config, RecoverArguments};
+use crate::orchestrators::docker;
 use crate::{cluster, rootless, serve};
 
 /// Set, it makes a build with debug assertions pretend to be the next version, to rehearse an upgrade.
@@ -33,13 +34,18 @@ pub fn main() -> ExitCode {
 fn run() -> ExitCode {
     let arguments = match config::parse::<Arguments>(std::env::args_os()) {
         Ok(arguments) => arguments,
-        Err(error) if error.use_stderr() => return usage(&error.to_string()),
+        Err(error) if error.use_stderr() => {
+            let code = usage(&error.to_string());
+            docker::refuse_waiting_calls(&first_paragraph(&error.to_string()));
+            return code;
+        }
         Err(help) => help.exit(),
     };
-    match load(arguments).and_then(serve::run) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&format!("{error:#}")),
-    }
+    let Err(error) = load(arguments).and_then(serve::run) else { return ExitCode::SUCCESS };
+    let reason = format!("{error:#}");
+    let code = fail(&reason);
+    docker::refuse_waiting_calls(&reason);
+    code
 }
 
 /// Helps another vswitchd to make its user namespace. It reports the reason of a failure.
@@ -105,11 +111,14 @@ fn print_default_file() -> ExitCode {
     }
 }
 
-/// Prints the first paragraph of clap's message as one line.
-fn usage(error: &str) -> ExitCode {
+/// Returns the first paragraph of clap's message as one line.
+fn first_paragraph(error: &str) -> String {
     let paragraph = error.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-    let line = paragraph.split_whitespace().collect::<Vec<_>>().join(" ");
-    complain(format_args!("vswitchd: {line}; see vswitchd --help"));
+    paragraph.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn usage(error: &str) -> ExitCode {
+    complain(format_args!("vswitchd: {}; see vswitchd --help", first_paragraph(error)));
     ExitCode::from(2)
 }
 

@@ -35,7 +35,7 @@ pub mod server;
 mod wire;
 
 pub use inventory::ask_engine;
-pub use plugin::{Plugin, start};
+pub use plugin::{Plugin, refuse_waiting_calls, start};
 
 use planned::Planned;
 

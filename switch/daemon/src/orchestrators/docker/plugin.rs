@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
 use tokio::net::UnixListener;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::timeout;
 use vswitch_proto::docker::{Call, NETWORK_OPTION};
 use vswitch_proto::id::Name;
 
@@ -23,6 +25,13 @@ use vswitch_sys::vitals::Vitals;
 
 /// Time from the daemon's start during which calls that need a leader of the cluster wait for one.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time for which a daemon that cannot start waits for the engine's next call, and its limit for all calls together.
+const NEXT_CALL_TIMEOUT: Duration = Duration::from_millis(250);
+const REFUSALS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Whether this process got far enough to serve the engine.
+static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Default)]
 pub struct Plugin {
@@ -59,6 +68,7 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
         }
         (None, None) => return Ok(plugin),
     };
+    HAS_STARTED.store(true, Ordering::Relaxed);
     let at = listener.local_addr().ok();
     let at = at.as_ref().and_then(|address| address.as_pathname()).map(|path| path.display().to_string());
     tracing::info!(socket = at.unwrap_or_default(), "serving the Docker engine");
@@ -68,6 +78,29 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let server = vitals.clone().watch("the server of the Docker engine", server::serve(listener, docker));
     plugin.tasks.push(tokio::spawn(server));
     Ok(plugin)
+}
+
+/// Answers the calls that wait in the service manager's socket with the reason why the daemon cannot start. They would otherwise
+/// wait for as long as that reason lasts. After a successful start this does nothing, and leaves the calls to the next daemon.
+pub fn refuse_waiting_calls(reason: &str) {
+    if HAS_STARTED.load(Ordering::Relaxed) {
+        return;
+    }
+    let Ok(Some(passed)) = listeners::passed_on() else { return };
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
+    let message = format!("vswitchd cannot start: {reason}");
+    let refusing = async {
+        passed.set_nonblocking(true)?;
+        let listener = UnixListener::from_std(passed)?;
+        let mut refusals = JoinSet::new();
+        while let Ok(accepted) = timeout(NEXT_CALL_TIMEOUT, listener.accept()).await {
+            refusals.spawn(server::refuse(accepted?.0, message.clone()));
+        }
+        refusals.join_all().await;
+        std::io::Result::Ok(())
+    };
+    // The daemon's own error has been reported, and is the one that matters.
+    let _ = runtime.block_on(async { timeout(REFUSALS_TIMEOUT, refusing).await });
 }
 
 /// Soon after the daemon's start, delays a call that the cluster has to agree to until there is a leader. Later no call

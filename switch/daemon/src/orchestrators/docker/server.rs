@@ -138,7 +138,7 @@ async fn has_sent(stream: &UnixStream) -> bool {
     stream.async_io(Interest::READABLE, peek).await.is_ok_and(|bytes| bytes > 0)
 }
 
-async fn refuse(stream: UnixStream, reason: String) {
+pub(super) async fn refuse(stream: UnixStream, reason: String) {
     let service = service_fn(move |_: Request<Incoming>| {
         let mut response = refused_unread(&reason);
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
