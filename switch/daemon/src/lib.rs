@@ -6,7 +6,7 @@
 //! | room | answers |
 //! | --- | --- |
 //! | [`program`] | the arguments, and which of the others they ask for |
-//! | [`serve`], `events`, `recover` | start, end, and what follows from events and ticks |
+//! | [`serve`], `events`, `recover`, `journal` | start, end, the log, and what follows from events and ticks |
 //! | `http`, [`orchestrators`] | requests from outside, each a call of the rooms below |
 //! | `read` | queries for the API |
 //! | `containers`, `endpoints`, `networks`, [`cluster`] | the use cases, a file for each |
@@ -27,6 +27,7 @@ mod endpoints;
 mod events;
 mod host;
 mod http;
+mod journal;
 mod networks;
 pub mod orchestrators;
 pub mod program;

@@ -27,7 +27,7 @@ use crate::shared::Daemon;
 use crate::shared::fabric::{self, Fabric};
 use crate::shared::waits;
 use crate::socket::{self, remove_socket};
-use crate::{cluster, events, http};
+use crate::{cluster, events, http, journal};
 use vswitch_consensus::Replica;
 use vswitch_datapath::forward::fdb::{Fdb, FdbConfig};
 use vswitch_datapath::forward::{ForwardConfig, StormLimit};
@@ -84,6 +84,9 @@ fn start_log(config: &Config) {
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
     let log = tracing_subscriber::registry().with(levels);
     match config.log_format {
+        LogFormat::Text if journal::is_standard_error() => {
+            log.with(lines.with_ansi(false).without_time().with_writer(journal::Lines)).init();
+        }
         LogFormat::Text => log.with(lines.with_ansi(std::io::stderr().is_terminal())).init(),
         LogFormat::Json => log.with(lines.json()).init(),
     }
