@@ -3,10 +3,8 @@
 
 use vswitch_proto::api::{ProblemArea, Severity};
 
-use crate::config::Engine;
 use crate::shared::Daemon;
 use vswitch_dataplane::tap;
-use vswitch_dataplane::worker::EngineKind;
 
 /// Calls of [`HostHealth::look`], one a second, between two looks.
 const LOOK_TICKS: u32 = 5;
@@ -21,7 +19,6 @@ impl HostHealth {
     pub fn look(&mut self, daemon: &Daemon) {
         if self.ticks.is_multiple_of(LOOK_TICKS) {
             daemon.problems.set(ProblemArea::Devices, device());
-            daemon.problems.set(ProblemArea::Engine, engine(daemon));
         }
         self.ticks = self.ticks.wrapping_add(1);
     }
@@ -34,14 +31,4 @@ fn device() -> Option<(Severity, String)> {
          vswitchd the device"
     );
     Some((Severity::Error, message))
-}
-
-/// Warning of the slower engine, where the configuration allows the faster one.
-fn engine(daemon: &Daemon) -> Option<(Severity, String)> {
-    let is_slower = daemon.dataplane.engine() == EngineKind::Epoll && daemon.config.engine != Engine::Epoll;
-    is_slower.then(|| {
-        let message = "frames are moved with epoll, since io_uring does not work here (the log says why): allow it, \
-                       or start vswitchd with --engine epoll";
-        (Severity::Warning, message.into())
-    })
 }

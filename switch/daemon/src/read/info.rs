@@ -193,7 +193,10 @@ pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
             "{descriptors} of {descriptors_max} descriptors are in use: raise the limit of vswitchd, LimitNOFILE= in its unit"
         ));
     }
-    if daemon.engine_lists.contact() == "away" {
+    // The package enables the plugin's socket on every host, also on those without Docker.
+    let expects_docker =
+        daemon.config.docker_plugin.is_some() || daemon.state().docker_networks().next().is_some();
+    if expects_docker && daemon.engine_lists.contact() == "away" {
         warn(format!(
             "the Docker engine does not answer at {}: start it, or name its socket with `--docker-host`",
             daemon.config.docker_host.display()
