@@ -22,7 +22,7 @@ LAB := $(if $(filter 0,$(shell id -u)),,packaging/lab)
 # Tests that need root on the machine itself: for container engines, other users, files of the system, programs in the kernel, or
 # large socket buffers.
 SKIP_ROOT_ONLY := $(addprefix --skip ,pages::as_root with_docker with_podman with_reference with_users \
-  without_rights_one_line users_and_groups_are_those_of_the_root nothing_of_a_container_with_settings_is_left packages:: \
+  without_rights_one_line users_and_groups_are_those_of_the_root nothing_of_a_container_with_settings_is_left packages:: systemd:: \
   ports_with_much_to_send a_thousand_queries_at_once in_kernel)
 # Suites that also pass with daemons of an ordinary user, whom the tests make. All of them run in make test-rootless, and in make
 # test those tests in which the user's rights make a difference.
@@ -35,7 +35,8 @@ OTHERS_NAMESPACES := $(addprefix --skip ,in_kernel after_everything_is_removed_n
 # Tests with newer engines than this distribution's run if packaging/setup could download them.
 DEBIAN13 := /var/cache/vswitch/debian13
 SKIP = $(if $(LAB),$(SKIP_ROOT_ONLY)) $$([ -e $(DEBIAN13) ] || echo --skip with_docker_26) \
-  $$(command -v dpkg-deb >/dev/null || echo --skip packages::)
+  $$(command -v dpkg-deb >/dev/null || echo --skip packages::) \
+  $$(command -v dpkg-deb >/dev/null && [ -e $(DEBIAN13)-systemd ] || echo --skip systemd::)
 # Tests of the gateway in which it does not matter whether sockets carry connections or the kernel alone, which is the default for
 # root, or which choose that themselves. All others also run with sockets.
 EITHER_WAY := in_kernel clients_in_kernel names resolution datagrams checksums crowds load::many load::closed

@@ -10,6 +10,7 @@
 //! | [`process`] | a process on a machine, and the output of a completed one |
 //! | [`lab`] | a machine with a daemon that can be killed and restarted |
 //! | [`boot`] | a machine that loses its power and boots again |
+//! | [`systemd`] | a Debian 13 machine whose real systemd is process 1 |
 //! | [`docker`] | a machine with a Docker engine as well |
 //! | [`podman`] | a machine with Podman as well |
 //! | [`frr`] | routers, as programs and as an image |
@@ -85,6 +86,7 @@ pub mod process;
 pub mod rootless;
 pub mod simulator;
 pub mod ssh;
+pub mod systemd;
 pub mod terminal;
 pub mod wait;
 

@@ -78,6 +78,7 @@ mod simulator;
 mod soak;
 mod stopped;
 mod streams;
+mod systemd;
 mod terminals;
 mod tidy;
 mod topologies;

@@ -1,0 +1,154 @@
+//! A Debian 13 machine whose real systemd runs as process 1, with Docker in its default configuration.
+//!
+//! The machine runs in namespaces inside a [`Host`], which holds its disk, is its router, and ends it when the test ends. The script
+//! `systemd/boot` describes how it is kept from affecting the real machine.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::control_group::ControlGroup;
+use crate::process::{Output, Process};
+use crate::wait::{eventually, wait_until};
+use crate::{Host, binary};
+
+/// Root directory of Debian 13 with systemd.
+const ROOT: &str = "/var/cache/vswitch/debian13-systemd";
+
+const BOOT_SCRIPT: &str = include_str!("systemd/boot");
+
+/// Directory of the outer host with the files that the machine has changed.
+const DISK: &str = "/tmp/disk";
+
+/// Path of this build's Debian package on the machine.
+pub const PACKAGE: &str = "/root/vswitch.deb";
+
+/// Directory on the machine with the files of Docker's image.
+pub const IMAGE_ROOT: &str = "/srv/image";
+
+/// Address of the machine's router.
+pub const ROUTER: &str = "192.0.2.1";
+
+/// A machine with systemd. Its fields are dropped in this order.
+pub struct Systemd {
+    /// The boot script, which exits at poweroff, and the pid of systemd on the outer host.
+    running: Option<(Process, String)>,
+    outer: Host,
+    group: ControlGroup,
+}
+
+impl Systemd {
+    /// Boots a new machine on which vswitch is not installed yet.
+    ///
+    /// # Panics
+    /// If the machine does not boot.
+    pub fn boot_new() -> Systemd {
+        assert!(Path::new(ROOT).exists(), "{ROOT} is missing; `packaging/setup newer` makes it");
+        let outer = Host::new();
+        fs::write(outer.path("/tmp/boot"), BOOT_SCRIPT).expect("the host has a /tmp");
+        let programs = binary("vswitchd");
+        let mut package = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/package"));
+        package.arg("deb").arg(programs.parent().expect("a file has a directory"));
+        package.arg(outer.path("/tmp/packages")).env("COMPRESSION", "none");
+        let made = Output::of(package, b"");
+        assert_eq!(made.code, 0, "{made:?}");
+        outer.sh(&format!(
+            "install -D /tmp/packages/vswitch_*.deb {DISK}/upper{PACKAGE}; rm -r /tmp/packages
+             install -d {DISK}/upper/etc; echo nameserver {ROUTER} >{DISK}/upper/etc/resolv.conf"
+        ));
+        let mut machine = Systemd { running: None, outer, group: ControlGroup::new() };
+        machine.boot();
+        machine
+    }
+
+    /// Boots the machine and waits until all its units have started.
+    pub fn boot(&mut self) {
+        self.outer.sh(&format!(
+            "rm -f {DISK}/pid
+             [ ! -e /run/netns/guest ] || {{ ip link del guest0; ip netns del guest; }}
+             ip netns add guest
+             ip link add guest0 up type veth peer name eth0 netns guest
+             ip address add {ROUTER}/24 dev guest0
+             ip -n guest address add 192.0.2.2/24 dev eth0
+             ip -n guest link set eth0 up
+             ip -n guest route add default via {ROUTER}"
+        ));
+        let mut script = Process::spawn(&self.outer, &["sh", "/tmp/boot", ROOT, DISK, &self.group.name]);
+        let pid = eventually("systemd starts", || {
+            assert_eq!(script.try_wait(), None, "{}", script.output());
+            let pid = fs::read_to_string(self.outer.path(format!("{DISK}/pid")))?;
+            anyhow::ensure!(pid.ends_with('\n'), "the pid is being written");
+            Ok(pid.trim().to_owned())
+        });
+        self.running = Some((script, pid));
+        let state = || self.run("systemctl is-system-running --wait").stdout;
+        let state = wait_until("the boot is complete", state, |state| {
+            ["running\n", "degraded\n"].contains(&&**state)
+        });
+        assert_eq!(state, "running\n", "{}", self.sh("systemctl --failed"));
+    }
+
+    /// Runs `systemctl poweroff` and waits until the machine is off.
+    pub fn power_off(&mut self) {
+        // The command itself may be ended by the shutdown.
+        self.run("systemctl poweroff");
+        let (script, _) = self.running.as_mut().expect("the machine runs");
+        wait_until("the machine is off", || script.try_wait(), Option::is_some);
+        self.running = None;
+    }
+
+    /// Runs a shell script as root.
+    pub fn run(&self, script: &str) -> Output {
+        let (_, pid) = self.running.as_ref().expect("the machine runs");
+        let environment =
+            ["env", "-i", "PATH=/usr/sbin:/usr/bin", "HOME=/root", "DEBIAN_FRONTEND=noninteractive"];
+        self.outer
+            .run(&[&["nsenter", "--all", "--target", pid][..], &environment, &["sh", "-ec", script]].concat())
+    }
+
+    /// Runs a shell script as root, which must succeed, and returns its output.
+    pub fn sh(&self, script: &str) -> String {
+        let output = self.run(script);
+        assert_eq!(output.code, 0, "`{script}`: {output:?}");
+        output.stdout
+    }
+
+    /// Runs a shell script until it succeeds, and returns its output.
+    pub fn wait_for(&self, script: &str) -> String {
+        wait_until(script, || self.run(script), |output| output.code == 0).stdout
+    }
+
+    /// Installs this build's package, which starts the service.
+    pub fn install_package(&self) {
+        self.sh(&format!("dpkg --install {PACKAGE}; systemctl is-active vswitchd"));
+    }
+
+    /// Creates the directory [`IMAGE_ROOT`] with busybox, and imports it into Docker as the image `busybox`.
+    pub fn import_image(&self) {
+        self.sh(&format!(
+            "mkdir -p {IMAGE_ROOT}/bin; cd {IMAGE_ROOT}
+             cp /usr/bin/busybox bin/
+             ldd bin/busybox | grep -o '/[^ ]*' | xargs cp --dereference --parents --target-directory .
+             for applet in $(busybox --list | grep -vx busybox); do ln -s busybox bin/$applet; done
+             tar c . | docker import - busybox"
+        ));
+    }
+
+    /// Writes a file.
+    ///
+    /// # Panics
+    /// If its directory is missing.
+    pub fn write(&self, path: &str, content: &str) {
+        let (_, pid) = self.running.as_ref().expect("the machine runs");
+        fs::write(self.outer.path(format!("/proc/{pid}/root{path}")), content).expect("the directory exists");
+    }
+}
+
+impl Drop for Systemd {
+    fn drop(&mut self) {
+        if std::thread::panicking() && self.running.is_some() {
+            eprintln!("--- journal\n{}", self.run("journalctl --no-pager --lines 150").stdout);
+        }
+        self.outer.cut_power();
+    }
+}

@@ -1,0 +1,5 @@
+//! The Debian package on Debian 13 with its real systemd and Docker.
+
+mod defaults;
+mod service;
+mod shutdown;

@@ -1,0 +1,87 @@
+//! Containers across a poweroff and the next boot.
+
+use vswitch_tests::systemd::Systemd;
+
+/// A server that needs two seconds and its network to stop cleanly. It records in /mnt what happens to it and to its worker, which
+/// must not get a signal from anyone else. The argument is the name of its stop signal.
+const SERVER: &str = r#"
+note() { echo "$1" >>/mnt/notes; }
+trap 'note "unexpected TERM"' TERM
+trap 'note "got $1"; sleep 2; busybox nslookup -type=a "$2" >/dev/null && note resolved; kill -0 $worker && note clean; exit 0' "$1"
+sleep 100000 &
+worker=$!
+note started
+while :; do wait; sleep 0.1; done
+"#;
+
+/// Returns the command that starts [`SERVER`] with its notes in /srv/NAME, and waits until it is ready.
+fn run_server(name: &str, signal: &str, flags: &str) -> String {
+    format!(
+        "vswitchctl network create net-{name}
+         vswitchctl run -d --name {name} --net net-{name} --stop-timeout 100 --stop-signal {signal} {flags} \
+           -v /srv/{name}:/mnt -- sh /srv/server {signal} {name}
+         until [ -s /srv/{name}/notes ]; do sleep 0.1; done"
+    )
+}
+
+fn as_user(script: &str) -> String {
+    format!("runuser -u lab -- env XDG_RUNTIME_DIR=/run/user/1000 sh -ec '{script}'")
+}
+
+fn start_daemon_of_user(machine: &Systemd) {
+    machine.sh(
+        "useradd --create-home --uid 1000 lab; install -d -o lab /srv/rootless; systemd-run --wait loginctl enable-linger lab",
+    );
+    machine.wait_for("systemctl is-active user@1000");
+    machine.sh(&as_user("systemctl --user enable --now vswitchd"));
+}
+
+#[test]
+fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
+    let mut machine = Systemd::boot_new();
+    machine.install_package();
+    machine.write("/srv/server", SERVER);
+    machine.sh(&run_server("plain", "TERM", ""));
+    machine.sh(&run_server("again", "USR1", "--restart always"));
+    machine.sh("vswitchctl run -d --name deaf --stop-timeout 1 -- sleep 100000");
+    // It exits long before the daemon does, which must not start it again.
+    machine.sh("vswitchctl run -d --name quick --init --restart unless-stopped -v /srv/quick:/mnt -- \
+                sh -c 'echo started >>/mnt/notes; exec sleep 100000'");
+    machine.wait_for("test -s /srv/quick/notes");
+    // It uses up its only retry before the shutdown.
+    machine.sh("vswitchctl run -d --name retried --init --restart on-failure:1 -v /srv/retried:/mnt -- \
+                sh -c 'echo started >>/mnt/notes; [ $(wc -l </mnt/notes) != 1 ] && exec sleep 100000'");
+    machine.wait_for("[ $(wc -l </srv/retried/notes) = 2 ]");
+    start_daemon_of_user(&machine);
+    machine.sh(&as_user(&run_server("rootless", "USR2", "--restart always")));
+    machine.import_image();
+    // This container is the last one to exit, so only the order of the units keeps vswitchd running for it.
+    machine.sh("docker network create -d vswitch blue
+                docker run -d --name web --net blue --restart always --stop-timeout 5 busybox sleep 100000");
+
+    machine.power_off();
+    machine.boot();
+
+    let notes = |name: &str, lines: usize| {
+        machine.wait_for(&format!("[ $(wc -l </srv/{name}/notes) -ge {lines} ]; cat /srv/{name}/notes"))
+    };
+    assert_eq!(notes("plain", 1), "started\ngot TERM\nresolved\nclean\n");
+    assert_eq!(notes("again", 5), "started\ngot USR1\nresolved\nclean\nstarted\n");
+    assert_eq!(notes("rootless", 5), "started\ngot USR2\nresolved\nclean\nstarted\n");
+    assert_eq!(notes("quick", 2), "started\nstarted\n");
+    assert_eq!(notes("retried", 3), "started\nstarted\nstarted\n");
+    let exit_codes =
+        machine.sh("vswitchctl inspect --format '{{.State.Status}} {{.State.ExitCode}}' plain deaf");
+    assert_eq!(exit_codes, "exited 0\nexited 137\n");
+    machine.wait_for("docker run --rm --net blue busybox ping -c 1 -w 5 web");
+
+    let journal = machine.sh("journalctl --boot -1 --output cat");
+    let position = |text: &str| journal.find(text).unwrap_or_else(|| panic!("no `{text}` in {journal}"));
+    assert!(
+        position("Stopped docker.service")
+            < position("Stopping vswitchd.service - vswitch, a userspace virtual switch for containers...")
+    );
+    for complaint in ["Unable to connect to plugin", "Force shutdown", "timed out", "remains running"] {
+        assert!(!journal.contains(complaint), "`{complaint}` in {journal}");
+    }
+}
