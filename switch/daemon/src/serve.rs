@@ -17,6 +17,7 @@ use tracing_subscriber::prelude::*;
 
 use crate::config::{Config, Engine, Gateway, LogFormat, LogLevel, NO_OFFLOADS, Ports};
 use crate::containers::restart::restart_all;
+use crate::containers::stop::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, leases, surroundings};
 use crate::host::{name_servers, paths};
 use crate::networks::overlaps;
@@ -99,12 +100,13 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
     // Before anything starts that the other daemon could notice.
     socket::refuse_served(&config.socket).await?;
     let (stop, stopping) = watch::channel(false);
-    let mut serving = tokio::spawn(serve(config, replica, stopping));
+    let mut serving = tokio::spawn(serve(config.clone(), replica, stopping));
     tokio::select! {
         served = &mut serving => return served.context("the control task failed")?,
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
+    stop_containers_without_scope(&config).await;
     tracing::info!("stopping; containers go on");
     stop.send_replace(true);
     match tokio::time::timeout(STOP_TIMEOUT, &mut serving).await {

@@ -149,7 +149,8 @@ pub fn remove(dir: &Path) -> io::Result<()> {
     ignore_absent(fs::remove_dir_all(dir))
 }
 
-pub(super) fn read_config(dir: &Path) -> io::Result<Launch> {
+/// Reads what a container was started with.
+pub fn read_config(dir: &Path) -> io::Result<Launch> {
     Ok(serde_json::from_slice(&fs::read(dir.join("config.json"))?)?)
 }
 

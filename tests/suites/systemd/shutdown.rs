@@ -43,6 +43,12 @@ fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
     machine.write("/srv/server", SERVER);
     machine.sh(&run_server("plain", "TERM", ""));
     machine.sh(&run_server("again", "USR1", "--restart always"));
+    // Older versions left their containers in the daemon's unit.
+    machine.sh(&run_server("unscoped", "HUP", ""));
+    machine.sh("scope=$(systemctl whoami $(vswitchctl inspect --format '{{.State.Pid}}' unscoped))
+                cd /sys/fs/cgroup/system.slice
+                for pid in $(cat $scope/cgroup.procs); do echo $pid >vswitchd.service/cgroup.procs; done");
+    machine.wait_for("! systemctl list-units '*.scope' | grep unscoped");
     machine.sh("vswitchctl run -d --name deaf --stop-timeout 1 -- sleep 100000");
     // It exits long before the daemon does, which must not start it again.
     machine.sh("vswitchctl run -d --name quick --init --restart unless-stopped -v /srv/quick:/mnt -- \
@@ -66,6 +72,7 @@ fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
         machine.wait_for(&format!("[ $(wc -l </srv/{name}/notes) -ge {lines} ]; cat /srv/{name}/notes"))
     };
     assert_eq!(notes("plain", 1), "started\ngot TERM\nresolved\nclean\n");
+    assert_eq!(notes("unscoped", 1), "started\ngot HUP\nresolved\nclean\n");
     assert_eq!(notes("again", 5), "started\ngot USR1\nresolved\nclean\nstarted\n");
     assert_eq!(notes("rootless", 5), "started\ngot USR2\nresolved\nclean\nstarted\n");
     assert_eq!(notes("quick", 2), "started\nstarted\n");

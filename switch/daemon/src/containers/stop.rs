@@ -1,20 +1,24 @@
 //! Signals to a container, and waiting for its end.
 
+use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::task::JoinSet;
 use vswitch_proto::api::{Error, ErrorKind, Exit};
 use vswitch_proto::command::{Command, RestartPolicy};
 use vswitch_proto::id::ContainerId;
 
 use super::shims;
+use crate::config::Config;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::leases::settle_soon;
+use crate::host::systemd;
 use crate::shared::waits::Wanted;
 use crate::shared::{error, find_container};
-use vswitch_runtime::{Shim, stop_settings};
+use vswitch_runtime::{Found, Shim, files, reconnect, stop_settings};
 use vswitch_state::{Container, Phase, View};
 
 /// Keeps the restart policy of a container from starting it, also after a restart of the daemon if the policy asks for that.
@@ -72,14 +76,40 @@ pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>)
     }
     let timeout = timeout.saturating_sub(began.elapsed());
     let Some(shim) = control.daemon.shim(&id) else { return Ok(()) };
+    stop_process(&shim, signal, timeout).await;
+    ended(control, &id, &shim).await;
+    settle_soon(control).await;
+    Ok(())
+}
+
+async fn stop_process(shim: &Shim, signal: i32, timeout: Duration) {
     // If the signal fails, the process has ended meanwhile.
     let _ = shim.signal(signal).await;
     if tokio::time::timeout(timeout, shim.wait()).await.is_err() {
         let _ = shim.signal(nix::libc::SIGKILL).await;
     }
-    ended(control, &id, &shim).await;
-    settle_soon(control).await;
-    Ok(())
+}
+
+/// If the host is shutting down, stops the containers that have no systemd scope, such as those that an older version started.
+/// systemd has stopped all others before it stops the daemon.
+pub async fn stop_containers_without_scope(config: &Config) {
+    if !systemd::is_shutting_down(config).await {
+        return;
+    }
+    let group_of = |process: &str| fs::read(format!("/proc/{process}/cgroup")).ok();
+    let mut stopping = JoinSet::new();
+    let mut longest = Duration::ZERO;
+    for entry in fs::read_dir(config.data_dir.join("containers")).into_iter().flatten().flatten() {
+        let Found::Running(shim) = reconnect(&entry.path()).await else { continue };
+        let Ok(launch) = files::read_config(&entry.path()) else { continue };
+        if group_of(&shim.pid().to_string()) == group_of("self") {
+            let (signal, timeout) = stop_settings(&launch.spec.settings);
+            longest = longest.max(timeout);
+            stopping.spawn(async move { stop_process(&shim, signal, timeout).await });
+        }
+    }
+    systemd::extend_stop_timeout(longest);
+    stopping.join_all().await;
 }
 
 /// Kills a container's process, or ends its start, and waits until the state knows.

@@ -71,6 +71,13 @@ pub async fn is_shutting_down(config: &Config) -> bool {
     timeout(TIMEOUT, asking).await.is_ok_and(|state| state.as_deref() == Some("stopping"))
 }
 
+/// Asks systemd for the time to stop containers with this stop timeout before the daemon exits (sd_notify(3)).
+pub fn extend_stop_timeout(stop_timeout: Duration) {
+    let message = format!("EXTEND_TIMEOUT_USEC={}", (stop_timeout + 2 * STOP_MARGIN).as_micros());
+    // Without a service manager this has no effect.
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping, sd_notify::NotifyState::Custom(&message)]);
+}
+
 /// Connects to the service manager of the system or of the daemon's user. `None` if there is none that this process may use.
 ///
 /// Like systemctl(1), this uses systemd's own socket, which works without a D-Bus broker and until the end of a shutdown.
