@@ -46,6 +46,8 @@ fn parse(output: &str) -> BTreeMap<&str, &str> {
 }
 
 fn compare_with_docker(machine: &Systemd, flags: &str) {
+    // A random host name may consist of digits only, which the C library does not resolve.
+    let flags = format!("--hostname box {flags}");
     let probe = |run: &str| {
         machine
             .sh(&format!("rm -rf /srv/new; {run} sh /etc/app/probe; stat -c '%n: %A' /srv/new /srv/new/data"))
