@@ -32,6 +32,7 @@
 //! | [`name_server`] | a name server with names that a test chooses |
 //! | [`c_library`] | name resolution by glibc and musl |
 //! | [`packet`] | raw Ethernet frames |
+//! | [`xdp`] | an XDP program for the interfaces of containers |
 //! | [`pattern`] | patterned bytes that detect damage to a stream |
 //! | [`attack`] | containers that attack the switch |
 //! | [`client_attack`] | clients that overload the API |
@@ -89,6 +90,7 @@ pub mod ssh;
 pub mod systemd;
 pub mod terminal;
 pub mod wait;
+pub mod xdp;
 
 pub use cluster::Cluster;
 pub use endpoint::Endpoint;

@@ -182,6 +182,10 @@ impl<L: Copy + PartialEq> Assembler<L> {
         self.labels.push((label, self.instructions.len()));
     }
 
+    pub(crate) fn has_label(&self, label: L) -> bool {
+        self.labels.iter().any(|(known, _)| *known == label)
+    }
+
     /// The program, with the offsets of all jumps.
     pub(crate) fn finish(mut self) -> Vec<Instruction> {
         for (label, at) in self.jumps {

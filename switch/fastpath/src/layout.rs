@@ -54,6 +54,14 @@ pub(crate) const MAPS: [(&str, MapShape); MAPS_COUNT] = [
     ("vswitch_nat", shape(MapKind::SharedArray, 4, NAT_VALUE_BYTES, TRANSLATIONS_MAX)),
 ];
 
+/// Index of the flag that says whether there is a relay. The flag at a port's slot says whether the container's interface is known to
+/// have no native XDP program. See [`crate::delivery`].
+pub(crate) const RELAY_FLAG: u32 = PORTS_MAX;
+
+/// Shapes of the maps that each process creates anew: the flags, and the array that holds the program for direct delivery.
+pub(crate) const FLAGS: MapShape = shape(MapKind::Array, 4, 4, PORTS_MAX + 1);
+pub(crate) const DIRECT: MapShape = shape(MapKind::ProgramArray, 4, 4, 1);
+
 const fn shape(kind: MapKind, key_bytes: u32, value_bytes: u32, entries: u32) -> MapShape {
     MapShape { kind, key_bytes, value_bytes, entries }
 }

@@ -54,6 +54,7 @@ use vswitch_sys::bpf::{LoadError, Program};
 use vswitch_sys::features;
 use vswitch_sys::netns::NetNs;
 
+use delivery::Delivery;
 use filter::Place;
 use layout::{EndpointKey, PortValue, ProbeWay, RemoteValue, TUNNEL_SLOT, endpoint_key, wire_key};
 use maps::Maps;
@@ -61,6 +62,7 @@ use nat::{Nat, Uplink};
 use program::{Check, Origin};
 
 mod assembler;
+mod delivery;
 mod filter;
 pub mod first_packets;
 mod layout;
@@ -73,7 +75,8 @@ pub use layout::{Counts, PORTS_MAX, REMOTE_ENDPOINTS_MAX, REPLIES_MAX, TRANSLATI
 pub use program::CROSSING;
 pub use replies::DivertedReplies;
 
-/// Index of the loopback interface in every namespace. In the fabric it is unused, and keeps a program for the next process.
+/// Index of the loopback interface in every namespace. In the fabric it has the relay (see `delivery.rs`), and keeps a program
+/// for the next process.
 const LOOPBACK: u32 = 1;
 
 /// Licence of the programs, which some functions of the kernel ask for. MIT, the project's own, is compatible with the GPL.
@@ -187,6 +190,7 @@ pub struct FastPath {
     maps: Arc<Maps>,
     from_container: Program,
     from_switch: Program,
+    delivery: Delivery,
     ports: BTreeMap<PortId, AttachedPort>,
     /// Slots of the endpoints in the map.
     endpoints: HashMap<EndpointKey, u32>,
@@ -289,6 +293,7 @@ impl FastPath {
             Err(error) => (out(false)?, Err(Arc::new(error))),
         };
         let from_switch = load("vswitch_in", &program::from_switch())?;
+        let delivery = Delivery::start(&fabric, Arc::clone(&maps))?;
         fabric
             .run(|| filter::attach(&from_container, LOOPBACK, Place::ONLY))?
             .map_err(Unsupported::Attach)?;
@@ -300,6 +305,7 @@ impl FastPath {
             maps,
             from_container,
             from_switch,
+            delivery,
             ports,
             endpoints: HashMap::new(),
             remote,
@@ -344,6 +350,7 @@ impl FastPath {
             self.maps.link(interfaces.tap, port.slot)?;
             self.ports.insert(id, port);
         }
+        self.delivery.add_port(self.ports[&id].slot, interfaces.host_end)?;
         let programs = [(interfaces.host_end, &self.from_container), (interfaces.tap, &self.from_switch)];
         let attached = self.fabric.run(|| {
             programs.into_iter().try_for_each(|(interface, program)| {
@@ -357,8 +364,10 @@ impl FastPath {
         attached
     }
 
-    /// Attaches the programs again to the loopback interface and to those of these ports where they were removed.
+    /// Attaches the programs again to the loopback interface and to those of these ports where they were removed, and restores the
+    /// relay.
     pub fn mend(&self, ids: &[PortId]) -> io::Result<()> {
+        self.delivery.restore_relay()?;
         let ports = ids.iter().filter_map(|id| self.ports.get(id)).map(|port| port.interfaces);
         let of_ports =
             ports.flat_map(|port| [(port.host_end, &self.from_container), (port.tap, &self.from_switch)]);
@@ -372,6 +381,11 @@ impl FastPath {
             }
             Ok(())
         })?
+    }
+
+    /// The reason why the kernel has no relay, if it has none. Generic XDP programs in containers then miss some frames.
+    pub fn relay_error(&self) -> Option<&io::Error> {
+        self.delivery.relay_error()
     }
 
     /// Whether the VXLAN device with the index `device` exists and has its program.

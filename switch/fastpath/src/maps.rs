@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::os::fd::{AsFd, AsRawFd};
 
 use vswitch_datapath::forward::tables::Port;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
-use vswitch_sys::bpf::{Map, MapKind, MapShape};
+use vswitch_sys::bpf::{Map, MapKind, MapShape, Program};
 
 use crate::layout::{Counts, EndpointKey, MAPS, MAPS_COUNT, NAT_VALUE_BYTES, NatValue, PortValue, TcpEnds};
-use crate::{AttachedPort, PortEntry, PortInterfaces};
+use crate::{AttachedPort, PortEntry, PortInterfaces, layout};
 
 #[derive(Debug)]
 pub(crate) struct Maps {
@@ -21,6 +22,8 @@ pub(crate) struct Maps {
     diverted: Map,
     flows: Map,
     nat: Map,
+    flags: Map,
+    direct: Map,
     /// No program uses it. A change takes until all programs that run have ended.
     grace: Map,
 }
@@ -61,14 +64,42 @@ impl Maps {
         let are_left = left.is_some();
         let [flows, nat] = left.map_or_else(|| create(of_connections), Ok)?;
         let grace = Map::create("vswitch_grace", GRACE, Some(&links))?;
-        let maps = Maps { links, macs, ports, counts, remote, replies, diverted, flows, nat, grace };
+        let [flags, direct] = create([("vswitch_flags", layout::FLAGS), ("vswitch_direct", layout::DIRECT)])?;
+        let maps =
+            Maps { links, macs, ports, counts, remote, replies, diverted, flows, nat, flags, direct, grace };
         Ok((maps, are_left))
     }
 
-    /// The maps in the order of [`MAPS`].
-    pub(crate) fn shared(&self) -> [&Map; MAPS_COUNT] {
-        let Maps { links, macs, ports, counts, remote, replies, diverted, flows, nat, grace: _ } = self;
-        [links, macs, ports, counts, remote, replies, diverted, flows, nat]
+    /// The maps in the order of [`MAPS`], followed by those that each process creates anew.
+    pub(crate) fn shared(&self) -> [&Map; MAPS_COUNT + 2] {
+        let Maps {
+            links,
+            macs,
+            ports,
+            counts,
+            remote,
+            replies,
+            diverted,
+            flows,
+            nat,
+            flags,
+            direct,
+            grace: _,
+        } = self;
+        [links, macs, ports, counts, remote, replies, diverted, flows, nat, flags, direct]
+    }
+
+    /// Writes the flag of a slot, or [`layout::RELAY_FLAG`].
+    pub(crate) fn set_flag(&self, index: u32, is_set: bool) -> io::Result<()> {
+        self.flags.update(&index.to_ne_bytes(), &u32::from(is_set).to_ne_bytes())
+    }
+
+    /// Sets or removes the program for direct delivery.
+    pub(crate) fn set_direct(&self, program: Option<&Program>) -> io::Result<()> {
+        match program {
+            Some(program) => self.direct.update(&[0; 4], &program.as_fd().as_raw_fd().to_ne_bytes()),
+            None => self.direct.delete(&[0; 4]).map(drop),
+        }
     }
 
     /// Waits until all programs have ended that may have seen earlier content.

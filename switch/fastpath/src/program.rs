@@ -20,7 +20,7 @@ use Condition::{Equal, Greater, Less, NotEqual};
 use Label::{
     Admitted, Astray, Counted, Datagram, Drop, FarEnd, Fast, Fits, HostIpv4Port, HostIpv6, HostIpv6Port,
     HostPort, Ipv6, Jumbo, Known, Longest, Other, Outside, Remote, RemoteFound, Segments, Send, Slow,
-    Stranger, ToAll, Whole, Wire,
+    Stranger, Whole, Wire,
 };
 use Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, R10};
 use Size::{U8, U16, U32, U64};
@@ -32,11 +32,13 @@ macro_rules! port {
     };
 }
 
+mod delivery;
 mod first_packet;
 mod nat;
 mod replies;
 mod tunnel;
 
+pub(crate) use delivery::{direct_delivery, link_filter};
 pub(crate) use first_packet::{listener_filter, no_packet_filter, reservation_filter};
 pub use nat::CROSSING;
 pub(crate) use nat::{from_uplink, to_container, to_uplink};
@@ -185,6 +187,10 @@ enum Label {
     Outside,
     /// A place in the code for translated connections.
     Nat(nat::NatLabel, nat::Version),
+    /// A place in the code that delivers a frame to a container.
+    Delivery(delivery::DeliveryLabel),
+    /// The frame comes from an interface that belongs to no port.
+    NoSender,
     /// The port's connections to the outside go on.
     GoesOn,
     /// A packet from the outside is not for a container.
@@ -203,6 +209,9 @@ mod map {
     pub(super) const DIVERTED: i32 = 6;
     pub(super) const FLOWS: i32 = 7;
     pub(super) const NAT: i32 = 8;
+    /// These follow the maps that outlive a process.
+    pub(super) const FLAGS: i32 = crate::layout::MAPS_COUNT as i32;
+    pub(super) const DIRECT: i32 = FLAGS + 1;
 }
 
 /// Functions of the kernel (`enum bpf_func_id`).
@@ -212,6 +221,7 @@ mod function {
     pub(super) const STORE_BYTES: i32 = 9;
     pub(super) const L3_CSUM_REPLACE: i32 = 10;
     pub(super) const L4_CSUM_REPLACE: i32 = 11;
+    pub(super) const TAIL_CALL: i32 = 12;
     pub(super) const GET_TUNNEL_KEY: i32 = 20;
     pub(super) const SET_TUNNEL_KEY: i32 = 21;
     pub(super) const REDIRECT: i32 = 23;
@@ -219,6 +229,7 @@ mod function {
     pub(super) const CSUM_DIFF: i32 = 28;
     pub(super) const CHANGE_TYPE: i32 = 32;
     pub(super) const GET_HASH: i32 = 34;
+    pub(super) const CHANGE_TAIL: i32 = 38;
     pub(super) const PULL_DATA: i32 = 39;
     pub(super) const CSUM_UPDATE: i32 = 40;
     pub(super) const CHANGE_HEAD: i32 = 43;
@@ -304,6 +315,8 @@ const SEGMENT_BYTES_MIN: i32 = 96;
 /// (RFC 2675). The kernel puts them before frames that stand for several segments, and these do not have them.
 const JUMBO: i32 = i32::from_ne_bytes([6, 0, 0xc2, 4]);
 
+/// TC_ACT_OK.
+const PASS: i32 = 0;
 /// TC_ACT_SHOT.
 const SHOT: i32 = 2;
 /// PACKET_HOST: the frame is for the interface that receives it.
@@ -364,11 +377,11 @@ impl Program {
     }
 
     /// `SENDER =` the port whose interface the frame comes from.
-    fn find_sender(&mut self) {
+    fn find_sender(&mut self, otherwise: Label) {
         self.code.set(CONTEXT, R1);
         self.code.load(U32, R1, CONTEXT, context::INTERFACE);
         self.code.store(U32, R10, KEY, R1);
-        self.look_up(map::LINKS, KEY, Drop);
+        self.look_up(map::LINKS, KEY, otherwise);
         self.port_of_slot(SENDER, Drop);
     }
 
@@ -576,31 +589,6 @@ impl Program {
         self.code.store(U64, R0, bytes_at, R1);
     }
 
-    /// Ends the program: the frame is received by the peer of a port's host end, as if it had its address.
-    fn give(&mut self, port: Register) {
-        // It had another address than the interface that it came to. Since Linux 6.15 the kernel does this itself.
-        self.code.set(R1, CONTEXT);
-        self.code.set(R2, FOR_THIS_HOST);
-        self.code.call(function::CHANGE_TYPE);
-        self.code.load(U32, R1, port, port!(host_end));
-        self.code.set(R2, 0);
-        self.code.call(function::REDIRECT_PEER);
-        self.code.exit();
-    }
-
-    /// Ends the program: the container behind a port gets the frame.
-    fn hand_over(&mut self, port: Register) {
-        for (at, size) in [(0, U32), (4, U16)] {
-            self.code.load(size, R1, FRAME, frame::DESTINATION + at);
-            self.code.load(size, R2, port, port!(mac) + at);
-            self.code.jump_if(R1, NotEqual, R2, ToAll);
-        }
-        self.give(port);
-        // The container's interface finds out itself whether a frame is for it, a group, or another interface.
-        self.code.label(ToAll);
-        self.send(port, port!(host_end));
-    }
-
     /// Ends the program: the other end of the wire gets the frame, whatever that is.
     fn pass_wire(&mut self) {
         self.read_frame(frame::ETHERNET_BYTES, Slow);
@@ -640,12 +628,10 @@ impl Program {
         self.slow_if(Check::Mtu, R1, Greater, R2);
     }
 
-    /// Counts the frame for `SENDER` and `RECEIVER`, and notes where it goes.
+    /// Counts the frame for `SENDER` and `RECEIVER`.
     fn count_passage(&mut self) {
         self.count(SENDER, offset_of!(Counts, sent_frames));
         self.count(RECEIVER, offset_of!(Counts, received_frames));
-        self.code.load(U32, R1, RECEIVER, port!(host_end));
-        self.code.store(U32, CONTEXT, context::SCRATCH, R1);
     }
 
     /// Ends the program: the frame is sent by an interface of a port.
@@ -667,7 +653,7 @@ impl Program {
 /// it `translates` them.
 pub(crate) fn from_container(without: Option<Check>, translates: bool) -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without };
-    program.find_sender();
+    program.find_sender(Label::NoSender);
     program.code.load(U32, R1, SENDER, port!(wire));
     program.code.jump_if(R1, NotEqual, 0, Wire);
     program.read_frame(frame::IPV4_BYTES, Slow);
@@ -701,6 +687,13 @@ pub(crate) fn from_container(without: Option<Check>, translates: bool) -> Vec<In
     }
     program.code.label(Slow);
     program.send(SENDER, port!(tap));
+
+    // This program is also attached to the loopback interface, whose frames are for the relay.
+    program.code.label(Label::NoSender);
+    program.code.load(U32, R1, CONTEXT, context::INTERFACE);
+    program.code.jump_if(R1, NotEqual, crate::LOOPBACK as i32, Drop);
+    program.code.set(R0, PASS);
+    program.code.exit();
     program.drop();
     program.code.finish()
 }
@@ -708,7 +701,7 @@ pub(crate) fn from_container(without: Option<Check>, translates: bool) -> Vec<In
 /// The program for frames from the switch to a container.
 pub(crate) fn from_switch() -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without: None };
-    program.find_sender();
+    program.find_sender(Drop);
     program.read_frame(frame::ETHERNET_BYTES, Drop);
     program.hand_over(SENDER);
     program.drop();

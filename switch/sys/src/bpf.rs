@@ -43,6 +43,8 @@ pub enum ProgramKind {
     SocketFilter = 1,
     /// Classifies the frames of an interface.
     Classifier = 3,
+    /// Sees the frames that an interface receives before the network stack does.
+    Xdp = 6,
 }
 
 /// BPF_PSEUDO_MAP_FD, the source register of an instruction that loads a map.
@@ -92,6 +94,8 @@ pub enum MapKind {
     Array = 2,
     /// An array whose values this process reads and writes without a system call. They have a length of whole words.
     SharedArray = 2 | SHARED,
+    /// Programs for tail calls; a value is a program's descriptor. The kernel empties it when its last descriptor is closed.
+    ProgramArray = 3,
     PerCpuArray = 6,
     ArrayOfMaps = 12,
     /// Records for a reader, see [`RecordQueue`]. `entries` is its length in bytes.

@@ -20,6 +20,7 @@ use vswitch_tests::{Cluster, Host, Lab};
 
 mod traced;
 mod wires;
+mod xdp;
 
 /// Pings that are answered while no daemon runs.
 const ALONE: usize = 100;

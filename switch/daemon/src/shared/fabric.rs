@@ -160,6 +160,12 @@ impl Fabric {
         };
         netlink::mark(&namespace)?;
         let mut fast = FastPath::load(&namespace)?;
+        if let Some(error) = fast.relay_error() {
+            tracing::warn!(
+                "generic XDP programs in containers will miss broadcast and multicast frames, because nftables cannot duplicate \
+                 packets: {error}; load the module nft_dup_netdev and restart vswitchd, or use --ports tap"
+            );
+        }
         if is_new {
             if let Some(lost) = pin::lost(&pin) {
                 crossing::remove_programs_of(lost);
@@ -335,9 +341,14 @@ impl Fabric {
         self.ports().contains_key(&port)
     }
 
+    /// Index of a port's host end, if the port has an interface here.
+    pub fn host_end(&self, port: PortId) -> Option<u32> {
+        self.ports().get(&port).map(|open| open.interfaces.host_end)
+    }
+
     /// Whether the interface of a port is among these of a namespace. `None` if it does not exist.
     pub fn is_among(&self, port: PortId, links: &[Link]) -> Option<bool> {
-        let host_end = self.ports().get(&port)?.interfaces.host_end;
+        let host_end = self.host_end(port)?;
         let end = netlink::link_at(&self.namespace, host_end).ok()??;
         Some(links.iter().any(|link| link.peer == Some(host_end) && end.peer == Some(link.index)))
     }

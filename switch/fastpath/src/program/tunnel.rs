@@ -168,12 +168,10 @@ impl Program {
         self.hand_over(RECEIVER);
     }
 
-    /// Counts a frame for `RECEIVER`, and notes where it goes.
+    /// Counts a frame for `RECEIVER`.
     fn receive(&mut self, is_wire: bool) {
         self.count(RECEIVER, offset_of!(Counts, received_frames));
         self.count_datagrams(offset_of!(Counts, received_frames), is_wire);
-        self.code.load(U32, R1, RECEIVER, port!(host_end));
-        self.code.store(U32, CONTEXT, context::SCRATCH, R1);
     }
 
     /// Ends the program: a worker gets the frame after a prefix with its origin. Each flow has one of the workers' TAPs.
