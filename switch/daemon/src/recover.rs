@@ -76,6 +76,8 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     }
     look_for_vanished(control);
     leave_to_podman(control).await;
+    // Ends that are not read in time are read when they are watched.
+    let _ = tokio::time::timeout(QUIET, control.host.read_wire_ends()).await;
     follow_from_nothing(control).await;
     // The drivers of other programs have yet to learn of the containers that ended meanwhile.
     for action in ends(before.view(), control.snapshot().view()) {

@@ -102,11 +102,12 @@ fn publication(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     (ports != known).then_some(SharedChange::Publish { endpoint: lease.endpoint, ports })
 }
 
-/// Tells the other end of a wire when this one's link has failed, or works again.
+/// Tells the other end of a wire when this one's link has failed or its interface is down, and when it works again.
 fn link(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     view.shared.network(&lease.network).filter(|network| network.kind == NetworkKind::Wire)?;
     let endpoint = view.local.endpoint(&lease.endpoint)?;
-    let is_down = view.local.container(&endpoint.container)?.attachment(&lease.network)?.is_down;
+    let attachment = view.local.container(&endpoint.container)?.attachment(&lease.network)?;
+    let is_down = attachment.is_down || view.down_inside.contains(&endpoint.id);
     (is_down != lease.is_down).then_some(SharedChange::SetLink { endpoint: lease.endpoint, is_down })
 }
 

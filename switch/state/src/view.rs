@@ -4,10 +4,11 @@
 //! for this node. Without one (the node was removed, or its lease was released by hand) it has no interface, so it
 //! cannot use an address that another endpoint may have by now.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use vswitch_proto::command::{Attachment, NetworkKind, Scope};
-use vswitch_proto::id::{ContainerId, NetworkId, NodeId};
+use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId};
 use vswitch_proto::stored;
 
 use super::ledger::WIRE_ENDS;
@@ -19,6 +20,8 @@ pub struct View<'a> {
     pub local: &'a State,
     pub shared: &'a Shared,
     pub me: NodeId,
+    /// See [`Snapshot::down_inside`].
+    pub down_inside: &'a BTreeSet<EndpointId>,
 }
 
 /// Both states at one moment.
@@ -28,11 +31,18 @@ pub struct Snapshot {
     /// State of the cluster; empty outside of one.
     pub shared: Arc<Shared>,
     pub node: Option<NodeId>,
+    /// Ends of wires on this node whose containers have set their interfaces down. This is observed, and not stored.
+    pub down_inside: Arc<BTreeSet<EndpointId>>,
 }
 
 impl Snapshot {
     pub fn view(&self) -> View<'_> {
-        View { local: &self.local, shared: &self.shared, me: self.node.unwrap_or(ALONE) }
+        View {
+            local: &self.local,
+            shared: &self.shared,
+            me: self.node.unwrap_or(ALONE),
+            down_inside: &self.down_inside,
+        }
     }
 
     /// Latest [level](vswitch_proto::stored) that this node may write for itself: that of its cluster, if it is in one.
@@ -45,10 +55,11 @@ impl Snapshot {
 const ALONE: NodeId = NodeId(1);
 
 static EMPTY: Shared = Shared::new();
+static NO_ENDPOINTS: BTreeSet<EndpointId> = BTreeSet::new();
 
 impl<'a> View<'a> {
     pub fn alone(local: &'a State) -> View<'a> {
-        View { local, shared: &EMPTY, me: ALONE }
+        View { local, shared: &EMPTY, me: ALONE, down_inside: &NO_ENDPOINTS }
     }
 
     /// Networks of this node, then those of the cluster.
@@ -148,7 +159,7 @@ mod tests {
     const ME: NodeId = NodeId(1);
 
     fn view<'a>(lab: &'a Lab, fleet: &'a Fleet) -> View<'a> {
-        View { local: &lab.state, shared: &fleet.shared, me: ME }
+        View { shared: &fleet.shared, me: ME, ..View::alone(&lab.state) }
     }
 
     fn leased((id, addresses): (EndpointId, Addresses)) -> NewEndpoint {

@@ -46,6 +46,7 @@ pub mod systemd;
 pub mod tunnels;
 pub mod underlay_trial;
 mod underlay_watch;
+mod wire_ends;
 
 pub use adoptable::Adoptable;
 use allocator::Allocator;
@@ -53,6 +54,7 @@ use interface::{InterfaceError, create_inside, present_name, set_up};
 use orchestrator_interface::OwnedInterface;
 use sandbox::{FirstProcesses, Sandbox};
 use underlay_trial::Trials;
+use wire_ends::WireEnds;
 
 /// Time for opening a namespace, which may be on a file system that does not answer.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,6 +79,7 @@ pub struct Host {
     /// Containers in which a process keeps the names file open: a write does not wait for them again.
     held_open: Mutex<HashSet<ContainerId>>,
     trials: Trials,
+    wire_ends: WireEnds,
 }
 
 /// Where a container's network namespace is found.
@@ -157,17 +160,26 @@ impl Host {
             adopted: Mutex::default(),
             held_open: Mutex::default(),
             trials: Trials::default(),
+            wire_ends: WireEnds::default(),
         }
     }
 
     /// Carries out one action. `recovering` takes over an interface that is there already; otherwise that is an error. The
     /// `is_first` attempt waits for an interface that is in use.
-    pub async fn execute(&self, action: &Action, recovering: bool, is_first: bool) -> Result<(), HostError> {
+    pub async fn execute(
+        self: &Arc<Host>,
+        action: &Action,
+        recovering: bool,
+        is_first: bool,
+    ) -> Result<(), HostError> {
         let state = self.daemon.state();
         match action.clone() {
             Action::Attach(attach) => {
                 let timeout = if is_first { TapConfig::TIMEOUT } else { Duration::ZERO };
-                self.attach(&state, attach, !recovering, timeout).await
+                let (endpoint, port) = (attach.endpoint, attach.port);
+                self.attach(&state, attach, !recovering, timeout).await?;
+                self.watch_wire_end(endpoint, port);
+                Ok(())
             }
             Action::Detach { container, endpoint, port, interface } => {
                 let inside = state.container(&container).filter(|container| container.owner().is_none());
@@ -249,6 +261,7 @@ impl Host {
     /// Removes a port and its interface, unless that `is_kept`. If the workers do not release the TAP, the interface is
     /// deleted from inside of its namespace, where that is known.
     pub async fn detach(&self, port: PortId, is_kept: bool, inside: Option<(NamespaceSource, String)>) {
+        self.forget_wire_end(port).await;
         let daemon = Arc::clone(&self.daemon);
         let gone = blocking(move || -> Result<(), InterfaceError> {
             let fabric = daemon.fabric_of(port);

@@ -170,7 +170,7 @@ mod tests {
         let net = fleet.create("net", |_| ()).unwrap();
         fleet.reserve(NodeId(2), "far", into(net)).unwrap();
         let lab = Lab::new();
-        let view = View { local: &lab.state, shared: &fleet.shared, me: NodeId(1) };
+        let view = View { shared: &fleet.shared, me: NodeId(1), ..View::alone(&lab.state) };
         let node = fleet.shared.node(NodeId(2)).unwrap();
         let host = from_leases(view, node, "it does not answer".into());
         let [far] = &host.containers[..] else { panic!("{host:?}") };

@@ -3,14 +3,14 @@
 //! The lowest room: all others read it, and it imports none of them. The state changes in
 //! [`control`](crate::control) only.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use tokio::sync::watch;
-use vswitch_proto::id::{ContainerId, PortId};
+use tokio::sync::{Notify, watch};
+use vswitch_proto::id::{ContainerId, EndpointId, PortId};
 
 use crate::config::Config;
 use vswitch_consensus::problems::Problems;
@@ -72,6 +72,9 @@ pub struct Daemon {
     pub launches: Launches,
     pub engine_lists: EngineLists,
     pub unanswered: Unanswered,
+    /// Notified when [`Snapshot::down_inside`] changes.
+    pub down_inside_changed: Notify,
+    down_inside: Mutex<Arc<BTreeSet<EndpointId>>>,
     state: ArcSwap<State>,
     /// Number of changes, for those who wait for one.
     revision: watch::Sender<u64>,
@@ -107,6 +110,8 @@ impl Daemon {
             launches: Launches::default(),
             engine_lists: EngineLists::default(),
             unanswered: Unanswered::default(),
+            down_inside_changed: Notify::new(),
+            down_inside: Mutex::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
@@ -143,7 +148,25 @@ impl Daemon {
         let local = self.state();
         let cluster = self.cluster.in_effect();
         let node = cluster.as_ref().map(|(_, node)| *node);
-        Snapshot { local, shared: cluster.map_or_else(Arc::default, |(shared, _)| shared), node }
+        let down_inside = Arc::clone(&lock(&self.down_inside));
+        Snapshot { local, shared: cluster.map_or_else(Arc::default, |(shared, _)| shared), node, down_inside }
+    }
+
+    /// Records whether an end of a wire is set down inside its container.
+    pub fn set_down_inside(&self, endpoint: EndpointId, is_down: bool) {
+        let mut ends = lock(&self.down_inside);
+        if ends.contains(&endpoint) == is_down {
+            return;
+        }
+        let changed = Arc::make_mut(&mut ends);
+        if is_down {
+            changed.insert(endpoint);
+        } else {
+            changed.remove(&endpoint);
+        }
+        drop(ends);
+        self.down_inside_changed.notify_one();
+        self.wake();
     }
 
     pub fn settings(&self) -> Settings {

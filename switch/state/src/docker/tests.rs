@@ -437,7 +437,7 @@ fn a_lease_is_kept_from_request_to_release() {
     let blue = fleet.create("blue", |_| ()).unwrap();
     let (id, addresses) = fleet.reserve(ME, "docker-1", into(blue)).unwrap();
     let stale = |lab: &Lab, fleet: &Fleet| {
-        View { local: &lab.state, shared: &fleet.shared, me: ME }.stale_leases().count()
+        View { shared: &fleet.shared, me: ME, ..View::alone(&lab.state) }.stale_leases().count()
     };
     assert_eq!(stale(&lab, &fleet), 1);
     lab.docker(DockerChange::Reserve(Reservation { endpoint: id, network: blue, addresses })).unwrap();

@@ -6,7 +6,7 @@ use vswitch_proto::command::{Attachment, NetworkKind, Rate};
 use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 
 use super::{Action, View};
-use crate::{Container, Network};
+use crate::{Container, Endpoint, Network};
 use vswitch_datapath::link::{LinkSettings, Rates};
 
 /// Limits that hold for an attachment: its own ones, or else the network's.
@@ -29,14 +29,16 @@ pub fn link_settings(view: View<'_>, network: &Network, container: &ContainerId)
     }
 }
 
-/// Whether nothing is at the other end of a wire, or the link there has failed. Like a cable, it then has no carrier at either end.
+/// Whether nothing is at the other end of a wire, or the link there has failed, or the interface there is down. Like a cable, the
+/// wire then has no carrier.
 fn is_cut(view: View<'_>, network: &Network, container: &ContainerId) -> bool {
-    let is_down = |end: &ContainerId| {
-        let attachment = view.local.container(end).and_then(|container| container.attachment(&network.id));
-        attachment.is_some_and(|attachment| attachment.is_down)
+    let is_down = |end: &Endpoint| {
+        let attachment =
+            view.local.container(&end.container).and_then(|container| container.attachment(&network.id));
+        attachment.is_some_and(|attachment| attachment.is_down) || view.down_inside.contains(&end.id)
     };
-    let here = view.interfaces_in(&network.id).map(|(endpoint, _)| &endpoint.container);
-    let here = here.filter(|end| *end != container).map(is_down);
+    let here = view.interfaces_in(&network.id).map(|(endpoint, _)| endpoint);
+    let here = here.filter(|end| end.container != *container).map(is_down);
     let there = view.shared.leases_in(&network.id).filter(|lease| lease.node != view.me);
     here.chain(there.map(|lease| lease.is_down)).next().unwrap_or(true)
 }
@@ -60,8 +62,10 @@ fn touched(old: View<'_>, new: View<'_>) -> BTreeSet<ContainerId> {
     let leases = new.shared.changed_leases(old.shared);
     let leases = leases.iter().flat_map(|change| [change.before, change.after]).flatten();
     let attachments = changed.iter().flat_map(|container| &container.attachments);
-    let networks: BTreeSet<NetworkId> =
+    let mut networks: BTreeSet<NetworkId> =
         attachments.map(|attachment| attachment.network).chain(leases.map(|lease| lease.network)).collect();
+    let flipped = old.down_inside.symmetric_difference(new.down_inside);
+    networks.extend(flipped.filter_map(|id| Some(new.local.endpoint(id)?.network)));
     let is_wire = |id: &&NetworkId| new.network(id).is_some_and(|network| network.kind == NetworkKind::Wire);
     let ends = networks.iter().filter(is_wire).flat_map(|network| new.local.endpoints_in(network));
     changed.iter().map(|container| container.id).chain(ends.map(|endpoint| endpoint.container)).collect()

@@ -81,7 +81,7 @@ mod tests {
     const ME: NodeId = NodeId(1);
 
     fn view<'a>(lab: &'a Lab, fleet: &'a Fleet) -> View<'a> {
-        View { local: &lab.state, shared: &fleet.shared, me: ME }
+        View { shared: &fleet.shared, me: ME, ..View::alone(&lab.state) }
     }
 
     #[test]

@@ -30,7 +30,7 @@ impl ClusterNode {
     }
 
     pub fn view(&self) -> View<'_> {
-        View { local: &self.lab.state, shared: &self.fleet.shared, me: ME }
+        View { shared: &self.fleet.shared, me: ME, ..View::alone(&self.lab.state) }
     }
 
     /// Creates an endpoint, and reserves a lease if the network needs one.

@@ -4,6 +4,7 @@ use vswitch_proto::command::{NetworkKind, SharedChange};
 use vswitch_proto::id::NodeId;
 
 use super::*;
+use crate::View;
 use crate::plan::{Action, Settings, actions};
 use crate::shared::testing::into;
 use crate::testing::cluster_node::{ClusterNode, ME};
@@ -128,6 +129,15 @@ fn both_ends_of_a_wire_lose_their_carrier() {
         let before = node.clone();
         set(&mut node, here, is_down);
         assert_eq!(changed_links(&before, &node), [("a".into(), is_down), ("b".into(), is_down)]);
+    }
+
+    let down_inside = [node.lab.state.endpoint_at(&a, &here).unwrap().id].into();
+    let settings = Settings { mtu: 1500, underlay_mtu: 1600 };
+    let (up, down) = (node.view(), View { down_inside: &down_inside, ..node.view() });
+    for (old, new, is_down) in [(up, down, true), (down, up, false)] {
+        let found = actions(old, new, &settings);
+        let is_for_other_end = matches!(found[..], [Action::SetLink { container, link, .. }] if container != a && link.is_down == is_down);
+        assert!(is_for_other_end, "{found:?}");
     }
 
     let before = node.clone();

@@ -238,7 +238,7 @@ proptest! {
             if *pause {
                 continue;
             }
-            let old = done.as_ref().map_or(View { local: &empty.0, shared: &empty.1, me: ME }, ClusterNode::view);
+            let old = done.as_ref().map_or(View { shared: &empty.1, me: ME, ..View::alone(&empty.0) }, ClusterNode::view);
             let plan = diff(old, node.view(), &known, &SETTINGS);
             host.carry_out(&plan.actions);
             host.forget_dead(&node.lab.state);

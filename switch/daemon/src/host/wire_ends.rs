@@ -1,0 +1,109 @@
+//! Watches whether containers set their ends of wires down, so that the other end loses its carrier, as with a veth pair.
+//!
+//! Each end has a task with a netlink socket in its container's namespace. The result is part of every
+//! [snapshot](vswitch_state::Snapshot::down_inside) and is not stored: the next daemon reads it from the interfaces again.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use vswitch_proto::command::NetworkKind;
+use vswitch_proto::id::{EndpointId, PortId};
+
+use super::interface::present_name;
+use super::{Host, blocking};
+use vswitch_dataplane::netlink::{self, Link, LinkWatch};
+use vswitch_state::{Endpoint, View};
+use vswitch_sys::lock;
+use vswitch_sys::netns::NetNs;
+
+/// Minimum time between two changes of one end, which limits the work that a flapping interface causes.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Time between two searches for an interface that is not in its container. Docker moves it there after it is created.
+const SEARCH_PAUSE: Duration = Duration::from_millis(500);
+
+/// The tasks that watch the ends of wires.
+pub(super) type WireEnds = Mutex<HashMap<PortId, (EndpointId, JoinHandle<()>)>>;
+
+impl Host {
+    /// Starts to watch the interface of an endpoint, if that is an end of a wire.
+    pub(super) fn watch_wire_end(self: &Arc<Host>, id: EndpointId, port: PortId) {
+        let seen = self.daemon.snapshot();
+        if !seen.local.endpoint(&id).is_some_and(|endpoint| is_wire_end(seen.view(), endpoint)) {
+            return;
+        }
+        let task = tokio::spawn(Arc::clone(self).follow_wire_end(id));
+        if let Some((_, earlier)) = lock(&self.wire_ends).insert(port, (id, task)) {
+            earlier.abort();
+        }
+    }
+
+    /// Stops watching the interface of a port.
+    pub(super) async fn forget_wire_end(&self, port: PortId) {
+        let Some((id, task)) = lock(&self.wire_ends).remove(&port) else { return };
+        task.abort();
+        // Once it has been cancelled, it reports nothing more.
+        let _ = task.await;
+        self.daemon.set_down_inside(id, false);
+    }
+
+    /// Reads the state of all ends once. At the start, this keeps an end from regaining its carrier until the other end is watched.
+    pub async fn read_wire_ends(&self) {
+        let seen = self.daemon.snapshot();
+        for endpoint in seen.local.endpoints().filter(|endpoint| is_wire_end(seen.view(), endpoint)) {
+            let is_down = self.with_interface(endpoint.id, |_, link| Some(!link.up)).await;
+            self.daemon.set_down_inside(endpoint.id, is_down == Some(true));
+        }
+    }
+
+    async fn follow_wire_end(self: Arc<Host>, id: EndpointId) {
+        loop {
+            let watch = self.with_interface(id, |ns, link| LinkWatch::open(ns, link.index).ok()).await;
+            if let Some(mut watch) = watch {
+                while let Ok(is_up) = watch.next().await {
+                    self.daemon.set_down_inside(id, !is_up);
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+            // An interface that was moved to another namespace may be in use there.
+            self.daemon.set_down_inside(id, false);
+            tokio::time::sleep(SEARCH_PAUSE).await;
+        }
+    }
+
+    /// Calls `visit` with an endpoint's interface and its namespace. `None` if the interface is not in its container.
+    async fn with_interface<T: Send + 'static>(
+        &self,
+        id: EndpointId,
+        visit: impl FnOnce(&NetNs, &Link) -> Option<T> + Send + 'static,
+    ) -> Option<T> {
+        let state = self.daemon.state();
+        let endpoint = state.endpoint(&id)?;
+        let interface = endpoint.interface.as_ref()?;
+        let container = state.container(&endpoint.container)?;
+        let source = self.namespace_of(container);
+        let mac = interface.mac;
+        // An orchestrator chooses the name itself.
+        let name = container.owner().is_none().then(|| interface.name());
+        let host_end = self.daemon.fabric.as_ref().ok().and_then(|fabric| fabric.host_end(interface.port));
+        blocking(move || {
+            let ns = source.open().ok()?;
+            let links = netlink::links(&ns).ok()?;
+            let name = name.map(|name| present_name(&links, &name, mac));
+            let is_it = |link: &&Link| match (host_end, &name) {
+                (Some(_), _) => link.peer == host_end,
+                (None, Some(name)) => link.is_port() && link.name == *name,
+                (None, None) => link.is_port() && link.mac == Some(mac),
+            };
+            visit(&ns, links.iter().find(is_it)?)
+        })
+        .await
+    }
+}
+
+fn is_wire_end(view: View<'_>, endpoint: &Endpoint) -> bool {
+    let is_wire = view.network(&endpoint.network).is_some_and(|network| network.kind == NetworkKind::Wire);
+    is_wire && view.interface(endpoint).is_some()
+}

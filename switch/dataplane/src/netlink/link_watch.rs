@@ -1,0 +1,100 @@
+//! Notifications about the administrative state of one interface.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use nix::errno::Errno;
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, socket,
+};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use vswitch_sys::netns::NetNs;
+
+/// Length of `struct nlmsghdr` and `struct ifinfomsg`. The attributes after them are not read.
+const MESSAGE_BYTES: usize = 32;
+
+/// Reports when an interface is set up or down. It keeps the interface's network namespace alive.
+#[derive(Debug)]
+pub struct LinkWatch {
+    socket: AsyncFd<OwnedFd>,
+    index: u32,
+    reported: Option<bool>,
+}
+
+impl LinkWatch {
+    /// Watches the interface with this index. Blocks for a moment, and must be called on a thread of a tokio runtime.
+    #[expect(deprecated, reason = "the socket is owned, so it cannot be closed while it is watched")]
+    pub fn open(ns: &NetNs, index: u32) -> io::Result<LinkWatch> {
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let socket =
+            ns.run(|| socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute))??;
+        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, libc::RTMGRP_LINK as u32))?;
+        let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
+        let watch = LinkWatch { socket, index, reported: None };
+        watch.request_state()?;
+        Ok(watch)
+    }
+
+    /// Returns whether the interface is up: at once in the first call, and then after each change.
+    ///
+    /// # Errors
+    /// ENODEV when the interface has been deleted or moved to another namespace.
+    pub async fn next(&mut self) -> io::Result<bool> {
+        loop {
+            let mut guard = self.socket.readable().await?;
+            let (newest, has_lost_messages) = self.drain()?;
+            guard.clear_ready();
+            if has_lost_messages {
+                self.request_state()?;
+            } else if let Some(is_up) = newest.filter(|_| newest != self.reported) {
+                self.reported = newest;
+                return Ok(is_up);
+            }
+        }
+    }
+
+    /// Reads all queued messages. Returns the newest state in them, and whether the queue has overflowed.
+    fn drain(&self) -> io::Result<(Option<bool>, bool)> {
+        let (mut newest, mut has_lost_messages) = (None, false);
+        loop {
+            let mut message = [0; MESSAGE_BYTES];
+            match recv(self.socket.as_raw_fd(), &mut message, MsgFlags::empty()) {
+                Ok(_) => newest = state_in(&message, self.index)?.or(newest),
+                Err(Errno::ENOBUFS) => has_lost_messages = true,
+                Err(Errno::EINTR) => {}
+                Err(Errno::EAGAIN) => return Ok((newest, has_lost_messages)),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Asks the kernel for the interface. The reply looks like a notification.
+    fn request_state(&self) -> io::Result<()> {
+        let mut request = [0; MESSAGE_BYTES];
+        request[..4].copy_from_slice(&(MESSAGE_BYTES as u32).to_ne_bytes());
+        request[4..6].copy_from_slice(&libc::RTM_GETLINK.to_ne_bytes());
+        request[6..8].copy_from_slice(&(libc::NLM_F_REQUEST as u16).to_ne_bytes());
+        request[20..24].copy_from_slice(&self.index.to_ne_bytes());
+        send(self.socket.as_raw_fd(), &request, MsgFlags::empty())?;
+        Ok(())
+    }
+}
+
+/// Whether a message says that the interface with this index is up. `None` if the message is about something else.
+fn state_in(message: &[u8; MESSAGE_BYTES], index: u32) -> io::Result<Option<bool>> {
+    let words = message.as_chunks::<4>().0;
+    let kind = u16::from_ne_bytes([message[4], message[5]]);
+    if i32::from(kind) == libc::NLMSG_ERROR {
+        return Err(io::Error::from_raw_os_error(i32::from_ne_bytes(words[4]).wrapping_neg()));
+    }
+    // A bridge sends the same types of messages about its ports, with its own address family.
+    if i32::from(message[16]) != libc::AF_UNSPEC || u32::from_ne_bytes(words[5]) != index {
+        return Ok(None);
+    }
+    match kind {
+        libc::RTM_NEWLINK => Ok(Some(i32::from_ne_bytes(words[6]) & libc::IFF_UP != 0)),
+        libc::RTM_DELLINK => Err(Errno::ENODEV.into()),
+        _ => Ok(None),
+    }
+}
