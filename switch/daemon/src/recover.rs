@@ -35,6 +35,7 @@ use crate::endpoints::ports::{leave_to_podman, publish_soon, publish_while_run, 
 use crate::host::blocking;
 use crate::networks::create::{create_builtin, move_bridge};
 use crate::networks::subnets;
+use crate::shared::fabric::Fabric;
 use crate::shared::published::Reserved;
 use crate::shared::random_request_id;
 use crate::shared::waits::{Pauses, Wanted};
@@ -50,6 +51,9 @@ const ASKED_AT_ONCE: usize = 64;
 
 /// Time without an answer from any shim after which the start goes on without those that are left.
 const QUIET: Duration = Duration::from_secs(3);
+
+/// Time that the start waits for a busy lane when the fast path gets new maps, since interfaces that come later lose frames.
+const TAKE_OVER: Duration = Duration::from_secs(20);
 
 /// Brings this host to what the state says, as far as it can be done at once.
 pub async fn recover(control: &Control) -> anyhow::Result<()> {
@@ -87,7 +91,11 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     for container in control.state().containers().filter(|c| c.is_live() && c.owner().is_none()) {
         control.jobs.push((container.id, Part::Interfaces), HostJob::Clean);
     }
-    control.jobs.settle(STUCK).await;
+    let replaces_maps = control.daemon.fabric.as_ref().is_ok_and(Fabric::replaces_maps);
+    control.jobs.settle(if replaces_maps { TAKE_OVER } else { STUCK }).await;
+    let daemon = Arc::clone(&control.daemon);
+    blocking(move || daemon.fabric.iter().for_each(|fabric| fabric.finish_take_over(&daemon.dataplane)))
+        .await;
     publish_missing(control);
     Ok(())
 }

@@ -36,7 +36,8 @@
 //! # Restart
 //! Programs and maps live as long as the fabric and its interfaces, and forward while no daemon runs. The next one finds the maps
 //! by the program on the fabric's loopback interface, and replaces the programs by its own. Maps whose layout differs in its version
-//! are made anew. Connections to the outside end only if it is theirs that differ.
+//! are made anew, and the earlier programs keep forwarding with the earlier maps until the new ones are filled
+//! ([`FastPath::finish_take_over`]). Connections to the outside end only if it is their maps that differ.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -201,11 +202,21 @@ pub struct FastPath {
     nat: Nat,
     /// See [`FastPath::knows_left_connections`].
     knows_left_connections: bool,
+    /// Programs that will replace those of an earlier process, by interface. `None` once the maps are complete.
+    postponed: Option<BTreeMap<u32, Postponed>>,
     /// Why the kernel refused the program that translates connections, if it did.
     translates: Result<(), Arc<LoadError>>,
     /// Ports whose connections to the outside may be translated.
     translated: BTreeSet<PortId>,
     crossing: Option<Crossing>,
+}
+
+/// A program that is attached when the take-over is finished, named after the source of its frames.
+#[derive(Debug)]
+enum Postponed {
+    Container,
+    Switch,
+    Tunnel(Program),
 }
 
 /// The way between the fabric and this host, by a veth pair.
@@ -281,7 +292,7 @@ impl FastPath {
         let fabric = NetNs::from_file(File::from(fabric.as_fd().try_clone_to_owned()?))?;
         let found = fabric.run(|| filter::attached(LOOPBACK, Place::ONLY))??;
         let left = found.map(|id| Program::open(id)?.maps()).transpose()?.unwrap_or_default();
-        let (maps, knows_left_connections) = Maps::take_over(&left)?;
+        let (maps, taken_over) = Maps::take_over(&left)?;
         let maps = Arc::new(maps);
         // Their connections ended with the process that had them.
         maps.forget_replies().and_then(|()| maps.set_diverted(0))?;
@@ -311,7 +322,8 @@ impl FastPath {
             remote,
             removed: Counts::default(),
             nat,
-            knows_left_connections,
+            knows_left_connections: taken_over.connections,
+            postponed: (!taken_over.ports).then(BTreeMap::new),
             translates,
             translated: BTreeSet::new(),
             crossing: None,
@@ -351,17 +363,44 @@ impl FastPath {
             self.ports.insert(id, port);
         }
         self.delivery.add_port(self.ports[&id].slot, interfaces.host_end)?;
-        let programs = [(interfaces.host_end, &self.from_container), (interfaces.tap, &self.from_switch)];
+        let programs = [
+            (interfaces.host_end, &self.from_container, Postponed::Container),
+            (interfaces.tap, &self.from_switch, Postponed::Switch),
+        ];
+        let postponed = &mut self.postponed;
         let attached = self.fabric.run(|| {
-            programs.into_iter().try_for_each(|(interface, program)| {
-                filter::attach(program, interface, Place::ONLY)
-                    .map_err(|source| FastPathError::Attach { interface, source })
+            programs.into_iter().try_for_each(|(interface, program, later)| {
+                match to_postpone(postponed, interface) {
+                    Some(postponed) => drop(postponed.insert(interface, later)),
+                    None => filter::attach(program, interface, Place::ONLY)
+                        .map_err(|source| FastPathError::Attach { interface, source })?,
+                }
+                Ok(())
             })
         })?;
         if attached.is_err() {
             self.remove_ports(&[id])?;
         }
         attached
+    }
+
+    /// Replaces the programs that an earlier process with other maps has left. To be called once the ports and the endpoints on other
+    /// hosts are set: with incomplete maps, the new programs would pass frames to workers that cannot deliver them yet. Idempotent.
+    pub fn finish_take_over(&mut self) -> io::Result<()> {
+        let postponed = self.postponed.take().unwrap_or_default();
+        let replace = |(interface, later): (&u32, &Postponed)| {
+            let program = match later {
+                Postponed::Container => &self.from_container,
+                Postponed::Switch => &self.from_switch,
+                Postponed::Tunnel(program) => program,
+            };
+            match filter::attach(program, *interface, Place::ONLY) {
+                Err(error) if error.raw_os_error() == Some(filter::ENODEV) => Ok(()),
+                done => done,
+            }
+        };
+        // A failure does not leave the other interfaces with outdated programs.
+        self.fabric.run(|| postponed.iter().map(replace).collect::<Vec<_>>())?.into_iter().collect()
     }
 
     /// Attaches the programs again to the loopback interface and to those of these ports where they were removed, and restores the
@@ -514,7 +553,12 @@ impl FastPath {
     /// host's tunnel endpoint. Frames that are not for the fast path go to `taps`, each flow to one of them, in the form that
     /// [`vswitch_datapath::frame::tunneled`] reads. What is written to the first of them leaves by the device, see [`direct`].
     /// Idempotent.
-    pub fn attach_tunnel(&self, device: u32, local: IpAddr, taps: &[u32]) -> Result<(), AttachTunnelError> {
+    pub fn attach_tunnel(
+        &mut self,
+        device: u32,
+        local: IpAddr,
+        taps: &[u32],
+    ) -> Result<(), AttachTunnelError> {
         if features::kernel_version() < (6, 0) {
             return Err(AttachTunnelError::Kernel);
         }
@@ -522,9 +566,14 @@ impl FastPath {
         let program = Program::load("vswitch_tunnel", LICENSE, &program, &self.maps.shared())?;
         let probes = program::to_tunnel(device, local.is_ipv6());
         let probes = Program::load("vswitch_probe", LICENSE, &probes, &self.maps.shared())?;
+        let postponed = &mut self.postponed;
         Ok(self.fabric.run(|| {
             taps.first().map_or(Ok(()), |tap| filter::attach(&probes, *tap, Place::ONLY))?;
-            filter::attach(&program, device, Place::ONLY)
+            match to_postpone(postponed, device) {
+                Some(postponed) => drop(postponed.insert(device, Postponed::Tunnel(program))),
+                None => filter::attach(&program, device, Place::ONLY)?,
+            }
+            Ok::<(), io::Error>(())
         })??)
     }
 
@@ -661,6 +710,14 @@ impl FastPath {
         let may_have = self.ports.iter().filter(|(id, port)| port.is_fast() && self.translated.contains(id));
         self.nat.set_host_ends(may_have.map(|(id, port)| (*id, port.interfaces.host_end)).collect());
     }
+}
+
+/// The list of postponed programs, if the take-over is not finished and the interface has a program that can forward until then.
+fn to_postpone(
+    postponed: &mut Option<BTreeMap<u32, Postponed>>,
+    interface: u32,
+) -> Option<&mut BTreeMap<u32, Postponed>> {
+    postponed.as_mut().filter(|_| matches!(filter::attached(interface, Place::ONLY), Ok(Some(_))))
 }
 
 /// Removes a fabric's program from an interface of this host, the calling thread's network namespace. `fabric` is the inode of its own

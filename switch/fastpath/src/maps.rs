@@ -28,6 +28,13 @@ pub(crate) struct Maps {
     grace: Map,
 }
 
+/// Which groups of maps are those of an earlier process.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TakenOver {
+    pub(crate) ports: bool,
+    pub(crate) connections: bool,
+}
+
 const GRACE: MapShape = MapShape { kind: MapKind::ArrayOfMaps, key_bytes: 4, value_bytes: 4, entries: 1 };
 
 /// Opens maps of an earlier process, which has left those with these ids. `None` if one is missing, or has another layout.
@@ -53,21 +60,22 @@ fn create<const N: usize>(maps: [(&str, MapShape); N]) -> io::Result<[Map; N]> {
 
 impl Maps {
     /// Takes over the maps that an earlier process has left, by their ids. Those of connections to the outside count as one, and so do
-    /// all others: if one of them is missing, or has another layout, all are made anew. Returns whether the former were taken over.
-    pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, bool)> {
+    /// all others: if one of them is missing, or has another layout, all are made anew.
+    pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, TakenOver)> {
         let [links, macs, ports, counts, remote, replies, diverted, flows, nat] = MAPS;
         let of_ports = [links, macs, ports, counts, remote, replies, diverted];
         let of_connections = [flows, nat];
+        let (left_of_ports, left_of_connections) = (open(ids, of_ports)?, open(ids, of_connections)?);
+        let taken_over =
+            TakenOver { ports: left_of_ports.is_some(), connections: left_of_connections.is_some() };
         let [links, macs, ports, counts, remote, replies, diverted] =
-            open(ids, of_ports)?.map_or_else(|| create(of_ports), Ok)?;
-        let left = open(ids, of_connections)?;
-        let are_left = left.is_some();
-        let [flows, nat] = left.map_or_else(|| create(of_connections), Ok)?;
+            left_of_ports.map_or_else(|| create(of_ports), Ok)?;
+        let [flows, nat] = left_of_connections.map_or_else(|| create(of_connections), Ok)?;
         let grace = Map::create("vswitch_grace", GRACE, Some(&links))?;
         let [flags, direct] = create([("vswitch_flags", layout::FLAGS), ("vswitch_direct", layout::DIRECT)])?;
         let maps =
             Maps { links, macs, ports, counts, remote, replies, diverted, flows, nat, flags, direct, grace };
-        Ok((maps, are_left))
+        Ok((maps, taken_over))
     }
 
     /// The maps in the order of [`MAPS`], followed by those that each process creates anew.

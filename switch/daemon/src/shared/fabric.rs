@@ -65,6 +65,8 @@ pub struct Fabric {
     leaves_bridges: AtomicBool,
     /// Why the kernel does not carry them although a network wants it.
     obstacle: Mutex<Option<Obstacle>>,
+    /// Whether an earlier process has left the fabric, but no maps with ports that this one can read.
+    replaces_maps: bool,
     /// Frames that were forwarded before this process began.
     before: Counts,
     /// As `before`, for datagrams from and to other hosts.
@@ -179,6 +181,7 @@ impl Fabric {
         let before = fast.totals().unwrap_or_default();
         let tunnels_before = fast.tunnel_counts().unwrap_or_default();
         Ok(Fabric {
+            replaces_maps: !is_new && fast.ports().next().is_none(),
             namespace,
             pin,
             fast: Mutex::new(fast),
@@ -418,6 +421,19 @@ impl Fabric {
         }
         drop(fast);
         self.follow_crossing(dataplane);
+    }
+
+    /// Whether ports that are attached after [`Fabric::finish_take_over`] lose frames until then.
+    pub fn replaces_maps(&self) -> bool {
+        self.replaces_maps
+    }
+
+    /// Ends the recovery: replaces the programs of an earlier version whose maps could not be taken over.
+    pub fn finish_take_over(&self, dataplane: &Dataplane) {
+        self.follow(dataplane);
+        if let Err(error) = self.fast().finish_take_over() {
+            tracing::warn!(%error, "an interface still has the fast path program of an earlier vswitchd");
+        }
     }
 
     /// Ports about which the programs in the kernel know something else than these tables say.
