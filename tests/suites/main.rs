@@ -54,6 +54,7 @@ mod kill_switches;
 mod labs;
 mod labs_over_hosts;
 mod leases;
+mod like_veth;
 mod lost_interfaces;
 mod metrics;
 mod names;
