@@ -145,6 +145,13 @@ impl Level {
         self
     }
 
+    /// All strings in these settings, including the keys of maps.
+    pub fn strings(&self) -> impl Iterator<Item = &str> {
+        let texts = self.texts.values().chain(self.lists.values().flatten()).map(|text| &text.text);
+        let entries = self.maps.values().flatten().flat_map(|(key, value)| [key, value]);
+        texts.chain(entries).map(String::as_str)
+    }
+
     pub fn text(&self, key: &str) -> Option<&Text> {
         self.texts.get(key)
     }

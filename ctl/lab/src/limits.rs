@@ -21,6 +21,19 @@ pub const ALIASES_MAX: usize = 10_000;
 /// Number of values that aliases stand for, all together.
 pub const REPEATED_MAX: usize = 200_000;
 
+/// Total size of all strings in a file, in bytes. An alias counts as a copy of what it refers to.
+pub const TEXT_BYTES_MAX: usize = 16 << 20;
+
+/// Length of the name of a node, kind or group, in bytes.
+pub const NAME_BYTES_MAX: usize = 255;
+
+/// Total number of words in the settings of all nodes. What a node inherits from its group, its kind and the defaults counts once
+/// for each node.
+pub const SETTINGS_WORDS_MAX: usize = 500_000;
+
+/// Total size of those settings, in bytes.
+pub const SETTINGS_BYTES_MAX: usize = 16 << 20;
+
 /// Depth of defaults within defaults, as in `${A:-${B:-c}}`.
 pub const DEFAULTS_MAX: usize = 8;
 

@@ -1,6 +1,6 @@
 //! Nodes, with the settings that all levels together give them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
@@ -188,9 +188,12 @@ impl Node {
             text.parse().map_err(|reason: String| Problem::at(*place, reason))
         })?;
         let hostname = Some(str("hostname")).filter(|name| !name.is_empty());
-        let filled = |key: &str| {
-            let fill = |text: &Text| Text { text: places.fill(&text.text, name), ..text.clone() };
-            settings.list(key).iter().map(fill).collect::<Vec<Text>>()
+        if kind == Kind::ExtContainer {
+            container_name(name, place)?;
+        }
+        // Split first, so that spaces and quotes in the lab's directory stay inside their argument.
+        let command = |text: &Text| {
+            words_of(text).map(|words| words.iter().map(|word| places.fill(word, name)).collect())
         };
         let split = |key: &str| settings.text(key).map_or(Ok(Vec::new()), words);
         Ok(Node {
@@ -199,7 +202,7 @@ impl Node {
             host: host(settings.text("host"), places.host)?,
             kind,
             container,
-            image: Some(str("image")).filter(|image| !image.is_empty()),
+            image: settings.text("image").map(image).transpose()?,
             pull: pull(settings.text("image-pull-policy"))?,
             rootfs: settings.text("rootfs").map(|rootfs| places.absolute(&places.fill(&rootfs.text, name))),
             runtime: runtime(settings.text("runtime"))?,
@@ -214,15 +217,15 @@ impl Node {
             memory: str("memory"),
             cpu: str("cpu"),
             restart: str("restart-policy"),
-            network_mode: network_mode(settings.str("network-mode")),
+            network_mode: settings.text("network-mode").map_or(Ok(NetworkMode::Management), network_mode)?,
             ipv4: address(settings.text("mgmt-ipv4"), "IPv4 address")?,
             ipv6: address(settings.text("mgmt-ipv6"), "IPv6 address")?,
             env: settings.map("env"),
             labels: settings.map("labels"),
             sysctls: settings.map("sysctls"),
             ports: settings.list("ports").iter().map(|port| port.text.clone()).collect(),
-            binds: binds(&filled("binds"), places)?,
-            exec: filled("exec").iter().map(words_of).collect::<Result<_, _>>()?,
+            binds: binds(settings.list("binds"), name, places)?,
+            exec: settings.list("exec").iter().map(command).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -289,17 +292,45 @@ fn runtime(text: Option<&Text>) -> Result<String, Problem> {
     }
 }
 
-fn network_mode(text: &str) -> NetworkMode {
-    match text.split_once(':') {
-        Some(("container", other)) => NetworkMode::Container(other.into()),
+/// Reads the name of an image. It is a positional argument of `docker` and `podman`, so it must not look like a flag.
+fn image(Text { place, text }: &Text) -> Result<String, Problem> {
+    if text.starts_with('-') {
+        return Err(Problem::at(
+            *place,
+            format!("'{text}' is not an image name: it must not start with '-'"),
+        ));
+    }
+    Ok(text.clone())
+}
+
+/// Checks the name of a container outside the lab, which must not be parsed as a flag or as a list of options.
+fn container_name(name: &str, place: Place) -> Result<(), Problem> {
+    // Docker also accepts a leading slash, as `docker inspect` prints it.
+    let bare = name.strip_prefix('/').unwrap_or(name);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    if bare.starts_with(|c: char| c != '-') && bare.chars().all(is_allowed) {
+        return Ok(());
+    }
+    let message = format!(
+        "'{name}' is not a container name: use letters, digits, '_', '.' and '-', and do not start with '-'"
+    );
+    Err(Problem::at(place, message))
+}
+
+fn network_mode(Text { place, text }: &Text) -> Result<NetworkMode, Problem> {
+    Ok(match text.split_once(':') {
+        Some(("container", other)) => {
+            container_name(other, *place)?;
+            NetworkMode::Container(other.into())
+        }
         _ if text.eq_ignore_ascii_case("none") => NetworkMode::None,
         _ if text.eq_ignore_ascii_case("host") => NetworkMode::Host,
         _ => NetworkMode::Management,
-    }
+    })
 }
 
 /// Binds, of which the last one for each target counts.
-fn binds(texts: &[Text], places: &Places<'_>) -> Result<Vec<Bind>, Problem> {
+fn binds(texts: &[Text], node: &str, places: &Places<'_>) -> Result<Vec<Bind>, Problem> {
     let mut binds: Vec<Bind> = Vec::new();
     for Text { place, text } in texts {
         let parts: Vec<&str> = text.split(':').collect();
@@ -308,21 +339,25 @@ fn binds(texts: &[Text], places: &Places<'_>) -> Result<Vec<Bind>, Problem> {
             [source, target, options] => (source, target, options),
             _ => ("", "", ""),
         };
+        let (source, target) = (places.fill(source, node), places.fill(target, node));
         if source.is_empty() || !target.starts_with('/') {
             let message = format!(
                 "the bind '{text}' is not SOURCE:TARGET or SOURCE:TARGET:ro, with an absolute TARGET"
             );
             return Err(Problem::at(*place, message));
         }
-        binds.retain(|other| other.target != target);
-        let source = places.absolute(source);
-        if source.contains(':') {
+        let source = places.absolute(&source);
+        if let Some(path) = [&source, &target].into_iter().find(|path| path.contains(':')) {
             let message = format!(
-                "the bind '{text}' is of {source}, whose colon would end the path: give that directory another name"
+                "the bind '{text}' is of {path}, whose colon would end the path: give that directory another name"
             );
             return Err(Problem::at(*place, message));
         }
-        binds.push(Bind { source, target: target.into(), options: options.into() });
+        binds.push(Bind { source, target, options: options.into() });
     }
+    let mut targets = BTreeSet::new();
+    binds.reverse();
+    binds.retain(|bind| targets.insert(bind.target.clone()));
+    binds.reverse();
     Ok(binds)
 }

@@ -360,3 +360,93 @@ fn a_lab_that_is_too_large_is_refused() {
     assert_eq!(lab(&text(limits::NODES_MAX)).nodes.len(), limits::NODES_MAX);
     assert!(refused(&text(limits::NODES_MAX + 1)).contains("1001 nodes: there may be 1 to 1000"));
 }
+
+/// A file with `count` empty nodes and these defaults.
+fn with_defaults(defaults: &str, count: usize) -> String {
+    let nodes: String = (0..count).map(|number| format!("n{number}: {{}}, ")).collect();
+    format!("name: x\ntopology:\n  defaults: {{{defaults}}}\n  nodes: {{{nodes}}}\n")
+}
+
+fn numbered(count: usize, item: impl Fn(usize) -> String) -> String {
+    (0..count).map(item).collect()
+}
+
+#[test]
+fn a_small_file_cannot_expand_without_bounds() {
+    let variables = |count| format!("env: {{{}}}", numbered(count, |n| format!("V{n}: 1, ")));
+    let long = "x".repeat(100_000);
+    let aliases = format!("env: {{A: &a {long}, {}}}", numbered(1000, |n| format!("V{n}: *a, ")));
+    let nested = format!("position: [&a [{}], {}]", "1, ".repeat(1000), "*a, ".repeat(1000));
+    for (text, expected) in [
+        (with_defaults(&variables(40_000), 1000), "more than 500000 words"),
+        (with_defaults(&format!("cmd: {}", "a ".repeat(100_000)), 1000), "more than 500000 words"),
+        (with_defaults(&format!("user: {long}"), 1000), "more than 16777216 bytes"),
+        (with_defaults(&aliases, 1), "more than 16777216 bytes of text"),
+        (with_defaults(&nested, 1), "more than 200000 values"),
+        (
+            format!("name: x\ntopology:\n  groups:\n    ? {long}\n    : {{}}\n"),
+            "a group has more than 255 bytes",
+        ),
+    ] {
+        let message = refused(&text);
+        assert!(message.contains(expected), "no `{expected}` in {message}");
+    }
+    assert_eq!(lab(&with_defaults(&variables(100), 1000)).nodes["n999"].env.len(), 100);
+}
+
+/// Quadratic code needs 10^10 steps or more for each of these files.
+#[test]
+fn long_lines_and_lists_are_read() {
+    let plain = with_defaults("", 1);
+    assert_eq!(lab(&format!("# {}\n{plain}", "${".repeat(400_000))).nodes.len(), 1);
+    assert_eq!(lab(&format!("{}# {}\n{plain}", " ".repeat(400_000), "${A}".repeat(100_000))).nodes.len(), 1);
+    let unset = numbered(100_000, |n| format!("${{V{n}}}"));
+    assert_eq!(try_read(&with_defaults(&format!("user: '{unset}'"), 1)).unwrap().1.len(), 100_000);
+    let binds = numbered(60_000, |n| format!("/a:/{n}, "));
+    let binds = lab(&with_defaults(&format!("binds: [{binds}/b:/0]"), 1)).nodes["n0"].binds.clone();
+    assert_eq!((binds.len(), binds[0].target.as_str(), binds[59_999].source.as_str()), (60_000, "/1", "/b"));
+}
+
+#[test]
+fn names_that_an_engine_would_parse_as_flags_are_refused() {
+    for (node, expected) in [
+        ("a: {image: --privileged, cmd: busybox}", "'--privileged' is not an image name"),
+        ("a: {image: '-v/:/host'}", "'-v/:/host' is not an image name"),
+        ("--help: {kind: ext-container}", "'--help' is not a container name"),
+        ("a: {network-mode: 'container:b,name=host'}", "'b,name=host' is not a container name"),
+        ("a: {host: -oProxyCommand=x}", "is not a host"),
+    ] {
+        let message = refused(&format!("name: x\ntopology: {{nodes: {{{node}}}}}\n"));
+        assert!(
+            message.starts_with("line 2, ") && message.contains(expected),
+            "no `{expected}` in {message}"
+        );
+    }
+}
+
+#[test]
+fn other_settings_are_values_of_their_own_flags() {
+    let keys = ["user", "hostname", "memory", "cpu", "restart-policy", "entrypoint"];
+    let texts: String = keys.iter().map(|key| format!("{key}: --bad, ")).collect();
+    let lists = "ports: [--bad], cap-add: [--bad], devices: [--bad], binds: ['--bad:/x:--bad']";
+    let maps =
+        "env: {--bad: --bad}, sysctls: {--bad: --bad}, labels: {--bad: --bad, lab=y: z, lab.runtimes: z}";
+    let lab = lab(&with_defaults(&format!("image: busybox, privileged: false, {texts}{lists}, {maps}"), 1));
+    for words in [run_image(&lab, &lab.nodes["n0"], "", None), run_here(&lab, &lab.nodes["n0"], "", None)] {
+        assert!(!words.iter().any(|word| word.starts_with("--bad")), "{words:?}");
+        let own = |word: &&String| word.starts_with("--label=lab=") || word.contains(labels::RUNTIMES);
+        assert_eq!(words.iter().filter(own).collect::<Vec<_>>(), ["--label=lab=x"]);
+    }
+}
+
+#[test]
+fn the_directory_of_the_file_stays_inside_its_argument() {
+    let node = |directory: &str, settings: &str| {
+        let surroundings = Surroundings { variable: &|_| None, directory, home: "", host: "" };
+        read(&with_defaults(settings, 1), &surroundings).map(|(lab, _)| lab.nodes["n0"].clone())
+    };
+    let exec = node("/srv/Bob's labs -r", "exec: [ls __clabDir__/a]").unwrap().exec;
+    assert_eq!(exec, [["ls", "/srv/Bob's labs -r/clab-x/a"]]);
+    let refused = node("/srv:/etc", "binds: ['__clabDir__:/a']").unwrap_err();
+    assert!(refused.message.contains("whose colon would end the path"), "{refused}");
+}

@@ -10,7 +10,7 @@ use vswitch_proto::id::Name;
 
 use crate::hosts::Copies;
 use crate::levels::{Level, Text, hyphenated, unknown};
-use crate::limits::NODES_MAX;
+use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
 use crate::links::{Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address};
 use crate::yaml::{Entry, Yaml, parse};
@@ -213,6 +213,7 @@ impl Topology {
     fn nodes(&self, places: &Places<'_>) -> Result<BTreeMap<String, Node>, Problem> {
         let none = Level::default();
         let mut nodes = BTreeMap::new();
+        let mut size = SettingsSize::default();
         for (name, (place, own)) in &self.nodes {
             let first = |texts: &[&str]| {
                 texts.iter().find(|text| !text.is_empty()).map_or("", |text| text).to_owned()
@@ -223,6 +224,7 @@ impl Topology {
             let of_kind = self.kinds.get(&kind).unwrap_or(&none);
             let group = first(&[own.str("group"), of_kind.str("group"), self.defaults.str("group")]);
             let of_group = self.groups.get(&group).unwrap_or(&none);
+            size.add([&self.defaults, of_kind, of_group, own], *place)?;
             let settings = self.defaults.clone().under(of_kind).under(of_group).under(own);
             nodes.insert(name.clone(), Node::new(name, *place, &settings, places)?);
         }
@@ -249,6 +251,32 @@ impl Topology {
     }
 }
 
+/// Total size of the nodes' settings. Every node has a copy of what it inherits, so the size of the file does not bound this.
+#[derive(Default)]
+struct SettingsSize {
+    words: usize,
+    bytes: usize,
+}
+
+impl SettingsSize {
+    /// Adds the levels of the node at `place`, and checks the limits.
+    fn add(&mut self, levels: [&Level; 4], place: Place) -> Result<(), Problem> {
+        for string in levels.into_iter().flat_map(Level::strings) {
+            self.words += string.split_ascii_whitespace().count().max(1);
+            self.bytes += string.len();
+        }
+        let counts = [(self.words, SETTINGS_WORDS_MAX, "words"), (self.bytes, SETTINGS_BYTES_MAX, "bytes")];
+        let Some((_, limit, unit)) = counts.into_iter().find(|(count, limit, _)| count > limit) else {
+            return Ok(());
+        };
+        let message = format!(
+            "the settings of all nodes have more than {limit} {unit}, counting defaults, kinds and groups once for each \
+             node: move large settings into a file that the nodes bind"
+        );
+        Err(Problem::at(place, message))
+    }
+}
+
 /// Reads settings by the name of their node, kind or group.
 fn levels(
     yaml: Yaml,
@@ -257,6 +285,13 @@ fn levels(
 ) -> Result<BTreeMap<String, (Place, Level)>, Problem> {
     let mut levels = BTreeMap::new();
     for Entry { place, key, value } in yaml.into_map(&format!("{what}s"))? {
+        // Every warning about the settings repeats the name.
+        if key.len() > NAME_BYTES_MAX {
+            return Err(Problem::at(
+                place,
+                format!("the name of a {what} has more than {NAME_BYTES_MAX} bytes"),
+            ));
+        }
         let level = Level::read(value, &format!("{what} {key}"), warnings)?;
         levels.insert(key, (place, level));
     }

@@ -8,6 +8,9 @@
 //! | `${NAME+TEXT}`, `${NAME:+TEXT}` | `TEXT` if it is set, or else nothing |
 //! | `$$` | `$` |
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
 use crate::Problem;
 use crate::limits::{DEFAULTS_MAX, FILE_BYTES_MAX};
 
@@ -24,41 +27,52 @@ pub struct Expanded {
 /// # Errors
 /// When the result is too large, or defaults lie too deep in each other.
 pub fn expand(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Result<Expanded, Problem> {
-    let mut expansion = Expansion { value, unset: Vec::new() };
+    let mut expansion =
+        Expansion { value, values: BTreeMap::new(), unset: Vec::new(), reported: BTreeSet::new() };
     let text = expansion.expand(text, 0)?;
     Ok(Expanded { text, unset: expansion.unset })
 }
 
 struct Expansion<'a> {
     value: &'a dyn Fn(&str) -> Option<String>,
+    /// Variables that were looked up. A long value is copied once, however often the file tests it.
+    values: BTreeMap<String, Option<Rc<str>>>,
     unset: Vec<String>,
+    /// The names in `unset`.
+    reported: BTreeSet<String>,
 }
 
 impl Expansion<'_> {
-    fn expand(&mut self, mut text: &str, depth: usize) -> Result<String, Problem> {
+    fn lookup(&mut self, name: &str) -> Option<Rc<str>> {
+        self.values.entry(name.into()).or_insert_with(|| (self.value)(name).map(Rc::from)).clone()
+    }
+
+    fn expand(&mut self, whole: &str, depth: usize) -> Result<String, Problem> {
         if depth > DEFAULTS_MAX {
             let message = format!("a variable has more than {DEFAULTS_MAX} defaults within each other");
             return Err(Problem::of_file(message));
         }
+        let braces = matching_braces(whole);
+        let mut text = whole;
         let mut out = String::with_capacity(text.len());
+        let mut line = LastLine::default();
         while let Some((before, after)) = text.split_once('$') {
             out.push_str(before);
-            text = match (after.chars().next(), closing(after)) {
+            let start = whole.len() - after.len();
+            text = match (after.chars().next(), braces.get(&start).map(|end| end - start)) {
                 (Some('$'), _) => {
                     out.push('$');
                     &after[1..]
                 }
                 (Some('{'), Some(end)) => {
-                    let is_comment =
-                        out.rsplit('\n').next().is_some_and(|line| line.trim_start().starts_with('#'));
-                    let value = self.braced(&after[1..end], depth, is_comment)?;
+                    let value = self.braced(&after[1..end], depth, line.is_comment(&out))?;
                     out.push_str(&value.unwrap_or_else(|| format!("${}", &after[..=end])));
                     &after[end + 1..]
                 }
                 _ => {
                     let name = name(after);
-                    let value = if name.is_empty() { None } else { (self.value)(name) };
-                    out.push_str(&value.unwrap_or_else(|| format!("${name}")));
+                    let value = if name.is_empty() { None } else { self.lookup(name) };
+                    out.push_str(&value.unwrap_or_else(|| format!("${name}").into()));
                     &after[name.len()..]
                 }
             };
@@ -77,19 +91,19 @@ impl Expansion<'_> {
         if name.is_empty() {
             return Ok(None);
         }
-        let value = (self.value)(name);
+        let value = self.lookup(name);
         let operator = &inside[name.len()..];
         let (counts_empty, operator) =
             operator.strip_prefix(':').map_or((true, operator), |operator| (false, operator));
         let set = value.filter(|value| counts_empty || !value.is_empty());
         match operator.chars().next() {
             None if counts_empty => {
-                let is_new = set.is_none() && !is_comment && !self.unset.iter().any(|other| other == name);
+                let is_new = set.is_none() && !is_comment && self.reported.insert(name.into());
                 self.unset.extend(is_new.then(|| name.to_owned()));
-                Ok(set)
+                Ok(set.as_deref().map(String::from))
             }
             Some('-' | '=') => match set {
-                Some(value) => Ok(Some(value)),
+                Some(value) => Ok(Some(value.as_ref().into())),
                 None => self.expand(&operator[1..], depth + 1).map(Some),
             },
             Some('+') if set.is_some() => self.expand(&operator[1..], depth + 1).map(Some),
@@ -105,22 +119,41 @@ fn name(text: &str) -> &str {
     if text.starts_with(|c: char| c.is_ascii_digit()) { "" } else { &text[..end] }
 }
 
-/// Index of the brace that closes the one at the beginning of a text, in the same line.
-fn closing(text: &str) -> Option<usize> {
-    if !text.starts_with('{') {
-        return None;
-    }
-    let mut depth = 0_usize;
-    for (at, c) in text.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth == 1 => return Some(at),
-            '}' => depth -= 1,
-            '\n' => return None,
+/// Maps the index of each opening brace to that of its closing brace, if both are in the same line.
+fn matching_braces(text: &str) -> BTreeMap<usize, usize> {
+    let mut open = Vec::new();
+    let mut pairs = BTreeMap::new();
+    for (at, byte) in text.bytes().enumerate() {
+        match byte {
+            b'{' => open.push(at),
+            b'}' => pairs.extend(open.pop().map(|start| (start, at))),
+            b'\n' => open.clear(),
             _ => {}
         }
     }
-    None
+    pairs
+}
+
+/// Tracks the last line of a growing text, reading each character only once.
+#[derive(Default)]
+struct LastLine {
+    bytes_read: usize,
+    /// First character of the line that is not white space.
+    first: Option<char>,
+}
+
+impl LastLine {
+    fn is_comment(&mut self, text: &str) -> bool {
+        for c in text[self.bytes_read..].chars() {
+            if c == '\n' {
+                self.first = None;
+            } else if !c.is_whitespace() {
+                self.first.get_or_insert(c);
+            }
+        }
+        self.bytes_read = text.len();
+        self.first == Some('#')
+    }
 }
 
 #[cfg(test)]
@@ -150,6 +183,8 @@ mod tests {
             ("P4s$w0rd$1 costs 5$", "P4s$w0rd$1 costs 5$"),
             ("${NONE} ${} ${1} ${TAG%x} ${open", "${NONE} ${} ${1} ${TAG%x} ${open"),
             ("é$TAG", "é3.20"),
+            ("${${TAG} } ${TAG\n}${TAG}", "${${TAG} } ${TAG\n}3.20"),
+            ("${ ${ ${TAG}", "${ ${ 3.20"),
         ] {
             assert_eq!(expanded(text).text, expected, "{text}");
         }
@@ -158,6 +193,17 @@ mod tests {
     #[test]
     fn unset_names_are_told_once_and_not_from_comments() {
         assert_eq!(expanded("# ${A}\n${B}${B} $C ${D:-1} # ${E}").unset, ["B", "E"]);
+    }
+
+    #[test]
+    fn a_variable_is_looked_up_once() {
+        let lookups = std::cell::Cell::new(0);
+        let value = |_: &str| {
+            lookups.set(lookups.get() + 1);
+            Some("x".repeat(100_000))
+        };
+        assert_eq!(expand(&"${LONG:+}".repeat(1000), &value).unwrap().text, "");
+        assert_eq!(lookups.get(), 1);
     }
 
     #[test]

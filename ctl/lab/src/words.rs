@@ -24,7 +24,13 @@ pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
         (labels::DIGEST, lab.digest(node)),
     ];
     let own = own.into_iter().map(|(key, value)| (key.to_owned(), value));
-    node.labels.clone().into_iter().chain(own).collect()
+    // In `--label=KEY=VALUE`, the key ends at the first '='. Splitting here keeps such a label from replacing one of the lab's own.
+    let given = node.labels.iter().map(|(key, value)| match key.split_once('=') {
+        Some((key, rest)) => (key.to_owned(), format!("{rest}={value}")),
+        None => (key.clone(), value.clone()),
+    });
+    let is_reserved = |key: &str| [labels::CONTAINER, labels::RUNTIMES].contains(&key);
+    given.filter(|(key, _)| !is_reserved(key)).chain(own).collect()
 }
 
 /// Flags of `docker network create` and `podman network create` for the subnets of the management network.

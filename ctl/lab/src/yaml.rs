@@ -5,10 +5,11 @@
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::options::DuplicateKeyPolicy;
 use serde_saphyr::{Location, Spanned};
 
-use crate::limits::{ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, REPEATED_MAX, VALUES_MAX};
+use crate::limits::{ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, REPEATED_MAX, TEXT_BYTES_MAX, VALUES_MAX};
 use crate::{Place, Problem};
 
 /// A value with its place. That of a value behind an alias is the place of the alias.
@@ -49,6 +50,7 @@ pub fn parse(text: &str) -> Result<Yaml, Problem> {
             max_events: 3 * VALUES_MAX,
             max_aliases: ALIASES_MAX,
             max_anchors: ALIASES_MAX,
+            max_total_scalar_bytes: TEXT_BYTES_MAX,
             max_documents: 1,
             // One anchor for all nodes is usual.
             enforce_alias_anchor_ratio: false,
@@ -63,9 +65,33 @@ pub fn parse(text: &str) -> Result<Yaml, Problem> {
 }
 
 fn problem(error: &serde_saphyr::Error) -> Problem {
-    let message = error.to_string();
-    let message = message.lines().next().unwrap_or_default().trim();
-    Problem { place: error.location().map(place), message: format!("this is not YAML: {message}") }
+    let message = match exceeded_limit(error) {
+        Some((limit, what)) => format!("the file has more than {limit} {what}"),
+        None => format!("this is not YAML: {}", error.to_string().lines().next().unwrap_or_default().trim()),
+    };
+    Problem { place: error.location().map(place), message }
+}
+
+/// The limit that an error of the parser is about, and what it counts.
+fn exceeded_limit(error: &serde_saphyr::Error) -> Option<(usize, &'static str)> {
+    use serde_saphyr::Error;
+    match error {
+        Error::AliasError { error, .. } => exceeded_limit(error),
+        Error::AliasReplayLimitExceeded { .. } => Some((REPEATED_MAX, "values that aliases repeat")),
+        Error::Budget { breach, .. } => match breach {
+            BudgetBreach::Depth { .. } => Some((DEPTH_MAX, "levels of nested lists and maps")),
+            BudgetBreach::Nodes { .. } | BudgetBreach::Events { .. } => {
+                Some((VALUES_MAX, "values, including those that aliases repeat"))
+            }
+            BudgetBreach::Aliases { .. } => Some((ALIASES_MAX, "aliases")),
+            BudgetBreach::Anchors { .. } => Some((ALIASES_MAX, "anchors")),
+            BudgetBreach::ScalarBytes { .. } => {
+                Some((TEXT_BYTES_MAX, "bytes of text, including what aliases repeat"))
+            }
+            _ => None,
+        },
+        _ => None,
+    }
 }
 
 fn place(location: Location) -> Place {
