@@ -131,7 +131,7 @@ struct Raw {
     /// Address at which other nodes reach this one, if it differs from --listen
     #[arg(long, value_name = "IP:PORT", env = "VSWITCH_ADVERTISE")]
     advertise: Option<IpPort>,
-    /// Address for VXLAN packets [default: that of --advertise or --listen]
+    /// Address to which other nodes send VXLAN packets [default: that of --advertise or --listen]
     #[arg(long, value_name = "IP", env = "VSWITCH_VTEP")]
     vtep: Option<IpAddr>,
     /// UDP port of VXLAN, the same on all hosts [default: 4789]

@@ -230,6 +230,8 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
     keepers.spawn(vitals.clone().watch("the task that keeps leases", leases));
     let surroundings = surroundings::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that follows this host's addresses", surroundings));
+    let nat = crate::read::doctor::nat::keep(control.clone());
+    keepers.spawn(vitals.clone().watch("the task that checks tunnels behind a NAT", nat));
     let overlaps = overlaps::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that follows this host's routes", overlaps));
 }

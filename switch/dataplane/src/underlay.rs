@@ -58,7 +58,7 @@ const PAUSES: usize = 251;
 /// Settings of [`Underlay::open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnderlayConfig {
-    /// Address of this host's tunnel endpoint.
+    /// Local address of this host's tunnel endpoint. Behind a NAT, other hosts know it by another address.
     pub vtep: IpAddr,
     /// UDP port of all tunnel endpoints.
     pub port: u16,
@@ -101,7 +101,9 @@ pub enum UnderlayError {
          another `--vxlan-port`"
     )]
     InUse { vtep: IpAddr, port: u16 },
-    #[error("{0} is not an address of this host; give the one that other hosts reach it by, with `--vtep`")]
+    #[error(
+        "{0} is not an address of this host; give the one that other hosts reach it by, with `--vtep`, or with `--advertise` behind a NAT"
+    )]
     NotOurs(IpAddr),
     #[error("no UDP source port is left on {0} between 64512 and 65535; end what uses them")]
     NoSourcePort(IpAddr),

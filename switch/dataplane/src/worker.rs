@@ -498,6 +498,12 @@ impl Dataplane {
         self.joined.lock().unwrap_or_else(PoisonError::into_inner).underlay.is_some()
     }
 
+    /// The local address that the tunnels' sockets are bound to. `None` without tunnels.
+    pub fn underlay_address(&self) -> Option<IpAddr> {
+        let joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
+        joined.underlay.as_ref().map(|underlay| underlay.config().vtep)
+    }
+
     /// Sends a datagram to the tunnel endpoint of another host, as workers do. `None` without tunnels.
     pub fn send_datagram(&self, to: IpAddr, flow: u32, datagram: &[u8]) -> Option<io::Result<()>> {
         // No socket may stay open after `set_underlay`.

@@ -1,5 +1,8 @@
 //! The tunnel endpoint of this node: opened when another end exists, and again when the address changes.
 //!
+//! Behind a one-to-one NAT, the address that the node announces to the cluster is not one of the host. The sockets and the fast path
+//! then use the private address that the NAT translates it to, see [`Tunnels::local_address`].
+//!
 //! A failure is retried every second, and reported in [`Problems`](vswitch_consensus::problems::Problems) until it is gone.
 
 use std::net::IpAddr;
@@ -14,6 +17,7 @@ use vswitch_dataplane::netlink;
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_state::Snapshot;
 use vswitch_state::plan::Settings;
+use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
 /// Smallest MTU of the network between hosts that leaves containers the 1280 bytes that IPv6 needs.
@@ -27,7 +31,9 @@ pub struct Tunnels {
     wanted: Option<IpAddr>,
     /// Whether it was opened or closed by this process. An earlier one may have left a VXLAN device.
     has_begun: bool,
-    /// This node's address among the others, and the MTU of the interface that has it.
+    /// The announced address, once this host has had it. If it goes away, an interface is down; that is not a NAT.
+    seen_locally: Option<IpAddr>,
+    /// The local address of the tunnels, and the MTU of the interface that has it.
     measured: Option<(IpAddr, u32)>,
     failure: Option<String>,
     ticks: u32,
@@ -43,9 +49,26 @@ impl Tunnels {
         interface_settings(config, self.measured.map(|(_, mtu)| mtu))
     }
 
+    /// The address of this host at which packets to `announced`, this node's VXLAN address in the cluster, arrive.
+    fn local_address(&mut self, announced: IpAddr, daemon: &Daemon) -> IpAddr {
+        let here = daemon.surroundings();
+        if here.host.iter().any(|prefix| prefix.contains(&announced)) {
+            self.seen_locally = Some(announced);
+        }
+        if self.seen_locally == Some(announced) || nat_address(daemon).is_none() {
+            return announced;
+        }
+        let listen = daemon.config.listen.map(|listen| listen.ip());
+        let candidates = [listen, here.ipv4.map(IpAddr::V4), here.ipv6.map(IpAddr::V6)];
+        let fits =
+            |ip: &IpAddr| ip.is_ipv6() == announced.is_ipv6() && !ip.is_unspecified() && !ip.is_loopback();
+        candidates.into_iter().flatten().find(fits).unwrap_or(announced)
+    }
+
     /// Makes the sockets match the state. A failure is logged and retried.
     pub async fn follow(&mut self, now: &Snapshot, daemon: &Arc<Daemon>) {
         let me = now.node.and_then(|node| now.shared.node(node)).map(|node| node.info.vtep);
+        let me = me.map(|announced| self.local_address(announced, daemon));
         let has_peers = now.shared.nodes().nth(1).is_some();
         let has_remotes = || now.shared.networks().any(|network| !network.static_vteps().is_empty());
         self.wanted = me.filter(|_| has_peers || has_remotes());
@@ -136,8 +159,18 @@ impl Tunnels {
             )),
             _ => None,
         };
-        daemon.problems.set(ProblemArea::Underlay, problem);
+        let behind_nat = lock(&daemon.nat_problem).clone().map(|message| (Severity::Error, message));
+        daemon.problems.set(ProblemArea::Underlay, behind_nat.or(problem));
     }
+}
+
+/// The address of `--advertise` if this host does not have it, which means that a NAT translates it.
+pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
+    let advertised = daemon.config.advertise?.ip();
+    let here = daemon.surroundings();
+    // The list is empty until the addresses of this host have been read.
+    let is_foreign = !here.host.is_empty() && !here.host.iter().any(|prefix| prefix.contains(&advertised));
+    is_foreign.then_some(advertised)
 }
 
 /// Opens the sockets. Earlier ones are closed first: they may have the same port.

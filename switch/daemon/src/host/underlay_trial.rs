@@ -156,8 +156,8 @@ impl Host {
 async fn try_underlay(daemon: &Arc<Daemon>, trial: u64) -> Underlay {
     let seen = daemon.snapshot();
     let me = seen.node.and_then(|node| seen.shared.node(node));
-    let Some(me) = me.filter(|_| daemon.dataplane.has_underlay()) else { return Underlay::default() };
-    let own = me.info.vtep;
+    // Behind a NAT, the local address is not the one that the other nodes know.
+    let Some((me, own)) = me.zip(daemon.dataplane.underlay_address()) else { return Underlay::default() };
     let others = seen.shared.nodes().filter(|node| node.id != me.id);
     let others: Vec<(NodeId, IpAddr)> = others.map(|node| (node.id, node.info.vtep)).collect();
     let count = others.len();
@@ -176,7 +176,7 @@ async fn try_underlay(daemon: &Arc<Daemon>, trial: u64) -> Underlay {
     let probe = Probe { trial, sender: me.id, is_by_device: false };
     let (sent, rival, seen) = tokio::join!(send_all(daemon, probe, own, mtu, others), asking, watching);
     Underlay {
-        vtep: Some((own, daemon.config.vxlan_port).into()),
+        vtep: Some((me.info.vtep, daemon.config.vxlan_port).into()),
         mtu,
         sent,
         tells_devices: true,

@@ -29,6 +29,7 @@ use vswitch_dataplane::drop_notes::{DropNote, DropPlace};
 use vswitch_sys::process;
 
 mod judge;
+pub mod nat;
 
 /// Time for other nodes to begin the trial: more than one [`verify`](super::verify) takes there, since a node answers one question
 /// after the other.

@@ -64,6 +64,8 @@ pub struct Daemon {
     pub cluster: ClusterHandle,
     pub started_at: Instant,
     pub problems: Arc<Problems>,
+    /// Why tunnels do not work although they are open, for a node behind a NAT. See [`nat`](crate::read::doctor::nat).
+    pub nat_problem: Mutex<Option<String>>,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
     pub port_readings: PortReadings,
@@ -102,6 +104,7 @@ impl Daemon {
             problems: Arc::clone(cluster.problems()),
             cluster,
             started_at: Instant::now(),
+            nat_problem: Mutex::default(),
             port_problems: PortProblems::default(),
             published: Arc::default(),
             port_readings: PortReadings::default(),

@@ -1,0 +1,91 @@
+//! Checks the tunnels of a node behind a NAT whose `--vtep` differs from its `--advertise`.
+//!
+//! That is correct if the nodes share a private network for VXLAN, and a common mistake if they do not: the node joins, its sockets
+//! open, and no packet passes. Only probes can tell the two cases apart, so such a node runs the doctor's trial whenever the members
+//! of the cluster change, and reports a failure as a problem until a trial passes.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use vswitch_proto::id::{Name, NodeId};
+use vswitch_sys::lock;
+
+use super::judge::Tried;
+use super::{begin, examine};
+use crate::control::Control;
+use crate::control::reconcile::follow_cluster;
+use crate::host::tunnels::nat_address;
+use crate::shared::random_bytes;
+
+/// The pause between two trials doubles from the first value to the second while they fail.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Runs for as long as the daemon does.
+pub async fn keep(control: Control) {
+    let daemon = &control.daemon;
+    let Some(vtep) = daemon.config.vtep else { return std::future::pending().await };
+    let mut verified = Vec::new();
+    let mut pause = PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        let members: Vec<_> =
+            daemon.snapshot().shared.nodes().map(|node| (node.id, node.info.vtep)).collect();
+        let advertised = nat_address(daemon).filter(|advertised| *advertised != vtep);
+        let Some(advertised) = advertised.filter(|_| members != verified && daemon.dataplane.has_underlay())
+        else {
+            report(&control, None).await;
+            pause = PAUSE_MIN;
+            continue;
+        };
+        let is_repeated = pause > PAUSE_MIN;
+        pause = (pause * 2).min(PAUSE_MAX);
+        let trial = u64::from_be_bytes(random_bytes());
+        if !begin(daemon, &control.host, trial).await {
+            continue;
+        }
+        let (_, mut tried) = examine(&control, trial).await;
+        tried.retain(|node| node.underlay.vtep.is_some());
+        match unreachable_peer(daemon.cluster.node(), &tried) {
+            // The first trial may overlap with the start of another node's tunnels.
+            Some(peer) if is_repeated => report(&control, Some(message(peer, vtep, advertised))).await,
+            Some(_) => {}
+            None if tried.len() > 1 => {
+                report(&control, None).await;
+                if tried.len() == members.len() {
+                    (verified, pause) = (members, PAUSE_MIN);
+                }
+            }
+            None => {}
+        }
+    }
+}
+
+/// A node with which this one could not exchange probes in both directions.
+fn unreachable_peer(me: Option<NodeId>, tried: &[Tried]) -> Option<&Name> {
+    let here = tried.iter().find(|node| Some(node.node) == me)?;
+    let passes = |from: &Tried, to: &Tried| {
+        let source = from.underlay.vtep.map(|vtep| vtep.ip());
+        to.underlay.arrived.iter().any(|probe| probe.from == from.node && Some(probe.source) == source)
+    };
+    let mut peers = tried.iter().filter(|peer| peer.node != here.node);
+    peers.find(|peer| !passes(here, peer) || !passes(peer, here)).map(|peer| &peer.name)
+}
+
+fn message(peer: &Name, vtep: IpAddr, advertised: IpAddr) -> String {
+    format!(
+        "VXLAN packets do not pass between node {peer} and {vtep}, the --vtep of this host behind a NAT: if other nodes \
+         reach it at {advertised} only, restart vswitchd without --vtep; otherwise run `vswitchctl doctor`"
+    )
+}
+
+async fn report(control: &Control, problem: Option<String>) {
+    let before = std::mem::replace(&mut *lock(&control.daemon.nat_problem), problem.clone());
+    if before != problem {
+        if let Some(problem) = problem {
+            tracing::error!("{problem}");
+        }
+        follow_cluster(control).await;
+    }
+}
