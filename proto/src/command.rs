@@ -27,7 +27,8 @@ pub use docker::{AddressHolder, DockerChange, DockerNetwork, Reservation};
 pub use impairment::{Impairment, ImpairmentError, Percent, Time, decimal, share_ppm, time_us};
 pub use log::LogLimits;
 pub use options::{
-    CHECKSUMS_OPTION, GATEWAY_OPTION, ICC_OPTION, ISOLATE_OPTION, RATE_OPTION, ROUTE_OPTION, option_level,
+    CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, GATEWAY_OPTION, ICC_OPTION, ISOLATE_OPTION, RATE_OPTION,
+    ROUTE_OPTION, option_level,
 };
 pub use owner::{Orchestrator, OwnedChange, Owner, Runtime};
 pub use ports::{ContainerPort, PortRange, PortRequest, Protocol, PublishMode, PublishedPort};

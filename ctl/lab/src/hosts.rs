@@ -1,15 +1,20 @@
 //! Hosts of a lab's nodes, the part of the lab that each has, and the files that go there.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::links::MTU_MIN;
+use crate::plan::Hosts;
 use crate::topology::Lab;
 
 /// Length of the longest name of a host (RFC 1035 section 2.3.4), with that of a user.
 const HOST_BYTES_MAX: usize = 255;
+
+/// Room that the default MTU of a link between hosts leaves for two VLAN tags, in bytes.
+const VLAN_TAGS_BYTES: u32 = 8;
 
 /// A machine as ssh takes it: `NAME`, `USER@NAME` or an address. It is an argument of ssh, so it never looks like a flag.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -101,10 +106,45 @@ impl Lab {
     /// The nodes of a host, or those of this one, with their networks.
     #[must_use]
     pub fn part(&self, host: Option<&HostName>) -> Lab {
-        let mut part = self.clone();
-        part.nodes.retain(|_, node| node.host.as_ref() == host);
-        part.networks.retain(|_, network| network.is_overlay || network.host.as_ref() == host);
-        part
+        let nodes = self.nodes.iter().filter(|(_, node)| node.host.as_ref() == host);
+        let networks =
+            self.networks.iter().filter(|(_, network)| network.is_overlay || network.host.as_ref() == host);
+        Lab {
+            name: self.name.clone(),
+            management: self.management.clone(),
+            nodes: nodes.map(|(name, node)| (name.clone(), node.clone())).collect(),
+            networks: networks.map(|(name, network)| (name.clone(), network.clone())).collect(),
+            copies: self.copies.clone(),
+        }
+    }
+
+    /// Fits the links between hosts to `tunnel_mtus`, the largest MTU that each host can tunnel. A link without an MTU in the file
+    /// gets one that suits all of its hosts. Returns warnings about links whose MTU in the file is too large.
+    pub fn fit_mtus(&mut self, tunnel_mtus: &Hosts<u32>) -> Vec<String> {
+        let mut too_large: BTreeMap<(u32, u32), Vec<&str>> = BTreeMap::new();
+        for (name, network) in self.networks.iter_mut().filter(|(_, network)| network.is_overlay) {
+            let nodes = network.ends.keys().filter_map(|node| self.nodes.get(node));
+            let Some(&limit) = nodes.filter_map(|node| tunnel_mtus.get(&node.host)).min() else { continue };
+            match network.mtu {
+                Some(mtu) if mtu > limit => too_large.entry((mtu, limit)).or_default().push(name.as_str()),
+                // Otherwise vswitchd derives the default from this host.
+                None if tunnel_mtus.get(&None).is_some_and(|here| *here > limit) => {
+                    network.mtu = Some(limit.saturating_sub(VLAN_TAGS_BYTES).max(MTU_MIN));
+                }
+                _ => {}
+            }
+        }
+        let warning = |((mtu, limit), names): ((u32, u32), Vec<&str>)| {
+            let others =
+                if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
+            format!(
+                "link {}{others}: the MTU is {mtu}, but only {limit} bytes fit between the hosts, so larger packets are \
+                 dropped and TCP hangs: remove mtu from the link, or raise the MTU between the hosts by {}",
+                names[0],
+                mtu - limit
+            )
+        };
+        too_large.into_iter().map(warning).collect()
     }
 
     /// Paths that the nodes of a host bind and that it gets from `directory`, that of the topology file.

@@ -17,7 +17,7 @@ use crate::{Place, Problem};
 const MTU: u32 = 9500;
 
 /// The smallest MTU of IPv4 (RFC 791 section 3.2).
-const MTU_MIN: u32 = 68;
+pub(crate) const MTU_MIN: u32 = 68;
 /// The largest MTU of a TAP.
 const MTU_MAX: u32 = 65_521;
 

@@ -16,6 +16,10 @@ pub const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
 /// Option: `sockets` has all connections beyond the network carried by sockets of the host; `auto` has the kernel do it where it can.
 pub const GATEWAY_OPTION: &str = "vswitch.gateway";
 
+/// Label of a network: `off` turns off checksum offload on its interfaces, as containerlab does on links. It is a label and not an
+/// option because older versions may ignore it.
+pub const CHECKSUM_OFFLOAD_LABEL: &str = "vswitch.checksum-offload";
+
 /// First level whose builds know an option of a network.
 pub fn option_level(option: &str) -> u8 {
     match option {

@@ -49,8 +49,8 @@ pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings};
 pub use resolved_route::{ResolvedRoute, resolve_route};
 pub use veth::{
-    HostEnd, add_crossing, add_veth, delete_links, disable_ipv6, is_joined, is_marked, leads_to, mark,
-    rename_link, set_up,
+    HostEnd, add_crossing, add_veth, delete_links, disable_checksum_offload, disable_ipv6, is_joined,
+    is_marked, leads_to, mark, rename_link, set_up,
 };
 pub use vxlan::add_vxlan;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use vswitch_proto::command::{
-    Attachment, CHECKSUMS_OPTION, CreateNetwork, Driver, GATEWAY_OPTION, ICC_OPTION, ISOLATE_OPTION,
-    NetworkKind, RATE_OPTION, ROUTE_OPTION, Rate,
+    Attachment, CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, CreateNetwork, Driver, GATEWAY_OPTION, ICC_OPTION,
+    ISOLATE_OPTION, NetworkKind, RATE_OPTION, ROUTE_OPTION, Rate,
 };
 use vswitch_proto::id::{MacAddr, Name, NetworkId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};
@@ -114,6 +114,11 @@ impl Network {
     /// Whether frames to containers have complete checksums, which only workers give them.
     pub fn has_checksums(&self) -> bool {
         self.options.get(CHECKSUMS_OPTION).is_some_and(|value| value == "on")
+    }
+
+    /// Whether containers may leave checksums and segmentation to their interfaces.
+    pub fn has_checksum_offload(&self) -> bool {
+        self.labels.get(CHECKSUM_OFFLOAD_LABEL).is_none_or(|value| value != "off")
     }
 
     /// Whether the kernel may carry connections beyond the network; `None`: as the daemon does by default.

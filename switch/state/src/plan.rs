@@ -162,6 +162,7 @@ pub struct Attach {
     /// Whether it may send TCP in frames of more than 64 KiB.
     pub has_big_tcp: bool,
     pub has_checksums: bool,
+    pub has_checksum_offload: bool,
     pub addresses: Vec<IpNet>,
     /// Default gateways reached through this interface. Empty on an internal network, if another interface
     /// has the default route, or if a [`Action::SetRoutes`] follows.
@@ -323,7 +324,8 @@ fn attach(
         mtu: settings.mtu_of(new, network),
         is_overlay: network.driver == Driver::Overlay,
         has_big_tcp: network.has_big_tcp(),
-        has_checksums: network.has_checksums(),
+        has_checksums: network.has_checksums() || !network.has_checksum_offload(),
+        has_checksum_offload: network.has_checksum_offload(),
         addresses: interface.addresses().map(|address| with_prefix(network, address)).collect(),
         interface: name,
         gateways,

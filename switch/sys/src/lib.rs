@@ -2,7 +2,8 @@
 //!
 //! 1. [`ring`]: reads and writes in batches, by io_uring; [`udp`]: several datagrams per call; [`tcp`]: received data at any
 //!    position; [`icmp`]: echo; [`ip`]: whole packets, and their way; [`conntrack`]: connections that the host knows;
-//!    [`netlink`]: questions to the kernel; [`tun`]: TAP devices; [`packet`]: all frames of an interface.
+//!    [`netlink`]: questions to the kernel; [`tun`]: TAP devices; [`packet`]: all frames of an interface;
+//!    [`ethtool`]: its offloads.
 //! 2. [`netns`]: network namespaces as handles, and work inside one.
 //! 3. [`process`], [`mount`], [`pty`]: the parts of a container.
 //! 4. [`liveness`], [`limits`]: whether a process exists, and how many descriptors this one may open.
@@ -25,6 +26,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub mod bpf;
 pub mod conntrack;
+pub mod ethtool;
 pub mod features;
 pub mod icmp;
 pub mod ip;

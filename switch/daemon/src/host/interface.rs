@@ -157,6 +157,10 @@ pub(super) fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -
         netlink::sign(ns, name, &own::signature(&daemon.config))?;
         netlink::ignore_routers(ns, name)?;
     }
+    // Workers complete the checksums of the frames that they forward. On the fast path, the sender has to.
+    if !attach.has_checksum_offload && daemon.fabric_of(attach.port).is_some() {
+        netlink::disable_checksum_offload(ns, name)?;
+    }
     netlink::configure(ns, name, &link_config(daemon, attach))?;
     let kept = routes::kept(&daemon.container_dir(&attach.container), &attach.interface);
     netlink::add_routes(ns, name, &[routes::of_network(attach), kept].concat())

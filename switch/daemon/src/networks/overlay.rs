@@ -39,6 +39,7 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
     match made.map_err(cluster_failed)? {
         SharedApplied::NetworkCreated { network } => {
             warnings.extend(unreachable_remotes(control, &network));
+            warnings.extend(oversized_mtu(control, &network));
             Ok(Created { id: network.to_string(), warnings })
         }
         _ => Err(cluster_failed(ClusterError::Unexpected)),
@@ -85,6 +86,21 @@ fn store_mtu(control: &Control, command: &mut CreateNetwork) {
         tunnel_mtu.saturating_sub(TAGS_BYTES).max(MTU_MIN)
     };
     command.options.entry(MTU_OPTION.into()).or_insert_with(|| mtu().to_string());
+}
+
+/// Warning about an MTU that does not fit into this node's VXLAN packets.
+fn oversized_mtu(control: &Control, network: &NetworkId) -> Option<String> {
+    let seen = control.snapshot();
+    let mtu = seen.shared.network(network)?.mtu()?;
+    let limit = control.daemon.settings().default_mtu(seen.view(), Driver::Overlay);
+    let has_other_hosts = seen.shared.nodes().nth(1).is_some();
+    (has_other_hosts && mtu > limit).then(|| {
+        format!(
+            "the MTU is {mtu}, but only {limit} bytes fit between the hosts, so larger packets to other hosts are dropped: \
+             leave out {MTU_OPTION}, or raise the MTU between the hosts by {}",
+            mtu - limit
+        )
+    })
 }
 
 /// Warning of static remotes that packets of this node cannot reach.

@@ -10,6 +10,7 @@ use rtnetlink::{Handle, LinkUnspec, LinkVeth};
 use tokio_stream::StreamExt;
 
 use super::{ALIAS, Link, LinkConfig, NetlinkError, errno, find, ipv6, link, link_at, links, request, visit};
+use vswitch_sys::ethtool;
 use vswitch_sys::netns::NetNs;
 
 const LOOPBACK: &str = "lo";
@@ -142,6 +143,13 @@ pub fn set_up(ns: &NetNs, name: &str, is_up: bool) -> Result<(), NetlinkError> {
             done => done.map_err(request(|| format!("setting {name} {}", if is_up { "up" } else { "down" }))),
         }
     })
+}
+
+/// Makes an interface compute its own checksums, and send only frames that fit its MTU.
+pub fn disable_checksum_offload(ns: &NetNs, name: &str) -> Result<(), NetlinkError> {
+    let disabled = ns.run(|| ethtool::disable_tx_checksum_offload(name)).map_err(NetlinkError::Namespace)?;
+    let what = format!("turning off checksum offload on {name}");
+    disabled.map_err(|source| NetlinkError::Request { what, source })
 }
 
 /// Renames an interface. Returns false if there is none of that name.

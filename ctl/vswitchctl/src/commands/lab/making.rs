@@ -13,7 +13,7 @@ use vswitch_proto::api::stream::Frame;
 use vswitch_proto::api::{
     Adopt, Connect, ContainerSummary, Created, EndpointConfig, Exec, Network, NetworkCreate, Run, RunNetwork,
 };
-use vswitch_proto::command::HOST_NAMESPACE;
+use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE};
 use vswitch_proto::id::Name;
 
 use super::about;
@@ -107,16 +107,21 @@ impl Making {
     async fn add_network(&self, name: &Name) -> Result<(), Failure> {
         let network = self.lab.networks.get(name).expect("the plan has networks of the lab");
         let file = network.is_overlay.then(|| (labels::FILE.into(), self.shared_file.clone()));
-        let own: [(String, String); 3] = [
+        let own: [(String, String); 4] = [
             (labels::LAB.into(), self.lab.name.to_string()),
             (labels::NETWORK.into(), network.summary()),
             (labels::RUNTIMES.into(), self.names_of_runtimes()),
+            // Userspace switches and virtual machines forward frames as they read them, so checksums must be complete.
+            (CHECKSUM_OFFLOAD_LABEL.into(), "off".into()),
         ];
+        // A host merges the TCP segments that it receives from another one, which leaves their checksums incomplete again.
+        let checksums = network.is_overlay.then(|| (CHECKSUMS_OPTION.into(), "on".into()));
+        let mtu = network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string()));
         let request = NetworkCreate {
             driver: network.is_overlay.then(|| "overlay".into()),
             wire: network.is_wire,
             ipam_driver: (!network.is_wire).then(|| "null".into()),
-            options: network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string())).into_iter().collect(),
+            options: mtu.into_iter().chain(checksums).collect(),
             labels: own.into_iter().chain(file).collect(),
             ..NetworkCreate::named(name.clone())
         };

@@ -16,6 +16,7 @@ use vswitch_lab::plan::{Found, Step};
 use vswitch_lab::{Copies, Lab};
 use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
+use vswitch_proto::wire::vxlan::overhead_bytes;
 
 use super::copying::{self, Copied, Entry};
 use super::directory::Directory;
@@ -88,13 +89,18 @@ pub struct Hello {
     /// Ids of the cluster and of the host in it; empty outside of one.
     pub cluster: String,
     pub node: String,
+    /// Largest MTU that fits into a VXLAN packet of this host. `None` outside a cluster, and from older versions.
+    #[serde(default)]
+    pub tunnel_mtu: Option<u32>,
 }
 
 impl Hello {
     pub fn of(info: &Info) -> Hello {
         let cluster = info.cluster.id.clone();
         let node = info.cluster.node_id.clone();
-        Hello { version: VERSION, name: info.name.clone(), cluster, node }
+        let overhead = info.data_plane.vtep.parse().ok().map(overhead_bytes);
+        let tunnel_mtu = overhead.map(|overhead| info.data_plane.underlay_mtu.saturating_sub(overhead));
+        Hello { version: VERSION, name: info.name.clone(), cluster, node, tunnel_mtu }
     }
 }
 

@@ -136,6 +136,15 @@ impl Sites {
         Ok(())
     }
 
+    /// The [largest MTU](Hello::tunnel_mtu) of each host that reports one.
+    pub fn tunnel_mtus(&self, here: &Hello) -> Hosts<u32> {
+        let mtu = |site: &Site| match site {
+            Site::Here(_) => here.tunnel_mtu,
+            Site::There(remote) => remote.hello.tunnel_mtu,
+        };
+        self.sites.iter().filter_map(|(host, site)| Some((host.clone(), mtu(site)?))).collect()
+    }
+
     /// Hosts that may have something of a lab, of those that it had: `seen` ones that have, and others that were not seen.
     pub fn occupied(&self, seen: &Hosts<Seen>, known: BTreeSet<HostName>) -> BTreeSet<HostName> {
         let is_unseen =

@@ -30,7 +30,7 @@ pub async fn execute(client: Client, args: LabUpArgs) -> Result<u8, Failure> {
     NODES.check(&args.format, &Member::default())?;
     let file = LabFile::find(args.source.path())?;
     let here = Here::of(&client).await?;
-    let (directory, lab, warnings) = lock(&file, &here).await?;
+    let (directory, mut lab, warnings) = lock(&file, &here).await?;
     if let Some(first) = warnings.first().filter(|_| args.strict) {
         return Err(Failure::usage(format_args!("{}: {first}", file.shown())));
     }
@@ -38,6 +38,7 @@ pub async fn execute(client: Client, args: LabUpArgs) -> Result<u8, Failure> {
     let stop = catch_signals()?;
     let known = hosts_of(&here.labs, &lab.name);
     let mut sites = Sites::connect(&client, &here.hello, Some(directory), lab.hosts(), known, &stop).await;
+    lab.fit_mtus(&sites.tunnel_mtus(&here.hello)).iter().for_each(warn);
     let up = Up { here, file, lab, runtime: args.runtime, stop };
     let made = up.make_all(&mut sites).await;
     let seen = sites.look(Some(&up.lab.name), &up.here.hello, &never()).await;
