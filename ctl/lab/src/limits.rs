@@ -34,6 +34,9 @@ pub const SETTINGS_WORDS_MAX: usize = 500_000;
 /// Total size of those settings, in bytes.
 pub const SETTINGS_BYTES_MAX: usize = 16 << 20;
 
+/// Number of ports that a node publishes, counting each port of a range: all ports of TCP and UDP, for IPv4 and IPv6.
+pub const PORTS_MAX: usize = 4 << 16;
+
 /// Depth of defaults within defaults, as in `${A:-${B:-c}}`.
 pub const DEFAULTS_MAX: usize = 8;
 

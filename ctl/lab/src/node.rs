@@ -9,6 +9,7 @@ use vswitch_proto::id::Name;
 
 use crate::hosts::HostName;
 use crate::levels::{Level, Text};
+use crate::limits::PORTS_MAX;
 use crate::{Place, Problem};
 
 /// Kind of a node. containerlab's others are machines of network vendors.
@@ -223,7 +224,7 @@ impl Node {
             env: settings.map("env"),
             labels: settings.map("labels"),
             sysctls: settings.map("sysctls"),
-            ports: settings.list("ports").iter().map(|port| port.text.clone()).collect(),
+            ports: ports(settings.list("ports"))?,
             binds: binds(settings.list("binds"), name, places)?,
             exec: settings.list("exec").iter().map(command).collect::<Result<_, _>>()?,
         })
@@ -327,6 +328,25 @@ fn network_mode(Text { place, text }: &Text) -> Result<NetworkMode, Problem> {
         _ if text.eq_ignore_ascii_case("host") => NetworkMode::Host,
         _ => NetworkMode::Management,
     })
+}
+
+/// Checks the number of published ports. The program that runs the node parses them, and expands each range into single ports.
+fn ports(texts: &[Text]) -> Result<Vec<String>, Problem> {
+    let range_length = |word: &str| {
+        let (first, last) = word.split_once('-')?;
+        Some(usize::from(last.parse::<u16>().ok()?.checked_sub(first.parse().ok()?)?) + 1)
+    };
+    let mut count = 0;
+    for Text { place, text } in texts {
+        count += text.split([':', '/', '=', ',']).filter_map(range_length).max().unwrap_or(1);
+        if count > PORTS_MAX {
+            return Err(Problem::at(
+                *place,
+                format!("a node publishes more than {PORTS_MAX} ports: use shorter ranges"),
+            ));
+        }
+    }
+    Ok(texts.iter().map(|port| port.text.clone()).collect())
 }
 
 /// Binds, of which the last one for each target counts.

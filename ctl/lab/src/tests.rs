@@ -381,6 +381,7 @@ fn a_small_file_cannot_expand_without_bounds() {
         (with_defaults(&variables(40_000), 1000), "more than 500000 words"),
         (with_defaults(&format!("cmd: {}", "a ".repeat(100_000)), 1000), "more than 500000 words"),
         (with_defaults(&format!("user: {long}"), 1000), "more than 16777216 bytes"),
+        (with_defaults(&format!("ports: [{}]", "1-65535, ".repeat(10_000)), 1), "more than 262144 ports"),
         (with_defaults(&aliases, 1), "more than 16777216 bytes of text"),
         (with_defaults(&nested, 1), "more than 200000 values"),
         (
