@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use vswitch_proto::api::Container;
@@ -246,6 +246,39 @@ fn fifty_nodes_leave_no_trace_although_their_start_and_the_daemon_were_killed() 
 }
 
 #[test]
+fn a_large_ring_needs_a_bounded_number_of_threads_and_writes() {
+    // More than are listed in each other's hosts files.
+    const NODES: usize = 110;
+    // Two for each of the 32 jobs that run at once and of the 16 periodic checks, and the daemon's own.
+    const THREADS_MAX: usize = 128;
+    let lab = Lab::new();
+    let nodes: String = (0..NODES).map(|n| format!("n{n}: {{}}, ")).collect();
+    let link = |n| format!("{{endpoints: ['n{n}:eth1', 'n{}:eth2']}}, ", (n + 1) % NODES);
+    let links: String = (0..NODES).map(link).collect();
+    let text = format!("name: ring\ntopology: {{nodes: {{{nodes}}}, links: [{links}]}}\n");
+    fs::write(lab.path("/tmp/ring.clab.yml"), text).unwrap();
+    let run = |verb: &str| {
+        let mut command = Process::spawn(&lab, &["vswitchctl", "lab", verb, "/tmp/ring.clab.yml"]);
+        let tasks = lab.path(format!("/proc/{}/task", lab.daemon_pid()));
+        while command.try_wait().is_none() {
+            let threads = fs::read_dir(&tasks).unwrap().count();
+            assert!(threads <= THREADS_MAX, "vswitchd has {threads} threads during lab {verb}");
+            thread::sleep(Duration::from_millis(50));
+        }
+        assert_eq!(command.wait(), 0, "{}", command.output());
+    };
+    run("up");
+    let written = || fs::metadata(lab.file("clab-ring-n0", "/etc/hosts")).unwrap().modified().unwrap();
+    let before = written();
+    lab.run_idle("guest", &["--net=clab"]);
+    assert_eq!(written(), before);
+    lab.assert_reaches("clab-ring-n0", "guest");
+    lab.assert_reaches("guest", "clab-ring-n109");
+    run("down");
+    assert_eq!(lab.names(), ["guest"]);
+}
+
+#[test]
 fn a_start_may_be_killed_at_any_moment() {
     const MOMENTS: u32 = 6;
     let (mut lab, file) = (Lab::new(), "/tmp/routed.clab.yml");
@@ -311,6 +344,7 @@ fn half_a_failure_takes_back_what_it_made() {
     fails("ports: ['x:y']", 2, &["node b: ", "--publish"]);
     fails("sysctls: {kernel.panic: 1}", 2, &["node b: ", "kernel.panic"]);
     fails("binds: ['nothing:/nothing']", 2, &["node b needs /tmp/nothing, which does not exist"]);
+    fails("image: --privileged", 2, &["'--privileged' is not an image name"]);
     fails("kind: nokia_srlinux", 2, &["/tmp/x.clab.yml: line 3, column ", "nokia_srlinux are not supported"]);
     // What has the name of a link and belongs to the user stays.
     lab.ok(&["network", "create", "x-a.eth1"]);

@@ -370,7 +370,7 @@ impl State {
     }
 
     /// The container that has a name, among those whose names are unique.
-    fn namesake(&self, name: &Name) -> Option<&Container> {
+    pub(super) fn namesake(&self, name: &Name) -> Option<&Container> {
         self.containers.candidates(name).find(|c| c.kind.has_unique_name() && c.name == *name)
     }
 

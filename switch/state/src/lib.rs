@@ -350,10 +350,9 @@ impl State {
         self.networks.is_same(&other.networks)
     }
 
-    /// Whether both states share a network and its endpoints. `false` also if these are equal but not shared.
-    pub fn shares_network(&self, other: &State, id: &NetworkId) -> bool {
-        same(self.networks.get(id), other.networks.get(id))
-            && same(self.ledgers.get(id), other.ledgers.get(id))
+    /// Networks that may differ from `old`, in themselves or in their endpoints on this node. An id may occur twice.
+    pub(crate) fn changed_networks(&self, old: &State) -> Vec<NetworkId> {
+        [self.networks.unshared_keys(&old.networks), self.ledgers.unshared_keys(&old.ledgers)].concat()
     }
 }
 

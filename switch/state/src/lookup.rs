@@ -104,11 +104,11 @@ impl State {
         let name = reference.strip_prefix('/').unwrap_or(reference);
         let is = |id: ContainerId| self.containers().find(|c| *c.shown_id() == id);
         let by_id = reference.parse().ok().and_then(|id| self.container(&id).or_else(|| is(id)));
-        // Other programs name their containers without regard to these.
-        let named = || self.containers().filter(|c| c.name.as_str() == name);
-        if let Some(found) = by_id.or_else(|| named().find(|c| c.kind.has_unique_name())) {
+        if let Some(found) = by_id.or_else(|| self.namesake(&name.parse().ok()?)) {
             return Some(Ok(found));
         }
+        // Other programs name their containers without regard to these.
+        let named = || self.containers().filter(|c| c.name.as_str() == name);
         let ids: BTreeSet<&ContainerId> = named().map(Container::shown_id).collect();
         named().next().map(|found| match ids.len() {
             1 => Ok(found),

@@ -30,6 +30,19 @@ ff02::2\tip6-allrouters
 /// A container without an address of its own is known to itself by Debian's address for that purpose.
 const OWN_ADDRESS_WITHOUT_NETWORK: &str = "127.0.1.1";
 
+/// Largest network whose members are listed in each other's hosts files. Every start and stop rewrites the files of all members, so
+/// filling a network takes cubic time. In larger networks, containers resolve each other through the gateway.
+pub const LISTED_MAX: usize = 100;
+
+/// Whether a network is too large to be listed in hosts files, and has a gateway that resolves its names instead.
+pub(crate) fn is_unlisted(view: View<'_>, id: &NetworkId) -> bool {
+    let has_resolver =
+        |network: &Network| network.external_driver().is_none() && name_server_of(network).is_some();
+    view.network(id).is_some_and(has_resolver)
+        && (view.local.endpoints_in(id).nth(LISTED_MAX).is_some()
+            || view.shared.leases_in(id).nth(LISTED_MAX).is_some())
+}
+
 /// Content of a container's hosts file. Without such a container it has the lines of localhost only.
 pub fn hosts_file(view: View<'_>, container: &ContainerId) -> String {
     HostsFiles::new(view).file(container)
@@ -49,7 +62,7 @@ impl<'a> HostsFiles<'a> {
     /// Lines of /etc/hosts for all running containers of a network.
     pub(crate) fn lines(&mut self, network: &NetworkId) -> &str {
         let view = self.view;
-        self.lines.entry(*network).or_insert_with(|| network_lines(view, network, None))
+        self.lines.entry(*network).or_insert_with(|| network_lines(view, network, None, None))
     }
 
     /// The whole file of a container.
@@ -74,10 +87,12 @@ impl<'a> HostsFiles<'a> {
     }
 
     fn lines_for(&mut self, network: &NetworkId, viewer: &Container) -> Cow<'_, str> {
-        if viewer.phase == Phase::Running || self.view.local.network(network).is_none() {
+        if is_unlisted(self.view, network) && !asks_directly(self.view, viewer) {
+            Cow::Owned(network_lines(self.view, network, Some(viewer), Some(&viewer.id)))
+        } else if viewer.phase == Phase::Running || self.view.local.network(network).is_none() {
             Cow::Borrowed(self.lines(network))
         } else {
-            Cow::Owned(network_lines(self.view, network, Some(viewer)))
+            Cow::Owned(network_lines(self.view, network, Some(viewer), None))
         }
     }
 }
@@ -117,6 +132,9 @@ pub fn is_elsewhere(view: View<'_>, container: &Container) -> bool {
 /// it does so in default networks; and always for a server in one of its own networks, which this host does not reach.
 pub fn asks_directly(view: View<'_>, container: &Container) -> bool {
     let servers = container.lab().map_or(&[][..], |spec| &spec.settings.dns.servers);
+    if servers.is_empty() {
+        return false;
+    }
     let is_default = |id| view.network(id).is_some_and(|network| network.builtin);
     let is_inside = |server: &IpAddr| {
         let mut pools = view
@@ -126,7 +144,7 @@ pub fn asks_directly(view: View<'_>, container: &Container) -> bool {
         pools.any(|pool| pool.subnet.contains(server) && pool.gateway != *server)
     };
     let is_elsewhere = container.attachments.iter().all(|attachment| is_default(&attachment.network));
-    !servers.is_empty() && (is_elsewhere || servers.iter().any(is_inside))
+    is_elsewhere || servers.iter().any(is_inside)
 }
 
 fn own_lines(view: View<'_>, container: &Container) -> String {
@@ -147,8 +165,13 @@ fn own_names(container: &Container) -> String {
     }
 }
 
-fn network_lines(view: View<'_>, id: &NetworkId, viewer: Option<&Container>) -> String {
-    view.network(id).map_or_else(String::new, |network| write_lines(network, members(view, id, viewer)))
+fn network_lines(
+    view: View<'_>,
+    id: &NetworkId,
+    viewer: Option<&Container>,
+    only: Option<&ContainerId>,
+) -> String {
+    view.network(id).map_or_else(String::new, |network| write_lines(network, members(view, id, viewer, only)))
 }
 
 /// A container in a network, as others of the network find it.
@@ -163,7 +186,16 @@ pub struct Resolvable<'a> {
 
 /// The containers that are found in a network: those that run, and in a network of the cluster those that have a lease.
 pub fn resolvable<'a>(view: View<'a>, id: &NetworkId) -> Vec<Resolvable<'a>> {
-    members(view, id, None).into_iter().map(NetworkMember::resolvable).collect()
+    members(view, id, None, None).into_iter().map(NetworkMember::resolvable).collect()
+}
+
+/// The entry of one container in [`resolvable`], if it has one.
+pub(crate) fn resolvable_one<'a>(
+    view: View<'a>,
+    id: &NetworkId,
+    container: &ContainerId,
+) -> Option<Resolvable<'a>> {
+    members(view, id, None, Some(container)).pop().map(NetworkMember::resolvable)
 }
 
 struct NetworkMember<'a> {
@@ -197,9 +229,15 @@ impl<'a> NetworkMember<'a> {
 
 /// Members of a network: in one of this node's networks the running containers, and `viewer` itself, which is to find its own name
 /// before it runs; in a network of the cluster the containers that have a lease.
-fn members<'a>(view: View<'a>, id: &NetworkId, viewer: Option<&Container>) -> Vec<NetworkMember<'a>> {
+fn members<'a>(
+    view: View<'a>,
+    id: &NetworkId,
+    viewer: Option<&Container>,
+    only: Option<&ContainerId>,
+) -> Vec<NetworkMember<'a>> {
     if view.local.network(id).is_none() {
-        let leases = view.shared.leases_in(id);
+        let leases =
+            view.shared.leases_in(id).filter(|lease| only.is_none_or(|only| *only == lease.container));
         let member = |lease: &'a super::shared::Lease| NetworkMember {
             id: &lease.container,
             name: &lease.container_name,
@@ -221,8 +259,11 @@ fn members<'a>(view: View<'a>, id: &NetworkId, viewer: Option<&Container>) -> Ve
         let has_bare_name = !has_dots(name.as_str()) || !container.is_pod() || aliases.contains(name);
         Some(NetworkMember { id, name, has_bare_name, aliases, hostname, addresses: interface.granted() })
     };
-    let members = view.local.endpoints_in(id).filter_map(|e| Some((e, view.member(e)?)));
-    members.filter_map(member).collect()
+    let endpoints: Vec<_> = match only {
+        Some(only) => view.local.endpoint_at(only, id).into_iter().collect(),
+        None => view.local.endpoints_in(id).collect(),
+    };
+    endpoints.into_iter().filter_map(|e| member((e, view.member(e)?))).collect()
 }
 
 fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>) -> String {

@@ -24,7 +24,7 @@
 //! Only containers of the lab runner have a hosts file. It is written when its content or the container's name
 //! server changes, and when the container starts. The lines of a network are the same for all of its members (see
 //! [`names`]), so they are formatted and compared once per network instead of once per
-//! container.
+//! container. The members of a [large network](names::LISTED_MAX) are not listed, so a change there writes no other files.
 //!
 //! # Cost
 //! Parts that both views share are skipped: the cost of a change is proportional to the tables and names of
@@ -409,13 +409,20 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
     }
     let mut before = HostsFiles::new(old);
     let mut after = HostsFiles::new(new);
-    let others = new.local.containers().filter(|c| c.is_lab() && c.is_live() && !touched.contains(&c.id));
-    let others: Vec<&Container> = others.collect();
     let mut readers: BTreeSet<ContainerId> = BTreeSet::new();
-    for network in networks {
-        let of_network = || others.iter().filter(|c| c.attachment(&network).is_some());
-        if of_network().next().is_some() && before.lines(&network) != after.lines(&network) {
-            readers.extend(of_network().map(|c| c.id));
+    let has_names = |id: &NetworkId| new.network(id).is_none_or(|network| network.kind.has_addresses());
+    for network in networks.into_iter().filter(has_names) {
+        let [was_unlisted, is_unlisted] = [old, new].map(|view| names::is_unlisted(view, &network));
+        let is_reader = |c: &&Container| {
+            let lists_others = !(was_unlisted && is_unlisted) || names::asks_directly(new, c);
+            lists_others && c.is_lab() && c.is_live() && !touched.contains(&c.id)
+        };
+        let members = new.local.endpoints_in(&network).filter_map(|e| new.local.container(&e.container));
+        let others: Vec<ContainerId> = members.filter(is_reader).map(|c| c.id).collect();
+        if !others.is_empty()
+            && (was_unlisted != is_unlisted || before.lines(&network) != after.lines(&network))
+        {
+            readers.extend(others);
         }
     }
     let mut actions = Vec::new();

@@ -1,9 +1,9 @@
 //! An ordered map whose copies share what they have in common.
 //!
-//! Keys that lie close together are kept in one part behind an [`Arc`]. A copy costs one reference per part, a change
-//! after a copy costs one part, and a comparison of two maps skips the parts that they share. With N keys in parts of
-//! N / 256, as ids have, all three stay cheap up to the bounds of the states. Keys that were chosen to lie far
-//! apart make small parts, and the map is as costly as a plain one.
+//! Keys that lie close together are kept in one part behind an [`Arc`], and up to 16 neighbouring parts in one group behind another.
+//! A copy costs one reference per group, a change after a copy costs one group and one part, and a comparison of two maps skips the
+//! groups and parts that they share. With N keys in 256 parts, as ids have, all three stay cheap up to the bounds of the states. Keys
+//! that were chosen to lie far apart make small parts, and the map is as costly as a plain one.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,10 +13,35 @@ use std::sync::Arc;
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, NodeId, RequestId};
 
 pub(super) trait ShardKey: Ord + Copy + Debug {
-    type Part: Ord + Copy + Debug;
+    type Part: Part;
 
     /// Part that the key is in. It does not fall as the key rises, so that the order of the parts continues the order within them.
     fn part(&self) -> Self::Part;
+}
+
+pub(super) trait Part: Ord + Copy + Debug {
+    /// Group that the part is in. It does not fall as the part rises.
+    fn group(self) -> Self;
+}
+
+const GROUP_BITS: u32 = 4;
+
+impl Part for u8 {
+    fn group(self) -> u8 {
+        self >> GROUP_BITS
+    }
+}
+
+impl Part for u64 {
+    fn group(self) -> u64 {
+        self >> GROUP_BITS
+    }
+}
+
+impl Part for (bool, u128) {
+    fn group(self) -> (bool, u128) {
+        (self.0, self.1 >> GROUP_BITS)
+    }
 }
 
 macro_rules! key_by_first_byte {
@@ -74,10 +99,13 @@ impl ShardKey for MacAddr {
     }
 }
 
-/// Ordered map in parts, none of which is empty. See the module's documentation.
+/// Maps that are shared between copies, by the number of their part or group.
+type Shards<K, T> = BTreeMap<<K as ShardKey>::Part, Arc<T>>;
+
+/// Ordered map in groups of parts, none of which is empty. See the module's documentation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Sharded<K: ShardKey, V> {
-    parts: BTreeMap<K::Part, Arc<BTreeMap<K, V>>>,
+    groups: Shards<K, Shards<K, BTreeMap<K, V>>>,
     len: usize,
 }
 
@@ -89,7 +117,7 @@ impl<K: ShardKey, V> Default for Sharded<K, V> {
 
 impl<K: ShardKey, V> Sharded<K, V> {
     pub(super) const fn new() -> Sharded<K, V> {
-        Sharded { parts: BTreeMap::new(), len: 0 }
+        Sharded { groups: BTreeMap::new(), len: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -102,17 +130,22 @@ impl<K: ShardKey, V> Sharded<K, V> {
 
     /// Whether both are copies of one map and unchanged since. `false` also if they are equal but not shared.
     pub(super) fn is_same(&self, other: &Sharded<K, V>) -> bool {
-        let pairs = self.parts.values().zip(other.parts.values());
-        self.parts.len() == other.parts.len() && pairs.into_iter().all(|(a, b)| Arc::ptr_eq(a, b))
+        let pairs = self.groups.values().zip(other.groups.values());
+        self.groups.len() == other.groups.len() && pairs.into_iter().all(|(a, b)| Arc::ptr_eq(a, b))
+    }
+
+    fn part_of(&self, key: &K) -> Option<&BTreeMap<K, V>> {
+        let part = key.part();
+        self.groups.get(&part.group())?.get(&part).map(Arc::as_ref)
     }
 
     pub(super) fn get(&self, key: &K) -> Option<&V> {
-        self.parts.get(&key.part())?.get(key)
+        self.part_of(key)?.get(key)
     }
 
     /// The entries from this key on, as far as its part goes.
     pub(super) fn range_from(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
-        self.parts.get(&key.part()).into_iter().flat_map(move |part| part.range(key..))
+        self.part_of(&key).into_iter().flat_map(move |part| part.range(key..))
     }
 
     /// The first value from this key on, as far as its part goes.
@@ -125,7 +158,7 @@ impl<K: ShardKey, V> Sharded<K, V> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&K, &V)> + Clone {
-        self.parts.values().flat_map(|part| part.iter())
+        self.groups.values().flat_map(|group| group.values()).flat_map(|part| part.iter())
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &K> + Clone {
@@ -138,26 +171,37 @@ impl<K: ShardKey, V> Sharded<K, V> {
 }
 
 impl<K: ShardKey, V: Clone> Sharded<K, V> {
+    /// The part of a key, which is created or copied as needed.
+    fn part_mut(&mut self, key: &K) -> &mut BTreeMap<K, V> {
+        let part = key.part();
+        let group = Arc::make_mut(self.groups.entry(part.group()).or_default());
+        Arc::make_mut(group.entry(part).or_default())
+    }
+
     pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let before = Arc::make_mut(self.parts.entry(key.part()).or_default()).insert(key, value);
+        let before = self.part_mut(&key).insert(key, value);
         self.len += usize::from(before.is_none());
         before
     }
 
     pub(super) fn remove(&mut self, key: &K) -> Option<V> {
         self.get(key)?;
-        let part = self.parts.get_mut(&key.part()).expect("the part of a key that is there");
-        let removed = Arc::make_mut(part).remove(key);
-        if part.is_empty() {
-            self.parts.remove(&key.part());
+        let removed = self.part_mut(key).remove(key);
+        self.len -= 1;
+        if self.part_of(key)?.is_empty() {
+            let part = key.part();
+            let group = Arc::make_mut(self.groups.get_mut(&part.group())?);
+            group.remove(&part);
+            if group.is_empty() {
+                self.groups.remove(&part.group());
+            }
         }
-        self.len -= usize::from(removed.is_some());
         removed
     }
 
     pub(super) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.get(key)?;
-        Arc::make_mut(self.parts.get_mut(&key.part())?).get_mut(key)
+        self.part_mut(key).get_mut(key)
     }
 }
 
@@ -168,39 +212,54 @@ pub struct Change<'a, T> {
     pub after: Option<&'a T>,
 }
 
-impl<K: ShardKey, T: Eq> Sharded<K, Arc<T>> {
-    pub(super) fn changes<'a>(&'a self, old: &'a Sharded<K, Arc<T>>) -> Vec<Change<'a, T>> {
-        let parts = pairs(old.parts.iter(), self.parts.iter());
-        // Parts that both maps share are skipped.
-        let parts = parts.filter(|(old, new)| old.map(Arc::as_ptr) != new.map(Arc::as_ptr));
-        let values = parts.flat_map(|(old, new)| {
-            pairs(old.into_iter().flat_map(|part| part.iter()), new.into_iter().flat_map(|part| part.iter()))
-        });
-        let changed = values.filter(|(old, new)| old != new);
-        changed
-            .map(|(old, new)| Change { before: old.map(Arc::as_ref), after: new.map(Arc::as_ref) })
-            .collect()
+impl<K: ShardKey, T> Sharded<K, Arc<T>> {
+    /// The entries that the maps do not share, in the order of the keys. Some of them may be equal.
+    fn unshared<'a>(&'a self, old: &'a Sharded<K, Arc<T>>) -> Vec<(&'a K, Change<'a, T>)> {
+        let groups = unshared(Some(&old.groups), Some(&self.groups));
+        let parts = groups.into_iter().flat_map(|(_, group)| unshared(group.before, group.after));
+        parts.flat_map(|(_, part)| unshared(part.before, part.after)).collect()
+    }
+
+    /// Keys whose values the maps do not share. Some of these values may be equal.
+    pub(super) fn unshared_keys(&self, old: &Sharded<K, Arc<T>>) -> Vec<K> {
+        self.unshared(old).into_iter().map(|(key, _)| *key).collect()
+    }
+
+    pub(super) fn changes<'a>(&'a self, old: &'a Sharded<K, Arc<T>>) -> Vec<Change<'a, T>>
+    where
+        T: Eq,
+    {
+        let changes = self.unshared(old).into_iter().map(|(_, change)| change);
+        changes.filter(|change| change.before != change.after).collect()
     }
 }
 
-/// The values of both maps side by side, in the order of the keys.
-fn pairs<'a, K: Ord + 'a, T: 'a>(
-    old: impl Iterator<Item = (&'a K, &'a T)>,
-    new: impl Iterator<Item = (&'a K, &'a T)>,
-) -> impl Iterator<Item = (Option<&'a T>, Option<&'a T>)> {
-    let mut left = old.peekable();
-    let mut right = new.peekable();
-    std::iter::from_fn(move || {
-        let order = match (left.peek(), right.peek()) {
-            (None, None) => return None,
-            (Some(_), None) => std::cmp::Ordering::Less,
-            (None, Some(_)) => std::cmp::Ordering::Greater,
-            (Some((a, _)), Some((b, _))) => a.cmp(b),
+/// The entries that two maps do not share, in the order of the keys. A missing map counts as empty.
+fn unshared<'a, K: Ord, T>(
+    old: Option<&'a BTreeMap<K, Arc<T>>>,
+    new: Option<&'a BTreeMap<K, Arc<T>>>,
+) -> Vec<(&'a K, Change<'a, T>)> {
+    let [mut olds, mut news] = [old, new].map(|map| map.map(BTreeMap::iter).unwrap_or_default());
+    let (mut old, mut new) = (olds.next(), news.next());
+    let mut found = Vec::new();
+    loop {
+        let (key, before, after) = match (old, new) {
+            (Some((a, before)), Some((b, after))) if a == b => (a, Some(before), Some(after)),
+            (Some((a, before)), Some((b, _))) if a < b => (a, Some(before), None),
+            (Some((a, before)), None) => (a, Some(before), None),
+            (_, Some((b, after))) => (b, None, Some(after)),
+            (None, None) => return found,
         };
-        let gone = if order.is_le() { left.next() } else { None };
-        let come = if order.is_ge() { right.next() } else { None };
-        Some((gone.map(|(_, value)| value), come.map(|(_, value)| value)))
-    })
+        if before.is_some() {
+            old = olds.next();
+        }
+        if after.is_some() {
+            new = news.next();
+        }
+        if !super::same(before, after) {
+            found.push((key, Change { before: before.map(Arc::as_ref), after: after.map(Arc::as_ref) }));
+        }
+    }
 }
 
 #[cfg(test)]
@@ -223,8 +282,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_sharded_map_is_a_map_and_tells_what_changed(
-            before in prop::collection::vec((0..400u16, any::<bool>()), 0..200),
-            after in prop::collection::vec((0..400u16, any::<bool>()), 0..20),
+            before in prop::collection::vec(((0..400u16).prop_map(|n| n * 11), any::<bool>()), 0..200),
+            after in prop::collection::vec(((0..400u16).prop_map(|n| n * 11), any::<bool>()), 0..20),
         ) {
             let (mut sharded, mut plain) = (Sharded::new(), BTreeMap::new());
             let mut take = |sharded: &mut Sharded<IpAddr, Arc<u16>>, steps: &[(u16, bool)]| {
@@ -254,7 +313,7 @@ mod tests {
             prop_assert_eq!(sharded.changes(&old), expected);
             prop_assert!(old.changes(&old.clone()).is_empty());
             prop_assert_eq!(sharded == old, new_plain == old_plain);
-            for n in 0..400 {
+            for n in (0..400).map(|n| n * 11) {
                 prop_assert_eq!(sharded.get_mut(&ip(n)).cloned(), new_plain.get(&ip(n)).cloned());
             }
         }

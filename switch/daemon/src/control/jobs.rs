@@ -117,6 +117,12 @@ impl<W: Job> Jobs<W> {
         lock(&self.inner.lanes).get(&id).is_some_and(|lane| is_stuck(lane, timeout))
     }
 
+    /// Number of lanes that are doing a job, and have been for less than `timeout`.
+    pub fn busy(&self, timeout: Duration) -> usize {
+        let is_busy = |lane: &&Lane<W>| lane.since.is_some_and(|since| since.elapsed() < timeout);
+        lock(&self.inner.lanes).values().filter(is_busy).count()
+    }
+
     /// Waits until every lane is idle or [stuck](Jobs::is_stuck).
     pub async fn settle(&self, timeout: Duration) {
         while lock(&self.inner.lanes).values().any(|lane| !lane.is_idle() && !is_stuck(lane, timeout)) {
@@ -223,6 +229,7 @@ mod tests {
         assert_eq!(log.recv().await, Some((2, "c")));
         lanes.settle(Duration::ZERO).await;
         assert!(lanes.is_stuck(at(1), Duration::ZERO) && !lanes.is_stuck(at(2), Duration::ZERO));
+        assert_eq!((lanes.busy(Duration::MAX).min(1), lanes.busy(Duration::ZERO)), (1, 0));
         go.send(()).unwrap();
         assert_eq!((log.recv().await, log.recv().await), (Some((1, "a")), Some((1, "b"))));
         lanes.settle(Duration::MAX).await;

@@ -10,6 +10,7 @@ use super::Control;
 use super::host_jobs::{Begun, container_of, wanted};
 use crate::host::health::HostHealth;
 use crate::host::tunnels::Tunnels;
+use crate::shared::fabric::Fabric;
 use crate::shared::{feed, now_ms};
 use vswitch_datapath::forward::stale::Stale;
 use vswitch_datapath::forward::tables::Tables;
@@ -24,7 +25,7 @@ const ANNOUNCED_COPIES_MAX: usize = 16_384;
 pub struct Followed {
     /// The state that the host was last brought to, or is being brought to in the lanes.
     pub(super) snapshot: Snapshot,
-    tables: Tables,
+    tables: Arc<Tables>,
     left: Left,
     /// Learned addresses to be forgotten once more: those of this second and of the one before.
     stale: [Stale; 2],
@@ -47,7 +48,7 @@ impl Followed {
 pub async fn follow_from_nothing(control: &Control) {
     let mut core = control.core.lock().await;
     core.followed.snapshot = Snapshot::default();
-    core.followed.tables = Tables::default();
+    core.followed.tables = Arc::default();
     core.is_following = true;
     let begun = bring_host(control, &mut core.followed, control.snapshot(), &BTreeSet::new(), true).await;
     // Failures are reported by the lanes.
@@ -96,7 +97,7 @@ pub(super) async fn bring_host(
     let settings = followed.tunnels.settings(&daemon.config);
     let before = std::mem::take(&mut followed.tables);
     let nothing = Tables::default();
-    let mut known = &before;
+    let mut known = &*before;
     if settings != daemon.settings() {
         daemon.set_settings(settings);
         known = &nothing;
@@ -108,11 +109,11 @@ pub(super) async fn bring_host(
     plan.tables.outside = plan::outside(old.view(), new.view(), known, &here);
     followed.surroundings = here;
     let stale = Stale::between(&before, &plan.tables);
-    followed.tables.clone_from(&plan.tables);
     daemon.dataplane.publish(plan.tables);
+    followed.tables = daemon.dataplane.tables();
     daemon.fdb.forget_stale(&stale, &followed.tables);
     followed.stale[0].extend(stale);
-    if daemon.fabric.is_ok() {
+    if daemon.fabric.as_ref().is_ok_and(Fabric::request_follow) {
         // It may wait for programs in the kernel.
         let daemon = Arc::clone(daemon);
         tokio::task::spawn_blocking(move || {

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use vswitch_proto::id::{ContainerId, PortId};
 
@@ -26,6 +27,9 @@ use vswitch_state::{Container, Phase};
 
 /// Containers whose interfaces are looked at each second. Each takes about a millisecond of processor time.
 const LOOKED_AT: usize = 16;
+
+/// A job that has run for this long hangs, and no longer delays the checks of other containers.
+const HUNG: Duration = Duration::from_secs(30);
 
 pub type LastLookedAt = Option<ContainerId>;
 
@@ -84,7 +88,9 @@ fn next_looked_at(control: &Control, last: &mut LastLookedAt) -> Vec<ContainerId
     let all: BTreeSet<ContainerId> = state.containers().filter(has_interfaces).map(|c| c.id).collect();
     let after = all.iter().filter(|id| last.is_none_or(|last| **id > last));
     let before = all.iter().filter(|id| last.is_some_and(|last| **id <= last));
-    let next: Vec<ContainerId> = after.chain(before).take(LOOKED_AT).copied().collect();
-    *last = next.last().copied();
+    // Each check occupies threads that wait for the kernel's rtnl lock. On a busy host, they would pile up.
+    let room = LOOKED_AT.saturating_sub(control.jobs.busy(HUNG));
+    let next: Vec<ContainerId> = after.chain(before).take(room).copied().collect();
+    *last = next.last().copied().or(*last);
     next
 }

@@ -10,10 +10,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use nix::errno::Errno;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::BindToDevice;
 use vswitch_datapath::forward::tables::{Network, Port, Tables};
 use vswitch_datapath::forward::{Verdict, wire_verdict};
 use vswitch_datapath::link::LinkSettings;
@@ -54,6 +58,10 @@ pub struct Fabric {
     /// Held while a change waits for programs to end, for some milliseconds. Locked before `ports`.
     fast: Mutex<FastPath>,
     ports: Mutex<BTreeMap<PortId, OpenPort>>,
+    /// The tables that the entries of all open ports agree with. Locked after `fast`.
+    followed: Mutex<Arc<Tables>>,
+    /// Whether a call of [`Fabric::follow`] was requested and has not read the tables yet.
+    is_follow_pending: AtomicBool,
     /// Index of the device that exchanges frames with other hosts.
     device: Mutex<Option<u32>>,
     mended: Mutex<Mended>,
@@ -186,6 +194,8 @@ impl Fabric {
             pin,
             fast: Mutex::new(fast),
             ports: Mutex::default(),
+            followed: Mutex::default(),
+            is_follow_pending: AtomicBool::new(false),
             device: Mutex::default(),
             mended: Mutex::new(Mended::Until(None)),
             translates,
@@ -323,7 +333,7 @@ impl Fabric {
             open.slow_because = settings.slow_because();
             open.is_slow_one_way = settings.is_slow_one_way();
         }
-        self.follow(dataplane);
+        self.follow_with(Some(port), dataplane);
         if !is_slow {
             self.nat().set_kept(port, false);
         }
@@ -397,24 +407,49 @@ impl Fabric {
         Ok(())
     }
 
+    /// Returns whether the caller has to call [`Fabric::follow`]. It does not while an earlier call is still waiting for the lock,
+    /// since that call will see the newest tables.
+    pub fn request_follow(&self) -> bool {
+        !self.is_follow_pending.swap(true, Ordering::SeqCst)
+    }
+
     /// Brings the kernel's forwarding to what the tables of the workers say. If a port has lost something, this blocks until the
     /// programs that began before have ended.
     pub fn follow(&self, dataplane: &Dataplane) {
+        self.follow_with(None, dataplane);
+    }
+
+    /// Like [`Fabric::follow`]; the entry of `also` is updated even if the tables have not changed for it.
+    fn follow_with(&self, also: Option<PortId>, dataplane: &Dataplane) {
         let mut fast = self.fast();
+        self.is_follow_pending.store(false, Ordering::SeqCst);
         let tables = dataplane.tables();
-        let ports = self.ports().clone();
+        let before = std::mem::replace(&mut *vswitch_sys::lock(&self.followed), Arc::clone(&tables));
+        let is_same = Arc::ptr_eq(&before, &tables);
+        let changed = if is_same { Some(Vec::new()) } else { tables.changed_ports(&before) };
+        let ports: BTreeMap<PortId, OpenPort> = match changed {
+            Some(changed) => {
+                let open = self.ports();
+                changed.into_iter().chain(also).filter_map(|port| Some((port, *open.get(&port)?))).collect()
+            }
+            None => self.ports().clone(),
+        };
         let entries =
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, &tables)?)));
         let entries: Vec<(PortId, PortEntry)> = entries.collect();
         if let Err(error) = fast.set_ports(&entries) {
             tracing::warn!(%error, "the fast path does not follow a change");
+            // The next call updates all ports.
+            *vswitch_sys::lock(&self.followed) = Arc::default();
         }
         let device = *self.device();
         let far = device.map(|device| fast.set_remote_endpoints(&tunnel::far_endpoints(&tables), device));
         if let Some(Err(error)) = far {
             tracing::warn!(%error, "the fast path to other hosts does not follow a change");
         }
-        fast.set_translated(self.translated(&tables));
+        if !is_same {
+            fast.set_translated(self.translated(&tables));
+        }
         // Some containers have ended while no daemon ran, which may be found out only after the start.
         if let Err(error) = fast.remove_left(|port| tables.ports.contains_key(&port)) {
             tracing::warn!(%error, "connections of containers that are gone are still translated");
@@ -464,8 +499,12 @@ impl Fabric {
         if ports.is_empty() {
             return ports;
         }
-        let is_dead = |port: &PortId| nix::net::if_::if_nametoindex(host_end_name(*port).as_str()).is_err();
-        let dead = self.namespace.run(|| ports.into_iter().filter(is_dead).collect::<Vec<_>>());
+        let dead = self.namespace.run(|| {
+            // Binding one socket to each name is several times cheaper than if_nametoindex(3), which opens a socket for each.
+            let Ok(socket) = UnixDatagram::unbound() else { return Vec::new() };
+            let bind = |port: PortId| setsockopt(&socket, BindToDevice, &host_end_name(port).into());
+            ports.into_iter().filter(|port| bind(*port) == Err(Errno::ENODEV)).collect()
+        });
         let dead = dead.unwrap_or_default();
         // One that was detached meanwhile is not dead.
         let ports = self.ports();

@@ -35,10 +35,11 @@ impl Stale {
     pub fn between(old: &Tables, new: &Tables) -> Stale {
         let has_lost_node = !old.vteps.is_subset(&new.vteps);
         let mut stale = Stale { has_lost_node, ..Stale::default() };
+        let has_other_nodes = old.vteps != new.vteps;
         for (vni, before) in &old.networks {
             match new.networks.get(vni) {
                 None => _ = stale.networks.insert(*vni),
-                Some(after) if before != after || old.vteps != new.vteps => {
+                Some(after) if has_other_nodes || before != after => {
                     stale.compare(*vni, old, before, new, after);
                 }
                 Some(_) => {}

@@ -37,7 +37,7 @@ pub struct Tables {
     /// Ports of this host, and those that stand for containers on other hosts whose published ports this host serves.
     pub ports: Map<PortId, Port>,
     /// How the container behind a port resolves names, where that is not the default.
-    pub resolvers: Map<PortId, Resolver>,
+    pub resolvers: Map<PortId, Arc<Resolver>>,
     /// Tunnel endpoints of the cluster's other nodes.
     pub vteps: Set<IpAddr>,
     /// The nodes among them that look at the marks of routers on the way (RFC 6040). Earlier versions of vswitchd do not.
@@ -54,6 +54,24 @@ impl Tables {
         let port = self.ports.get(&id)?;
         let network: &Network = self.networks.get(&port.vni)?;
         Some((port, network))
+    }
+
+    /// The ports whose forwarding may differ from `old`, including ports that were added or removed. `None` if that is all of them.
+    pub fn changed_ports(&self, old: &Tables) -> Option<Vec<PortId>> {
+        if (self.tunnel_mtu, &self.vteps, &self.outside) != (old.tunnel_mtu, &old.vteps, &old.outside) {
+            return None;
+        }
+        let mut ports = Vec::new();
+        for (tables, other) in [(old, self), (self, old)] {
+            for (vni, network) in &tables.networks {
+                if other.networks.get(vni).is_none_or(|other| !Arc::ptr_eq(network, other)) {
+                    ports.extend(&network.ports);
+                }
+            }
+        }
+        ports.sort_unstable();
+        ports.dedup();
+        Some(ports)
     }
 
     /// The tunnel to the container on another host that a port stands for. `None` for ports of this host.

@@ -123,7 +123,7 @@ mod tests {
         for (id, port) in [(1, both), (4, only_v4), (6, only_v6), (7, nowhere), (2, both), (REMOTE, both)] {
             tables.ports.insert(PortId(id), port);
         }
-        tables.resolvers.insert(PortId(2), Resolver { others: vec![second], ..Resolver::default() });
+        tables.resolvers.insert(PortId(2), Resolver { others: vec![second], ..Resolver::default() }.into());
         for (client, port, expected, why) in [
             ("192.0.2.1", 1, "192.0.2.1", "a remote host"),
             ("2001:db8::1", 1, "2001:db8::1", "a remote host"),
@@ -173,7 +173,7 @@ mod tests {
             tables.ports.insert(PortId(port), port_of);
         }
         let others = vec![Vni::new(3).unwrap()];
-        tables.resolvers.insert(PortId(10), Resolver { others, ..Resolver::default() });
+        tables.resolvers.insert(PortId(10), Resolver { others, ..Resolver::default() }.into());
         for (port, address, to, expected, why) in [
             (20, "10.2.0.2", 10, Some(ReplyPath::Routed), "another network"),
             (30, "10.3.0.2", 10, None, "the server has an interface there"),

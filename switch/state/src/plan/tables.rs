@@ -1,17 +1,17 @@
 //! Builds the data plane's tables, one for each network; tables of unchanged networks are reused.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use vswitch_proto::command::{Addresses, Driver};
-use vswitch_proto::id::{Name, NetworkId, NodeId};
+use vswitch_proto::id::{ContainerId, Name, NetworkId, NodeId, PortId};
 
 use super::ports::far_services;
 use super::{Settings, Tables, View};
-use crate::names::resolvable;
+use crate::names::{Resolvable, resolvable, resolvable_one};
 use crate::shared::Node;
-use crate::{Network, gateway_mac};
+use crate::{Interface, Network, gateway_mac};
 use vswitch_datapath::forward::tables::{self, Map, Names, Overlay, Set};
 use vswitch_datapath::gateway::dns::HOST_NAMES;
 
@@ -25,25 +25,12 @@ pub fn tables(view: View<'_>, settings: &Settings) -> Tables {
     update(view, view, &Tables::default(), settings)
 }
 
-/// Builds the tables of `new`, and reuses those in `known` whose networks are the same in both views.
+/// Builds the tables of `new` from `known`, those of `old`. Only networks that differ between the views are visited.
 pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -> Tables {
-    let bridges = new.local.networks().filter(|n| n.driver == Driver::Bridge);
-    // Those with endpoints here, and those whose containers' ports this node serves.
-    let mut overlays: BTreeSet<&NetworkId> = new.local.overlays().collect();
-    overlays.extend(new.shared.services().map(|(lease, _)| &lease.network));
-    let overlays = overlays.into_iter().filter_map(|id| new.shared.network(id));
-    let networks: Vec<&Network> = bridges.chain(overlays).collect();
-    let mut renamed = renamed(old, new);
-    renamed.extend(called_otherwise(old, new));
-    let is_kept = |network: &&&Network| is_same(old, new, network) && !renamed.contains(&network.id);
-    let kept = networks.iter().filter(is_kept).filter_map(|network| {
-        let table = known.networks.get(&network.vni)?;
-        Some((network.vni, Arc::clone(table)))
-    });
     let peers = || new.shared.nodes().filter(|node| node.id != new.me);
     let takes_marks = |node: &&Node| node.info.levels.newest >= MARKS_LEVEL;
     let mut tables = Tables {
-        networks: kept.collect(),
+        networks: known.networks.clone(),
         ports: known.ports.clone(),
         resolvers: known.resolvers.clone(),
         vteps: peers().map(|node| node.info.vtep).collect(),
@@ -51,28 +38,139 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         tunnel_mtu: settings.default_mtu(new, Driver::Overlay),
         outside: Arc::clone(&known.outside),
     };
-    let replaced = known.networks.iter().filter(|(vni, _)| !tables.networks.contains_key(vni));
-    for (_, table) in replaced {
-        let far = table.overlay.iter().flat_map(|overlay| overlay.remote_ports.values());
-        for port in table.ports.iter().chain(far) {
-            tables.ports.remove(port);
+    let is_first = known.networks.is_empty();
+    let members = changed_members(old, new);
+    let mut changed = changed_networks(old, new, is_first);
+    changed.extend(members.keys());
+    let mut outdated = Vec::new();
+    for id in changed {
+        let before =
+            old.network(&id).filter(|network| matches!(network.driver, Driver::Bridge | Driver::Overlay));
+        let table = before.and_then(|network| tables.networks.remove(&network.vni));
+        let is_same_bridge =
+            |network: &&Network| before == Some(*network) && network.driver == Driver::Bridge;
+        match (table, new.local.network(&id).filter(is_same_bridge), members.get(&id)) {
+            (Some(table), Some(network), Some(containers)) => {
+                let table = patch([old, new], network, containers, &table, settings, &mut tables.ports);
+                tables.networks.insert(network.vni, Arc::new(table));
+            }
+            (table, ..) => {
+                table
+                    .iter()
+                    .flat_map(|table| all_ports(table))
+                    .for_each(|port| _ = tables.ports.remove(port));
+                outdated.extend(new.network(&id).filter(|network| has_table(new, network)));
+            }
         }
     }
-    let changed: Vec<&Network> =
-        networks.into_iter().filter(|network| !tables.networks.contains_key(&network.vni)).collect();
-    let has_overlay = changed.iter().any(|network| network.driver == Driver::Overlay);
+    let has_overlay = outdated.iter().any(|network| network.driver == Driver::Overlay);
     let docker = if has_overlay { docker_names(new) } else { BTreeSet::new() };
-    for network in changed {
+    for network in outdated {
         build(new, network, settings, &docker, &mut tables);
     }
-    resolvers::update(old, new, known.networks.is_empty(), &mut tables.resolvers);
+    resolvers::update(old, new, is_first, &mut tables.resolvers);
     tables
 }
 
-fn renamed(old: View<'_>, new: View<'_>) -> BTreeSet<NetworkId> {
-    let changed = new.local.changed_containers(old.local);
-    let either = changed.iter().flat_map(|c| [c.before, c.after]).flatten();
-    either.flat_map(|container| container.attachments.iter().map(|a| a.network)).collect()
+/// The local ports of a network, and those that stand for containers on other hosts.
+fn all_ports(table: &tables::Network) -> impl Iterator<Item = &PortId> {
+    table.ports.iter().chain(table.overlay.iter().flat_map(|overlay| overlay.remote_ports.values()))
+}
+
+/// An overlay network needs a table only if it has endpoints here, or this node serves published ports of its containers.
+fn has_table(view: View<'_>, network: &Network) -> bool {
+    match network.driver {
+        Driver::Bridge => true,
+        Driver::Overlay => {
+            view.local.endpoints_in(&network.id).next().is_some()
+                || view.shared.services().any(|(lease, _)| lease.network == network.id)
+        }
+        Driver::None | Driver::Host => false,
+    }
+}
+
+/// Networks whose tables may differ between the views, apart from those in which only a container has changed.
+fn changed_networks(old: View<'_>, new: View<'_>, is_first: bool) -> BTreeSet<NetworkId> {
+    let mut changed = called_otherwise(old, new);
+    changed.extend(new.local.changed_networks(old.local));
+    changed.extend(new.shared.changed_networks(old.shared));
+    if is_first {
+        changed.extend(new.networks().map(|network| network.id));
+    } else if old.me != new.me || !new.shared.shares_nodes(old.shared) {
+        changed.extend(new.shared.networks().map(|network| network.id));
+    }
+    changed
+}
+
+/// For each network, the containers that have changed, or whose endpoints in it have.
+fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkId, BTreeSet<ContainerId>> {
+    let mut members = BTreeMap::<NetworkId, BTreeSet<ContainerId>>::new();
+    for container in
+        new.local.changed_containers(old.local).iter().flat_map(|c| [c.before, c.after]).flatten()
+    {
+        for attachment in &container.attachments {
+            members.entry(attachment.network).or_default().insert(container.id);
+        }
+    }
+    for endpoint in new.local.changed_endpoints(old.local).iter().flat_map(|c| [c.before, c.after]).flatten()
+    {
+        members.entry(endpoint.network).or_default().insert(endpoint.container);
+    }
+    members
+}
+
+/// Copies the table of a bridge network in which only `containers` have changed, and replaces their entries. That is many times
+/// cheaper than building the table again.
+fn patch(
+    [old, new]: [View<'_>; 2],
+    network: &Network,
+    containers: &BTreeSet<ContainerId>,
+    known: &tables::Network,
+    settings: &Settings,
+    ports: &mut Map<PortId, tables::Port>,
+) -> tables::Network {
+    let mut table = known.clone();
+    let interface_of =
+        |view: View<'_>, id| view.local.endpoint_at(id, &network.id).and_then(|e| view.interface(e)).cloned();
+    let gateways = gateways(network);
+    table.names.aliases.retain(|name, addresses| !HOST_NAMES.contains(&&**name) || *addresses != gateways);
+    for container in containers {
+        if let Some(interface) = interface_of(old, container) {
+            table.ports.retain(|port| *port != interface.port);
+            table.host_port.take_if(|port| *port == interface.port);
+            table.endpoints.remove(&interface.mac);
+            interface.addresses().for_each(|ip| _ = table.neighbors.remove(&ip));
+            ports.remove(&interface.port);
+        }
+        if let Some(member) = resolvable_one(old, &network.id, container) {
+            remove_names(&mut table.names, &member);
+        }
+    }
+    for container in containers {
+        if let Some(interface) = interface_of(new, container) {
+            ports.insert(interface.port, port(network, &interface, settings.mtu_of(new, network)));
+            add_interface(&mut table, &interface, super::is_host(new, container));
+        }
+        if let Some(member) = resolvable_one(new, &network.id, container) {
+            add_names(&mut table.names, network, &member);
+        }
+    }
+    table.ports.sort_unstable();
+    add_host_names(&mut table.names, network);
+    table
+}
+
+fn port(network: &Network, interface: &Interface, mtu: u32) -> tables::Port {
+    tables::Port { vni: network.vni, mac: interface.mac, mtu, ipv4: interface.ipv4, ipv6: interface.ipv6 }
+}
+
+fn add_interface(table: &mut tables::Network, interface: &Interface, is_host: bool) {
+    table.ports.push(interface.port);
+    if is_host {
+        table.host_port = Some(interface.port);
+    }
+    table.endpoints.insert(interface.mac, interface.port);
+    table.neighbors.extend(interface.addresses().map(|ip| (ip, interface.mac)));
 }
 
 /// Cluster networks whose name in this node's Docker engine has changed.
@@ -89,14 +187,6 @@ fn called_otherwise(old: View<'_>, new: View<'_>) -> BTreeSet<NetworkId> {
 fn docker_names(view: View<'_>) -> BTreeSet<(NetworkId, &Name)> {
     let bindings = view.shared.bindings_of(view.me);
     bindings.filter_map(|binding| Some((binding.network, binding.name.as_ref()?))).collect()
-}
-
-fn is_same(old: View<'_>, new: View<'_>, network: &Network) -> bool {
-    let id = &network.id;
-    let overlay = network.driver == Driver::Overlay;
-    let peers_are = || old.me == new.me && new.shared.shares_nodes(old.shared);
-    new.local.shares_network(old.local, id)
-        && (!overlay || (new.shared.shares_network(old.shared, id) && peers_are()))
 }
 
 fn build(
@@ -144,17 +234,8 @@ fn build(
     table.neighbors.extend(leases.flat_map(|l| l.addresses.ips().map(|ip| (ip, l.addresses.mac))));
     let mtu = settings.mtu_of(view, network);
     for (endpoint, interface) in view.interfaces_in(&network.id) {
-        table.ports.push(interface.port);
-        if super::is_host(view, &endpoint.container) {
-            table.host_port = Some(interface.port);
-        }
-        table.endpoints.insert(interface.mac, interface.port);
-        table.neighbors.extend(interface.addresses().map(|ip| (ip, interface.mac)));
-        let ipv4 = interface.ipv4;
-        let ipv6 = interface.ipv6;
-        tables
-            .ports
-            .insert(interface.port, tables::Port { vni: network.vni, mac: interface.mac, mtu, ipv4, ipv6 });
+        add_interface(&mut table, interface, super::is_host(view, &endpoint.container));
+        tables.ports.insert(interface.port, port(network, interface, mtu));
     }
     table.ports.sort_unstable();
     let mut remote_ports = table.overlay.as_mut().map(|overlay| &mut overlay.remote_ports);
@@ -177,22 +258,53 @@ fn names(view: View<'_>, network: &Network, docker: &BTreeSet<(NetworkId, &Name)
     names.docker = docker.map(|(_, name)| name.as_str().to_ascii_lowercase().into()).collect();
     names.subnets = network.pools.iter().map(|pool| pool.subnet).collect();
     for member in resolvable(view, &network.id) {
-        for (known, found) in
-            [(&mut names.addresses, &member.names), (&mut names.aliases, &member.full_aliases)]
-        {
-            for name in found {
-                let of_name = known.entry(name.to_ascii_lowercase().into()).or_default();
-                of_name.extend(member.addresses.ips());
+        add_names(&mut names, network, &member);
+    }
+    add_host_names(&mut names, network);
+    names
+}
+
+fn add_names(names: &mut Names, network: &Network, member: &Resolvable<'_>) {
+    if member.addresses.ips().next().is_none() {
+        return;
+    }
+    for (known, found) in [(&mut names.addresses, &member.names), (&mut names.aliases, &member.full_aliases)]
+    {
+        for name in found {
+            let of_name = known.entry(name.to_ascii_lowercase().into()).or_default();
+            // In sorted order, so that the table does not depend on the order in which containers were added.
+            for ip in member.addresses.ips() {
+                of_name.insert(of_name.partition_point(|other| *other < ip), ip);
             }
         }
-        let name = format!("{}.{}", member.name, network.name);
-        names.containers.extend(member.addresses.ips().map(|ip| (ip, name.as_str().into())));
     }
-    let gateways = || network.pools.iter().map(|pool| pool.gateway).collect();
+    let name = format!("{}.{}", member.name, network.name);
+    names.containers.extend(member.addresses.ips().map(|ip| (ip, name.as_str().into())));
+}
+
+fn remove_names(names: &mut Names, member: &Resolvable<'_>) {
+    for (known, found) in [(&mut names.addresses, &member.names), (&mut names.aliases, &member.full_aliases)]
+    {
+        for name in found.iter().map(|name| name.to_ascii_lowercase()) {
+            let Some(of_name) = known.get_mut(name.as_str()) else { continue };
+            of_name.retain(|ip| member.addresses.ips().all(|own| own != *ip));
+            if of_name.is_empty() {
+                known.remove(name.as_str());
+            }
+        }
+    }
+    member.addresses.ips().for_each(|ip| _ = names.containers.remove(&ip));
+}
+
+/// Adds the names of the host, unless a container has them as aliases.
+fn add_host_names(names: &mut Names, network: &Network) {
     for host in HOST_NAMES {
-        names.aliases.entry(host.into()).or_insert_with(gateways);
+        names.aliases.entry(host.into()).or_insert_with(|| gateways(network));
     }
-    names
+}
+
+fn gateways(network: &Network) -> Vec<IpAddr> {
+    network.pools.iter().map(|pool| pool.gateway).collect()
 }
 
 fn overlay(view: View<'_>, network: &Network, mine: IpAddr) -> Overlay {

@@ -435,3 +435,55 @@ fn the_host_has_a_port_and_no_routes() {
     assert_eq!(name(&lab), "node");
     assert!(lab.state.means_host(HOST_NAMESPACE));
 }
+
+#[test]
+fn a_change_in_a_large_network_writes_no_files_of_other_members() {
+    const COUNT: usize = names::LISTED_MAX + 30;
+    let mut lab = Lab::new();
+    let bridge = lab.named("bridge");
+    let mut settings = vswitch_proto::command::Settings::default();
+    settings.dns.servers = vec!["192.0.2.53".parse().unwrap()];
+    let spec = ContainerKind::Lab(LabSpec { settings, ..LabSpec::default() });
+    let own_dns = lab.container("own-dns", spec, vec![to(bridge)]).unwrap();
+    let (mut host, mut known) = (fresh(View::alone(&lab.state)), tables(View::alone(&lab.state), &SETTINGS));
+    // Applies a change, and returns the number of files that it writes.
+    let mut follow = |lab: &mut Lab, change: &mut dyn FnMut(&mut Lab)| {
+        let old = lab.state.clone();
+        change(lab);
+        let view = View::alone(&lab.state);
+        let plan = diff(View::alone(&old), view, &known, &SETTINGS);
+        host.carry_out(&plan.actions);
+        host.forget_dead(&lab.state);
+        known = plan.tables;
+        assert_eq!((&host, &known), (&fresh(view), &tables(view, &SETTINGS)));
+        plan.actions.iter().filter(|action| matches!(action, Action::WriteHosts { .. })).count()
+    };
+    let mut ids = Vec::new();
+    for n in 1..COUNT {
+        let written =
+            follow(&mut lab, &mut |lab| ids.push(lab.run(&format!("c{n}"), vec![to(bridge)]).unwrap()));
+        assert_eq!(written, if n > names::LISTED_MAX { 2 } else { n + 1 }, "with {n} other members");
+    }
+    let lists = |lab: &Lab, id, name| names::hosts_file(View::alone(&lab.state), id).contains(name);
+    assert!(
+        lists(&lab, &own_dns, "\tc2\n") && lists(&lab, &ids[1], "\tc2\n") && !lists(&lab, &ids[0], "\tc2\n")
+    );
+    for id in &ids[names::LISTED_MAX - 1..] {
+        follow(&mut lab, &mut |lab| _ = lab.exit(*id).unwrap());
+    }
+    assert!(lists(&lab, &ids[0], "\tc2\n"));
+}
+
+#[test]
+fn a_change_affects_only_the_ports_of_its_networks() {
+    let mut lab = Lab::new();
+    let wires: Vec<NetworkId> =
+        (0..50).map(|n| lab.create(&format!("w{n}"), |r| r.kind = NetworkKind::Wire).unwrap()).collect();
+    let ring =
+        (0..50).map(|n| lab.run(&format!("c{n}"), vec![to(wires[n]), to(wires[(n + 1) % 50])]).unwrap());
+    let ring: Vec<ContainerId> = ring.collect();
+    let (old, known) = (lab.state.clone(), tables(View::alone(&lab.state), &SETTINGS));
+    lab.exit(ring[7]).unwrap();
+    let plan = diff(View::alone(&old), View::alone(&lab.state), &known, &SETTINGS);
+    assert_eq!(plan.tables.changed_ports(&known).map(|ports| ports.len()), Some(4));
+}

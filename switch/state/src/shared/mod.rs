@@ -284,13 +284,12 @@ impl Shared {
         self.leases.changes(&old.leases)
     }
 
-    /// Whether both states share a network and its leases. `false` also if these are equal but not shared.
-    pub fn shares_network(&self, other: &Shared, id: &NetworkId) -> bool {
-        super::same(self.networks.get(id), other.networks.get(id))
-            && super::same(self.ledgers.get(id), other.ledgers.get(id))
+    /// Networks that may differ from `old`, in themselves or in their leases. An id may occur twice.
+    pub(crate) fn changed_networks(&self, old: &Shared) -> Vec<NetworkId> {
+        [self.networks.unshared_keys(&old.networks), self.ledgers.unshared_keys(&old.ledgers)].concat()
     }
 
-    /// Whether both states share their networks, as [`Shared::shares_network`] says it of one.
+    /// Whether both states share their networks. `false` also if these are equal but not shared.
     pub fn shares_networks(&self, other: &Shared) -> bool {
         self.networks.is_same(&other.networks)
     }

@@ -107,9 +107,12 @@ impl Survey {
         };
         let networks: BTreeMap<Name, String> = networks.iter().filter(is_own).filter_map(summary).collect();
         let mut members: BTreeMap<(String, String), Member> = BTreeMap::new();
+        let mut ports_of = BTreeMap::<String, Vec<&Port>>::new();
+        ports.iter().for_each(|port| ports_of.entry(port.container_id.to_string()).or_default().push(port));
         for container in all {
             if is_meant(&container.labels) && container.labels.contains_key(labels::NODE) {
-                let member = Member::here(container, &ports, &links);
+                let own = ports_of.remove(&container.id).unwrap_or_default();
+                let member = Member::here(container, &own, &links);
                 members.insert((member.lab_name.clone(), member.node.clone()), member);
             }
         }
@@ -192,8 +195,8 @@ impl Member {
     }
 
     /// A container of `vswitchd`, which may be that of another program's network namespace.
-    fn here(container: ContainerSummary, ports: &[Port], networks: &BTreeMap<Name, String>) -> Member {
-        let own = || ports.iter().filter(|port| port.container_id.to_string() == container.id);
+    fn here(container: ContainerSummary, ports: &[&Port], networks: &BTreeMap<Name, String>) -> Member {
+        let own = || ports.iter().copied();
         let link = |port: &Port| Some((port.network.clone(), port.interface.parse().ok()?));
         let is_link = |port: &&Port| networks.contains_key(&port.network);
         let address = |ip: Option<String>| ip.unwrap_or_default();
@@ -244,9 +247,11 @@ fn strangers(
     members: &[Member],
 ) -> Vec<Member> {
     let mut found: BTreeMap<String, Member> = BTreeMap::new();
+    let ids: BTreeSet<&String> =
+        members.iter().flat_map(|member| member.adopted.iter().chain([&member.container_id])).collect();
     for port in ports.iter().filter(|port| networks.contains_key(&port.network)) {
         let id = port.container_id.to_string();
-        if members.iter().any(|member| member.container_id == id || member.adopted.as_ref() == Some(&id)) {
+        if ids.contains(&id) {
             continue;
         }
         let Ok(interface) = port.interface.parse() else { continue };

@@ -157,7 +157,7 @@ pub fn servers(tables: &Tables, entry: &EntryPoint<'_>, of_host: &Arc<Servers>) 
 }
 
 fn resolver<'a>(tables: &'a Tables, entry: &EntryPoint<'_>) -> Option<&'a Resolver> {
-    tables.resolvers.get(&entry.port()?)
+    tables.resolvers.get(&entry.port()?).map(AsRef::as_ref)
 }
 
 /// Networks of the container that asks, beginning with the one in which it does.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use vswitch_proto::id::{ContainerId, PortId};
 
@@ -11,7 +12,12 @@ use crate::{Container, Network};
 use vswitch_datapath::forward::tables::{Map, Resolver};
 
 /// Replaces the entries of the containers that have changed, or of all if there are no tables yet.
-pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, resolvers: &mut Map<PortId, Resolver>) {
+pub(super) fn update(
+    old: View<'_>,
+    new: View<'_>,
+    is_first: bool,
+    resolvers: &mut Map<PortId, Arc<Resolver>>,
+) {
     let mut touched: BTreeSet<ContainerId> = BTreeSet::new();
     for (before, after) in changed_interfaces(old, new) {
         if let Some((_, interface)) = before {
@@ -47,7 +53,7 @@ fn sandbox(container: &Container) -> Option<&str> {
 }
 
 /// Sets the entries of all ports in a network namespace.
-fn set(view: View<'_>, group: &[&Container], resolvers: &mut Map<PortId, Resolver>) {
+fn set(view: View<'_>, group: &[&Container], resolvers: &mut Map<PortId, Arc<Resolver>>) {
     let interfaces = group.iter().flat_map(|container| view.interfaces_of(&container.id));
     let interfaces = interfaces
         .filter_map(|(endpoint, interface)| Some((interface.port, view.network(&endpoint.network)?)));
@@ -68,7 +74,7 @@ fn set(view: View<'_>, group: &[&Container], resolvers: &mut Map<PortId, Resolve
         if resolver == Resolver::default() {
             resolvers.remove(port);
         } else {
-            resolvers.insert(*port, resolver);
+            resolvers.insert(*port, Arc::new(resolver));
         }
     }
 }
@@ -103,7 +109,7 @@ mod tests {
         assert_eq!(resolver.servers, expected, "not a gateway of its own");
         assert_eq!(made.resolvers[&lab.interface(c, bridge).port].others, [vni(blue)]);
         let alone = Resolver { is_only_server: true, ..Resolver::default() };
-        assert_eq!(made.resolvers[&lab.interface(other, blue).port], alone);
+        assert_eq!(*made.resolvers[&lab.interface(other, blue).port], alone);
 
         let old = lab.state.clone();
         lab.connect(other, to(red)).unwrap();
