@@ -163,6 +163,8 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
         }
         if !ipv6 {
             tracing::warn!(interface = name, "IPv6 is disabled on this interface, which gets IPv4 only");
+        } else if !link.up {
+            ipv6::wait_until_local(&handle, &config.addresses).await;
         }
         Ok(())
     })

@@ -6,11 +6,20 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
+use std::net::Ipv6Addr;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
+use netlink_packet_route::route::RouteType;
+use rtnetlink::{Handle, RouteMessageBuilder};
 use vswitch_sys::netns::NetNs;
 
-use super::NetlinkError;
+use super::{NetlinkError, collect};
+
+/// Maximum time to wait for the local routes of new addresses, and the polling interval.
+const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCAL_ROUTE_POLL: Duration = Duration::from_millis(1);
 
 /// Sets up an interface of the calling thread's network namespace, which should be down. Does nothing without IPv6 in the
 /// kernel. Settings that cannot be written, as in a read-only /proc/sys, are logged.
@@ -20,6 +29,31 @@ pub(super) fn set_up(interface: &str, has_addresses: bool) {
     if !has_addresses {
         set(interface, "disable_ipv6", "1");
     }
+}
+
+/// Waits until the namespace accepts packets for the IPv6 addresses that were just added to it.
+///
+/// An address that skips duplicate address detection can be bound at once and is never listed as tentative. However, the kernel adds
+/// its local route later, from a work queue (`addrconf_dad_work`), and drops packets for the address until then. On a busy machine,
+/// that can be after the container has started.
+pub(super) async fn wait_until_local(handle: &Handle, addresses: &[IpNet]) {
+    let deadline = Instant::now() + LOCAL_ROUTE_TIMEOUT;
+    for address in addresses {
+        let IpNet::V6(address) = address else { continue };
+        while !is_local(handle, address.addr()).await {
+            if Instant::now() >= deadline {
+                return tracing::warn!(%address, "the kernel has not activated this address yet");
+            }
+            // This thread serves no other task.
+            std::thread::sleep(LOCAL_ROUTE_POLL);
+        }
+    }
+}
+
+async fn is_local(handle: &Handle, address: Ipv6Addr) -> bool {
+    let query = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).build();
+    let routes = collect(handle.route().get(query).execute()).await;
+    routes.is_ok_and(|routes| routes.iter().any(|route| route.header.kind == RouteType::Local))
 }
 
 /// Makes an interface ignore routers, whose routes would be those of its whole namespace.

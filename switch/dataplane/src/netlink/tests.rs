@@ -68,6 +68,24 @@ fn an_interface_is_what_was_asked_for_and_asking_again_changes_nothing() {
     }
 }
 
+/// The kernel adds the local route of an IPv6 address some time after the address itself.
+#[test]
+fn an_ipv6_address_receives_as_soon_as_its_interface_is_configured() {
+    let ns = NetNs::create().expect("needs root");
+    loopback_up(&ns).unwrap();
+    let socket = ns.run(|| std::net::UdpSocket::bind("[::]:9").unwrap()).unwrap();
+    socket.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+    for number in 0..20 {
+        let name = format!("eth{number}");
+        let _tap = Tap::open(&ns, &name, TapConfig::default()).unwrap();
+        let addresses = prefixes(&[&format!("fd00:{number}::2/64")]);
+        let own = addresses[0].addr();
+        configure(&ns, &name, &LinkConfig { addresses, gateways: Vec::new(), ..eth0() }).unwrap();
+        socket.send_to(b"hello", (own, 9)).unwrap();
+        assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 5);
+    }
+}
+
 #[test]
 fn a_signature_stays_when_its_interface_is_set_up() {
     let ns = NetNs::create().expect("needs root");
