@@ -11,6 +11,7 @@ mod hosts;
 mod in_kernel;
 mod isolation;
 mod load;
+mod losses;
 mod names;
 mod policy;
 mod published;

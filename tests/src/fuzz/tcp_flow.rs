@@ -84,8 +84,7 @@ impl FlowWorld {
                 } else {
                     (near(seq, first), near(ack, second))
                 };
-                let segment =
-                    Segment { seq, ack, flags: e, window: u16::from(f) << 8, mss: None, scale: None };
+                let segment = Segment { seq, ack, flags: e, window: u16::from(f) << 8, ..Segment::default() };
                 self.take(machine, &segment, usize::from(g) * 100);
             }
             3 if !self.has_ended => {

@@ -43,6 +43,8 @@ pub(super) struct Download {
     updated_by: (Seq, Seq),
     scale: u8,
     pub(super) mss: u16,
+    /// Whether the container accepts selective acknowledgements.
+    pub(super) permits_sack: bool,
     /// Number of the FIN, when the end of the socket's data is known.
     end: Option<Seq>,
     /// Whether the socket may have data that was not sent.
@@ -71,6 +73,7 @@ impl Download {
             updated_by: (Seq(0), syn),
             scale: 0,
             mss,
+            permits_sack: false,
             end: None,
             is_readable: false,
             owes_probe: false,
@@ -92,6 +95,7 @@ impl Download {
     pub(super) fn adopt_options(&mut self, syn: &Segment) {
         self.mss = self.mss.min(syn.mss.unwrap_or(MSS_DEFAULT)).max(MSS_MIN);
         self.scale = syn.scale.unwrap_or(0);
+        self.permits_sack = syn.permits_sack;
         self.window_max = syn.window.into();
         self.edge = self.base + u32::from(syn.window);
         self.updated_by = (syn.seq, self.unacknowledged);

@@ -19,8 +19,8 @@
 //! direction, or reset the flow, and the other end sees the same.
 //!
 //! # Limits
-//! Selective acknowledgements and time stamps are not negotiated: packets to a container on the same host are lost only when
-//! it is out of memory. Those from it may overtake each other, see [`reorder`]. Urgent data is delivered in line.
+//! Timestamps are not negotiated. The gateway sends selective acknowledgements (see [`reorder`]) but ignores the container's: after a
+//! loss it sends everything again from the first unacknowledged byte. Urgent data is delivered in line.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -333,6 +333,16 @@ impl Machine {
         }
     }
 
+    /// Tells the container that data is missing before segments that the caller has queued.
+    pub fn report_gap(&mut self) {
+        self.upload.report_gap(1);
+    }
+
+    /// Whether acknowledgements may carry SACK blocks.
+    pub fn permits_sack(&self) -> bool {
+        self.download.permits_sack
+    }
+
     /// Notes evidence of the remote end that the container waits for.
     pub fn peer_responded(&mut self) {
         if let Some(is_probed) = self.peer_liveness.end() {
@@ -417,6 +427,7 @@ impl Machine {
             (syn.flags, syn.ack) = (SYN, Seq(0));
         }
         syn.scale = self.upload.scales().then_some(SCALE);
+        syn.permits_sack = self.state == TcpState::SynSent || self.download.permits_sack;
         self.upload.ack_sent();
         self.download.advance(1, now);
         Action::Write(syn)

@@ -1,18 +1,19 @@
-//! Segments that have overtaken others on their way from a container.
+//! Segments from a container that have arrived after a gap.
 //!
-//! A container's kernel may send for one connection from two processors, and a veth pair has a queue for each of them. The
-//! earlier segments follow within microseconds. A sender without selective acknowledgements would take the usual answer, a
-//! duplicate acknowledgement, for a loss, and send everything after the gap again.
+//! The missing segments may only be late: a container's kernel can send for one connection from two CPUs, and a veth pair has a
+//! queue for each of them. They then follow within microseconds, and reporting the gap would cause needless retransmissions. So a
+//! gap is reported only after a millisecond. By then the segments have been dropped, usually by a rate limit or an impairment, and
+//! selective acknowledgements let the container retransmit just these, without waiting for its retransmission timeout.
 
 use std::time::{Duration, Instant};
 
-use super::segment::{RST, SYN, Segment, Seq};
+use super::segment::{RST, SYN, SackBlocks, Segment, Seq};
 
 /// Most memory for the segments of a flow, bytes: as much as its window allows.
 const BYTES_MAX: usize = 1 << 20;
 
 /// Most segments of a flow. A container may send them as short as it likes.
-const SEGMENTS_MAX: usize = 64;
+const SEGMENTS_MAX: usize = 256;
 
 /// Approximate memory of a segment besides its payload.
 const SEGMENT_BYTES: usize = 128;
@@ -23,10 +24,13 @@ const TIMEOUT: Duration = Duration::from_millis(1);
 /// Segments that wait for earlier ones.
 #[derive(Debug, Default)]
 pub struct ReorderQueue {
+    /// In the order of their arrival.
     segments: Vec<QueuedSegment>,
     bytes: usize,
     /// Time of the first segment after the gap.
     since: Option<Instant>,
+    /// Whether the sender has been told about the gap.
+    is_reported: bool,
 }
 
 /// A segment that has come too early, or a frame that stands for several.
@@ -59,14 +63,54 @@ impl ReorderQueue {
             self.bytes += bytes;
         }
         let since = *self.since.get_or_insert(now);
-        now.saturating_duration_since(since) < TIMEOUT
+        self.is_reported |= now.saturating_duration_since(since) >= TIMEOUT;
+        !self.is_reported
+    }
+
+    /// Time at which the gap has to be reported even if no further segment arrives.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.since.filter(|_| !self.is_reported).map(|since| since + TIMEOUT)
+    }
+
+    /// Returns whether the deadline has passed, in which case the caller has to report the gap.
+    pub fn expire(&mut self, now: Instant) -> bool {
+        let is_due = self.deadline().is_some_and(|deadline| deadline <= now);
+        self.is_reported |= is_due;
+        is_due
+    }
+
+    /// The contiguous ranges that are queued, the most recently extended one first. Empty until the gap is reported.
+    pub fn sack_blocks(&self, expected: Seq) -> SackBlocks {
+        let mut blocks = SackBlocks::default();
+        if !self.is_reported {
+            return blocks;
+        }
+        let range = |queued: &QueuedSegment| {
+            let start = queued.segment.seq.since(expected);
+            (start, start + queued.segment.units(queued.payload.len()))
+        };
+        let mut ranges: Vec<(u32, u32)> = self.segments.iter().map(range).collect();
+        ranges.sort_unstable();
+        ranges.dedup_by(|next, merged| {
+            let touches = next.0 <= merged.1;
+            if touches {
+                merged.1 = merged.1.max(next.1);
+            }
+            touches
+        });
+        for (start, _) in self.segments.iter().rev().map(range) {
+            let (first, end) = ranges[ranges.partition_point(|(first, _)| *first <= start) - 1];
+            blocks.add((expected + first, expected + end));
+        }
+        blocks
     }
 
     pub fn next(&mut self, expected: Seq) -> Option<QueuedSegment> {
         let at = self.segments.iter().position(|queued| !queued.segment.seq.is_after(expected))?;
-        let queued = self.segments.swap_remove(at);
+        let queued = self.segments.remove(at);
         self.bytes -= queued.payload.len() + SEGMENT_BYTES;
         self.since = self.since.filter(|_| !self.segments.is_empty());
+        self.is_reported &= !self.segments.is_empty();
         Some(queued)
     }
 
@@ -107,6 +151,28 @@ mod tests {
         assert!(queue.keep(&segment(20, 0), &[0; 10], 1, Seq(10), now));
         assert!(!queue.keep(&segment(30, 0), &[0; 10], 1, Seq(10), now + TIMEOUT));
         assert_eq!(queue.segments.len(), 2);
+    }
+
+    #[test]
+    fn a_gap_at_the_end_of_a_burst_is_reported_by_the_timer() {
+        let mut queue = ReorderQueue::default();
+        let (now, expected) = (Instant::now(), Seq(u32::MAX - 4));
+        let ranges = |queue: &ReorderQueue| -> Vec<(u32, u32)> {
+            let blocks = queue.sack_blocks(expected);
+            blocks.as_slice().iter().map(|(start, end)| (start.0, end.0)).collect()
+        };
+        for seq in [20, 100, 200, 60, 300, 30, 25] {
+            assert!(queue.keep(&segment(seq, 0), &[0; 10], 1, expected, now));
+        }
+        assert!(!queue.expire(now) && ranges(&queue).is_empty(), "the missing data may only be late");
+        assert_eq!(queue.deadline(), Some(now + TIMEOUT));
+        assert!(queue.expire(now + TIMEOUT) && !queue.expire(now + TIMEOUT));
+        assert_eq!(ranges(&queue), [(20, 40), (300, 310), (60, 70), (200, 210)]);
+        while queue.next(Seq(400)).is_some() {}
+        assert!(
+            queue.keep(&segment(500, 0), &[0; 10], 1, Seq(400), now + TIMEOUT),
+            "the next gap waits again"
+        );
     }
 
     #[test]

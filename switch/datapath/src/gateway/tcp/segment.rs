@@ -19,8 +19,22 @@ pub const ACK: u8 = 16;
 /// Largest window scale (RFC 7323 section 2.3).
 const SCALE_MAX: u8 = 14;
 
-/// Length of the options of a SYN: the largest segment, an empty option, and the window scale.
-const SYN_OPTION_BYTES: usize = 8;
+/// Room for the options of a SYN: the largest segment, the window scale and "SACK permitted", four bytes each with padding.
+const SYN_OPTION_BYTES: usize = 12;
+
+/// Maximum number of blocks in a SACK option (RFC 2018 section 3).
+const SACK_BLOCKS_MAX: usize = 4;
+
+/// Length of a SACK option without its blocks, including padding, and the length of a block.
+const SACK_HEADER_BYTES: usize = 4;
+const SACK_BLOCK_BYTES: usize = 8;
+
+/// Kinds of options.
+const NO_OPERATION: u8 = 1;
+const MSS: u8 = 2;
+const WINDOW_SCALE: u8 = 3;
+const SACK_PERMITTED: u8 = 4;
+const SACK: u8 = 5;
 
 /// Sequence number, compared modulo 2^32 (RFC 9293 section 3.4).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -50,6 +64,32 @@ impl Add<u32> for Seq {
     }
 }
 
+/// Ranges of data that have arrived after a gap, for a selective acknowledgement (SACK, RFC 2018).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SackBlocks {
+    /// The first sequence number of each block, and the one after its last.
+    blocks: [(Seq, Seq); SACK_BLOCKS_MAX],
+    count: u8,
+}
+
+impl SackBlocks {
+    pub fn as_slice(&self) -> &[(Seq, Seq)] {
+        &self.blocks[..self.count.into()]
+    }
+
+    /// Adds a block unless it is there already or there is no room.
+    pub fn add(&mut self, block: (Seq, Seq)) {
+        if usize::from(self.count) < SACK_BLOCKS_MAX && !self.as_slice().contains(&block) {
+            self.blocks[usize::from(self.count)] = block;
+            self.count += 1;
+        }
+    }
+
+    fn option_bytes(&self) -> usize {
+        if self.count == 0 { 0 } else { SACK_HEADER_BYTES + usize::from(self.count) * SACK_BLOCK_BYTES }
+    }
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Segment {
     pub seq: Seq,
@@ -62,6 +102,10 @@ pub struct Segment {
     pub mss: Option<u16>,
     /// Window scale, of a SYN.
     pub scale: Option<u8>,
+    /// Whether the sender of a SYN accepts selective acknowledgements.
+    pub permits_sack: bool,
+    /// Selective acknowledgements to send. Those of a container are not read.
+    pub sack: SackBlocks,
 }
 
 impl Segment {
@@ -83,6 +127,7 @@ impl Segment {
                 TcpOption::EndOfList => break,
                 TcpOption::MaxSegmentSize(bytes) => segment.mss = Some(bytes),
                 TcpOption::WindowScale(scale) => segment.scale = Some(scale.min(SCALE_MAX)),
+                TcpOption::SackPermitted => segment.permits_sack = true,
                 _ => {}
             }
         }
@@ -99,7 +144,7 @@ impl Segment {
     }
 
     pub fn header_bytes(&self) -> usize {
-        TCP_HEADER_BYTES_MIN + if self.has(SYN) { SYN_OPTION_BYTES } else { 0 }
+        TCP_HEADER_BYTES_MIN + if self.has(SYN) { SYN_OPTION_BYTES } else { self.sack.option_bytes() }
     }
 
     /// The reset with which a segment that belongs to no connection is answered; a reset has no answer (RFC 9293 section
@@ -122,13 +167,24 @@ impl Segment {
         header[12] = (header.len() as u8 / 4) << 4;
         header[13] = self.flags;
         header[14..16].copy_from_slice(&self.window.to_be_bytes());
-        if let (true, Some(mss)) = (self.has(SYN), self.mss) {
-            TcpOption::MaxSegmentSize(mss).emit(&mut header[TCP_HEADER_BYTES_MIN..]);
-        }
-        if let (true, Some(scale)) = (self.has(SYN), self.scale) {
-            // After an empty option, which aligns it.
-            header[24] = 1;
-            TcpOption::WindowScale(scale).emit(&mut header[25..]);
+        self.write_options(&mut header[TCP_HEADER_BYTES_MIN..]);
+    }
+
+    /// Writes the options into zeroed memory, in words of four bytes.
+    fn write_options(&self, options: &mut [u8]) {
+        let mut words = options.as_chunks_mut::<4>().0.iter_mut();
+        let mut put = |word| words.next().into_iter().for_each(|place| *place = word);
+        if self.has(SYN) {
+            let mss = self.mss.map(u16::to_be_bytes).map(|[high, low]| [MSS, 4, high, low]);
+            let scale = self.scale.map(|scale| [NO_OPERATION, WINDOW_SCALE, 3, scale]);
+            let sack = self.permits_sack.then_some([NO_OPERATION, NO_OPERATION, SACK_PERMITTED, 2]);
+            [mss, scale, sack].into_iter().flatten().for_each(put);
+        } else if self.sack.count > 0 {
+            put([NO_OPERATION, NO_OPERATION, SACK, self.sack.option_bytes() as u8 - 2]);
+            for (start, end) in self.sack.as_slice() {
+                put(start.0.to_be_bytes());
+                put(end.0.to_be_bytes());
+            }
         }
     }
 }
@@ -188,5 +244,9 @@ pub fn mss(mtu: u32, is_ipv6: bool) -> u16 {
 }
 
 /// Longest frame without payload.
-pub const HEADERS_BYTES_MAX: usize =
-    vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES + 40 + TCP_HEADER_BYTES_MIN + SYN_OPTION_BYTES;
+pub const HEADERS_BYTES_MAX: usize = vnet_hdr::HEADER_BYTES
+    + ethernet::HEADER_BYTES
+    + 40
+    + TCP_HEADER_BYTES_MIN
+    + SACK_HEADER_BYTES
+    + SACK_BLOCKS_MAX * SACK_BLOCK_BYTES;

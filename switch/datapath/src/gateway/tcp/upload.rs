@@ -76,9 +76,7 @@ impl Upload {
             return 0..0;
         }
         if segment.seq.is_after(self.next) {
-            // A receiver answers every segment after a gap.
-            let parts = parts.min(DUPLICATES.into()) as u8;
-            self.duplicates = (self.duplicates + parts).min(DUPLICATES);
+            self.report_gap(parts);
             return 0..0;
         }
         self.owes_ack = true;
@@ -94,6 +92,12 @@ impl Upload {
             self.end_if_complete();
         }
         new
+    }
+
+    /// Schedules a duplicate acknowledgement for each of this many segments after a gap, up to the number that signals a loss.
+    pub(super) fn report_gap(&mut self, parts: usize) {
+        let parts = parts.min(DUPLICATES.into()) as u8;
+        self.duplicates = (self.duplicates + parts).min(DUPLICATES);
     }
 
     /// Notes that new bytes were given to the socket, or are held by the caller.

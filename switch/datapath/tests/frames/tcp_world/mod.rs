@@ -364,6 +364,8 @@ impl World {
 
     /// Writes a frame for the container, which gets its segments one by one.
     fn write(&mut self, segment: &Segment, payload: &[u8]) {
+        // smoltcp 0.12 panics with an overflow when it builds a SACK block near the wraparound of sequence numbers.
+        let segment = &Segment { permits_sack: false, ..*segment };
         let remote = remote(self.plan.is_ipv6);
         let envelope = Envelope {
             gateway: GATEWAY_MAC,

@@ -417,6 +417,7 @@ impl Connection {
             *io.held.entry(self.tuple.port).or_default() += self.reorder.bytes() - before;
         }
         if waits {
+            self.set_timer(key, io);
             return Outcome::Flow(After::Keep);
         }
         let mut outcome = self.take_next(segment, payload, parts, key, io, tx);
@@ -577,6 +578,9 @@ impl Connection {
 
     pub(super) fn expire(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         self.machine.expire(tx.now);
+        if self.reorder.expire(tx.now) {
+            self.machine.report_gap();
+        }
         // What there is to send counts for the container's share.
         io.reschedule(key, EpollFlags::empty());
         After::Keep
@@ -595,7 +599,12 @@ impl Connection {
                     self.set_timer(key, io);
                     return After::Keep;
                 }
-                Action::Write(segment) => io.write_segment(tx, self.tuple.port, &self.addresses, &segment),
+                Action::Write(mut segment) => {
+                    if segment.flags == ACK && self.machine.permits_sack() {
+                        segment.sack = self.reorder.sack_blocks(self.machine.position().0);
+                    }
+                    io.write_segment(tx, self.tuple.port, &self.addresses, &segment);
+                }
                 Action::Copy { segment, offset, bytes } => {
                     self.copy(segment, offset, bytes as usize, io, tx);
                     copies += 1;
@@ -631,7 +640,7 @@ impl Connection {
     }
 
     fn set_timer(&self, key: FlowKey, io: &mut Io) {
-        if let Some(deadline) = self.machine.deadline() {
+        if let Some(deadline) = self.machine.deadline().into_iter().chain(self.reorder.deadline()).min() {
             io.wake_at(key, deadline);
         }
     }
