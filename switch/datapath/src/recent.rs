@@ -34,6 +34,11 @@ impl<K: Copy + Eq + Hash, V: Copy, const HALF_MAX: usize> Recent<K, V, HALF_MAX>
         self.young.get(key).or_else(|| self.old.get(key)).copied()
     }
 
+    pub(crate) fn remove(&mut self, key: &K) {
+        self.young.remove(key);
+        self.old.remove(key);
+    }
+
     pub(crate) fn insert(&mut self, key: K, value: V) {
         if self.young.len() >= HALF_MAX {
             self.old = std::mem::take(&mut self.young);

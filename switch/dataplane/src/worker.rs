@@ -313,7 +313,7 @@ impl Dataplane {
         let on_port_death = Arc::clone(&config.on_port_death);
         let counters = Arc::clone(&self.counters);
         let name_servers = Arc::clone(&self.name_servers);
-        let uplink = Uplink::new(peers, counters, name_servers, config.nat.clone())?;
+        let uplink = Uplink::new(peers, counters, name_servers, Arc::clone(&config.fdb), config.nat.clone())?;
         let impairments = Impairments::new(config.workers.get())?;
         uplink.wake_with(impairments.timer())?;
         let pipeline =

@@ -39,7 +39,7 @@ mod replies;
 mod tunnel;
 
 pub(crate) use delivery::{direct_delivery, link_filter};
-pub(crate) use first_packet::{listener_filter, no_packet_filter, reservation_filter};
+pub(crate) use first_packet::{holding_filter, listener_filter, no_packet_filter, reservation_filter};
 pub use nat::CROSSING;
 pub(crate) use nat::{from_uplink, to_container, to_uplink};
 pub(crate) use tunnel::{Origin, from_tunnel, to_tunnel};

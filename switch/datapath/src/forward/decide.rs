@@ -28,6 +28,8 @@ pub struct Decision<'t> {
     pub charge: Option<Budget>,
     /// Whether the frame belongs to a flow between a container here and a client of another node.
     pub is_carried: bool,
+    /// Change to make in such a frame before it is delivered. It is set when the decision is recorded.
+    pub rewrite: Option<flow::PortRewrite>,
 }
 
 /// A limit on frames from one port or tunnel endpoint.
@@ -53,6 +55,7 @@ pub fn decide<'t>(
         learn: None,
         charge: None,
         is_carried: false,
+        rewrite: None,
     };
     let drop = |entry, reason| Decision { entry, verdict: Verdict::Drop(reason), ..decision };
     let entry = match EntryPoint::find(tables, ingress) {
@@ -96,7 +99,7 @@ pub fn decide<'t>(
         Verdict::Gateway => Some(Budget::Gateway),
     };
     let learn = (source == Source::Unknown).then(|| frame.ethernet().source());
-    Decision { entry: Some(entry), verdict, learn, charge, is_carried }
+    Decision { entry: Some(entry), verdict, learn, charge, is_carried, rewrite: None }
 }
 
 /// Decides about a frame that another node's gateway sends to a container here, for a client that has connected to that node.
@@ -108,7 +111,8 @@ fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Op
     let to = *entry.network.endpoints.get(&ethernet.destination())?;
     let is_carried = is_gateway && tables.vteps.contains(&vtep) && flow::is_of_flow(frame);
     let verdict = give(tables, entry.network, frame, to);
-    let decision = Decision { entry: Some(entry), verdict, learn: None, charge: None, is_carried };
+    let decision =
+        Decision { entry: Some(entry), verdict, learn: None, charge: None, is_carried, rewrite: None };
     is_carried.then_some(Decision { is_carried: matches!(verdict, Verdict::Port(_)), ..decision })
 }
 

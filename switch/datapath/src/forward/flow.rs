@@ -3,21 +3,32 @@
 //! A published port of all nodes is reached on any of them. That node sends the client's packets through a tunnel, and has to get
 //! the answers. [`Flows`] remembers for each flow which tunnel its packets come from.
 //!
+//! # Clients with the same address and port
+//! A client can use one source port for connections to several nodes, as load balancers do. The container could not tell these
+//! apart. So the first flow keeps its port, and this node gives later flows another one, which it rewrites in both directions
+//! ([`PortRewrite`]). The node that accepted the client takes no part in this. Clients of this node's own published ports
+//! compete for the same ports, see [`Fdb::claim_tcp_client`] and [`Fdb::place_udp_client`].
+//!
 //! # Bounds
 //! TCP connections are remembered until they end, or as long as gateways keep idle ones: at most [`OPEN_PER_NODE_MAX`] from each
 //! node, and [`OPEN_MAX`] in all. Other flows, and connections beyond that, are remembered while they are in use and among the
 //! last ones that were.
 
-use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use vswitch_proto::id::Vni;
+use vswitch_proto::wire::checksum::Sum;
+use vswitch_proto::wire::ethernet;
 
+use super::fdb::Fdb;
 use super::ingress::{EntryPoint, Side};
 use super::tables::{Map, Tables};
-use crate::frame::Frame;
+use super::verdict::DropReason;
 use crate::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
+use crate::frame::{Frame, TCP_CHECKSUM_AT, UDP_CHECKSUM_AT};
+use crate::gateway::icmp::Quote;
 use crate::gateway::packet::{Fragment, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 use crate::gateway::tcp::IDLE_MAX;
 use crate::gateway::tcp::segment::{FIN, RST, SYN};
@@ -38,26 +49,47 @@ const OTHERS_TIME: Duration = Duration::from_secs(300);
 /// Time between two removals of connections that were idle for too long.
 const SWEEP_PAUSE: Duration = Duration::from_secs(600);
 
-/// The flows of all networks. Workers hold the lock for one access to a map.
+/// Time for which a connection keeps its port after both FINs, since its last segments may be retransmitted.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// Number of ports that are tried for a flow, including the client's own.
+const PORTS_TRIED: u32 = 8;
+
+/// Position of the checksum in an ICMP message.
+const ICMP_CHECKSUM_AT: u16 = 2;
+
+/// The flows of all networks. Workers hold the lock for a few lookups.
 #[derive(Debug, Default)]
 pub(super) struct Flows(Mutex<FlowTable>);
 
+/// Flows by the addresses and ports that their containers see.
 #[derive(Debug, Default)]
 struct FlowTable {
     open: Map<FlowKey, FlowEntry>,
     /// Number of these from each node; no zeros.
     counts: Map<IpAddr, usize>,
     others: Recent<FlowKey, FlowEntry, OTHERS_MAX>,
+    /// Number of [`ClientClaim`]s for each connection that this node has accepted itself; no zeros.
+    claims: Map<FlowKey, u32>,
     swept_at: Option<Instant>,
 }
 
-/// A flow, with the tunnel endpoint that its packets come from.
 #[derive(Debug, Clone, Copy)]
 struct FlowEntry {
-    vtep: IpAddr,
+    origin: Origin,
     used_at: Instant,
-    /// Whether it was a connection whose end began.
-    has_ended: bool,
+    /// Whether the client and the container have sent a FIN.
+    has_fin: [bool; 2],
+    is_reset: bool,
+}
+
+/// Where the client's packets of a flow come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Origin {
+    /// Tunnel endpoint of the node that has the client's socket; `None` for this node.
+    vtep: Option<IpAddr>,
+    /// The client's port as that node knows it.
+    port: u16,
 }
 
 /// Key of a flow, or of a packet that is sent in fragments.
@@ -73,11 +105,95 @@ struct FlowKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum FlowKeyPart {
     Ports {
-        container: [u8; 2],
-        client: [u8; 2],
+        container: u16,
+        client: u16,
     },
     /// Identification of a packet whose later fragments have no ports.
     Packet(u32),
+}
+
+/// A change of the client's port in a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortRewrite {
+    port: u16,
+    /// Positions in the frame.
+    port_at: u16,
+    checksum_at: u16,
+    is_udp: bool,
+}
+
+impl PortRewrite {
+    /// Rewrites the frame for which it was made. `has_partial_checksum`: the checksum does not cover the port yet.
+    pub fn apply(self, frame: &mut [u8], has_partial_checksum: bool) {
+        let Some(port) = field(frame, self.port_at) else { return };
+        let old_port = u16::from_be_bytes(std::mem::replace(port, self.port.to_be_bytes()));
+        let Some(checksum) = field(frame, self.checksum_at) else { return };
+        let old = u16::from_be_bytes(*checksum);
+        if has_partial_checksum || self.is_udp && old == 0 {
+            return;
+        }
+        // RFC 1624 equation 3.
+        let sum = Sum::default().number(!old).number(!old_port).number(self.port);
+        *checksum = if self.is_udp { sum.checksum_not_zero() } else { sum.checksum() }.to_be_bytes();
+    }
+}
+
+fn field(frame: &mut [u8], at: u16) -> Option<&mut [u8; 2]> {
+    frame.get_mut(usize::from(at)..)?.first_chunk_mut()
+}
+
+/// Keeps the clients of other nodes from using the addresses and ports of a connection, until it is dropped.
+#[derive(Debug)]
+pub struct ClientClaim {
+    fdb: Arc<Fdb>,
+    key: FlowKey,
+}
+
+impl Drop for ClientClaim {
+    fn drop(&mut self) {
+        let mut table = self.fdb.flows().lock();
+        if let Some(count @ 2..) = table.claims.remove(&self.key) {
+            table.claims.insert(self.key, count - 1);
+        }
+    }
+}
+
+impl Fdb {
+    /// Claims a client's address and port for a TCP connection that this node has accepted for one of its containers. `None` if a
+    /// connection through another node uses them.
+    pub fn claim_tcp_client(
+        self: &Arc<Fdb>,
+        vni: Vni,
+        container: SocketAddr,
+        client: SocketAddr,
+        now: Instant,
+    ) -> Option<ClientClaim> {
+        let key = FlowKey::between(vni, PROTOCOL_TCP, container, client);
+        let mut table = self.flows().lock();
+        if table.get(&key, now).is_some_and(|flow| !flow.is_over(now)) {
+            return None;
+        }
+        table.close(&key);
+        table.others.remove(&key);
+        *table.claims.entry(key).or_default() += 1;
+        Some(ClientClaim { fdb: Arc::clone(self), key })
+    }
+
+    /// Notes a datagram that this node has received for one of its containers, and returns the client's port as the container has to
+    /// see it. `None` if no port is free.
+    pub fn place_udp_client(
+        &self,
+        vni: Vni,
+        container: SocketAddr,
+        client: SocketAddr,
+        now: Instant,
+    ) -> Option<u16> {
+        let key = FlowKey::between(vni, PROTOCOL_UDP, container, client);
+        let mut table = self.flows().lock();
+        let (port, flow) = table.place(key, Origin { vtep: None, port: client.port() }, false, now)?;
+        table.note(key.with_client_port(port), flow, 0, false, now);
+        Some(port)
+    }
 }
 
 /// Whether a packet of another node's gateway may pass: it belongs to a flow, or reports an error of one.
@@ -87,28 +203,77 @@ pub(super) fn is_of_flow(frame: &Frame<'_>) -> bool {
 }
 
 impl FlowKey {
-    /// `None` for a packet that belongs to no flow.
-    fn new(vni: Vni, packet: &Packet<'_>, is_answer: bool) -> Option<FlowKey> {
-        if !matches!(packet.protocol, PROTOCOL_TCP | PROTOCOL_UDP) {
-            return None;
-        }
-        let part = match packet.fragment {
-            Some(Fragment { id, offset: 1.., .. }) => FlowKeyPart::Packet(id),
-            _ => {
-                let &[a, b, c, d] = packet.transport.first_chunk()?;
-                let source = [a, b];
-                let destination = [c, d];
-                if is_answer {
-                    FlowKeyPart::Ports { container: source, client: destination }
-                } else {
-                    FlowKeyPart::Ports { container: destination, client: source }
-                }
+    fn between(vni: Vni, protocol: u8, container: SocketAddr, client: SocketAddr) -> FlowKey {
+        let part = FlowKeyPart::Ports { container: container.port(), client: client.port() };
+        FlowKey { vni, protocol, container: container.ip(), client: client.ip(), part }
+    }
+
+    fn with_client_port(self, client: u16) -> FlowKey {
+        match self.part {
+            FlowKeyPart::Ports { container, .. } => {
+                FlowKey { part: FlowKeyPart::Ports { container, client }, ..self }
             }
+            FlowKeyPart::Packet(_) => self,
+        }
+    }
+}
+
+/// A packet of a flow, or an ICMP error about one.
+struct FlowPacket {
+    key: FlowKey,
+    /// The flags of a TCP segment; otherwise 0.
+    flags: u8,
+    /// The client's port and where it is. `None` for a later fragment.
+    client_port: Option<PortRewrite>,
+    fragment: Option<Fragment>,
+    is_error: bool,
+}
+
+impl FlowPacket {
+    /// `is_answer`: the container sent the frame. `None` for a frame that belongs to no flow.
+    fn parse(vni: Vni, frame: &Frame<'_>, is_answer: bool) -> Option<FlowPacket> {
+        let packet = Packet::parse(frame)?;
+        let quote = Quote::parse(&packet);
+        // An error quotes a packet of the opposite direction.
+        let (protocol, [source, destination], transport, client_is_source) = match quote {
+            Some(quote) => {
+                (quote.protocol, [quote.source.ip(), quote.destination.ip()], quote.transport, is_answer)
+            }
+            None => (packet.protocol, [packet.source, packet.destination], packet.transport, !is_answer),
         };
-        let source = packet.source;
-        let destination = packet.destination;
-        let (container, client) = if is_answer { (source, destination) } else { (destination, source) };
-        Some(FlowKey { vni, protocol: packet.protocol, container, client, part })
+        let checksum_offset = match protocol {
+            _ if quote.is_some() => ICMP_CHECKSUM_AT,
+            PROTOCOL_TCP => TCP_CHECKSUM_AT,
+            PROTOCOL_UDP => UDP_CHECKSUM_AT,
+            _ => return None,
+        };
+        let (client, container) =
+            if client_is_source { (source, destination) } else { (destination, source) };
+        let key = |part| FlowKey { vni, protocol, container, client, part };
+        let (fragment, is_error) = (packet.fragment, quote.is_some());
+        if let Some(Fragment { id, offset: 1.., .. }) = fragment {
+            let key = key(FlowKeyPart::Packet(id));
+            return Some(FlowPacket { key, flags: 0, client_port: None, fragment, is_error });
+        }
+        let ports = transport.first_chunk::<4>()?;
+        let port_at = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
+        let client_at = if client_is_source { 0 } else { 2 };
+        // Both transport messages end where the packet ends.
+        let end = ethernet::HEADER_BYTES + packet.bytes.len();
+        let client_port = PortRewrite {
+            port: port_at(client_at),
+            port_at: u16::try_from(end - transport.len() + client_at).ok()?,
+            checksum_at: u16::try_from(end - packet.transport.len() + usize::from(checksum_offset)).ok()?,
+            is_udp: packet.protocol == PROTOCOL_UDP,
+        };
+        let key = key(FlowKeyPart::Ports { container: port_at(2 - client_at), client: client_port.port });
+        let flags = transport.get(13).copied().filter(|_| packet.protocol == PROTOCOL_TCP).unwrap_or(0);
+        Some(FlowPacket { key, flags, client_port: Some(client_port), fragment, is_error })
+    }
+
+    /// The rewrite that gives the client this port. `None` if the packet has it already.
+    fn rewrite_to(&self, port: u16) -> Option<PortRewrite> {
+        self.client_port.filter(|present| present.port != port).map(|present| PortRewrite { port, ..present })
     }
 }
 
@@ -119,32 +284,27 @@ impl Flows {
 
     /// Tunnel endpoint of the node whose client a container answers. `None` if no other node has one.
     pub(super) fn find(&self, vni: Vni, frame: &Frame<'_>, now: Instant) -> Option<IpAddr> {
-        let key = FlowKey::new(vni, &Packet::parse(frame)?, true)?;
-        let table = self.lock();
-        let is_used = |flow: &FlowEntry, time| now.saturating_duration_since(flow.used_at) < time;
-        let open = table.open.get(&key).copied().filter(|flow| is_used(flow, IDLE_MAX));
-        let flow = open.or_else(|| table.others.peek(&key).filter(|flow| is_used(flow, OTHERS_TIME)))?;
-        Some(flow.vtep)
+        let packet = FlowPacket::parse(vni, frame, true)?;
+        self.lock().get(&packet.key, now)?.origin.vtep
     }
 
-    /// Notes a packet of a client that `entry` has brought, or a container's answer to one through the tunnel `to`.
-    pub(super) fn follow(&self, entry: &EntryPoint<'_>, to: Option<IpAddr>, frame: &Frame<'_>, now: Instant) {
-        let (vtep, is_answer) = match (entry.side, to) {
-            (Side::Tunnel(from), _) => (from, false),
-            (Side::Port(..), Some(to)) => (to, true),
-            (Side::Port(..), None) => return,
-        };
-        let Some(packet) = Packet::parse(frame) else { return };
-        let Some(key) = FlowKey::new(entry.vni, &packet, is_answer) else { return };
+    /// Notes a client's packet from a tunnel, or a container's answer to one. Returns how to rewrite the client's port, if at all.
+    ///
+    /// # Errors
+    /// When a new flow finds no free port.
+    pub(super) fn follow(
+        &self,
+        entry: &EntryPoint<'_>,
+        frame: &Frame<'_>,
+        now: Instant,
+    ) -> Result<Option<PortRewrite>, DropReason> {
+        let packet = FlowPacket::parse(entry.vni, frame, entry.port().is_some());
         // Answers to a container of the same network do not need the gateway.
-        if entry.network.neighbors.contains_key(&key.client) {
-            return;
-        }
-        let flags = packet.transport.get(13).copied().filter(|_| packet.protocol == PROTOCOL_TCP);
-        let mut table = self.lock();
-        table.note(key, vtep, flags, now);
-        if let Some(Fragment { id, offset: 0, .. }) = packet.fragment.filter(|_| is_answer) {
-            table.others.insert(FlowKey { part: FlowKeyPart::Packet(id), ..key }, FlowEntry::new(vtep, now));
+        let packet = packet.filter(|packet| !entry.network.neighbors.contains_key(&packet.key.client));
+        match (packet, entry.side) {
+            (None, _) => Ok(None),
+            (Some(packet), Side::Tunnel(vtep)) => self.lock().follow_client(&packet, vtep, now),
+            (Some(packet), Side::Port(..)) => Ok(self.lock().follow_answer(&packet, now)),
         }
     }
 
@@ -159,45 +319,121 @@ impl Flows {
     }
 
     pub(super) fn forget_stale(&self, tables: &Tables) {
-        self.lock()
-            .retain(|key, flow| tables.networks.contains_key(&key.vni) && tables.vteps.contains(&flow.vtep));
+        let is_node = |flow: &FlowEntry| flow.origin.vtep.is_some_and(|vtep| tables.vteps.contains(&vtep));
+        self.lock().retain(|key, flow| tables.networks.contains_key(&key.vni) && is_node(flow));
     }
 }
 
 impl FlowEntry {
-    fn new(vtep: IpAddr, now: Instant) -> FlowEntry {
-        FlowEntry { vtep, used_at: now, has_ended: false }
+    fn new(origin: Origin, now: Instant) -> FlowEntry {
+        FlowEntry { origin, used_at: now, has_fin: [false; 2], is_reset: false }
+    }
+
+    /// Whether it is a connection that was reset, or closed in at least one direction.
+    fn is_ending(&self) -> bool {
+        self.is_reset || self.has_fin.contains(&true)
+    }
+
+    /// Whether another flow may have its port.
+    fn is_over(&self, now: Instant) -> bool {
+        self.is_reset || self.has_fin == [true; 2] && now.saturating_duration_since(self.used_at) >= LINGER
+    }
+}
+
+impl Origin {
+    /// The ports that the container may see for this client, in order of preference. Alternatives are in the dynamic range (RFC
+    /// 6335), and differ between nodes.
+    fn ports(self) -> impl Iterator<Item = u16> + Clone {
+        /// Fibonacci hashing.
+        const FACTOR: u32 = 0x9e37_79b9;
+        const DYNAMIC_PORTS: u16 = 0xc000;
+        let node = match self.vtep {
+            Some(IpAddr::V4(ip)) => ip.to_bits(),
+            Some(IpAddr::V6(ip)) => ip.to_bits() as u32,
+            None => 0,
+        };
+        let seed = (node.wrapping_mul(FACTOR) ^ u32::from(self.port)).wrapping_mul(PORTS_TRIED);
+        let other = move |index| DYNAMIC_PORTS | (seed.wrapping_add(index).wrapping_mul(FACTOR) >> 18) as u16;
+        std::iter::once(self.port).chain((1..PORTS_TRIED).map(other))
     }
 }
 
 impl FlowTable {
-    /// Notes a packet of a flow. `flags` are those of TCP.
-    fn note(&mut self, key: FlowKey, vtep: IpAddr, flags: Option<u8>, now: Instant) {
-        let flow = FlowEntry::new(vtep, now);
-        let Some(flags) = flags else { return self.others.insert(key, flow) };
-        if flags & (FIN | RST) != 0 {
-            self.close(&key);
-            return self.others.insert(key, FlowEntry { has_ended: true, ..flow });
-        }
-        if let Some(known) = self.open.get_mut(&key)
-            && known.vtep == vtep
+    /// The flow with this key, unless it has been idle for too long.
+    fn get(&self, key: &FlowKey, now: Instant) -> Option<FlowEntry> {
+        let is_used = |flow: &FlowEntry, time| now.saturating_duration_since(flow.used_at) < time;
+        let open = self.open.get(key).copied().filter(|flow| is_used(flow, IDLE_MAX));
+        open.or_else(|| self.others.peek(key).filter(|flow| is_used(flow, OTHERS_TIME)))
+    }
+
+    /// Finds the flow of a client's packet or makes a new one, and returns it with the client's port as the container sees it.
+    fn place(&self, key: FlowKey, origin: Origin, is_syn: bool, now: Instant) -> Option<(u16, FlowEntry)> {
+        let mut places = origin.ports().map(|port| (port, self.get(&key.with_client_port(port), now)));
+        let known =
+            places.clone().find_map(|(port, flow)| Some((port, flow.filter(|flow| flow.origin == origin)?)));
+        if let Some((port, flow)) = known
+            && !(is_syn && flow.is_ending())
         {
-            known.used_at = now;
+            return Some((port, flow));
+        }
+        let (port, _) = places.find(|(port, flow)| {
+            flow.is_none_or(|flow| flow.origin == origin || flow.is_over(now))
+                && !self.claims.contains_key(&key.with_client_port(*port))
+        })?;
+        Some((port, FlowEntry::new(origin, now)))
+    }
+
+    fn follow_client(
+        &mut self,
+        packet: &FlowPacket,
+        vtep: IpAddr,
+        now: Instant,
+    ) -> Result<Option<PortRewrite>, DropReason> {
+        let Some(PortRewrite { port, .. }) = packet.client_port else { return Ok(None) };
+        let origin = Origin { vtep: Some(vtep), port };
+        let placed = self.place(packet.key, origin, packet.flags & SYN != 0, now);
+        let (seen, flow) = placed.ok_or(DropReason::EgressFlows)?;
+        if !packet.is_error {
+            self.note(packet.key.with_client_port(seen), flow, packet.flags, false, now);
+        }
+        Ok(packet.rewrite_to(seen))
+    }
+
+    fn follow_answer(&mut self, packet: &FlowPacket, now: Instant) -> Option<PortRewrite> {
+        let flow = self.get(&packet.key, now).filter(|_| packet.client_port.is_some())?;
+        if !packet.is_error {
+            self.note(packet.key, flow, packet.flags, true, now);
+        }
+        if let Some(Fragment { id, .. }) = packet.fragment {
+            let key = FlowKey { part: FlowKeyPart::Packet(id), ..packet.key };
+            self.others.insert(key, FlowEntry::new(flow.origin, now));
+        }
+        packet.rewrite_to(flow.origin.port)
+    }
+
+    /// Stores a flow after one of its packets. `flags` are those of TCP.
+    fn note(&mut self, key: FlowKey, mut flow: FlowEntry, flags: u8, is_answer: bool, now: Instant) {
+        flow.used_at = now;
+        flow.has_fin[usize::from(is_answer)] |= flags & FIN != 0;
+        flow.is_reset |= flags & RST != 0;
+        let is_open = key.protocol == PROTOCOL_TCP && !flow.is_ending();
+        if let Some(known) = self.open.get_mut(&key).filter(|known| is_open && known.origin == flow.origin) {
+            *known = flow;
             return;
         }
-        let has_ended = flags & SYN == 0 && self.others.peek(&key).is_some_and(|known| known.has_ended);
-        if has_ended || !self.open(key, flow) {
-            self.others.insert(key, FlowEntry { has_ended, ..flow });
+        self.close(&key);
+        if !(is_open && self.open(key, flow)) {
+            self.others.insert(key, flow);
         }
     }
 
-    /// Adds a connection, if there is room. Its client may have come by another node before.
+    /// Adds a connection, if there is room.
     fn open(&mut self, key: FlowKey, flow: FlowEntry) -> bool {
-        self.close(&key);
-        let count = self.counts.get(&flow.vtep).copied().unwrap_or(0);
+        let Some(vtep) = flow.origin.vtep else { return false };
+        let count = self.counts.get(&vtep).copied().unwrap_or(0);
         let has_room = count < OPEN_PER_NODE_MAX && self.open.len() < OPEN_MAX;
         if has_room {
-            self.counts.insert(flow.vtep, count + 1);
+            self.counts.insert(vtep, count + 1);
             self.open.insert(key, flow);
         }
         has_room
@@ -205,7 +441,7 @@ impl FlowTable {
 
     fn close(&mut self, key: &FlowKey) {
         if let Some(flow) = self.open.remove(key) {
-            release(&mut self.counts, flow.vtep);
+            release(&mut self.counts, flow.origin);
         }
     }
 
@@ -214,15 +450,17 @@ impl FlowTable {
         open.retain(|key, flow| {
             let is_kept = is_kept(key, flow);
             if !is_kept {
-                release(counts, flow.vtep);
+                release(counts, flow.origin);
             }
             is_kept
         });
     }
 }
 
-fn release(counts: &mut Map<IpAddr, usize>, vtep: IpAddr) {
-    if let Some(count) = counts.get_mut(&vtep) {
+fn release(counts: &mut Map<IpAddr, usize>, origin: Origin) {
+    if let Some(vtep) = origin.vtep
+        && let Some(count) = counts.get_mut(&vtep)
+    {
         *count -= 1;
         if *count == 0 {
             counts.remove(&vtep);

@@ -88,6 +88,7 @@ mod wire;
 pub use crate::frame::tunneled::Tunnel;
 pub use decide::{Budget, Decision, decide};
 pub use fdb::{Fdb, FdbConfig, FdbStats};
+pub use flow::{ClientClaim, PortRewrite};
 pub use ingress::{EntryPoint, Ingress, Side};
 pub use storm::{ForwardConfig, StormLimit};
 pub use verdict::{DropReason, Verdict};
@@ -127,8 +128,10 @@ impl Forwarder {
             self.fdb.learn(entry.vni, mac, entry.location(), now);
         }
         if let (true, Some(entry)) = (decision.is_carried, &decision.entry) {
-            let to = if let Verdict::Tunnel(vtep) = decision.verdict { Some(vtep) } else { None };
-            self.fdb.flows().follow(entry, to, frame, now);
+            match self.fdb.flows().follow(entry, frame, now) {
+                Ok(rewrite) => decision.rewrite = rewrite,
+                Err(reason) => decision.verdict = Verdict::Drop(reason),
+            }
         }
         self.storm.charge(tables, decision, now);
     }

@@ -17,6 +17,10 @@ use vswitch_proto::wire::{ethernet, vnet_hdr};
 use super::packet::{Envelope, HOPS, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 use crate::forward::DropReason;
 
+mod outbound;
+
+pub use outbound::{ContainerError, Quote, is_error};
+
 /// Largest packet with an error: that of ICMP (RFC 1812 section 4.3.2.3), and that of ICMPv6, which is the smallest MTU of IPv6
 /// (RFC 4443 section 2.4 (c)).
 const ERROR_BYTES_MAX: (usize, usize) = (576, 1280);
@@ -75,8 +79,7 @@ impl Problem {
             Problem::TooBig { mtu } => ((3, 4, mtu.min(0xffff)), (2, 0, mtu)),
             Problem::Expired => ((11, 0, 0), (3, 0, 0)),
             Problem::Relayed { kind, code, rest } => {
-                let is_error = if is_ipv6 { (1..=4).contains(&kind) } else { matches!(kind, 3 | 11 | 12) };
-                return is_error.then_some((kind, code, rest));
+                return is_error(kind, is_ipv6).then_some((kind, code, rest));
             }
         };
         Some(if is_ipv6 { v6 } else { v4 })
@@ -94,9 +97,20 @@ pub fn error(
     problem: Problem,
     room: &mut [u8],
 ) -> Option<usize> {
+    may_be_answered(packet).then(|| write_error(packet, gateway, reporter, problem, room))?
+}
+
+/// Like [`error`], but for a packet from any address.
+fn write_error(
+    packet: &Packet<'_>,
+    gateway: MacAddr,
+    reporter: IpAddr,
+    problem: Problem,
+    room: &mut [u8],
+) -> Option<usize> {
     let is_ipv6 = packet.source.is_ipv6();
     let (kind, code, rest) = problem.message(is_ipv6)?;
-    if !may_be_answered(packet) || reporter.is_ipv6() != is_ipv6 {
+    if reporter.is_ipv6() != is_ipv6 {
         return None;
     }
     let ends = Envelope { gateway, container: packet.mac, source: reporter, destination: packet.source };

@@ -86,6 +86,11 @@ pub fn is_transit(gateway: &Gateway, frame: &Frame<'_>) -> bool {
     let is_question = match headers.protocol {
         PROTOCOL_TCP => false,
         PROTOCOL_UDP => port() == Some(&dns::PORT.to_be_bytes()),
+        // An error can be about a client for which the gateway's address stands in.
+        packet::PROTOCOL_ICMP | packet::PROTOCOL_ICMPV6 => !frame
+            .bytes()
+            .get(headers.transport_at)
+            .is_some_and(|kind| icmp::is_error(*kind, headers.is_ipv6)),
         _ => true,
     };
     // Fragments have to be put together first, which the uplink does.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use vswitch_proto::api::{PortCounter, TrafficCounter};
 use vswitch_proto::id::PortId;
-use vswitch_proto::wire::vnet_hdr::VnetHdr;
+use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 
 use super::output::{RawFrame, TxContext};
 use super::share::Cost;
@@ -14,7 +14,7 @@ use super::uplink::Uplink;
 use crate::counters::PortCell;
 use crate::drop_notes::DropPlace;
 use vswitch_datapath::forward::{
-    Decision, DropReason, EntryPoint, Forwarder, Ingress, Verdict, flood, neighbor,
+    Decision, DropReason, EntryPoint, Forwarder, Ingress, PortRewrite, Verdict, flood, neighbor,
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
@@ -89,7 +89,10 @@ impl<'a> Delivery<'a> {
 
     /// Does what was decided about a frame and returns what that took.
     pub(super) fn execute(&mut self, decision: &Decision<'_>, inbound: &Inbound<'_>) -> Cost {
-        let &Decision { entry, verdict, .. } = decision;
+        let &Decision { entry, verdict, rewrite, .. } = decision;
+        if let Some(rewrite) = rewrite {
+            return self.execute_rewritten(decision, inbound, rewrite);
+        }
         let frame = inbound.frame;
         let tx = self.tx;
         match verdict {
@@ -124,6 +127,39 @@ impl<'a> Delivery<'a> {
         }
     }
 
+    /// Executes a decision on a copy of the frame in which the client has another port.
+    #[cold]
+    fn execute_rewritten(
+        &mut self,
+        decision: &Decision<'_>,
+        inbound: &Inbound<'_>,
+        rewrite: PortRewrite,
+    ) -> Cost {
+        let vnet = match (inbound.form, decision.verdict) {
+            (Form::Bare(vnet), Verdict::Port(to)) => vnet(self.mtu_of(to)),
+            _ => *inbound.frame.vnet(),
+        };
+        let room = std::mem::take(&mut self.reply);
+        let raw = &mut room[..vnet_hdr::HEADER_BYTES + inbound.frame.bytes().len()];
+        let (header, bytes) = raw.split_at_mut(vnet_hdr::HEADER_BYTES);
+        header.copy_from_slice(&vnet.to_bytes());
+        bytes.copy_from_slice(inbound.frame.bytes());
+        rewrite.apply(bytes, vnet.needs_csum());
+        let cost = match Frame::parse(raw) {
+            Ok(frame) => {
+                let copy = Inbound { frame: &frame, form: Form::Raw(RawFrame::Scratch(raw)), ..*inbound };
+                self.execute(&Decision { rewrite: None, ..*decision }, &copy)
+            }
+            Err(error) => self.drop(inbound, error.into()),
+        };
+        self.reply = room;
+        cost
+    }
+
+    fn mtu_of(&self, port: PortId) -> usize {
+        self.tx.tables.ports.get(&port).map_or(usize::MAX, |port| port.mtu as usize)
+    }
+
     /// Returns what it took to give a packet to the uplink, and counts it if it was dropped there. `None`: its network is
     /// unknown.
     fn leave(&self, inbound: &Inbound<'_>, taken: Option<Result<Cost, DropReason>>) -> Cost {
@@ -139,8 +175,7 @@ impl<'a> Delivery<'a> {
         match inbound.form {
             Form::Raw(raw) => self.tx.output.emit_raw(to, raw),
             Form::Bare(vnet) => {
-                let mtu = self.tx.tables.ports.get(&to).map_or(usize::MAX, |port| port.mtu as usize);
-                let header = vnet(mtu).to_bytes();
+                let header = vnet(self.mtu_of(to)).to_bytes();
                 self.tx.output.emit(to, &[IoSlice::new(&header), IoSlice::new(inbound.frame.bytes())])
             }
         }

@@ -148,7 +148,7 @@ impl TunnelInput<'_> {
         }
         let decision = self.delivery.decide(frame, Ingress::Tunnel(tunnel));
         match decision.verdict {
-            Verdict::Port(to) => {
+            Verdict::Port(to) if decision.rewrite.is_none() => {
                 if self.coalescer.open() == GROUPS_MAX {
                     self.end(0);
                 }

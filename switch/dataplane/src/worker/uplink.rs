@@ -30,14 +30,15 @@ use super::share::Cost;
 use crate::counters::{Cells, Counters};
 use crate::underlay::SOURCE_PORTS;
 use vswitch_datapath::forward::tables::Map;
-use vswitch_datapath::forward::{DropReason, EntryPoint};
+use vswitch_datapath::forward::{ClientClaim, DropReason, EntryPoint, Fdb};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_datapath::frame::{self, Frame};
 use vswitch_datapath::gateway::egress;
 use vswitch_datapath::gateway::fragments::Reassembler;
-use vswitch_datapath::gateway::icmp::{IcmpRateLimit, Problem};
+use vswitch_datapath::gateway::icmp::{ContainerError, IcmpRateLimit, Problem};
 use vswitch_datapath::gateway::packet::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 use vswitch_fastpath::nat::Nat;
+use vswitch_sys::ip::PacketSender;
 use vswitch_sys::limits;
 use vswitch_sys::ring::SharedFd;
 use vswitch_sys::tcp::LocalPorts;
@@ -47,6 +48,7 @@ use flow::Flow;
 use hairpin::HairpinTable;
 use mappings::Mappings;
 use published_tcp::AcceptedConnection;
+use published_tcp::screening::{self, Screener};
 use scheduler::FlowScheduler;
 use translated_tcp::{CheckedRules, HalfOpen, Translator, UnfitFlow};
 use udp::{ReceiveBuffer, SendBatch};
@@ -193,6 +195,13 @@ pub(super) struct Io {
     counters: Arc<Counters>,
     names: names::Resolver,
     hairpins: Arc<HairpinTable>,
+    /// The forwarding database, which knows the clients that other nodes serve.
+    fdb: Arc<Fdb>,
+    /// `None` until a TCP port is published, and without the privileges for it.
+    screener: Option<Screener>,
+    /// Whether SYNs may wait for the screener.
+    has_held_syns: bool,
+    raw_sender: Option<PacketSender>,
     /// Ports of this host for connections of containers.
     ports: LocalPorts,
     /// Connections that the kernel translates, until there is a translator.
@@ -260,6 +269,8 @@ pub(super) struct Uplink {
     keys: Map<FlowTuple, FlowKey>,
     /// Number of flows of each container.
     counts: Map<PortId, u32>,
+    /// Claims of the connections whose containers may also have clients of other nodes.
+    claims: Map<FlowTuple, ClientClaim>,
     mappings: Mappings,
     fragments: Reassembler,
     flows_max: usize,
@@ -278,6 +289,7 @@ impl Uplink {
         peers: PeerWorkers,
         counters: Arc<Counters>,
         name_servers: NameServers,
+        fdb: Arc<Fdb>,
         nat: Option<Nat>,
     ) -> io::Result<Uplink> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
@@ -307,6 +319,10 @@ impl Uplink {
             counters,
             names: names::Resolver::new(name_servers),
             hairpins: Arc::clone(&peers.hairpins),
+            fdb,
+            screener: None,
+            has_held_syns: false,
+            raw_sender: None,
             ports: LocalPorts::read(SOURCE_PORTS.start),
             nat,
             translator: None,
@@ -317,6 +333,7 @@ impl Uplink {
             flows: SlotMap::with_key(),
             keys: Map::default(),
             counts: Map::default(),
+            claims: Map::default(),
             mappings: Mappings::default(),
             fragments: Reassembler::default(),
             flows_max,
@@ -409,7 +426,10 @@ impl Uplink {
             PROTOCOL_UDP if entry.port().is_none() => udp::take(self, tx, entry, side, packet),
             PROTOCOL_UDP => names::take(self, tx, entry, side, packet)
                 .unwrap_or_else(|| udp::take(self, tx, entry, side, packet)),
-            PROTOCOL_ICMP | PROTOCOL_ICMPV6 => echo::take(self, tx, entry, side, packet),
+            PROTOCOL_ICMP | PROTOCOL_ICMPV6 => match ContainerError::parse(packet) {
+                Some(error) => icmp_errors::take(self, tx, entry, side.port, &error),
+                None => echo::take(self, tx, entry, side, packet),
+            },
             _ => Err(DropReason::EgressInvalid),
         };
         if let Err(reason) = passed {
@@ -457,7 +477,10 @@ impl Uplink {
         if self.io.has_clients {
             self.io.has_clients = translated_tcp::clients::serve(self, tx, round);
         }
-        let may_be_more = may_be_more || self.io.has_clients;
+        if self.io.has_held_syns {
+            self.io.has_held_syns = screening::serve(self, tx, round);
+        }
+        let may_be_more = may_be_more || self.io.has_clients || self.io.has_held_syns;
         if self.serve_ready(tx, round) == Readiness::Ready || may_be_more {
             Readiness::Ready
         } else {
@@ -533,6 +556,7 @@ impl Uplink {
             match event.data() {
                 TIMER => self.io.scheduler.timer_fired(),
                 FIRST_PACKETS => self.io.has_clients = true,
+                HELD_SYNS => self.io.has_held_syns = true,
                 data => self.io.scheduler.schedule(KeyData::from_ffi(data).into(), event.events()),
             }
         }
@@ -607,6 +631,7 @@ impl Uplink {
             _ => {}
         }
         self.keys.remove(&tuple);
+        self.claims.remove(&tuple);
         self.io.names.forget(key, &flow);
         if let Some(count) = self.counts.get_mut(&tuple.port) {
             *count -= 1;
@@ -639,6 +664,7 @@ impl Uplink {
     /// Takes over the flows of a port that an earlier process has left to the kernel.
     pub(super) fn take_over(&mut self, tx: &TxContext<'_>, port: PortId) {
         translated_tcp::take_over(self, port, tx.now);
+        self.claim_taken_over(tx, port);
         udp::take_over(self, tx, port);
     }
 
@@ -706,6 +732,7 @@ impl Uplink {
     }
 }
 
-/// Numbers of the timer, and of the queue of clients' first packets, among the events; no key of a flow has them.
+/// Numbers of the timer, and of the queues of clients' first packets, among the events; no key of a flow has them.
 const TIMER: u64 = 0;
 const FIRST_PACKETS: u64 = 1;
+const HELD_SYNS: u64 = 2;

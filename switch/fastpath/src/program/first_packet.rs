@@ -6,7 +6,8 @@
 //!
 //! First packets are taken only with the seal of [`from_uplink`](super::from_uplink). All others are those of clients whose further packets
 //! would not come to that program, or not with the same ends: clients on this host, on an interface without the program, and those
-//! of a rule of the host's NAT.
+//! of a rule of the host's NAT. A [`holding_filter`] also hands over these unsealed SYNs, so that the worker can find out whether the
+//! container listens before the socket accepts the client.
 
 use vswitch_sys::bpf::Instruction;
 
@@ -16,7 +17,9 @@ use super::{
     function, wire,
 };
 use crate::assembler::{Assembler, Register};
-use crate::first_packets::{INTERFACE_AT, LENGTH_AT, PACKET_AT, PACKET_BYTES_MAX, RECORD_BYTES};
+use crate::first_packets::{
+    Hold, INTERFACE_AT, LENGTH_AT, PACKET_AT, PACKET_BYTES_MAX, RECORD_BYTES, RELEASED_HOPS, UNSEALED,
+};
 
 const CONTEXT: Register = R6;
 const LENGTH: Register = R7;
@@ -40,6 +43,12 @@ const SYN_OR_ACK: i32 = 2 | 16;
 /// Longest segments for which there is room in the queue: those of interfaces with the usual MTU, and with jumbo frames.
 const SEGMENT_BYTES: [i32; 2] = [1500, 9000];
 
+/// Index of the loopback interface in every network namespace.
+const LOOPBACK: i32 = 1;
+
+/// First byte of IPv6 link-local addresses.
+const LINK_LOCAL: i32 = 0xfe;
+
 /// Offsets are counted from the transport or from the IP header on.
 const FROM_IP_HEADER: i32 = 1;
 
@@ -48,6 +57,8 @@ enum FirstPacketLabel {
     /// The code for the next version of IP.
     Next(Version),
     Other,
+    /// The SYN is handed over.
+    Taken(Version),
     /// The segment is longer than this.
     Longer(i32),
     /// The room in the queue is not needed.
@@ -57,9 +68,18 @@ enum FirstPacketLabel {
 
 /// The filter of a listening socket, which gets all packets but first ones.
 pub(crate) fn listener_filter() -> Vec<Instruction> {
+    filter_of_listener(None)
+}
+
+/// The filter of a listening socket that also hands over unsealed SYNs.
+pub(crate) fn holding_filter(hold: Hold) -> Vec<Instruction> {
+    filter_of_listener(Some(hold))
+}
+
+fn filter_of_listener(hold: Option<Hold>) -> Vec<Instruction> {
     let mut code = Assembler::new();
     code.set(CONTEXT, R1);
-    hand_over_first(&mut code);
+    hand_over_first(&mut code, hold);
     code.set(R0, -1);
     code.exit();
     code.finish()
@@ -70,7 +90,7 @@ pub(crate) fn reservation_filter(has_client: bool) -> Vec<Instruction> {
     let mut code = Assembler::new();
     code.set(CONTEXT, R1);
     if has_client {
-        hand_over_first(&mut code);
+        hand_over_first(&mut code, None);
     }
     code.load(U32, LENGTH, CONTEXT, context::LENGTH);
     code.jump_if(LENGTH, Less, TCP_BYTES, FirstPacketLabel::Dropped);
@@ -108,20 +128,20 @@ pub(crate) fn no_packet_filter() -> Vec<Instruction> {
 }
 
 /// Ends the program for the first packet of a client, and goes on with others.
-fn hand_over_first(code: &mut Assembler<FirstPacketLabel>) {
+fn hand_over_first(code: &mut Assembler<FirstPacketLabel>, hold: Option<Hold>) {
     code.load(U32, LENGTH, CONTEXT, context::LENGTH);
     code.jump_if(LENGTH, Less, TCP_BYTES, FirstPacketLabel::Other);
     code.jump_if(LENGTH, Greater, TCP_BYTES_MAX, FirstPacketLabel::Other);
     code.load(U32, PROTOCOL, CONTEXT, context::PROTOCOL);
     for version in [IPV4, IPV6] {
         code.jump_if(PROTOCOL, NotEqual, wire(version.ethertype), FirstPacketLabel::Next(version));
-        hand_over(code, version);
+        hand_over(code, version, hold);
         code.label(FirstPacketLabel::Next(version));
     }
     code.label(FirstPacketLabel::Other);
 }
 
-fn hand_over(code: &mut Assembler<FirstPacketLabel>, version: Version) {
+fn hand_over(code: &mut Assembler<FirstPacketLabel>, version: Version, hold: Option<Hold>) {
     let packet = RECORD + PACKET_AT as i16;
     load_packet(code, version.bytes + 13, FLAGS, |code| code.set(R4, 1));
     code.load(U8, R1, R10, FLAGS);
@@ -138,17 +158,24 @@ fn hand_over(code: &mut Assembler<FirstPacketLabel>, version: Version) {
     let (at, expected) = if version == IPV4 { (0, 0x45) } else { (version.protocol, TCP) };
     code.load(U8, R1, R10, packet + at);
     code.jump_if(R1, NotEqual, expected, FirstPacketLabel::Other);
-    load_seal(code, R10, packet, version);
-    code.load(U32, R2, CONTEXT, context::TC_INDEX);
-    code.jump_if(R1, NotEqual, R2, FirstPacketLabel::Other);
+    code.load(U32, R1, CONTEXT, context::INTERFACE);
+    code.store(U32, R10, RECORD + INTERFACE_AT as i16, R1);
+    if hold != Some(Hold::Local) {
+        load_seal(code, R10, packet, version);
+        code.load(U32, R2, CONTEXT, context::TC_INDEX);
+        code.jump_if(R1, Equal, R2, FirstPacketLabel::Taken(version));
+    }
+    match hold {
+        Some(hold) => select_unsealed(code, version, hold),
+        None => code.jump(FirstPacketLabel::Other),
+    }
 
+    code.label(FirstPacketLabel::Taken(version));
     code.set(R1, CONTEXT);
     code.call(function::GET_SOCKET_COOKIE);
     code.store(U64, R10, RECORD, R0);
     code.add(LENGTH, i32::from(version.bytes));
     code.store(U32, R10, RECORD + LENGTH_AT as i16, LENGTH);
-    code.load(U32, R1, CONTEXT, context::INTERFACE);
-    code.store(U32, R10, RECORD + INTERFACE_AT as i16, R1);
     code.load_map(R1, 0);
     code.set(R2, R10);
     code.add(R2, i32::from(RECORD));
@@ -158,6 +185,24 @@ fn hand_over(code: &mut Assembler<FirstPacketLabel>, version: Version) {
     // The queue is full.
     code.jump_if(R0, NotEqual, 0, FirstPacketLabel::Other);
     code.exit();
+}
+
+/// Leaves an unsealed SYN to the socket unless it has to be held, in which case its record is marked as unsealed.
+fn select_unsealed(code: &mut Assembler<FirstPacketLabel>, version: Version, hold: Hold) {
+    let packet = RECORD + PACKET_AT as i16;
+    if hold != Hold::All {
+        code.load(U32, R1, CONTEXT, context::INTERFACE);
+        code.jump_if(R1, NotEqual, LOOPBACK, FirstPacketLabel::Other);
+    }
+    code.load(U8, R1, R10, packet + version.hops);
+    code.jump_if(R1, Equal, i32::from(RELEASED_HOPS), FirstPacketLabel::Other);
+    if version == IPV6 {
+        // The worker could not tell the socket which link the client is on.
+        code.load(U8, R1, R10, packet + version.source);
+        code.jump_if(R1, Equal, LINK_LOCAL, FirstPacketLabel::Other);
+    }
+    code.set(R1, UNSEALED.cast_signed());
+    code.store(U32, R10, RECORD + INTERFACE_AT as i16, R1);
 }
 
 /// Ends the program for a segment of at most `bytes` bytes.

@@ -89,11 +89,11 @@ pub(super) struct Version {
     pub(super) bytes: i16,
     pub(super) protocol: i16,
     length: i16,
-    source: i16,
+    pub(super) source: i16,
     destination: i16,
     address_bytes: i16,
     icmp: i32,
-    hops: i16,
+    pub(super) hops: i16,
     /// Protocol that follows the header.
     transport: Transport,
 }

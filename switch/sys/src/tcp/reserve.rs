@@ -142,6 +142,17 @@ pub fn set_filter(socket: impl AsFd, program: Option<&Program>) -> io::Result<()
     }
 }
 
+/// Makes a socket drop every packet until the next call of [`set_filter`].
+///
+/// # Errors
+/// Those of setsockopt(2). Newer kernels refuse it for a TCP socket of an ordinary user with EPERM.
+pub fn drop_all_packets(socket: impl AsFd) -> io::Result<()> {
+    let mut keep_nothing =
+        libc::sock_filter { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k: 0 };
+    let program = libc::sock_fprog { len: 1, filter: &raw mut keep_nothing };
+    set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
+}
+
 /// The kernel's number of a socket, which no other one gets.
 ///
 /// # Errors

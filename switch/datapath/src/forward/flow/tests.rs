@@ -4,6 +4,7 @@ use etherparse::{IpFragOffset, IpHeaders, IpNumber, Ipv4Header, PacketBuilder};
 use vswitch_proto::id::PortId;
 
 use super::*;
+use crate::forward::FdbConfig;
 use crate::forward::tables::{Network, Port};
 use crate::forward::tests::instant;
 
@@ -11,7 +12,7 @@ const CONTAINER: [u8; 4] = [10, 0, 0, 1];
 const NODES: [[u8; 4]; 2] = [[10, 8, 0, 2], [10, 8, 0, 3]];
 
 struct World {
-    flows: Flows,
+    fdb: Arc<Fdb>,
     network: Network,
     port: Port,
     now: Instant,
@@ -56,7 +57,12 @@ impl World {
     fn new() -> World {
         let vni = Vni::new(1).unwrap();
         let port = Port { vni, mac: vswitch_proto::id::MacAddr([4; 6]), mtu: 1500, ipv4: None, ipv6: None };
-        World { flows: Flows::default(), network: Network::default(), port, now: instant() }
+        World {
+            fdb: Arc::new(Fdb::new(FdbConfig::default())),
+            network: Network::default(),
+            port,
+            now: instant(),
+        }
     }
 
     fn entry(&self, side: Side<'static>) -> EntryPoint<'_> {
@@ -65,9 +71,30 @@ impl World {
 
     /// A client sends something by a node.
     fn ask(&self, node: usize, number: u32, flags: Option<u8>) {
-        let bytes = packet(ip(client(number), CONTAINER), flags, (number % 60_000) as u16 + 1, false);
-        let entry = self.entry(Side::Tunnel(NODES[node].into()));
-        self.flows.follow(&entry, None, &Frame::complete(&bytes).unwrap(), self.now);
+        self.receive(node, packet(ip(client(number), CONTAINER), flags, (number % 60_000) as u16 + 1, false));
+    }
+
+    /// Returns a frame from a node as the container gets it.
+    fn receive(&self, node: usize, bytes: Vec<u8>) -> Vec<u8> {
+        self.pass(&self.entry(Side::Tunnel(NODES[node].into())), bytes)
+    }
+
+    fn pass(&self, entry: &EntryPoint<'_>, mut bytes: Vec<u8>) -> Vec<u8> {
+        let rewrite = self.flows().follow(entry, &Frame::complete(&bytes).unwrap(), self.now).unwrap();
+        rewrite.inspect(|rewrite| rewrite.apply(&mut bytes, false));
+        bytes
+    }
+
+    fn flows(&self) -> &Flows {
+        self.fdb.flows()
+    }
+
+    /// Sends a packet from the client's port 1000 through a node, and returns the port that the container sees.
+    fn seen_port(&self, node: usize, flags: Option<u8>) -> u16 {
+        let bytes = self.receive(node, packet(ip(client(0), CONTAINER), flags, 1000, false));
+        let port = u16::from_be_bytes([bytes[34], bytes[35]]);
+        assert_eq!(bytes, packet(ip(client(0), CONTAINER), flags, port, false), "the checksum is right");
+        port
     }
 
     /// Number of the node that an answer goes to.
@@ -77,20 +104,24 @@ impl World {
     }
 
     fn send(&self, bytes: &[u8]) -> Option<usize> {
+        self.forward(bytes).map(|(node, _)| node)
+    }
+
+    /// The node that gets a frame of the container, and the frame as that node gets it.
+    fn forward(&self, bytes: &[u8]) -> Option<(usize, Vec<u8>)> {
         let frame = Frame::complete(bytes).unwrap();
-        let vtep = self.flows.find(self.port.vni, &frame, self.now)?;
+        let vtep = self.flows().find(self.port.vni, &frame, self.now)?;
         let entry = EntryPoint {
             vni: self.port.vni,
             network: &self.network,
             side: Side::Port(PortId(1), &self.port),
         };
-        self.flows.follow(&entry, Some(vtep), &frame, self.now);
-        NODES.iter().position(|node| vtep == IpAddr::from(*node))
+        Some((NODES.iter().position(|node| vtep == IpAddr::from(*node))?, self.pass(&entry, bytes.to_vec())))
     }
 
     fn wait(&mut self, time: Duration) {
         self.now += time;
-        self.flows.sweep(self.now);
+        self.flows().sweep(self.now);
     }
 }
 
@@ -107,7 +138,7 @@ fn an_idle_connection_is_remembered_as_long_as_a_gateway_keeps_it() {
     }
     world.wait(IDLE_MAX);
     assert_eq!(world.answer(7, Some(0)), None);
-    assert!(world.flows.lock().open.is_empty() && world.flows.lock().counts.is_empty());
+    assert!(world.flows().lock().open.is_empty() && world.flows().lock().counts.is_empty());
 }
 
 #[test]
@@ -116,19 +147,21 @@ fn ended_connection_frees_its_entry() {
     for (number, flags) in [(1, FIN), (2, RST)] {
         world.ask(0, number, Some(SYN));
         world.ask(0, number, Some(flags));
-        assert!(world.flows.lock().open.is_empty());
+        assert!(world.flows().lock().open.is_empty());
         // What is still on its way arrives, and does not open it again.
         world.ask(0, number, Some(0));
         assert_eq!(world.answer(number, Some(0)), Some(0));
-        assert!(world.flows.lock().open.is_empty());
+        assert!(world.flows().lock().open.is_empty());
     }
     // The container may be the first to end it.
     world.ask(0, 3, Some(SYN));
     assert_eq!(world.answer(3, Some(FIN)), Some(0));
-    assert!(world.flows.lock().open.is_empty());
-    // The same ports may begin another one, by another node.
+    assert!(world.flows().lock().open.is_empty());
+    // Once it is over, the same ports may begin another one, by another node.
+    world.ask(0, 3, Some(FIN));
+    world.wait(LINGER);
     world.ask(1, 3, Some(SYN));
-    assert_eq!(world.flows.lock().open.len(), 1);
+    assert_eq!(world.flows().lock().open.len(), 1);
     world.wait(HOUR);
     assert_eq!([1, 2, 3].map(|number| world.answer(number, Some(0))), [None, None, Some(1)]);
 }
@@ -173,7 +206,7 @@ fn full_node_does_not_evict_connections_of_others() {
     let many = (OPEN_PER_NODE_MAX + 1000) as u32;
     world.ask(1, many, Some(SYN));
     (0..many).for_each(|number| world.ask(0, number, Some(SYN)));
-    let counts = world.flows.lock().counts.clone();
+    let counts = world.flows().lock().counts.clone();
     assert_eq!(NODES.map(|node| counts[&IpAddr::from(node)]), [OPEN_PER_NODE_MAX, 1]);
     assert_eq!([0, many - 1, many].map(|number| world.answer(number, Some(0))), [Some(0), Some(0), Some(1)]);
 }
@@ -187,10 +220,76 @@ fn removed_node_or_network_loses_its_flows() {
         ..Tables::default()
     };
     (0..2).for_each(|node| world.ask(node, node as u32, Some(SYN)));
-    world.flows.forget_stale(&tables(&NODES, 1));
+    world.flows().forget_stale(&tables(&NODES, 1));
     assert_eq!([0, 1].map(|number| world.answer(number, Some(0))), [Some(0), Some(1)]);
-    world.flows.forget_stale(&tables(&NODES[1..], 1));
+    world.flows().forget_stale(&tables(&NODES[1..], 1));
     assert_eq!([0, 1].map(|number| world.answer(number, Some(0))), [None, Some(1)]);
-    world.flows.forget_stale(&tables(&NODES, 2));
+    world.flows().forget_stale(&tables(&NODES, 2));
     assert_eq!(world.answer(1, Some(0)), None);
+}
+
+#[test]
+fn flows_from_one_port_through_two_nodes_stay_apart() {
+    for (first, later) in [(Some(SYN), Some(0)), (None, None)] {
+        let world = World::new();
+        let ports = [0, 1].map(|node| world.seen_port(node, first));
+        assert!(ports[0] == 1000 && ports[1] != 1000, "{ports:?}");
+        for (node, port) in ports.into_iter().enumerate() {
+            let answer = |port| packet(ip(CONTAINER, client(0)), later, port, true);
+            assert_eq!(world.forward(&answer(port)), Some((node, answer(1000))));
+            assert_eq!(world.seen_port(node, later), port);
+        }
+    }
+}
+
+#[test]
+fn a_port_is_free_again_only_when_its_connection_is_over() {
+    let mut world = World::new();
+    world.seen_port(0, Some(SYN));
+    world.seen_port(0, Some(FIN));
+    world.wait(LINGER);
+    let other = world.seen_port(1, Some(SYN));
+    assert_ne!(other, 1000, "a half-closed connection keeps its port");
+    world.seen_port(0, Some(RST));
+    assert_eq!(world.seen_port(1, Some(0)), other, "an open connection keeps the port that it was given");
+    world.seen_port(1, Some(RST));
+    assert_eq!(world.seen_port(1, Some(SYN)), 1000);
+}
+
+#[test]
+fn clients_of_this_node_and_of_others_stay_apart() {
+    let world = World::new();
+    let (container, from) = (SocketAddr::from((CONTAINER, 80)), SocketAddr::from((client(0), 1000)));
+    let claim = || world.fdb.claim_tcp_client(world.port.vni, container, from, world.now);
+    let own = claim().unwrap();
+    assert_ne!(world.seen_port(0, Some(SYN)), 1000);
+    drop(own);
+    assert_eq!(world.seen_port(1, Some(SYN)), 1000);
+    assert!(claim().is_none());
+    world.seen_port(1, Some(RST));
+    assert!(claim().is_some());
+    assert_eq!(world.send(&packet(ip(CONTAINER, client(0)), Some(0), 1000, true)), None, "answers stay here");
+    assert!(world.flows().lock().claims.is_empty());
+
+    assert_eq!(world.seen_port(0, None), 1000);
+    let own = world.fdb.place_udp_client(world.port.vni, container, from, world.now).unwrap();
+    assert_ne!(own, 1000);
+    assert_eq!(world.send(&packet(ip(CONTAINER, client(0)), None, own, true)), None, "answers stay here");
+}
+
+#[test]
+fn an_icmp_error_follows_the_flow_that_it_quotes() {
+    let world = World::new();
+    let ports = [0, 1].map(|node| world.seen_port(node, None));
+    let error = |port| {
+        // Only the ports of the quoted UDP header are read.
+        let mut quoted = packet(ip(client(0), CONTAINER), None, port, false).split_off(14);
+        quoted[26..28].fill(0);
+        let mut bytes = Vec::new();
+        ip(CONTAINER, client(0)).icmpv4_raw(3, 3, [0; 4]).write(&mut bytes, &quoted).unwrap();
+        bytes
+    };
+    for (node, port) in ports.into_iter().enumerate() {
+        assert_eq!(world.forward(&error(port)), Some((node, error(1000))));
+    }
 }

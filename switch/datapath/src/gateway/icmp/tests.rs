@@ -192,3 +192,53 @@ fn errors_are_limited() {
     assert_eq!((0..1000).filter(|_| rate.admit(later)).count(), 10);
     assert_eq!((0..1000).filter(|_| rate.admit(later + Duration::from_secs(9))).count(), 128);
 }
+
+/// A container's ICMP error of this type, code and last header bytes to `to`, about a datagram from 192.0.2.9:4000 to its port 53.
+fn from_container(to: [u8; 4], kind: u8, code: u8, rest: [u8; 4]) -> Vec<u8> {
+    let mut quoted = Vec::new();
+    PacketBuilder::ipv4([192, 0, 2, 9], [172, 17, 0, 2], 64)
+        .udp(4000, 53)
+        .write(&mut quoted, b"data")
+        .unwrap();
+    let mut raw = vec![0; 12];
+    let ip = PacketBuilder::ethernet2(CONTAINER.0, GATEWAY.0).ipv4([172, 17, 0, 2], to, 64);
+    ip.icmpv4_raw(kind, code, rest).write(&mut raw, &quoted).unwrap();
+    raw
+}
+
+fn parse_error(raw: &[u8]) -> Option<ContainerError<'_>> {
+    ContainerError::parse(&Packet::parse(&Frame::parse(raw).ok()?)?)
+}
+
+#[test]
+fn a_container_may_only_report_errors_to_the_sender_of_a_packet() {
+    let problem = |raw: &[u8]| parse_error(raw).map(|error| error.problem);
+    let client = [192, 0, 2, 9];
+    let closed = from_container(client, 3, 3, [7; 4]);
+    assert_eq!(problem(&closed), Some(Problem::Relayed { kind: 3, code: 3, rest: 0 }));
+    assert_eq!(problem(&from_container(client, 3, 4, [0, 0, 0, 68])), Some(Problem::TooBig { mtu: 576 }));
+    assert_eq!(problem(&from_container([192, 0, 2, 10], 3, 3, [0; 4])), None, "another receiver");
+    for kind in [0, 4, 5, 8, 12] {
+        assert_eq!(problem(&from_container(client, kind, 0, [0; 4])), None, "type {kind}");
+    }
+    let mut damaged = closed.clone();
+    *damaged.last_mut().unwrap() ^= 1;
+    assert_eq!(problem(&damaged), None);
+    assert!((0..closed.len()).all(|length| problem(&closed[..length]).is_none()));
+}
+
+#[test]
+fn an_error_for_a_client_with_the_other_ip_version_is_port_unreachable() {
+    let raw = from_container([192, 0, 2, 9], 3, 13, [0; 4]);
+    let (host, client) = ("[2001:db8::1]:5353".parse().unwrap(), "[2001:db8::9]:4001".parse().unwrap());
+    let mut room = [0; ROOM_BYTES];
+    let packet = parse_error(&raw).unwrap().translate(host, client, &mut room).unwrap();
+    let ip = Ipv6Repr::parse(&Ipv6Packet::new_checked(packet).unwrap()).unwrap();
+    assert_eq!([ip.src_addr, ip.dst_addr].map(IpAddr::V6), [host.ip(), client.ip()]);
+    let message = Icmpv6Packet::new_checked(&packet[40..]).unwrap();
+    let message = Icmpv6Repr::parse(&ip.src_addr, &ip.dst_addr, &message, &ChecksumCapabilities::default());
+    let Ok(Icmpv6Repr::DstUnreachable { reason, header, data }) = message else { panic!("{message:?}") };
+    assert_eq!(reason, Icmpv6DstUnreachable::PortUnreachable);
+    assert_eq!((header.src_addr, header.dst_addr), (ip.dst_addr, ip.src_addr));
+    assert_eq!(data[..4], [4001_u16, 5353].map(u16::to_be_bytes).concat());
+}

@@ -174,6 +174,14 @@ impl Machine {
         self.download.limit(outstanding_max);
     }
 
+    /// Lowers the size of segments to the container, and retransmits those that were too large (RFC 1191).
+    pub fn lower_mss(&mut self, mss: u16) {
+        if self.state == TcpState::Established && mss < self.download.mss {
+            self.download.mss = mss;
+            self.download.repeat();
+        }
+    }
+
     /// Notes that the host's socket is connected.
     pub fn connected(&mut self) {
         if self.state == TcpState::Connecting {

@@ -118,17 +118,17 @@ impl HairpinTable {
         self.guard(HairpinEntry::Socket(socket, client))
     }
 
-    /// The container behind a client of a published TCP port, which was accepted with this socket.
+    /// The container behind a client of a published TCP port. `host` returns the address that the client connects to.
     pub(super) fn client(
         &self,
         tx: &TxContext<'_>,
         client: SocketAddr,
-        accepted: &TcpStream,
+        host: impl FnOnce() -> Option<SocketAddr>,
     ) -> Option<LocalClient> {
         if !tx.tables.outside.is_host(client.ip()) {
             return None;
         }
-        let socket = HairpinSocket::Tcp(client, plain(accepted.local_addr().ok()?));
+        let socket = HairpinSocket::Tcp(client, plain(host()?));
         self.sockets().get(&socket).copied()
     }
 

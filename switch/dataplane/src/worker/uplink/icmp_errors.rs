@@ -1,13 +1,19 @@
-//! ICMP errors to containers, from the gateway itself and from what is beyond it.
+//! ICMP errors to containers, from the gateway itself and from what is beyond it, and ICMP errors from containers to the outside.
 
 use std::io::IoSlice;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
 
 use vswitch_proto::id::PortId;
+use vswitch_sys::ip::PacketSender;
 use vswitch_sys::udp::Failure;
 
-use super::{Io, TxContext};
-use vswitch_datapath::gateway::icmp::{self, IcmpRateLimit, Problem};
+use super::super::share::Cost;
+use super::published_tcp::screening;
+use super::{Flow, FlowTuple, Io, TxContext, Uplink, udp};
+use vswitch_datapath::forward::{DropReason, EntryPoint};
+use vswitch_datapath::frame::headers::PROTOCOL_TCP;
+use vswitch_datapath::gateway::icmp::{self, ContainerError, IcmpRateLimit, Problem, Quote};
 use vswitch_datapath::gateway::packet::Packet;
 
 impl Io {
@@ -27,10 +33,94 @@ impl Io {
         let Some(reporter) = reporter.filter(|ip| !ip.is_unspecified()).or(own) else { return };
         let mut room = [0; icmp::ROOM_BYTES];
         let Some(length) = icmp::error(packet, gateway.mac, reporter, problem, &mut room) else { return };
-        if self.errors.entry(port).or_insert_with(|| IcmpRateLimit::new(tx.now)).admit(tx.now) {
+        if self.admits_error(port, tx.now) {
             self.cost += tx.write(port, &[IoSlice::new(&room[..length])]);
         }
     }
+
+    /// Whether another error to or from a container is within its rate limit.
+    fn admits_error(&mut self, port: PortId, now: Instant) -> bool {
+        self.errors.entry(port).or_insert_with(|| IcmpRateLimit::new(now)).admit(now)
+    }
+
+    /// The raw sockets, which are opened on first use. `None` without CAP_NET_RAW.
+    pub(super) fn raw_sender(&mut self) -> Option<&PacketSender> {
+        if self.raw_sender.is_none() {
+            self.raw_sender = PacketSender::open().ok();
+        }
+        self.raw_sender.as_ref()
+    }
+
+    /// Sends an IP packet as one of this host, and returns whether the kernel has taken it.
+    pub(super) fn send_raw(&mut self, packet: &[u8], to: IpAddr) -> bool {
+        self.cost += Cost::written(packet.len());
+        self.raw_sender().is_some_and(|sender| sender.send(packet, to).is_ok())
+    }
+}
+
+/// Handles a container's error about a packet of one of its own flows, and passes it on to the remote end.
+///
+/// # Errors
+/// The reason why it is dropped.
+pub(super) fn take(
+    uplink: &mut Uplink,
+    tx: &TxContext<'_>,
+    entry: &EntryPoint<'_>,
+    port: PortId,
+    error: &ContainerError<'_>,
+) -> Result<(), DropReason> {
+    let Quote { protocol, source: seen, destination: container, .. } = error.quote;
+    let tuple = FlowTuple { port, protocol, container, remote: Some(seen) };
+    let ends = if protocol == PROTOCOL_TCP {
+        take_of_tcp(uplink, &tuple, error.problem)
+    } else {
+        udp::outer_ends(uplink, tx, entry.network, &tuple).map(Some).ok_or(DropReason::EgressUnknown)
+    };
+    // The gateway's own packets, such as late DNS responses, belong to no flow.
+    let is_for_gateway = entry.network.gateway.is_some_and(|gateway| gateway.has(seen.ip()));
+    let ends = ends.map_err(|reason| if is_for_gateway { DropReason::GatewayUnhandled } else { reason })?;
+    let Some([host, remote]) = ends else { return Ok(()) };
+    // The receiver lowers its path MTU for everything that it sends to this host. Between nodes, that would include the tunnels.
+    if matches!(error.problem, Problem::TooBig { .. }) && tx.tables.outside.is_node(remote.ip()) {
+        return Err(DropReason::EgressInvalid);
+    }
+    if !uplink.io.admits_error(port, tx.now) {
+        return Err(DropReason::GatewayLimit);
+    }
+    let mut room = [0; icmp::ROOM_BYTES];
+    let packet = error.translate(host, remote, &mut room).ok_or(DropReason::EgressInvalid)?;
+    if uplink.io.send_raw(packet, remote.ip()) { Ok(()) } else { Err(DropReason::EgressInvalid) }
+}
+
+/// Applies an error to a TCP flow. Returns this host's end and the remote one if the error has to be passed on.
+fn take_of_tcp(
+    uplink: &mut Uplink,
+    tuple: &FlowTuple,
+    problem: Problem,
+) -> Result<Option<[SocketAddr; 2]>, DropReason> {
+    let Some((key, flow, io)) = uplink.find(tuple) else {
+        return screening::take_error(uplink, tuple).map(Some).ok_or(DropReason::EgressUnknown);
+    };
+    match (flow, problem) {
+        (Flow::Translated(flow), _) => {
+            let ends = flow.outer_ends();
+            if flow.is_unanswered_client() {
+                uplink.remove(key);
+            }
+            return Ok(Some(ends));
+        }
+        // With a socket, the segment was the gateway's own.
+        (Flow::Tcp(flow), Problem::TooBig { mtu }) => flow.lower_mtu(mtu, key, io),
+        // Other errors do not end a connection once it is open (RFC 1122 section 4.2.3.9).
+        (Flow::Tcp(flow), _) => {
+            if let Some(listener) = flow.waiting_listener() {
+                screening::note_refusal(uplink, listener);
+                uplink.remove(key);
+            }
+        }
+        _ => return Err(DropReason::EgressUnknown),
+    }
+    Ok(None)
 }
 
 /// The error of a router or host beyond the gateway, for the container; `None` for an error of this host.

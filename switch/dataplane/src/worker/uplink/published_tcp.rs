@@ -1,23 +1,31 @@
 //! Published TCP ports: listening sockets of this host, whose connections are carried to a container. The container sees the
 //! client's own address if it can answer to that ([`ClientAddresses`]). Where the kernel can translate a connection, the socket does
-//! not accept it ([`translated_tcp::clients`](super::translated_tcp::clients)).
+//! not accept it ([`translated_tcp::clients`](super::translated_tcp::clients)). [`screening`] keeps the socket from accepting clients
+//! that the container would refuse.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
+use vswitch_fastpath::first_packets::{FirstPackets, Hold};
 use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::PortId;
 
 use super::super::share::Cost;
+use super::hairpin::HairpinGuard;
 use super::translated_tcp::clients::ClientChoice;
 use super::{After, Flow, FlowKey, FlowTuple, Io, TxContext, Uplink};
+use screening::Screening;
+use vswitch_datapath::forward::tables::Set;
+use vswitch_datapath::forward::{ClientClaim, DropReason};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::{ClientAddresses, ReplyPath};
 use vswitch_datapath::gateway::packet::Envelope;
 use vswitch_datapath::gateway::tcp::segment::TcpAddresses;
 use vswitch_sys::tcp;
+
+pub(super) mod screening;
 
 /// Most connections accepted before other flows have their turn.
 const BURST: usize = 16;
@@ -25,21 +33,50 @@ const BURST: usize = 16;
 /// Pause after an error that is not one connection's. Usually there are too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// Number of addresses that are tried for a client whose own one is in use.
+const PORTS_TRIED: usize = 32;
+
 /// A listening socket.
 pub(in super::super) struct PublishedTcpPort {
     tuple: FlowTuple,
     listener: TcpListener,
     choice: ClientChoice,
+    screening: Screening,
+    /// The filter that the socket has. `None` until the worker has set one.
+    filter: Option<Filter>,
+}
+
+/// The SYNs that a listening socket hands to the worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Filter {
+    Nothing,
+    /// Those whose connections the kernel can translate.
+    Sealed,
+    Holding(Hold),
+}
+
+/// A client of a published port, as its container sees it.
+pub(super) struct ClientEnds {
+    pub(super) port: PortId,
+    pub(super) addresses: TcpAddresses,
+    /// The gateway's address, which can stand for the client's.
+    gateway: Option<IpAddr>,
+    /// Whether the container's replies would reach the client without the gateway.
+    is_direct: bool,
+}
+
+/// Addresses of a connection to a container, with the guards that bring the container's replies to this worker.
+pub(super) struct ReservedEnds {
+    pub(super) tuple: FlowTuple,
+    pub(super) hairpin: Option<Box<HairpinGuard>>,
+    pub(super) claim: Option<ClientClaim>,
 }
 
 /// A connection that was accepted for a container.
 pub(in super::super) struct AcceptedConnection {
-    pub(super) port: PortId,
-    pub(super) addresses: TcpAddresses,
-    /// The gateway's address, which can stand for the client's.
-    pub(super) gateway: Option<IpAddr>,
-    /// Whether the container's replies would reach the client without the gateway.
-    pub(super) is_direct: bool,
+    pub(super) ends: ClientEnds,
+    /// The flow of the listening socket.
+    pub(super) listener: FlowKey,
     /// Why the kernel does not carry it.
     pub(super) reason: SocketReason,
     pub(super) socket: TcpStream,
@@ -47,10 +84,20 @@ pub(in super::super) struct AcceptedConnection {
 
 /// Replaces the published TCP ports of a container: sockets with the ports that the container serves on.
 pub(super) fn publish(uplink: &mut Uplink, port: PortId, sockets: Vec<(u16, TcpListener)>) -> io::Result<()> {
-    let is_replaced = |flow: &Flow| matches!(flow, Flow::Listen(flow) if flow.tuple.port == port);
-    let replaced = uplink.flows.iter().filter(|(_, flow)| is_replaced(flow)).map(|(key, _)| key);
-    let replaced: Vec<FlowKey> = replaced.collect();
+    let mut replaced = Vec::new();
+    let mut served = Set::default();
+    for (key, flow) in &uplink.flows {
+        if let Flow::Listen(flow) = flow
+            && flow.tuple.port == port
+        {
+            replaced.push(key);
+            served.extend(flow.screening.has_server().then_some(flow.tuple));
+        }
+    }
     replaced.into_iter().for_each(|key| uplink.remove(key));
+    if !sockets.is_empty() {
+        uplink.io.open_screener();
+    }
     for (container_port, listener) in sockets {
         let container = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), container_port);
         // Its own address distinguishes it from others for the same port.
@@ -59,13 +106,18 @@ pub(super) fn publish(uplink: &mut Uplink, port: PortId, sockets: Vec<(u16, TcpL
         listener.set_nonblocking(true)?;
         // Accepted sockets inherit these options.
         tcp::prepare(&listener)?;
-        // Podman keeps its sockets, which may have one of an earlier process.
-        tcp::set_filter(&listener, None)?;
-        let choice = ClientChoice::default();
-        let flow = Flow::Listen(Box::new(PublishedTcpPort { tuple, listener, choice }));
-        let key = uplink.add(tuple, flow);
+        let now = Instant::now();
+        let screening = Screening::new(tcp::cookie(&listener)?, served.contains(&tuple), now);
+        let flow =
+            PublishedTcpPort { tuple, listener, choice: ClientChoice::default(), screening, filter: None };
+        let key = uplink.add(tuple, Flow::Listen(Box::new(flow)));
         let key = key.map_err(|_| io::Error::other("the container has too many flows"))?;
-        uplink.io.reschedule(key, EpollFlags::empty());
+        if let Some((Flow::Listen(flow), io)) = uplink.flow(key) {
+            flow.screening.register(key, io);
+            // This replaces the filter with which the daemon opened the socket, or one that an earlier process left on Podman's.
+            flow.renew_filter(io, now);
+            io.reschedule(key, EpollFlags::empty());
+        }
     }
     uplink.serve_soon();
     Ok(())
@@ -86,45 +138,105 @@ impl PublishedTcpPort {
 
     /// Ends what the worker has done to the socket, which may serve again.
     pub(super) fn leave(&mut self, io: &mut Io) {
-        self.choice.leave(&self.listener, io);
+        // After an error the filter stays, and the worker passes its packets back to the socket.
+        let _ = tcp::set_filter(&self.listener, None);
+        self.choice.leave(io);
+        self.screening.leave(io);
+    }
+
+    /// Gives the socket the filter that fits the present state.
+    fn renew_filter(&mut self, io: &Io, now: Instant) {
+        let translates = self.choice.translates();
+        let wanted = match self.screening.hold(translates, now).filter(|_| io.screener.is_some()) {
+            Some(hold) => Filter::Holding(hold),
+            None if translates => Filter::Sealed,
+            None => Filter::Nothing,
+        };
+        if self.filter.replace(wanted) == Some(wanted) {
+            return;
+        }
+        let program = match wanted {
+            Filter::Nothing => None,
+            Filter::Sealed => {
+                let queue = io.translator.as_ref().and_then(|translator| translator.first_packets.as_ref());
+                queue.map(FirstPackets::of_listeners)
+            }
+            Filter::Holding(hold) => io.screener.as_ref().map(|screener| screener.filter(hold)),
+        };
+        if tcp::set_filter(&self.listener, program).is_err() {
+            // Without a filter, the socket serves all clients.
+            let _ = tcp::set_filter(&self.listener, None);
+        }
     }
 
     /// Accepts connections, unless the kernel translates them.
     pub(super) fn serve(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         self.choice.renew(&self.listener, &self.tuple, key, io, tx);
+        self.screening.expire_probes(io, tx.now);
+        if self.accept(key, io, tx) {
+            self.screening.note_empty_backlog(tx.now);
+        }
+        self.renew_filter(io, tx.now);
+        let deadlines = [self.choice.paused_until(), self.screening.deadline(tx.now)];
+        if let Some(at) = deadlines.into_iter().flatten().filter(|at| *at > tx.now).min() {
+            io.wake_at(key, at);
+        }
+        After::Keep
+    }
+
+    /// Accepts one burst of connections, and returns whether the backlog is empty.
+    fn accept(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> bool {
         for _ in 0..BURST {
             io.cost += Cost::written(0);
             match tcp::accept(&self.listener) {
                 // A container without an address has no connections: the client's is closed.
                 Ok((socket, client)) => {
-                    let admitted = self.admit(socket, client, io, tx);
+                    let admitted = self.admit(key, socket, client, io, tx);
                     io.accepted.extend(admitted);
                 }
-                Err(e) if e.kind() == ErrorKind::WouldBlock => return After::Keep,
+                Err(e) if e.kind() == ErrorKind::WouldBlock => return true,
                 Err(e) if matches!(e.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
                 Err(_) => {
                     io.wake_at(key, tx.now + PAUSE);
-                    return After::Keep;
+                    return false;
                 }
             }
         }
         io.reschedule(key, EpollFlags::empty());
-        After::Keep
+        false
     }
 
     fn admit(
-        &self,
+        &mut self,
+        key: FlowKey,
         socket: TcpStream,
         client: SocketAddr,
         io: &mut Io,
         tx: &TxContext<'_>,
     ) -> Option<AcceptedConnection> {
-        let (port, network) = tx.tables.port(self.tuple.port)?;
-        let gateway = network.gateway?;
         // A socket for both families maps IPv4 addresses.
         let client = SocketAddr::new(client.ip().to_canonical(), client.port());
+        if self.filter != Some(Filter::Nothing) {
+            // It has inherited the filter of the listening socket.
+            let _ = tcp::set_filter(&socket, None);
+        }
+        self.screening.note_accepted(client);
         let reason = self.choice.note_accepted(&socket, client, self.tuple.port, io, tx);
-        let local = io.hairpins.client(tx, client, &socket);
+        let ends = self.ends_of(client, || socket.local_addr().ok(), io, tx)?;
+        Some(AcceptedConnection { ends, listener: key, reason, socket })
+    }
+
+    /// Chooses the addresses that the container sees for a client. `host` returns the address to which the client connects.
+    fn ends_of(
+        &self,
+        client: SocketAddr,
+        host: impl FnOnce() -> Option<SocketAddr>,
+        io: &Io,
+        tx: &TxContext<'_>,
+    ) -> Option<ClientEnds> {
+        let (port, network) = tx.tables.port(self.tuple.port)?;
+        let gateway = network.gateway?;
+        let local = io.hairpins.client(tx, client, host);
         let local = local.and_then(|local| Some((local, local.addresses_for(self.tuple.port, tx.tables)?)));
         let (source_port, seen, is_direct) = match local {
             Some((local, (seen, answers))) => (local.address.port(), seen, answers == ReplyPath::Direct),
@@ -142,13 +254,13 @@ impl PublishedTcpPort {
         } else {
             gateway.ipv6.map(IpAddr::V6)
         };
-        Some(AcceptedConnection { port: self.tuple.port, addresses, gateway, is_direct, reason, socket })
+        Some(ClientEnds { port: self.tuple.port, addresses, gateway, is_direct })
     }
 }
 
-impl AcceptedConnection {
+impl ClientEnds {
     /// Ends of the flow to the container.
-    pub(super) fn tuple(&self) -> FlowTuple {
+    fn tuple(&self) -> FlowTuple {
         let TcpAddresses { envelope, source_port, destination_port } = self.addresses;
         FlowTuple {
             port: self.port,
@@ -158,15 +270,64 @@ impl AcceptedConnection {
         }
     }
 
+    /// Finds an address for the client that no other flow of the container has, if possible its own, and reserves it.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub(super) fn reserve(
+        &mut self,
+        uplink: &mut Uplink,
+        tx: &TxContext<'_>,
+    ) -> Result<ReservedEnds, DropReason> {
+        for _ in 0..PORTS_TRIED {
+            let tuple = self.tuple();
+            match uplink.find(&tuple) {
+                None => {}
+                // The client begins anew from the same port.
+                Some((key, flow, _)) if flow.is_closed() => uplink.remove(key),
+                Some(_) if self.stand_in() => continue,
+                Some(_) => break,
+            }
+            uplink.io.cancel_probe(&tuple);
+            match uplink.claim_client(tx, &tuple) {
+                Ok(claim) => {
+                    return Ok(ReservedEnds { tuple, hairpin: self.expect_replies(uplink, tx)?, claim });
+                }
+                // The client uses the same port for a connection to another node.
+                Err(_) => self.next_port(),
+            }
+        }
+        Err(DropReason::EgressFlows)
+    }
+
+    /// Diverts the container's packets to the uplink if they would reach its client directly.
+    fn expect_replies(
+        &self,
+        uplink: &Uplink,
+        tx: &TxContext<'_>,
+    ) -> Result<Option<Box<HairpinGuard>>, DropReason> {
+        let FlowTuple { port, container, remote, .. } = self.tuple();
+        let direct = remote.zip(tx.tables.ports.get(&port)).filter(|_| self.is_direct);
+        let guard = direct.map(|(client, port)| uplink.io.hairpins.expect(port.vni, container, client));
+        guard.transpose().map_err(|_| DropReason::EgressFlows)
+    }
+
     /// Replaces the client's address by another port of the gateway. Returns false if the network has no gateway.
-    pub(super) fn stand_in(&mut self) -> bool {
-        /// A prime, so that all ports have their turn.
-        const STEP: u16 = 2039;
+    fn stand_in(&mut self) -> bool {
         let Some(gateway) = self.gateway else { return false };
         self.is_direct = false;
         if std::mem::replace(&mut self.addresses.envelope.source, gateway) == gateway {
-            self.addresses.source_port = self.addresses.source_port.wrapping_add(STEP).max(1);
+            self.next_port();
         }
         true
+    }
+
+    fn next_port(&mut self) {
+        /// A prime, so that all ports have their turn.
+        const STEP: u16 = 2039;
+        /// Servers may trust clients with lower ports.
+        const UNPRIVILEGED: u16 = 1024;
+        let next = self.addresses.source_port.wrapping_add(STEP);
+        self.addresses.source_port = if next < UNPRIVILEGED { next + STEP } else { next };
     }
 }

@@ -3,16 +3,20 @@
 //! Each has a port in the tables, without a device. Packets to it leave through a tunnel, from the gateway's MAC address; the
 //! other host sends the answers back through the same tunnel. Any worker may read them here, and queues them for the one that
 //! has the flows of the port.
+//!
+//! In the other direction, other hosts serve the ports of this host's containers. Their clients and this host's must not look the same
+//! to a container, so connections claim their addresses in the table that all workers share ([`Uplink::claim_client`]).
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use vswitch_proto::id::PortId;
+use vswitch_proto::id::{PortId, Vni};
 
 use super::super::engine::Wake;
 use super::hairpin::{Divert, HairpinTable};
-use super::{TxContext, Uplink};
-use vswitch_datapath::forward::{DropReason, EntryPoint, Ingress, Side, Tunnel};
+use super::{Flow, FlowTuple, TxContext, Uplink};
+use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
+use vswitch_datapath::forward::{ClientClaim, DropReason, EntryPoint, Ingress, Side, Tunnel};
 use vswitch_datapath::frame::Frame;
 
 /// Most frames that wait for a worker. More are lost, as in a full queue of a device.
@@ -65,7 +69,45 @@ impl PeerWorkers {
     }
 }
 
+/// The network of a container on this host whose ports other nodes may publish, too.
+pub(super) fn shared_network(tx: &TxContext<'_>, port: PortId) -> Option<Vni> {
+    let (found, network) = tx.tables.port(port)?;
+    (port.0 < FIRST_REMOTE_PORT && network.overlay.is_some()).then_some(found.vni)
+}
+
 impl Uplink {
+    /// Claims the addresses of a client's TCP connection. `None` if no other node can have clients of this container.
+    ///
+    /// # Errors
+    /// When a connection through another node uses them.
+    pub(super) fn claim_client(
+        &self,
+        tx: &TxContext<'_>,
+        tuple: &FlowTuple,
+    ) -> Result<Option<ClientClaim>, DropReason> {
+        let Some((vni, client)) = shared_network(tx, tuple.port).zip(tuple.remote) else { return Ok(None) };
+        let claim = self.io.fdb.claim_tcp_client(vni, tuple.container, client, tx.now);
+        claim.map(Some).ok_or(DropReason::EgressFlows)
+    }
+
+    /// Keeps a claim until the flow with these ends is removed.
+    pub(super) fn keep_claim(&mut self, tuple: FlowTuple, claim: Option<ClientClaim>) {
+        self.claims.extend(claim.map(|claim| (tuple, claim)));
+    }
+
+    /// Claims the addresses of a port's connections that the kernel has carried across a restart of the daemon.
+    pub(super) fn claim_taken_over(&mut self, tx: &TxContext<'_>, port: PortId) {
+        if shared_network(tx, port).is_none() {
+            return;
+        }
+        let translated = self.flows.values().filter(|flow| matches!(flow, Flow::Translated(_)));
+        let tuples: Vec<FlowTuple> = translated.map(Flow::tuple).filter(|tuple| tuple.port == port).collect();
+        for tuple in tuples {
+            let claim = self.claim_client(tx, &tuple).unwrap_or_default();
+            self.keep_claim(tuple, claim);
+        }
+    }
+
     /// Finds the port whose flows a packet belongs to. `None` if another worker has them: then the packet is in its queue.
     ///
     /// # Errors

@@ -16,12 +16,11 @@ use vswitch_proto::id::PortId;
 
 use super::super::share::Cost;
 use super::hairpin::HairpinGuard;
-use super::published_tcp::AcceptedConnection;
+use super::published_tcp::{AcceptedConnection, ReservedEnds, screening};
 use super::translated_tcp::{self, UnfitFlow};
 use super::{
     After, ContainerSide, Flow, FlowInfo, FlowKey, FlowTuple, Io, TxContext, Uplink, names, peer_liveness,
 };
-use vswitch_datapath::forward::tables::Port;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::LocalClient;
@@ -37,9 +36,6 @@ use vswitch_sys::tcp;
 
 /// Most copies to a container before other flows have their turn.
 const BURST: usize = 8;
-
-/// Number of addresses that are tried for a client whose own one is in use.
-const PORTS_TRIED: usize = 32;
 
 /// Most connections that a container has begun and that are not open yet.
 const OPENING_MAX: u32 = 1024;
@@ -71,6 +67,8 @@ pub(in super::super) struct Connection {
     received_bytes: u64,
     /// Entry of a connection between two containers by a published port.
     hairpin: Option<Box<HairpinGuard>>,
+    /// The flow of the listening socket that has accepted it.
+    listener: Option<FlowKey>,
     /// Why the kernel does not carry it.
     reason: SocketReason,
 }
@@ -101,6 +99,12 @@ pub(super) fn take(
         container: SocketAddr::new(packet.source, port_at(0)),
         remote: Some(SocketAddr::new(packet.destination, port_at(2))),
     };
+    if segment.has(RST)
+        && let Some((_, Flow::Tcp(flow), _)) = uplink.find(&tuple)
+        && let Some(listener) = flow.waiting_listener()
+    {
+        screening::note_refusal(uplink, listener);
+    }
     if let Some((key, flow, io)) = uplink.find(&tuple) {
         let parts = packet.segment_bytes.map_or(1, |bytes| payload.len().div_ceil(bytes.into()));
         let outcome = match flow {
@@ -121,6 +125,9 @@ pub(super) fn take(
                 return begin_anew(uplink, tx, flow);
             }
         }
+    }
+    if screening::take_answer(uplink, tx, tuple, &segment) {
+        return Ok(());
     }
     let Some(addresses) = addresses(entry, side, &tuple) else { return Err(DropReason::EgressInvalid) };
     // A container on another host leaves by that one.
@@ -242,55 +249,24 @@ fn connect(
 pub(super) fn open(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
-    mut accepted: AcceptedConnection,
+    accepted: AcceptedConnection,
 ) -> Result<(), DropReason> {
-    let free = uplink.admit(accepted.port).and_then(|()| find_free(uplink, &mut accepted));
-    let ready = free.and_then(|tuple| Ok((tuple, expect_answers(uplink, tx, &accepted, &tuple)?)));
-    let (tuple, hairpin) = ready.inspect_err(|_| {
+    let AcceptedConnection { mut ends, listener, socket, reason } = accepted;
+    let reserved = uplink.admit(ends.port).and_then(|()| ends.reserve(uplink, tx));
+    let ReservedEnds { tuple, hairpin, claim } = reserved.inspect_err(|_| {
         // Otherwise it would look like a connection that was served.
-        let _ = tcp::reset_on_close(&accepted.socket);
+        let _ = tcp::reset_on_close(&socket);
     })?;
     let mtu = tx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu);
     let mss = mss(mtu, tuple.container.is_ipv6());
     let machine = Machine::to_container(first(&tuple, tx.now), mss, tx.now);
     let can_peek_from = uplink.io.can_peek_from == [true; 2];
-    let AcceptedConnection { addresses, socket, reason, .. } = accepted;
-    let mut flow = Connection::new(tuple, addresses, socket, can_peek_from, machine, reason, tx.now);
-    flow.hairpin = hairpin;
+    let mut flow = Connection::new(tuple, ends.addresses, socket, can_peek_from, machine, reason, tx.now);
+    (flow.hairpin, flow.listener) = (hairpin, Some(listener));
     let key = uplink.add(tuple, Flow::Tcp(Box::new(flow)))?;
+    uplink.keep_claim(tuple, claim);
     uplink.io.reschedule(key, EpollFlags::empty());
     Ok(())
-}
-
-/// Diverts the container's packets to the uplink if they would reach its client directly.
-fn expect_answers(
-    uplink: &Uplink,
-    tx: &TxContext<'_>,
-    accepted: &AcceptedConnection,
-    tuple: &FlowTuple,
-) -> Result<Option<Box<HairpinGuard>>, DropReason> {
-    let direct = tuple.remote.zip(tx.tables.port(tuple.port)).filter(|_| accepted.is_direct);
-    let expect =
-        |(client, (port, _)): (_, (&Port, _))| uplink.io.hairpins.expect(port.vni, tuple.container, client);
-    direct.map(expect).transpose().map_err(|_| DropReason::EgressFlows)
-}
-
-/// Finds an address for a client that no other flow of the container has, if possible its own one.
-fn find_free(uplink: &mut Uplink, accepted: &mut AcceptedConnection) -> Result<FlowTuple, DropReason> {
-    for _ in 0..PORTS_TRIED {
-        let tuple = accepted.tuple();
-        match uplink.find(&tuple) {
-            None => return Ok(tuple),
-            // The client begins anew from the same port.
-            Some((key, flow, _)) if flow.is_closed() => {
-                uplink.remove(key);
-                return Ok(tuple);
-            }
-            Some(_) if accepted.stand_in() => {}
-            Some(_) => break,
-        }
-    }
-    Err(DropReason::EgressFlows)
 }
 
 /// First sequence number of a flow. Other hosts cannot guess it, and the next flow between the same ends has a later one (RFC
@@ -387,6 +363,7 @@ impl Connection {
             sent_bytes: 0,
             received_bytes: 0,
             hairpin: None,
+            listener: None,
             reason,
         }
     }
@@ -397,6 +374,17 @@ impl Connection {
 
     pub(super) fn socket(&self) -> Option<&TcpStream> {
         self.socket.as_ref()
+    }
+
+    /// The listening socket that has accepted this connection, as long as the container has not answered.
+    pub(super) fn waiting_listener(&self) -> Option<FlowKey> {
+        self.listener.filter(|_| self.machine.is_opening())
+    }
+
+    /// Sends smaller segments from now on, because the container has reported this MTU.
+    pub(super) fn lower_mtu(&mut self, mtu: u32, key: FlowKey, io: &mut Io) {
+        self.machine.lower_mss(mss(mtu, self.tuple.container.is_ipv6()));
+        io.reschedule(key, EpollFlags::empty());
     }
 
     /// Handles a segment of the container, which came as a number of segments, and those that have waited for it.

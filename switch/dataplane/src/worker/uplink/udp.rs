@@ -26,9 +26,9 @@ use published::PublishedUdpPort;
 use send_batch::BatchKey;
 use shortcuts::Shortcuts;
 use vswitch_datapath::forward::tables::Network;
-use vswitch_datapath::forward::{DropReason, EntryPoint};
+use vswitch_datapath::forward::{DropReason, EntryPoint, Fdb};
 use vswitch_datapath::frame::headers::{PROTOCOL_UDP, UDP_HEADER_BYTES};
-use vswitch_datapath::gateway::clients::LocalClient;
+use vswitch_datapath::gateway::clients::{ClientAddresses, LocalClient};
 use vswitch_datapath::gateway::dns;
 use vswitch_datapath::gateway::egress::{self, Service};
 use vswitch_datapath::gateway::icmp::Problem;
@@ -138,6 +138,30 @@ pub(super) fn take(
     })?;
     mapping.note_sent(container, &route, bytes.div_ceil(each), io, tx.now);
     Ok(())
+}
+
+/// The ends of a container's UDP flow as they are on the wire: this host's, and the remote one. `None` if there is no such flow.
+pub(super) fn outer_ends(
+    uplink: &mut Uplink,
+    tx: &TxContext<'_>,
+    network: &Network,
+    tuple: &FlowTuple,
+) -> Option<[SocketAddr; 2]> {
+    let seen = tuple.remote?;
+    let published = published::find(uplink, tuple.port, tuple.container.port(), seen);
+    let key = published.or_else(|| Some(uplink.find(&FlowTuple { remote: None, ..*tuple })?.0))?;
+    let (Flow::Udp(mapping), _) = uplink.flow(key)? else { return None };
+    let (from, to, socket) = match mapping.published.as_mut().and_then(|published| published.find(seen)) {
+        Some(client) => (client.local, client.address, client.socket),
+        None => {
+            let ip = egress::reach(tx.tables, network, seen.ip(), Service::Udp(seen.port())).ok()?;
+            let to =
+                Some(SocketAddr::new(ip, seen.port())).filter(|to| mapping.peers.contains(peer(tx, *to)))?;
+            (egress::source_for(ip), to, mapping.sockets.iter().position(|socket| socket.reaches(ip))?)
+        }
+    };
+    let own = from.or_else(|| shortcuts::own_address(to).ok())?;
+    Some([SocketAddr::new(own.to_canonical(), mapping.sockets[socket].port()), to])
 }
 
 /// A datagram that a container has sent earlier, as far as it is known.
@@ -291,13 +315,14 @@ impl UdpMapping {
     fn admit(
         &mut self,
         hairpins: &HairpinTable,
+        fdb: &Fdb,
         tx: &TxContext<'_>,
         socket: usize,
         message: &Received,
     ) -> Option<(SocketAddr, IpAddr)> {
         if let Some(published) = &mut self.published {
             let local = hairpins.sender(tx, message.source);
-            let (seen, container) = published.admit(tx, self.tuple.port, local, socket, message)?;
+            let (seen, container) = published.admit(fdb, tx, self.tuple, local, socket, message)?;
             // The client may use another address of this host now.
             self.route = self.route.filter(|route| route.seen != seen || route.from == message.local);
             return Some((seen, container));
@@ -335,7 +360,7 @@ impl UdpMapping {
             let bytes: usize = (first..next).map(|index| io.receive_buffer.message(index).1.len()).sum();
             let each = message.segment_bytes.unwrap_or(message.bytes).max(1);
             io.cost += Cost::received(bytes.div_ceil(each), bytes);
-            let Some((remote, container)) = self.admit(&io.hairpins, tx, socket, &message) else {
+            let Some((remote, container)) = self.admit(&io.hairpins, &io.fdb, tx, socket, &message) else {
                 (first..next).for_each(|_| tx.output.cells().dropped(None, DropReason::EgressUnknown));
                 continue;
             };
@@ -366,14 +391,17 @@ impl UdpMapping {
     /// Reads errors from a socket, and relays those of other hosts to the container.
     fn take_failures(&self, socket: usize, io: &mut Io, tx: &TxContext<'_>) -> Failures {
         self.sockets[socket].take_failures(|failure, payload| {
-            // Clients of a published port would have to be found by their own address.
-            let (Some(problem), Some(report), None) = (relayed(failure), failure.report, &self.published)
-            else {
-                return;
-            };
+            let (Some(problem), Some(report)) = (relayed(failure), failure.report) else { return };
             let reporter = self.seen(SocketAddr::new(report.reporter, 0)).ip();
             let remote = self.seen(failure.destination);
-            let sent = SentDatagram { container: self.tuple.container, remote, payload };
+            let mut container = self.tuple.container;
+            if self.published.is_some() {
+                // Clients for which the gateway stands in cannot be found by their own addresses.
+                let seen = ClientAddresses::new(remote.ip(), self.tuple.port, tx.tables);
+                let Some(seen) = seen.filter(|seen| seen.client == remote.ip()) else { return };
+                container.set_ip(seen.container);
+            }
+            let sent = SentDatagram { container, remote, payload };
             self.report(io, tx, &sent, Some(reporter), problem);
         })
     }

@@ -15,7 +15,7 @@ with_each_engine!(
     a_refused_connection_is_refused,
     receivers_that_pause_get_everything,
     a_published_port_shows_its_clients_address,
-    a_published_port_without_a_server_resets,
+    a_published_port_without_a_server_refuses,
 );
 
 fn listen(ns: &NetNs, ip: &str) -> TcpListener {
@@ -196,7 +196,7 @@ fn a_published_port_shows_its_clients_address(engine: EngineKind) {
     eventually("the port is not free", || world.host.run(|| TcpListener::bind(free)).unwrap().is_ok());
 }
 
-fn a_published_port_without_a_server_resets(engine: EngineKind) {
+fn a_published_port_without_a_server_refuses(engine: EngineKind) {
     let world = World::new(engine);
     let to = SocketAddr::new(FAMILIES[0].host.parse().unwrap(), publish(&world, 80));
     // The host may reset the connection before the client has noticed that it is open.
@@ -205,5 +205,8 @@ fn a_published_port_without_a_server_resets(engine: EngineKind) {
         client.set_read_timeout(Some(DEADLINE))?;
         client.read(&mut [0])
     });
-    assert_eq!(read.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    // Without the privileges for eBPF, the host accepts the client before the container can refuse it.
+    let is_screened = vswitch_fastpath::first_packets::HeldSyns::open().is_ok();
+    let expected = if is_screened { ErrorKind::ConnectionRefused } else { ErrorKind::ConnectionReset };
+    assert_eq!(read.unwrap_err().kind(), expected);
 }

@@ -7,7 +7,7 @@
 //! A client that does not fit gets its answer from the socket after all: the worker sends the packet to it again, by the host's
 //! loopback interface, and takes no further ones for some time.
 
-use std::io::{self, IoSlice};
+use std::io::IoSlice;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -16,12 +16,12 @@ use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::egress::{Service, reach};
 use vswitch_datapath::gateway::packet::{Envelope, pseudo_header};
-use vswitch_datapath::gateway::tcp::segment::{Segment, TcpAddresses, mss};
-use vswitch_fastpath::first_packets::{FirstPacket, FirstPackets, Received};
+use vswitch_datapath::gateway::tcp::segment::{HEADERS_BYTES_MAX, Segment, TcpAddresses, mss};
+use vswitch_fastpath::first_packets::{FirstPacket, FirstPackets, RELEASED_HOPS, Received};
 use vswitch_fastpath::nat::Nat;
 use vswitch_proto::api::{GatewayCounter, SocketReason};
-use vswitch_proto::id::PortId;
-use vswitch_proto::wire::vnet_hdr;
+use vswitch_proto::id::{MacAddr, PortId};
+use vswitch_proto::wire::{ethernet, vnet_hdr};
 use vswitch_sys::tcp;
 
 use super::super::super::share::Cost;
@@ -47,16 +47,16 @@ pub(super) struct ServedSocket {
 }
 
 /// The first packet of a client, as this host has received it.
-struct ClientSyn<'a> {
-    client: SocketAddr,
-    host: SocketAddr,
+pub(in super::super) struct ClientSyn<'a> {
+    pub(in super::super) client: SocketAddr,
+    pub(in super::super) host: SocketAddr,
     hops: u8,
     transport: &'a [u8],
-    segment: Segment,
+    pub(in super::super) segment: Segment,
 }
 
 impl ClientSyn<'_> {
-    fn parse(packet: &[u8]) -> Option<ClientSyn<'_>> {
+    pub(in super::super) fn parse(packet: &[u8]) -> Option<ClientSyn<'_>> {
         let (source, destination, hops, transport): (IpAddr, IpAddr, u8, &[u8]) = match packet.first()? >> 4 {
             4 => {
                 let (header, rest) = packet.split_first_chunk::<20>()?;
@@ -78,23 +78,12 @@ impl ClientSyn<'_> {
 }
 
 impl Translator {
-    /// Takes the first packets of the clients of a listening socket, and returns its number.
-    ///
-    /// # Errors
-    /// Those of setsockopt(2).
-    fn take_clients(
-        &mut self,
-        listener: &TcpListener,
-        key: FlowKey,
-        tuple: FlowTuple,
-    ) -> io::Result<Option<u64>> {
-        let Some(first_packets) = &self.first_packets else { return Ok(None) };
-        let cookie = tcp::cookie(listener)?;
+    /// Registers a listening socket whose clients' first packets are to be translated, and returns its number.
+    fn take_clients(&mut self, listener: &TcpListener, key: FlowKey, tuple: FlowTuple) -> Option<u64> {
+        self.first_packets.as_ref()?;
+        let cookie = tcp::cookie(listener).ok()?;
         self.served.insert(cookie, ServedSocket { tuple, listener: Some(key) });
-        tcp::set_filter(listener, Some(first_packets.of_listeners())).inspect_err(|_| {
-            self.served.remove(&cookie);
-        })?;
-        Ok(Some(cookie))
+        Some(cookie)
     }
 
     /// Takes what comes to a socket that keeps the ends of a connection: segments in fragments, and a client's first packet, since it may
@@ -102,21 +91,37 @@ impl Translator {
     pub(super) fn expect_packets(&mut self, reservation: &Reservation, tuple: FlowTuple) {
         self.served.insert(reservation.socket.cookie(), ServedSocket { tuple, listener: None });
     }
-
-    /// Gives a client's first packet to the host again, whose socket answers.
-    fn give_back(&self, packet: &mut [u8]) {
-        let Some(ClientSyn { client, host, transport, .. }) = ClientSyn::parse(packet) else { return };
-        let length = transport.len();
-        let at = packet.len() - transport.len();
-        let segment = &mut packet[at..];
-        // The card, or nothing, may have checked it.
-        write_checksum(segment, pseudo_header(client.ip(), host.ip(), PROTOCOL_TCP, length));
-        // If it is lost, the client sends another one, which the socket gets itself.
-        let _ = self.sender.send(packet, host.ip());
-    }
 }
 
 impl Io {
+    /// Passes a client's SYN back to the host, whose socket answers it.
+    pub(in super::super) fn release_syn(&mut self, packet: &mut [u8]) {
+        let Some(ClientSyn { client, host, transport, .. }) = ClientSyn::parse(packet) else { return };
+        let length = transport.len();
+        let at = packet.len() - transport.len();
+        // The card, or nothing, may have checked it.
+        write_checksum(&mut packet[at..], pseudo_header(client.ip(), host.ip(), PROTOCOL_TCP, length));
+        packet[if host.is_ipv4() { 8 } else { 7 }] = RELEASED_HOPS;
+        // If it is lost, the client sends another one, which the socket gets itself.
+        self.send_raw(packet, host.ip());
+    }
+
+    /// Answers a client's SYN with a reset, as the host does for a closed port.
+    pub(in super::super) fn refuse_syn(&mut self, packet: &[u8]) {
+        const NO_MAC: MacAddr = MacAddr([0; 6]);
+        let Some(ClientSyn { client, host, segment, .. }) = ClientSyn::parse(packet) else { return };
+        let Some(reset) = segment.refusal(0) else { return };
+        let envelope =
+            Envelope { gateway: NO_MAC, container: NO_MAC, source: host.ip(), destination: client.ip() };
+        let addresses = TcpAddresses { envelope, source_port: host.port(), destination_port: client.port() };
+        let mut room = [0; HEADERS_BYTES_MAX];
+        let frame = &mut room[..addresses.payload_at(&reset)];
+        addresses.write(&reset, 0, u16::MAX, frame);
+        let pseudo_header = envelope.pseudo_header(PROTOCOL_TCP, reset.header_bytes());
+        write_checksum(&mut frame[envelope.transport_at()..], pseudo_header);
+        self.send_raw(&frame[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..], client.ip());
+    }
+
     /// Whether the kernel may translate the connections of a port's next clients.
     fn translates_clients(&mut self, tx: &TxContext<'_>, port: PortId) -> bool {
         if self.nat.as_ref().is_some_and(Nat::is_open) {
@@ -169,24 +174,29 @@ impl ClientChoice {
         match (takes_clients, self.cookie) {
             (true, None) => {
                 let translator = io.translator.as_mut();
-                let taken = translator.map(|translator| translator.take_clients(listener, key, *tuple));
-                // The socket still serves them.
-                self.cookie = taken.and_then(Result::ok).flatten();
+                self.cookie =
+                    translator.and_then(|translator| translator.take_clients(listener, key, *tuple));
             }
-            (false, Some(_)) => self.leave(listener, io),
+            (false, Some(_)) => self.leave(io),
             _ => {}
         }
     }
 
     /// Has the socket serve all clients.
-    pub(in super::super) fn leave(&mut self, listener: &TcpListener, io: &mut Io) {
-        if let Some(cookie) = self.cookie.take() {
-            // An error leaves the filter, whose packets are given back.
-            let _ = tcp::set_filter(listener, None);
-            if let Some(translator) = &mut io.translator {
-                translator.served.remove(&cookie);
-            }
+    pub(in super::super) fn leave(&mut self, io: &mut Io) {
+        if let (Some(cookie), Some(translator)) = (self.cookie.take(), &mut io.translator) {
+            translator.served.remove(&cookie);
         }
+    }
+
+    /// Whether the socket has to hand over the SYNs of connections that the kernel can translate.
+    pub(in super::super) fn translates(&self) -> bool {
+        self.cookie.is_some()
+    }
+
+    /// End of the last period in which the socket serves all clients.
+    pub(in super::super) fn paused_until(&self) -> Option<Instant> {
+        self.pause
     }
 
     /// Has the socket serve all clients for some time, after one that did not fit.
@@ -205,10 +215,6 @@ impl ClientChoice {
         io: &mut Io,
         tx: &TxContext<'_>,
     ) -> SocketReason {
-        if io.translator.is_some() {
-            // It began with the filter of the listening socket.
-            let _ = tcp::set_filter(accepted, None);
-        }
         if tx.tables.outside.is_host(client.ip()) {
             return SocketReason::Host;
         }
@@ -237,7 +243,11 @@ pub(in super::super) fn serve(uplink: &mut Uplink, tx: &TxContext<'_>, round: u6
         let served = translator.served.get(socket).copied();
         uplink.io.cost = Cost::ASKED;
         match received {
-            Received::First(first) => serve_client(uplink, tx, served, first),
+            Received::First(mut first) => {
+                if !translate_client(uplink, tx, &first) {
+                    uplink.io.release_syn(&mut first.packet);
+                }
+            }
             Received::Segment { bytes, .. } => {
                 // Without a flow, its connection is over.
                 let found = served.and_then(|served| uplink.find(&served.tuple));
@@ -253,24 +263,23 @@ pub(in super::super) fn serve(uplink: &mut Uplink, tx: &TxContext<'_>, round: u6
     true
 }
 
-/// Serves a client whose first packet has come.
-fn serve_client(uplink: &mut Uplink, tx: &TxContext<'_>, served: Option<ServedSocket>, first: FirstPacket) {
-    let FirstPacket { interface, mut packet, .. } = first;
-    let begun = match served {
-        Some(served) => begin(uplink, tx, served, interface, &packet),
-        None => Err(SocketReason::NotReady),
-    };
-    let Err(reason) = begun else { return };
-    let unfit = ClientSyn::parse(&packet).map(|syn| (syn.client, reason));
-    if let Some(translator) = &uplink.io.translator {
-        translator.give_back(&mut packet);
-    }
-    if let Some(key) = served.and_then(|served| served.listener)
+/// Has the kernel translate the connection of a client whose sealed SYN has come. Returns false if the socket has to serve the client.
+pub(in super::super) fn translate_client(
+    uplink: &mut Uplink,
+    tx: &TxContext<'_>,
+    first: &FirstPacket,
+) -> bool {
+    let served = uplink.io.translator.as_ref().and_then(|translator| translator.served.get(&first.socket));
+    let Some(&served) = served else { return false };
+    let Err(reason) = begin(uplink, tx, served, first.interface, &first.packet) else { return true };
+    let unfit = ClientSyn::parse(&first.packet).map(|syn| (syn.client, reason));
+    if let Some(key) = served.listener
         && let Some((Flow::Listen(port), io)) = uplink.flow(key)
     {
         io.wake_at(key, port.choice().pause(unfit, tx.now));
         io.reschedule(key, EpollFlags::empty());
     }
+    false
 }
 
 /// Begins the connection of a client, whose first packet came by `interface`.
@@ -313,6 +322,8 @@ fn begin(
         Some(_) => return Err(SocketReason::StandIn),
         None => {}
     }
+    // If the client uses its port for a connection to another node, the socket gives it another one.
+    let claim = uplink.claim_client(tx, &tuple).map_err(|_| SocketReason::StandIn)?;
     uplink.admit(id).map_err(not_ready)?;
     if !uplink.io.translates_clients(tx, id) {
         return Err(SocketReason::NotReady);
@@ -330,6 +341,7 @@ fn begin(
     flow.give(syn.transport, syn.hops, &mut uplink.io, tx);
     // It was admitted.
     let key = uplink.add(tuple, Flow::Translated(Box::new(flow))).map_err(not_ready)?;
+    uplink.keep_claim(tuple, claim);
     uplink.io.note_client(key, id, tx.now);
     Ok(())
 }
@@ -372,6 +384,17 @@ fn translate(
 }
 
 impl TranslatedFlow {
+    /// The ends of the connection as they are on the wire: this host's, and the remote one.
+    pub(in super::super) fn outer_ends(&self) -> [SocketAddr; 2] {
+        let connection = self.translation.connection();
+        [connection.host, connection.remote]
+    }
+
+    /// Whether it is the connection of a client to which the container has not sent any segment.
+    pub(in super::super) fn is_unanswered_client(&self) -> bool {
+        self.is_published() && self.read_sent().is_ok_and(|sent| sent.iter().all(|end| end.packets == 0))
+    }
+
     /// Whether a client's first packet is between the same ends on the wire, too.
     fn serves(&self, syn: &ClientSyn<'_>) -> bool {
         self.is_published() && self.translation.connection().host == syn.host

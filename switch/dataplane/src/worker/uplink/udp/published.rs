@@ -8,8 +8,10 @@ use std::time::Instant;
 use vswitch_proto::id::{MacAddr, PortId};
 
 use super::super::datagram_socket::DatagramSocket;
+use super::super::remote_containers::shared_network;
 use super::super::{Flow, FlowKey, FlowTuple, TxContext, Uplink};
 use super::UdpMapping;
+use vswitch_datapath::forward::Fdb;
 use vswitch_datapath::frame::headers::PROTOCOL_UDP;
 use vswitch_datapath::gateway::clients::{ClientAddresses, LocalClient, ReplyPath};
 use vswitch_datapath::gateway::udp::{Client, Clients, VisibleAs};
@@ -28,16 +30,17 @@ impl PublishedUdpPort {
     }
 
     /// Adds the sender of a message, which may be a container of this host (`local`), to the clients. Returns its address as the
-    /// container with `port` sees it, and that container's own one.
+    /// container of the `mapping` sees it, and that container's own one.
     pub(super) fn admit(
         &mut self,
+        fdb: &Fdb,
         tx: &TxContext<'_>,
-        port: PortId,
+        mapping: FlowTuple,
         local: Option<LocalClient>,
         socket: usize,
         message: &Received,
     ) -> Option<(SocketAddr, IpAddr)> {
-        let address = message.source;
+        let (port, address) = (mapping.port, message.source);
         if address.port() == 0 || tx.tables.outside.is_tunnel_port(address.port()) {
             // An answer would go to a tunnel endpoint.
             return None;
@@ -59,7 +62,17 @@ impl PublishedUdpPort {
                 )
             }
         };
-        Some((self.clients.admit(client, visible_as), container))
+        let Some(vni) = shared_network(tx, port) else {
+            return Some((self.clients.admit(client, visible_as), container));
+        };
+        // The container may already see a client of another node at the same address and port.
+        let mut seen = match visible_as {
+            VisibleAs::Address(seen) => seen,
+            VisibleAs::Gateway(_) => self.clients.admit(client, visible_as),
+        };
+        let server = SocketAddr::new(container, mapping.container.port());
+        seen.set_port(fdb.place_udp_client(vni, server, seen, tx.now)?);
+        Some((self.clients.admit(client, VisibleAs::Address(seen)), container))
     }
 }
 

@@ -476,7 +476,7 @@ fn has_waiting_frames(port: PortId, tx: &TxContext<'_>) -> bool {
 }
 
 /// Address of this host from which it sends to another one.
-fn own_address(remote: SocketAddr) -> io::Result<IpAddr> {
+pub(super) fn own_address(remote: SocketAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = if remote.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;
     socket.connect(remote)?;
