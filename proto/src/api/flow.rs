@@ -84,6 +84,16 @@ pub enum SocketReason {
     Interface(u32),
     /// A rule of the host chooses the route by the port.
     PortRule,
+    /// A routing rule of the host selects another table than `main`.
+    Rule,
+    /// The route has several next hops or another feature that the programs lack, or there is no route.
+    Route,
+    /// The host's firewall has a rule that needs to see every packet.
+    Firewall,
+    /// The host's firewall dropped the first packet, or has not passed a packet in each direction since it changed.
+    Blocked,
+    /// Another program has an ingress tc filter on the interface.
+    TcFilter,
     /// The host translates the addresses of the packets itself.
     HostNat,
     /// The first packet of a container had no answer, and the host's socket may have one.
@@ -117,6 +127,11 @@ impl fmt::Display for SocketReason {
             SocketReason::Ipsec => "IPsec",
             SocketReason::Interface(index) => return write!(f, "interface {index}"),
             SocketReason::PortRule => "ip rule for its port",
+            SocketReason::Rule => "ip rule",
+            SocketReason::Route => "route",
+            SocketReason::Firewall => "firewall rule",
+            SocketReason::Blocked => "blocked by the firewall",
+            SocketReason::TcFilter => "tc filter",
             SocketReason::HostNat => "host's NAT",
             SocketReason::Unanswered => "first packet unanswered",
             SocketReason::StandIn => "client's address",

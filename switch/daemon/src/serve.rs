@@ -209,7 +209,7 @@ fn start_early_keepers(daemon: &Arc<Daemon>, vitals: &Vitals) -> JoinSet<()> {
     let name_servers = name_servers::follow(Arc::clone(daemon));
     keepers.spawn(vitals.clone().watch("the task that follows the host's name servers", name_servers));
     if let Ok(fabric) = &daemon.fabric {
-        let paths = paths::follow(fabric.nat());
+        let paths = paths::follow(Arc::clone(daemon), fabric.nat());
         keepers.spawn(vitals.clone().watch("the task that follows this host's ways to others", paths));
     }
     let waits = waits::keep(Arc::clone(daemon));

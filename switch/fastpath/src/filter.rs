@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 use vswitch_sys::bpf::Program;
-use vswitch_sys::netlink::{attribute, encode};
+use vswitch_sys::netlink::{attribute, dump, encode};
 
 /// Types of messages (include/uapi/linux/rtnetlink.h, netlink.h).
 const ERROR: u16 = 2;
@@ -18,14 +18,10 @@ const NEW_FILTER: u16 = 44;
 const DELETE_DISCIPLINE: u16 = 37;
 const DELETE_FILTER: u16 = 45;
 const GET_FILTER: u16 = 46;
-/// End of a list.
-const DONE: u16 = 3;
 
 const REQUEST: u16 = 0x01;
 const ACKNOWLEDGE: u16 = 0x04;
 const CREATE: u16 = 0x400;
-/// NLM_F_DUMP
-const LIST: u16 = 0x300;
 
 /// TC_H_CLSACT, and the hooks below it for received frames (TC_H_MIN_INGRESS) and for those that leave (TC_H_MIN_EGRESS).
 const CLSACT: u32 = 0xffff_fff1;
@@ -67,6 +63,9 @@ const PROGRAM_ID: u16 = 11;
 /// TCA_BPF_FLAG_ACT_DIRECT: the result of the program says what happens to the frame.
 const DIRECT: u32 = 1;
 
+/// Name of our filters.
+const NAME: &[u8] = b"vswitch\0";
+
 const HEADER_BYTES: usize = 16;
 /// `struct tcmsg`.
 const TC_BYTES: usize = 20;
@@ -83,7 +82,7 @@ pub(crate) fn attach(program: &Program, interface: u32, place: Place) -> io::Res
     }
     let options = [
         encode(PROGRAM, &program.as_fd().as_raw_fd().to_ne_bytes()),
-        encode(PROGRAM_NAME, b"vswitch\0"),
+        encode(PROGRAM_NAME, NAME),
         encode(PROGRAM_FLAGS, &DIRECT.to_ne_bytes()),
     ];
     let attributes = [encode(KIND, b"bpf\0"), encode(OPTIONS, &options.concat())].concat();
@@ -113,7 +112,7 @@ pub(crate) fn detach(interface: u32, place: Place) -> io::Result<()> {
         Err(error) if matches!(error.raw_os_error(), Some(ENOENT | EINVAL | ENODEV)) => return Ok(()),
         done => drop(done?),
     }
-    if has_filters(interface, INGRESS)? || has_filters(interface, EGRESS)? {
+    if !filters(interface, INGRESS)?.is_empty() || !filters(interface, EGRESS)?.is_empty() {
         return Ok(());
     }
     let discipline = [CLSACT_HANDLE, CLSACT, 0];
@@ -125,11 +124,23 @@ pub(crate) fn detach(interface: u32, place: Place) -> io::Result<()> {
     }
 }
 
-/// Whether any filter is at a hook.
-fn has_filters(interface: u32, hook: u32) -> io::Result<bool> {
-    let mut question = message(GET_FILTER, interface, [0, hook, 0], &[]);
-    question[6..8].copy_from_slice(&(REQUEST | LIST).to_ne_bytes());
-    Ok(kind_of(&request(&open()?, &question)?) != Some(DONE))
+/// Whether an interface has an ingress filter of another program than vswitchd. An earlier filter may redirect frames before our program
+/// sees them, and a later one would miss the frames that our program takes.
+///
+/// # Errors
+/// Those of netlink.
+pub fn has_foreign_filter(interface: u32) -> io::Result<bool> {
+    let is_foreign = |filter: &Vec<u8>| {
+        let attributes = filter.get(TC_BYTES..).unwrap_or_default();
+        // The list has an entry without options for each priority, followed by the filters.
+        attribute(attributes, OPTIONS).is_some_and(|options| attribute(options, PROGRAM_NAME) != Some(NAME))
+    };
+    Ok(filters(interface, INGRESS)?.iter().any(is_foreign))
+}
+
+/// Lists the filters at a hook.
+fn filters(interface: u32, hook: u32) -> io::Result<Vec<Vec<u8>>> {
+    dump(&open()?, GET_FILTER, &message(GET_FILTER, interface, [0, hook, 0], &[])[HEADER_BYTES..])
 }
 
 const EEXIST: i32 = Errno::EEXIST as i32;

@@ -3,7 +3,7 @@
 //! The socket listens, so the host's firewall judges a client as that of any service. Its filter then hands the packet over and has
 //! the socket not answer; see `program/first_packet.rs`.
 //!
-//! By the same queue come segments of translated connections that this host has put together from fragments.
+//! By the same queue come segments of translated connections that have passed the host's network stack.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -28,9 +28,11 @@ pub const UNSEALED: u32 = u32::MAX;
 /// with this value is merely accepted before the container is asked.
 pub const RELEASED_HOPS: u8 = 199;
 
-/// Room for some thousand first packets, or a hundred segments. The sockets themselves answer further clients, and lost segments are sent
-/// again.
-const QUEUE_BYTES: u32 = 1 << 18;
+/// Room for some thousand SYNs. The listening sockets answer further clients themselves.
+const SYN_QUEUE_BYTES: u32 = 1 << 18;
+
+/// Room for 16 of the largest segments. Lost segments are retransmitted.
+const QUEUE_BYTES: u32 = 1 << 20;
 
 /// The queue of one worker, and the filters that fill it.
 #[derive(Debug)]
@@ -153,7 +155,7 @@ impl HeldSyns {
     /// # Errors
     /// Those of [`FirstPackets::open`].
     pub fn open() -> Result<HeldSyns, Unsupported> {
-        let queue = RecordQueue::create("vswitch_held", QUEUE_BYTES)?;
+        let queue = RecordQueue::create("vswitch_held", SYN_QUEUE_BYTES)?;
         let load = |hold| {
             let filter = holding_filter(hold);
             Program::load_as(ProgramKind::SocketFilter, "vswitch_hold", LICENSE, &filter, &[queue.map()])

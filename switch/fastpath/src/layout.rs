@@ -239,6 +239,12 @@ pub(crate) const fn from_outside(ethertype: u16) -> u32 {
 /// Makes the difference between the [`TcpEnds`] of a connection and those of datagrams, in what stands for their network.
 pub(crate) const DATAGRAMS: u32 = 1 << 31;
 
+/// Flag in [`NatValue::kind`]: the programs leave the connection's packets to the worker and to the host's network stack.
+pub(crate) const NOT_OFFLOADED: u32 = 4;
+
+/// Flag in [`DirectionValue::ended`]: a packet arrived on the uplink while the connection was not offloaded.
+pub(crate) const SEEN: u32 = 0x100;
+
 /// A translated connection as the programs see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
@@ -255,7 +261,7 @@ pub(crate) struct NatValue {
     pub uplink: u32,
     /// Largest IP packet to the remote end.
     pub mtu: u32,
-    /// Kind of the connection, for the writer: the sum of 1 if the remote end is the client of a published port, and 2 for datagrams.
+    /// Flags: 1 if the remote end is the client of a published port, 2 for datagrams, and [`NOT_OFFLOADED`].
     pub kind: u32,
     pub sent: DirectionValue,
     pub received: DirectionValue,
@@ -272,7 +278,7 @@ pub(crate) struct DirectionValue {
     pub bytes: u64,
     /// The last acknowledgement number, in network byte order.
     pub acknowledged: [u8; 4],
-    /// Flags FIN and RST that were seen.
+    /// Flags FIN and RST that were seen, and [`SEEN`].
     pub ended: u32,
     /// Sequence number of the last reset, in network byte order.
     pub reset_at: [u8; 4],

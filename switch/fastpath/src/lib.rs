@@ -72,6 +72,7 @@ pub mod nat;
 mod program;
 mod replies;
 
+pub use filter::has_foreign_filter;
 pub use layout::{Counts, PORTS_MAX, REMOTE_ENDPOINTS_MAX, REPLIES_MAX, TRANSLATIONS_MAX};
 pub use program::CROSSING;
 pub use replies::DivertedReplies;

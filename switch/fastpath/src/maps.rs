@@ -192,6 +192,16 @@ impl Maps {
         self.nat.update(&slot.to_ne_bytes(), &value.to_bytes())
     }
 
+    /// Writes only these bytes of a value, so that nothing is lost that programs note in its other fields meanwhile.
+    pub(crate) fn write_nat_part(
+        &self,
+        slot: u32,
+        value: NatValue,
+        part: std::ops::Range<usize>,
+    ) -> io::Result<()> {
+        self.nat.update_part(&slot.to_ne_bytes(), &value.to_bytes(), part)
+    }
+
     pub(crate) fn read_nat(&self, slot: u32) -> io::Result<NatValue> {
         let mut bytes = [0u8; NAT_VALUE_BYTES as usize];
         self.nat.read(&slot.to_ne_bytes(), &mut bytes)?;

@@ -11,7 +11,9 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
+use std::mem::offset_of;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -19,12 +21,15 @@ use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 
 use crate::layout::{
-    DATAGRAMS, DatagramTimes, DirectionValue, NatValue, TRANSLATIONS_MAX, TcpEnds, from_outside,
+    DATAGRAMS, DatagramTimes, DirectionValue, NOT_OFFLOADED, NatValue, SEEN, TRANSLATIONS_MAX, TcpEnds,
+    from_outside,
 };
 use crate::maps::Maps;
 use datagrams::Datagrams;
+use policy::HostPolicy;
 
 pub mod datagrams;
+pub mod policy;
 
 /// A connection to be translated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +55,14 @@ pub struct Connection {
 const PUBLISHED: u32 = 1;
 const UDP: u32 = 2;
 
+/// The fields of a [`NatValue`] that only workers write, and the notes about the remote end's packets.
+const SETTINGS: Range<usize> = offset_of!(NatValue, host_end)..offset_of!(NatValue, sent);
+const RECEIVED: Range<usize> = offset_of!(NatValue, received)..size_of::<NatValue>();
+
+/// Flags in [`DirectionValue::ended`].
+const FIN: u32 = 1;
+const RST: u32 = 4;
+
 /// Stands for the network in the ends of a [`Disabled`] connection.
 const NO_NETWORK: u32 = from_outside(0);
 
@@ -72,8 +85,6 @@ pub struct Sent {
 
 impl From<DirectionValue> for Sent {
     fn from(value: DirectionValue) -> Sent {
-        const FIN: u32 = 1;
-        const RST: u32 = 4;
         Sent {
             packets: value.packets,
             bytes: value.bytes,
@@ -114,6 +125,7 @@ struct Shared {
     uplinks: Mutex<BTreeMap<u32, Uplink>>,
     /// Whether there is a way from the fabric to this host.
     is_open: AtomicBool,
+    policy: Mutex<Arc<HostPolicy>>,
 }
 
 #[derive(Debug, Default)]
@@ -256,6 +268,7 @@ impl Nat {
             kept: Mutex::default(),
             uplinks: Mutex::new(uplinks),
             is_open: AtomicBool::new(false),
+            policy: Mutex::default(),
         })))
     }
 
@@ -439,7 +452,7 @@ impl Translation {
         Ok([value.sent, value.received].map(read))
     }
 
-    /// Changes the interface to the remote end, and the length of the largest packet. What programs count meanwhile may be lost.
+    /// Changes the interface to the remote end, and the length of the largest packet.
     pub fn set_way(&mut self, uplink: u32, mtu: u32) -> io::Result<()> {
         if (self.connection.uplink, self.connection.mtu) == (uplink, mtu) {
             return Ok(());
@@ -447,7 +460,41 @@ impl Translation {
         (self.connection.uplink, self.connection.mtu) = (uplink, mtu);
         let maps = &self.nat.0.maps;
         let value = maps.read_nat(self.slot)?;
-        maps.write_nat(self.slot, NatValue { uplink, mtu, ..value })
+        maps.write_nat_part(self.slot, NatValue { uplink, mtu, ..value }, SETTINGS)
+    }
+
+    /// Whether the programs translate the packets. An earlier process may have left the connection either way.
+    pub fn is_offloaded(&self) -> io::Result<bool> {
+        Ok(self.nat.0.maps.read_nat(self.slot)?.kind & NOT_OFFLOADED == 0)
+    }
+
+    /// Chooses whether the programs translate the packets of a TCP connection. If not, the container's packets go to its worker, and those
+    /// of the remote end to the host's network stack.
+    pub fn set_offloaded(&self, is_offloaded: bool) -> io::Result<()> {
+        let maps = &self.nat.0.maps;
+        let value = maps.read_nat(self.slot)?;
+        let kind = if is_offloaded { value.kind & !NOT_OFFLOADED } else { value.kind | NOT_OFFLOADED };
+        maps.write_nat_part(self.slot, NatValue { kind, ..value }, SETTINGS)
+    }
+
+    /// Replaces the notes about the remote end's packets, after one that the programs have not translated.
+    pub fn set_received(&self, sent: Sent) -> io::Result<()> {
+        let received = DirectionValue {
+            packets: sent.packets,
+            bytes: sent.bytes,
+            acknowledged: sent.acknowledged.to_be_bytes(),
+            ended: sent.finished_at.map_or(0, |_| FIN) | sent.reset_at.map_or(0, |_| RST),
+            reset_at: sent.reset_at.unwrap_or(0).to_be_bytes(),
+            finished_at: sent.finished_at.unwrap_or(0),
+        };
+        let maps = &self.nat.0.maps;
+        maps.write_nat_part(self.slot, NatValue { received, ..maps.read_nat(self.slot)? }, RECEIVED)
+    }
+
+    /// Whether the program on the uplink has seen a packet of the remote end while the connection was not offloaded. This proves that the
+    /// host's NAT does not change its addresses.
+    pub fn was_seen_on_uplink(&self) -> bool {
+        self.nat.0.maps.read_nat(self.slot).is_ok_and(|value| value.received.ended & SEEN != 0)
     }
 
     /// Forgets what was sent: another connection begins between the same ends. What programs count meanwhile may be lost.

@@ -83,7 +83,7 @@ pub(crate) enum Check {
     PathMtu,
     /// A datagram to the outside has the usual number of hops.
     Hops,
-    /// A datagram from the outside comes by the interface by which those to there leave.
+    /// A packet from the outside comes by the interface by which those to there leave.
     Uplink,
     /// A worker has lately allowed that datagrams pass beside their socket.
     Lease,

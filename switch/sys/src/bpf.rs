@@ -286,6 +286,17 @@ impl Map {
         self.write(key, value, 0)
     }
 
+    /// Replaces a part of a value that consists of whole words. In a shared array, programs may change the other words meanwhile. In other
+    /// maps, the whole value is replaced.
+    ///
+    /// # Errors
+    /// Those of [`Map::update`].
+    pub fn update_part(&self, key: &[u8], value: &[u8], part: std::ops::Range<usize>) -> io::Result<()> {
+        let shared = self.shared(key).filter(|_| value.len() == self.transfer_bytes);
+        let written = shared.and_then(|(memory, start)| memory.write(start + part.start, value.get(part)?));
+        written.map_or_else(|| self.update(key, value), Ok)
+    }
+
     /// Adds a value, as [`Map::update`] does.
     ///
     /// # Errors

@@ -14,6 +14,7 @@ use crate::netlink::{REQUEST, ask, attribute, encode};
 /// Types of messages (include/uapi/linux/netfilter/nfnetlink.h, nfnetlink_conntrack.h): about an entry, and asking for one.
 const ENTRY: u16 = 1 << 8;
 const GET_ENTRY: u16 = ENTRY + 1;
+const DELETE_ENTRY: u16 = ENTRY + 2;
 const ACKNOWLEDGE: u16 = 4;
 /// NLM_F_CREATE
 const CREATE: u16 = 0x400;
@@ -21,6 +22,8 @@ const CREATE: u16 = 0x400;
 /// Attributes of an entry, of a tuple, of its addresses and of its protocol (`CTA_*`). Those of addresses differ for IPv6.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const PROTOCOL_STATE: u16 = 4;
 const TIMEOUT: u16 = 7;
 const ADDRESSES: u16 = 1;
 const PROTOCOL: u16 = 2;
@@ -29,6 +32,8 @@ const IPV6: [u16; 2] = [3, 4];
 const NUMBER: u16 = 1;
 const PORTS: [u16; 2] = [2, 3];
 const NESTED: u16 = 1 << 15;
+
+const TCP: u8 = 6;
 
 /// Length of `struct nfgenmsg`.
 const FAMILY_BYTES: usize = 4;
@@ -56,30 +61,57 @@ impl Tracking {
         original.and_then(ends).is_some_and(|ends| ends != [host, remote] && ends != [remote, host])
     }
 
-    /// Has this host remember a connection from `host` to `remote` for this time, so that it gives its ends to no other one.
+    /// Marks a TCP connection as established for this time. Conntrack then accepts its packets with any sequence number, as it does after
+    /// a flowtable has offloaded a connection, and NAT gives the addresses to no other connection.
     ///
     /// # Errors
-    /// [`AlreadyExists`](io::ErrorKind::AlreadyExists) if another connection has them.
-    pub fn remember(
+    /// [`NotFound`](io::ErrorKind::NotFound) if there is no entry and none may be created;
+    /// [`AlreadyExists`](io::ErrorKind::AlreadyExists) if another connection has the addresses.
+    pub fn establish(
         &mut self,
-        protocol: u8,
-        [host, remote]: [SocketAddr; 2],
+        [client, server]: [SocketAddr; 2],
         time: Duration,
+        may_create: bool,
     ) -> io::Result<()> {
-        self.add(protocol, [[host, remote], [remote, host]], time)
+        self.write([[client, server], [server, client]], time, if may_create { CREATE } else { 0 })
     }
 
-    /// Adds an entry with these ends of its packets and of their answers, or renews it.
-    fn add(&mut self, protocol: u8, directions: [[SocketAddr; 2]; 2], time: Duration) -> io::Result<()> {
-        let [sent, answers] = directions;
-        let timeout = encode(TIMEOUT, &(time.as_secs() as u32).to_be_bytes());
-        let entry = [tuple(ORIGINAL, protocol, sent), tuple(REPLY, protocol, answers), timeout].concat();
-        self.ask([ENTRY, REQUEST | ACKNOWLEDGE | CREATE], sent[0].is_ipv4(), &entry).map(drop)
+    /// Deletes the entry of a TCP connection.
+    ///
+    /// # Errors
+    /// [`NotFound`](io::ErrorKind::NotFound) if there is none.
+    pub fn delete(&mut self, ends: [SocketAddr; 2]) -> io::Result<()> {
+        self.ask([DELETE_ENTRY, REQUEST | ACKNOWLEDGE], ends[0].is_ipv4(), &tuple(ORIGINAL, TCP, ends))
+            .map(drop)
+    }
+
+    /// Writes an established entry with the addresses of the original packets and those of the replies.
+    fn write(
+        &mut self,
+        [original, reply]: [[SocketAddr; 2]; 2],
+        time: Duration,
+        flags: u16,
+    ) -> io::Result<()> {
+        /// IPS_SEEN_REPLY, IPS_ASSURED and IPS_CONFIRMED.
+        const CONFIRMED_BOTH_WAYS: u32 = 2 | 4 | 8;
+        const ESTABLISHED: u8 = 3;
+        /// IP_CT_TCP_FLAG_BE_LIBERAL, as value and mask.
+        const LIBERAL: [u8; 2] = [8, 8];
+        // The state, and the flags of both directions (`CTA_PROTOINFO_TCP_*`).
+        let tcp = [encode(1, &[ESTABLISHED]), encode(4, &LIBERAL), encode(5, &LIBERAL)].concat();
+        let entry = [
+            tuple(ORIGINAL, TCP, original),
+            tuple(REPLY, TCP, reply),
+            encode(TIMEOUT, &(time.as_secs() as u32).to_be_bytes()),
+            encode(STATUS, &CONFIRMED_BOTH_WAYS.to_be_bytes()),
+            encode(PROTOCOL_STATE | NESTED, &encode(1 | NESTED, &tcp)),
+        ];
+        self.ask([ENTRY, REQUEST | ACKNOWLEDGE | flags], original[0].is_ipv4(), &entry.concat()).map(drop)
     }
 
     /// Sends a message of this kind, with its flags, and returns the answer.
     fn ask(&mut self, kind: [u16; 2], is_ipv4: bool, attributes: &[u8]) -> io::Result<Vec<u8>> {
-        let socket = self.0.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        let socket = self.0.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         let family = if is_ipv4 { libc::AF_INET } else { libc::AF_INET6 };
         let answer = ask(socket, kind, &[&[family as u8, 0, 0, 0][..], attributes].concat());
         if answer.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL)) {
@@ -138,8 +170,6 @@ mod tests {
     use super::*;
     use crate::netns::NetNs;
 
-    const TCP: u8 = 6;
-
     #[test]
     fn both_ends_are_read_as_they_were_written() {
         for pair in [["192.0.2.1:443", "198.51.100.7:40000"], ["[2001:db8::1]:443", "[2001:db8::2]:40000"]] {
@@ -155,16 +185,24 @@ mod tests {
         let look = |[behind, host, remote]: [SocketAddr; 3]| {
             let mut tracking = Tracking::open();
             assert!(!is_used());
-            tracking.add(TCP, [[behind, remote], [remote, host]], TIME).unwrap();
+            tracking.write([[behind, remote], [remote, host]], TIME, CREATE).unwrap();
             assert!(tracking.is_translated(TCP, [host, remote]));
-            let refused = tracking.remember(TCP, [host, remote], TIME).unwrap_err();
+            let refused = tracking.establish([host, remote], TIME, true).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists);
             // The host's own are not translated, and are renewed.
             let own = SocketAddr::new(host.ip(), 40_001);
-            for _ in 0..2 {
+            let is_missing = |tracking: &mut Tracking| {
+                tracking
+                    .establish([own, remote], TIME, false)
+                    .is_err_and(|e| e.kind() == io::ErrorKind::NotFound)
+            };
+            assert!(is_missing(&mut tracking));
+            for may_create in [true, true, false] {
                 assert!(!tracking.is_translated(TCP, [own, remote]));
-                tracking.remember(TCP, [own, remote], TIME).unwrap();
+                tracking.establish([own, remote], TIME, may_create).unwrap();
             }
+            tracking.delete([own, remote]).unwrap();
+            assert!(is_missing(&mut tracking));
             assert!(is_used() && !is_full());
         };
         for ends in [

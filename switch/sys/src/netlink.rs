@@ -8,16 +8,51 @@ use rustix::net::{RecvFlags, SendFlags, recv, send};
 /// Length of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
 const ERROR: u16 = 2;
-pub(crate) const REQUEST: u16 = 1;
+pub const REQUEST: u16 = 1;
 
-/// Sends a question of this kind, with its flags, and returns the answer after its header.
-pub(crate) fn ask(socket: &OwnedFd, [kind, flags]: [u16; 2], question: &[u8]) -> io::Result<Vec<u8>> {
-    let length = (HEADER_BYTES + question.len()) as u32;
+fn send_request(socket: &OwnedFd, [kind, flags]: [u16; 2], request: &[u8]) -> io::Result<()> {
+    let length = (HEADER_BYTES + request.len()) as u32;
     let mut message = length.to_ne_bytes().to_vec();
     message.extend([kind, flags].map(u16::to_ne_bytes).concat());
     message.extend([0; 8]);
-    message.extend(question);
+    message.extend(request);
     send(socket, &message, SendFlags::empty())?;
+    Ok(())
+}
+
+/// Requests a list of objects, and returns each message without its netlink header.
+///
+/// # Errors
+/// The error that the kernel reports.
+pub fn dump(socket: &OwnedFd, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    const DONE: u16 = 3;
+    const DUMP: u16 = 0x300;
+    send_request(socket, [kind, REQUEST | DUMP], request)?;
+    let mut messages = Vec::new();
+    // The kernel sends at most 32 KiB at a time.
+    let mut buffer = vec![0; 1 << 16];
+    loop {
+        let (length, _) = rustix::io::retry_on_intr(|| recv(socket, &mut buffer[..], RecvFlags::empty()))?;
+        let mut rest = &buffer[..length];
+        while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
+            let length = u32::from_ne_bytes([a, b, c, d]) as usize;
+            let body = rest.get(HEADER_BYTES..length).ok_or(io::ErrorKind::InvalidData)?;
+            if matches!(u16::from_ne_bytes([e, f]), ERROR | DONE) {
+                let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+                return if code < 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(messages) };
+            }
+            messages.push(body.to_vec());
+            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+}
+
+/// Sends a question of this kind, with its flags, and returns the answer after its header.
+///
+/// # Errors
+/// The error that the kernel reports.
+pub fn ask(socket: &OwnedFd, kind: [u16; 2], question: &[u8]) -> io::Result<Vec<u8>> {
+    send_request(socket, kind, question)?;
     let mut answer = vec![0; 4096];
     let (length, _) = recv(socket, &mut answer[..], RecvFlags::DONTWAIT)?;
     answer.truncate(length);
@@ -38,14 +73,18 @@ pub fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The value of the first attribute of this kind.
-pub fn attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    loop {
-        let &[a, b, c, d] = attributes.first_chunk()?;
+/// Iterates over the kinds and values of attributes.
+pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let &[a, b, c, d] = bytes.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([a, b]));
-        if u16::from_ne_bytes([c, d]) & 0x3fff == kind {
-            return attributes.get(4..length);
-        }
-        attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
-    }
+        let value = bytes.get(4..length)?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((u16::from_ne_bytes([c, d]) & 0x3fff, value))
+    })
+}
+
+/// The value of the first attribute of this kind.
+pub fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(found, _)| *found == kind).map(|(_, value)| value)
 }

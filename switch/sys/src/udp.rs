@@ -14,8 +14,8 @@ mod control;
 mod exchange;
 
 pub use exchange::{
-    Failure, IcmpReport, keep_failures, next_failure, report_local_addresses, report_traffic_classes,
-    set_hops, set_may_fragment,
+    Failure, IcmpReport, disable_flow_labels, keep_failures, next_failure, report_local_addresses,
+    report_traffic_classes, set_hops, set_may_fragment,
 };
 
 pub const MESSAGES_MAX: usize = 64;

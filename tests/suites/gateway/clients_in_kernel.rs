@@ -154,8 +154,12 @@ fn the_hosts_firewall_judges_each_client() {
         served.site.lab.sh(&format!("nft '{CLOSED}'"));
         let refused = served.site.outside.dial((host, 8080).into()).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{host}");
-        // A connection that was accepted goes on.
-        exchange_some(&client, &server);
+        // The rule does not spare established connections. While it applies, a client's data is answered with a reset.
+        eventually("the connection is reset", || {
+            ensure!((&client).write_all(b"?").is_err(), "it goes on");
+            Ok(())
+        });
+        drop(server);
         served.site.lab.sh("nft delete table inet firewall");
         assert_eq!(served.visit(host).0, "kernel");
     }
@@ -195,7 +199,11 @@ fn sockets_serve_clients_that_do_not_fit() {
     assert_eq!(path, "socket");
     exchange(&client, &server, 1 << 20);
     site.lab.sh("tc filter del dev w0 ingress prio 1");
-    assert_eq!(served.visit(address(0)[0]).0, "kernel");
+    wait_until(
+        "the kernel carries connections again",
+        || served.visit(address(0)[0]).0,
+        |path| path == "kernel",
+    );
     // The kernel would send without encryption what a policy wants encrypted.
     site.lab.sh("ip xfrm policy add dir out src 198.51.100.10/32 dst 192.0.2.9/32 action block");
     thread::sleep(std::time::Duration::from_secs(2));
@@ -445,12 +453,7 @@ fn clients_whose_answers_follow_a_mark_are_served_by_sockets() {
     site.lab.sh("for f in all w1; do echo 0 > /proc/sys/net/ipv4/conf/$f/rp_filter; done
         ip route add 203.0.113.81 via 192.0.2.1
         ip route add default via 192.0.2.1 table 100
-        ip rule add fwmark 1 table 100
-        nft add table ip t
-        nft 'add chain ip t p { type filter hook prerouting priority -150; }'
-        nft add rule ip t p iifname w1 ct mark set 1
-        nft 'add chain ip t o { type route hook output priority -150; }'
-        nft add rule ip t o ct mark 1 meta mark set ct mark");
+        ip rule add fwmark 1 table 100");
     eventually("the kernel carries connections there", || {
         let listener = site.outside.listen((OTHER_SERVER[0], 0));
         let inner = site.connect("c", listener.local_addr()?)?;
@@ -459,6 +462,11 @@ fn clients_whose_answers_follow_a_mark_are_served_by_sockets() {
         ensure!(path == "kernel", "{path}");
         Ok(())
     });
+    site.lab.sh("nft add table ip t
+        nft 'add chain ip t p { type filter hook prerouting priority -150; }'
+        nft add rule ip t p iifname w1 ct mark set 1
+        nft 'add chain ip t o { type route hook output priority -150; }'
+        nft add rule ip t o ct mark 1 meta mark set ct mark");
     for _ in 0..3 {
         let (path, client, server) = served.visit(second);
         assert_eq!(path, "socket");

@@ -352,7 +352,7 @@ fn sockets_take_over_when_the_host_gets_ipsec_policies() {
     assert_eq!(protected.far.recv(&mut [0; 100]).unwrap_err().kind(), ErrorKind::WouldBlock);
 }
 
-/// Without a change of rules, which would end the flow at once.
+/// A quota has to see every datagram.
 #[test]
 fn a_flow_ends_when_the_firewall_has_enough() {
     let site = site();
@@ -361,22 +361,16 @@ fn a_flow_ends_when_the_firewall_has_enough() {
         nft add rule inet firewall input ct state new,established udp dport 61000-65535 quota until 100 kbytes accept
         nft add rule inet firewall input iifname w0 udp dport 61000-65535 counter drop");
     let pair = SocketPair::new(&site, "c", (SERVER[0], 0));
-    // Not so many that the firewall has enough before.
-    let path = || {
+    let began = Instant::now();
+    while began.elapsed() < LONG {
         pair.exchange(1).expect("it comes back");
-        pair.present_path()
-    };
-    wait_until("the kernel carries it", path, |path| path == "kernel");
-    let host = pair.exchange(1).unwrap();
-    // Fragments are always the socket's.
-    for _ in 0..30 {
-        pair.far.send_to(&[0; 4000], host).unwrap();
+        assert_eq!(pair.present_path(), "socket");
+        thread::sleep(Duration::from_millis(10));
     }
-    pair.wait_until_ended(host);
+    let host = pair.exchange(1).unwrap();
+    (0..200).for_each(|_| _ = pair.far.send_to(&[0; 1000], host).unwrap());
     let dropped = || counted(&site, "inet firewall input");
-    let before = dropped();
-    (0..100).for_each(|_| _ = pair.far.send_to(b"!", host).unwrap());
-    wait_until("the firewall drops all", dropped, |now| *now >= before + 100);
+    wait_until("the firewall drops the rest", dropped, |count| *count >= 100);
 }
 
 #[test]

@@ -372,11 +372,6 @@ fn the_hosts_own_rules_are_obeyed() {
     let inner = site.connect("c", service).unwrap();
     let outer = patient(listener.accept().unwrap().0);
     assert_eq!(path_to(&site, service), "kernel");
-    // What the host may not send, its containers may not either, and they are told at once.
-    site.lab.sh("nft 'add chain ip t f { type filter hook output priority 0; }'; nft add rule ip t f ip daddr 203.0.113.80 tcp dport 7002 drop");
-    let refused = site.connect("c", service).unwrap_err();
-    assert_ne!(refused.kind(), ErrorKind::TimedOut, "{refused}");
-    // The rule does not see the packets of an open connection.
     exchange(&inner, &outer, 1 << 20);
 }
 
@@ -391,22 +386,24 @@ fn programs_of_others_on_the_uplink_come_first() {
     exchange(&other_inner, &other_outer, 1 << 20);
     site.lab.sh("tc filter del dev w0 ingress prio 1");
     exchange(&inner, &outer, 1 << 20);
+    let offloaded_pair = || {
+        wait_until("the kernel carries connections", || pair(&site, SERVER[0]), |(path, ..)| path == "kernel")
+    };
     // The program is restored after it was removed, also beside the discipline that older programs add in place of its own. The
     // daemon may restore its own first.
     for removal in [
         "tc qdisc del dev w0 clsact",
         "until tc qdisc add dev w0 handle ffff: ingress; do tc qdisc del dev w0 clsact; done",
     ] {
-        let (path, inner, outer) = pair(&site, SERVER[0]);
-        assert_eq!(path, "kernel");
+        let (_, inner, outer) = offloaded_pair();
         site.lab.sh(removal);
         exchange(&inner, &outer, 1 << 20);
     }
-    assert_eq!(pair(&site, SERVER[0]).0, "kernel");
+    offloaded_pair();
 }
 
 #[test]
-fn later_programs_on_the_uplink_get_what_is_the_hosts() {
+fn later_programs_on_the_uplink_get_all_packets() {
     let site = site();
     let (_, inner, outer) = pair(&site, SERVER[0]);
     let pings =
@@ -415,6 +412,15 @@ fn later_programs_on_the_uplink_get_what_is_the_hosts() {
     // It drops all that it gets.
     site.lab.sh("tc filter add dev w0 ingress prio 65500 bpf da bytecode '1,6 0 0 2'");
     assert_ne!(pings(), 0);
+    let to = outer.local_addr().unwrap();
+    wait_until("it is no longer offloaded", || reason_to(&site, to), |reason| reason == "tc filter");
+    (&outer).write_all(b"?").unwrap();
+    assert_ne!(pings(), 0);
+    inner.set_nonblocking(true).unwrap();
+    assert_eq!(inner.peek(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
+    inner.set_nonblocking(false).unwrap();
+    site.lab.sh("tc filter del dev w0 ingress prio 65500");
+    (&inner).read_exact(&mut [0]).unwrap();
     exchange(&inner, &outer, 1 << 20);
 }
 
@@ -528,11 +534,12 @@ fn connections_that_do_not_fit_are_sockets() {
     });
     // A rule that sends what is for one port there, as VPNs have them.
     site.lab.sh("ip route add default dev p0 table 100; ip rule add ipproto tcp dport 7004 table 100");
-    let service = SocketAddr::from((SERVER[0], 7004));
-    let _attempt = inside(&site.lab.netns("c"), || begin(service));
-    let found = || flows(&site).into_iter().find(|flow| flow.remote == Some(service));
-    let found = wait_until("there is a flow", found, Option::is_some);
-    assert_eq!(found.unwrap().reason, "ip rule for its port");
+    eventually("flows name the rule", || {
+        let _attempt = inside(&site.lab.netns("c"), || begin((SERVER[0], 7004).into()));
+        let found = flows(&site);
+        ensure!(found.iter().any(|flow| flow.reason == "ip rule for its port"), "{found:?}");
+        Ok(())
+    });
     // The kernel would send without encryption what a policy wants encrypted.
     let (_, mut before, _outer) = pair(&site, SERVER[0]);
     site.lab.sh("ip xfrm policy add dir out src 198.51.100.10/32 dst 192.0.2.9/32 action block");
@@ -540,7 +547,7 @@ fn connections_that_do_not_fit_are_sockets() {
     let (path, _inner, outer) = pair(&site, SERVER[0]);
     assert_eq!((path, reason_to(&site, outer.local_addr().unwrap())), ("socket".into(), "IPsec".into()));
     let told = site.lab.ok(&["info", "--format", "{{.DataPlane.Gateway}}: {{.DataPlane.GatewayReason}}"]);
-    assert_eq!(told.trim_end(), "sockets: the host has IPsec policies");
+    assert_eq!(told.trim_end(), "sockets: the host has IPsec policies; ip rule 32765 selects table 100");
 }
 
 /// As nested containers and virtual routers do. The programs would give it no answer.
@@ -590,18 +597,6 @@ fn a_network_can_ask_for_the_kernel() {
     wait_until("its program is gone", disciplines, |disciplines| !disciplines.contains("clsact"));
 }
 
-/// Otherwise they would go on beside a VPN that the host has connected to, without encryption.
-#[test]
-fn connections_end_when_the_host_sends_without_ethernet_frames() {
-    let site = site();
-    let (path, mut inner, _outer) = pair(&site, SERVER[0]);
-    assert_eq!(path, "kernel");
-    let (_, other_inner, other_outer) = pair(&site, OTHER_SERVER[0]);
-    site.lab.sh("ip tuntap add dev vpn0 mode tun; ip link set vpn0 up; ip route add 203.0.113.80 dev vpn0");
-    assert_eq!(inner.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
-    exchange_some(&other_inner, &other_outer);
-}
-
 /// The remote end accepts no reset with a wrong number, so the connection is not over.
 #[test]
 fn a_connection_that_goes_on_after_a_reset_follows_the_hosts_routes() {
@@ -612,9 +607,10 @@ fn a_connection_that_goes_on_after_a_reset_follows_the_hosts_routes() {
     site.lab.exec_ok("c", &reset.iter().map(String::as_str).collect::<Vec<_>>());
     exchange_some(&inner, &outer);
     site.lab.sh("ip tuntap add dev vpn0 mode tun; ip link set vpn0 up; ip route add 203.0.113.80 dev vpn0");
-    eventually("it ends", || {
-        let sent = (&inner).write_all(b"?");
-        ensure!(sent.is_err(), "it goes on");
+    eventually("it follows the route", || {
+        (&inner).write_all(b"?")?;
+        let reason = reason_to(&site, outer.local_addr()?);
+        ensure!(reason == "interface vpn0", "{reason}");
         Ok(())
     });
 }
@@ -842,7 +838,12 @@ fn connections_of_an_impaired_container_end() {
     site.lab.sh("nft add table ip t; nft 'add chain ip t f { type filter hook output priority 0; }'");
     site.lab.sh(&format!("nft add rule ip t f tcp dport {port} drop"));
     inner.write_all(b"question").unwrap();
-    assert_eq!(inner.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    outer.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    assert_eq!(outer.peek(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
+    site.lab.sh("nft delete table ip t");
+    let outer = patient(outer);
+    (&outer).read_exact(&mut [0; 8]).unwrap();
+    exchange(&inner, &outer, 1);
     wait_until("all flows are gone", || flows(&site), Vec::is_empty);
 }
 

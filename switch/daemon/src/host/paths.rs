@@ -1,42 +1,110 @@
-//! Routes of this host and rules of its firewall, which datagrams that pass beside their sockets do not follow by themselves
-//! ([`vswitch_fastpath::nat::datagrams`]).
+//! Watches the host's routes and firewall, which flows that bypass its network stack do not follow by themselves.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt;
 use vswitch_dataplane::netlink::{self, NetlinkError, RuleChanges};
 use vswitch_fastpath::nat::Nat;
 
-/// Has datagrams take the way by their sockets after each change, for as long as the daemon runs.
-pub async fn follow(nat: Nat) {
+use super::blocking;
+use crate::shared::Daemon;
+
+/// Interval for the settings that are polled: iptables-legacy, IPsec policies and tc filters.
+const POLL: Duration = Duration::from_millis(500);
+
+/// Minimum pause between two checks of all open connections, for hosts whose routes change all the time.
+const CHECK_PAUSE: Duration = Duration::from_millis(200);
+
+struct Watcher {
+    daemon: Arc<Daemon>,
+    nat: Nat,
+    is_firewall_changed: AtomicBool,
+    needs_inspection: Notify,
+    needs_check: Notify,
+}
+
+/// Applies each change of the host to new and open flows, for as long as the daemon runs.
+pub async fn follow(daemon: Arc<Daemon>, nat: Nat) {
+    let watcher = Watcher {
+        daemon,
+        nat,
+        // It may have changed before the subscription.
+        is_firewall_changed: AtomicBool::new(true),
+        needs_inspection: Notify::new(),
+        needs_check: Notify::new(),
+    };
     let routes = async {
-        if let Err(error) = follow_routes(&nat).await {
-            tracing::warn!("datagrams follow changed routes of this host late: {error}");
+        if let Err(error) = watcher.watch_routes().await {
+            tracing::warn!(
+                "cannot watch the host's routes, so open connections follow changes late: {error}"
+            );
         }
     };
-    let rules = async {
-        // A kernel without nftables has no such changes.
-        if let Err(error) = follow_rules(&nat).await {
-            tracing::debug!("datagrams follow changed rules of the firewall late: {error}");
+    let firewall = async {
+        if let Err(error) = watcher.watch_firewall().await {
+            tracing::debug!("cannot watch the host's firewall, so it is polled: {error}");
+            loop {
+                sleep(POLL).await;
+                watcher.is_firewall_changed.store(true, Ordering::Relaxed);
+            }
         }
     };
-    tokio::join!(routes, rules);
-    std::future::pending::<()>().await;
+    tokio::join!(biased; routes, firewall, watcher.inspect_host(), watcher.check_flows());
 }
 
-async fn follow_routes(nat: &Nat) -> Result<(), NetlinkError> {
-    let known = nat.clone();
-    let mut changes = netlink::path_changes(move |interface| known.uplinks().contains(&interface))?;
-    while changes.next().await.is_some() {
-        nat.end_datagrams();
+impl Watcher {
+    async fn watch_routes(&self) -> Result<(), NetlinkError> {
+        let nat = self.nat.clone();
+        let mut changes = netlink::path_changes(move |interface| nat.uplinks().contains(&interface))?;
+        while changes.next().await.is_some() {
+            self.nat.end_datagrams();
+            self.needs_inspection.notify_one();
+        }
+        Ok(())
     }
-    Ok(())
-}
 
-async fn follow_rules(nat: &Nat) -> io::Result<()> {
-    let changes = RuleChanges::open()?;
-    loop {
-        changes.next().await?;
-        nat.end_datagrams();
+    async fn watch_firewall(&self) -> io::Result<()> {
+        let changes = RuleChanges::open()?;
+        loop {
+            changes.next().await?;
+            self.nat.end_datagrams();
+            self.is_firewall_changed.store(true, Ordering::Relaxed);
+            self.needs_inspection.notify_one();
+        }
+    }
+
+    /// Keeps the [policy](Nat::policy) up to date.
+    async fn inspect_host(&self) {
+        let mut checked_epoch = None;
+        loop {
+            let (began, daemon) = (Instant::now(), Arc::clone(&self.daemon));
+            let is_firewall_changed = self.is_firewall_changed.swap(false, Ordering::Relaxed);
+            blocking(move || {
+                daemon.fabric.iter().for_each(|fabric| fabric.inspect_host(is_firewall_changed));
+            })
+            .await;
+            let epoch = Some(self.nat.epoch());
+            if std::mem::replace(&mut checked_epoch, epoch) != epoch && self.nat.is_open() {
+                self.needs_check.notify_one();
+            }
+            sleep(began.elapsed().min(POLL)).await;
+            let _ = timeout(POLL, self.needs_inspection.notified()).await;
+        }
+    }
+
+    async fn check_flows(&self) {
+        loop {
+            self.needs_check.notified().await;
+            let daemon = Arc::clone(&self.daemon);
+            if let Err(error) = blocking(move || daemon.dataplane.check_flows()).await {
+                tracing::warn!(%error, "open connections were not checked after a change of the host");
+            }
+            sleep(CHECK_PAUSE).await;
+        }
     }
 }

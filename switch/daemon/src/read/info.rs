@@ -12,15 +12,15 @@ use vswitch_proto::command::{Driver, Role};
 
 use super::rights;
 use super::switch::{ports, stats};
-use super::{version, waits};
+use super::{socket_reasons, version, waits};
 use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
 use crate::host::blocking;
 use crate::networks::subnets;
 use crate::shared::Daemon;
+use vswitch_dataplane::host_policy::describe_routes;
 use vswitch_dataplane::worker::EngineKind;
 use vswitch_state::{ENDPOINTS_MAX, NETWORKS_MAX, Phase, Snapshot, View};
-use vswitch_sys::ip::Routes;
 use vswitch_sys::{features, process};
 
 /// The daemon and its host, without the API's connections.
@@ -32,6 +32,7 @@ pub async fn info(control: &Control) -> Info {
     let reading = Arc::clone(daemon);
     let (stats, ports) = blocking(move || (stats(&reading), ports(&reading))).await;
     let count = |is: fn(&Phase) -> bool| seen.local.containers().filter(|c| is(&c.phase)).count() as u32;
+    let routes = blocking(describe_routes).await;
     let mut info = Info {
         name: version.node_name,
         server_version: version.version,
@@ -47,7 +48,7 @@ pub async fn info(control: &Control) -> Info {
         networks_by_driver: networks_by_driver(seen.view()),
         ports: ports.len() as u32,
         ports_down: ports.iter().filter(|port| !port.up).count() as u32,
-        data_plane: data_plane_info(daemon, &seen, &stats),
+        data_plane: data_plane_info(daemon, &seen, &stats, routes),
         cluster: cluster_info(daemon.cluster.status(true).await),
         docker: docker_info(daemon, &seen),
         limits: limits_info(control),
@@ -64,13 +65,13 @@ pub async fn info(control: &Control) -> Info {
     info
 }
 
-fn data_plane_info(daemon: &Daemon, seen: &Snapshot, stats: &Stats) -> DataPlaneInfo {
+fn data_plane_info(daemon: &Daemon, seen: &Snapshot, stats: &Stats, routes: Vec<String>) -> DataPlaneInfo {
     let config = &daemon.config;
     let settings = daemon.settings();
     let me = seen.node.and_then(|node| seen.shared.node(node));
     let here = daemon.surroundings();
     let addresses = [here.ipv4.map(IpAddr::V4), here.ipv6.map(IpAddr::V6)];
-    let (gateway, gateway_reason) = gateway(daemon);
+    let (gateway, gateway_reason) = gateway(daemon, routes);
     DataPlaneInfo {
         engine: daemon.dataplane.engine().to_string(),
         engine_reason: engine_reason(daemon),
@@ -112,18 +113,13 @@ fn ports_reason(daemon: &Daemon) -> String {
 }
 
 /// Carrier of connections beyond the networks, and why.
-fn gateway(daemon: &Daemon) -> (&'static str, String) {
+fn gateway(daemon: &Daemon, routes: Vec<String>) -> (&'static str, String) {
     match (daemon.config.gateway, &daemon.fabric) {
         (Gateway::Sockets, _) => ("sockets", "unless a network has vswitch.gateway=auto".into()),
         (Gateway::Auto, Err(reason)) => ("sockets", reason.clone()),
         (Gateway::Auto, Ok(fabric)) if !fabric.has_crossing() => ("sockets", fabric.why_no_crossing()),
-        (Gateway::Auto, Ok(_)) if has_ipsec_policies() => ("sockets", "the host has IPsec policies".into()),
-        (Gateway::Auto, Ok(_)) => ("kernel", "sockets where it cannot".into()),
+        (Gateway::Auto, Ok(fabric)) => socket_reasons::of_host(&fabric.nat().policy(), routes),
     }
-}
-
-fn has_ipsec_policies() -> bool {
-    Routes::open().is_ok_and(|routes| routes.has_policies())
 }
 
 fn tunnels(daemon: &Daemon) -> &'static str {

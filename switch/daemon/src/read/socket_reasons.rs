@@ -1,8 +1,7 @@
 //! Reasons why sockets carry connections beyond the networks, and not the kernel alone.
 
-use std::ffi::CString;
-
 use nix::net::if_::if_indextoname;
+use vswitch_fastpath::nat::policy::HostPolicy;
 use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::PortId;
 
@@ -10,6 +9,25 @@ use crate::config::Gateway;
 use crate::shared::Daemon;
 use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_state::Network;
+
+/// Returns the carrier of TCP over IPv4, and names everything that makes the host not plain. `routes` describes routes and routing rules.
+pub fn of_host(policy: &HostPolicy, routes: Vec<String>) -> (&'static str, String) {
+    let mut found: Vec<String> = Vec::new();
+    for obstacle in policy.tcp.iter().chain(&policy.udp).filter_map(|assessment| assessment.obstacle.as_ref())
+    {
+        if !found.contains(&obstacle.description) {
+            found.push(obstacle.description.clone());
+        }
+    }
+    let filtered = policy.filtered_uplinks.iter().filter_map(|index| interface_name(*index));
+    found
+        .extend(filtered.map(|name| format!("{name} has another program's ingress tc filter")).chain(routes));
+    match (&policy.tcp[0].obstacle, found.join("; ")) {
+        (Some(_), found) => ("sockets", found),
+        (None, found) if found.is_empty() => ("kernel", "the host's firewall and routes are plain".into()),
+        (None, found) => ("kernel", format!("sockets where this applies: {found}")),
+    }
+}
 
 /// Reason for all new connections of a port. `None` if the kernel may carry some, or if there are none.
 pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<SocketReason> {
@@ -29,7 +47,8 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
         });
     };
     if fabric.has_translated(port) {
-        return None;
+        let policy = fabric.nat().policy();
+        return policy.tcp[0].obstacle.as_ref().map(|obstacle| obstacle.reason);
     }
     Some(match network.is_translated() {
         _ if network.has_big_tcp() => SocketReason::BigTcp,
@@ -50,13 +69,14 @@ pub fn of_flow(daemon: &Daemon, port: PortId, network: &Network, reason: SocketR
         _ => reason,
     };
     let interface = match reason {
-        SocketReason::Interface(index) => if_indextoname(index).unwrap_or_default(),
-        _ => CString::default(),
+        SocketReason::Interface(index) => interface_name(index),
+        _ => None,
     };
-    // One that is gone has no name.
-    if interface.is_empty() {
-        reason.to_string()
-    } else {
-        format!("interface {}", interface.to_string_lossy())
-    }
+    interface.map_or_else(|| reason.to_string(), |name| format!("interface {name}"))
+}
+
+/// `None` if the interface is gone.
+fn interface_name(index: u32) -> Option<String> {
+    let name = if_indextoname(index).ok().filter(|name| !name.is_empty())?;
+    Some(name.to_string_lossy().into())
 }

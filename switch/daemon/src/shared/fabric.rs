@@ -21,6 +21,7 @@ use nix::sys::socket::sockopt::BindToDevice;
 use vswitch_datapath::forward::tables::{Network, Port, Tables};
 use vswitch_datapath::forward::{Verdict, wire_verdict};
 use vswitch_datapath::link::LinkSettings;
+use vswitch_dataplane::host_policy::Inspector;
 use vswitch_dataplane::netlink::{self, GSO_BYTES, HostEnd, Link, LinkConfig, NetlinkError};
 use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError, Divert};
@@ -71,6 +72,7 @@ pub struct Fabric {
     needs_crossing: Mutex<bool>,
     /// Whether bridges of this host are left to sockets, see [`netlink::rules_apply_to_bridges`].
     leaves_bridges: AtomicBool,
+    inspector: Mutex<Inspector>,
     /// Why the kernel does not carry them although a network wants it.
     obstacle: Mutex<Option<Obstacle>>,
     /// Whether an earlier process has left the fabric, but no maps with ports that this one can read.
@@ -201,6 +203,7 @@ impl Fabric {
             translates,
             needs_crossing: Mutex::new(has_crossing),
             leaves_bridges: AtomicBool::new(false),
+            inspector: Mutex::new(Inspector::open()),
             obstacle: Mutex::default(),
             before,
             tunnels_before,

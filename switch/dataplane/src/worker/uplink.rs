@@ -277,6 +277,8 @@ pub(super) struct Uplink {
     displaceable: Displaceable,
     /// Rules by which the translated flows of each port were checked last.
     checked: Map<PortId, CheckedRules>,
+    /// The [epoch](Nat::epoch) of the host's routes and firewall at that check.
+    checked_epoch: u64,
     /// Flows of containers that are gone, whose sockets are still open.
     closing: Vec<Flow>,
     io: Io,
@@ -339,6 +341,7 @@ impl Uplink {
             flows_max,
             displaceable: Displaceable::default(),
             checked: Map::default(),
+            checked_epoch: 0,
             closing: Vec::new(),
             io,
             descriptor,
@@ -668,10 +671,14 @@ impl Uplink {
         udp::take_over(self, tx, port);
     }
 
-    /// Ends the flows that the kernel carries, and that changed rules forbid. Only those of ports are looked at whose rules differ.
+    /// Checks the flows that the kernel carries: all of them after a change of the host, otherwise those of ports whose rules have changed.
     pub(super) fn check_translated(&mut self, tx: &TxContext<'_>) {
-        let Uplink { flows, io, checked, .. } = self;
+        let Uplink { flows, io, checked, checked_epoch, .. } = self;
         let nat = io.translator.as_ref().map(Translator::nat).or(io.nat.as_ref()).cloned();
+        let epoch = nat.as_ref().map_or(0, Nat::epoch);
+        let is_host_changed = std::mem::replace(checked_epoch, epoch) != epoch;
+        // The queue may hold packets that passed the earlier firewall.
+        io.has_clients |= is_host_changed;
         let mut are_changed: Map<PortId, bool> = Map::default();
         for (key, flow) in flows.iter() {
             let is_due = match flow {
@@ -687,7 +694,7 @@ impl Uplink {
                         checked.extend(rules.map(|rules| (port, rules)));
                         !is_same
                     });
-                    *is_changed && !flow.is_allowed(io, tx)
+                    is_host_changed || *is_changed && !flow.is_allowed(io, tx)
                 }
                 Flow::Udp(flow) if flow.has_shortcuts() => {
                     io.wake_at(key, tx.now);

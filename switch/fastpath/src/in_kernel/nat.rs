@@ -110,7 +110,8 @@ impl Site {
             host,
             container_mac: port.mac,
             gateway_mac: GATEWAY,
-            uplink: UPLINK,
+            // Frames of a test run arrive on this interface.
+            uplink: LOOPBACK,
             mtu: 1400,
             is_published: is_ipv6,
             is_udp: false,
@@ -153,7 +154,7 @@ impl Site {
     }
 
     /// Connects an interface with the address [`UPLINK_MAC`] to this site's program, and returns the other end of the cable.
-    fn plug(&self) -> PacketSocket {
+    fn plug(&mut self) -> PacketSocket {
         let ns = &self.fabric.ns;
         run(ns, &format!("ip link add near address {UPLINK_MAC} mtu 9000 type veth peer name wire mtu 9000"));
         run(ns, "ip link set near up");
@@ -161,6 +162,7 @@ impl Site {
         let index = |name: &str| ns.run(|| nix::net::if_::if_nametoindex(name)).unwrap().unwrap();
         let near = index("near");
         ns.run(|| filter::attach(&self.from_uplink, near, Place::ONLY)).unwrap().unwrap();
+        self.translation.set_way(near, self.connection.mtu).unwrap();
         PacketSocket::open(ns, index("wire"), 1 << 20).unwrap()
     }
 
@@ -183,7 +185,7 @@ fn packets_get_the_other_address_in_both_directions() {
         let Connection { container, remote, host, container_mac, .. } = site.connection;
         let sent = site.send(&site.outgoing(ACK, b"question")).expect("it leaves");
         assert_eq!(sent.frame, segment(GATEWAY, container_mac, [host, remote], ACK, b"question"));
-        assert_eq!(sent.mark, UPLINK);
+        assert_eq!(sent.mark, LOOPBACK);
         let received = site.receive(&site.incoming(ACK | FIN, b"an answer")).expect("it arrives");
         let expected = segment(container_mac, GATEWAY, [remote, container], ACK | FIN, b"an answer");
         assert_eq!(received.frame, expected);
@@ -196,6 +198,36 @@ fn packets_get_the_other_address_in_both_directions() {
         site.receive(&site.incoming(RST, b"")).expect("it arrives");
         assert_eq!(site.translation.sent().unwrap()[1].reset_at, Some(5));
     }
+}
+
+#[test]
+fn a_connection_that_is_not_offloaded_is_left_to_worker_and_host() {
+    for is_ipv6 in [false, true] {
+        let site = Site::without(None, is_ipv6);
+        let passes = || {
+            [site.send(&site.outgoing(ACK, b"")).is_some(), site.receive(&site.incoming(ACK, b"")).is_some()]
+        };
+        site.translation.set_offloaded(false).unwrap();
+        assert!(!site.translation.was_seen_on_uplink());
+        assert_eq!(passes(), [false; 2]);
+        assert!(site.translation.was_seen_on_uplink());
+        // The firewall has yet to decide about the received segment.
+        assert_eq!(site.translation.sent().unwrap().map(|sent| sent.packets), [1, 0]);
+        site.translation.set_offloaded(true).unwrap();
+        assert_eq!(passes(), [true; 2]);
+    }
+}
+
+#[test]
+fn datagrams_leave_without_a_flow_label() {
+    let site = Site::without(None, true);
+    let connection = of_datagrams(&site);
+    let nat = site.fabric.fast.nat();
+    nat.add_datagrams(connection, nat.epoch()).unwrap().complete().unwrap();
+    let mut frame =
+        datagram(GATEWAY, connection.container_mac, [connection.container, connection.remote], true);
+    frame[14..18].copy_from_slice(&[0x6b, 0x81, 0x23, 0x45]);
+    assert_eq!(site.send(&frame).expect("it leaves").frame[14..18], [0x6b, 0x80, 0, 0]);
 }
 
 #[test]
@@ -228,7 +260,7 @@ fn other_packets_are_not_translated() {
 #[test]
 fn scattered_headers_are_found() {
     for is_ipv6 in [false, true] {
-        let site = Site::without(None, is_ipv6);
+        let mut site = Site::without(None, is_ipv6);
         let wire = site.plug();
         let ends = [site.connection.remote, site.connection.host];
         let frame = segment(UPLINK_MAC, GATEWAY, ends, ACK, &[7; 8000]);
@@ -273,7 +305,7 @@ fn datagram(
 
 /// The site's connection for datagrams, which arrive by the interface of a test run.
 fn of_datagrams(site: &Site) -> Connection {
-    Connection { is_udp: true, is_published: false, uplink: LOOPBACK, ..site.connection }
+    Connection { is_udp: true, is_published: false, ..site.connection }
 }
 
 #[test]
@@ -437,13 +469,15 @@ fn without_a_check_a_packet_leaves_that_must_not() {
 
 #[test]
 fn without_a_check_a_packet_arrives_that_must_not() {
-    for check in [Check::PacketType, Check::Options] {
+    for check in [Check::PacketType, Check::Options, Check::Uplink] {
         for without in [None, Some(check)] {
-            let site = Site::without(without, false);
+            let mut site = Site::without(without, false);
             let mut frame = site.incoming(ACK, b"");
             if check == Check::PacketType {
                 // It is for another machine.
                 frame[..6].copy_from_slice(&UPLINK_MAC.0);
+            } else if check == Check::Uplink {
+                site.translation.set_way(UPLINK, 1400).unwrap();
             } else {
                 // An option of four bytes looks like the ports.
                 frame[14] = 0x46;
@@ -457,7 +491,7 @@ fn without_a_check_a_packet_arrives_that_must_not() {
 #[test]
 fn without_its_check_a_tagged_packet_arrives() {
     for without in [None, Some(Check::Tag)] {
-        let site = Site::without(without, false);
+        let mut site = Site::without(without, false);
         let wire = site.plug();
         let ends = [site.connection.remote, site.connection.host];
         let plain = segment(UPLINK_MAC, GATEWAY, ends, ACK, b"");

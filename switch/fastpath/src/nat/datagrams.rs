@@ -72,7 +72,7 @@ pub(super) fn first_value() -> DirectionValue {
 }
 
 impl Nat {
-    /// Changes when routes of this host or its rules have changed, see [`Nat::end_datagrams`].
+    /// Changes when the host's routes or its [policy](Nat::policy) have changed, see [`Nat::end_datagrams`].
     pub fn epoch(&self) -> u64 {
         self.0.epoch.load(Ordering::Acquire)
     }

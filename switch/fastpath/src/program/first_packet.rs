@@ -2,7 +2,7 @@
 //!
 //! That of sockets with published ports does so with the first packet of a client, so that the worker has the kernel translate the
 //! connection. By then the host's firewall has let it pass. That of sockets that only keep the ends of a translated connection does so with
-//! segments that the programs have left to the host, such as those in fragments, which it has put together.
+//! segments that the programs have left to the host: fragmented ones, and those of connections that are not offloaded.
 //!
 //! First packets are taken only with the seal of [`from_uplink`](super::from_uplink). All others are those of clients whose further packets
 //! would not come to that program, or not with the same ends: clients on this host, on an interface without the program, and those
@@ -37,11 +37,10 @@ const TCP_BYTES_MAX: i32 = 60;
 const _: () = assert!(TCP_BYTES_MAX as usize + IPV6.bytes as usize == PACKET_BYTES_MAX);
 
 const SYN: i32 = 2;
-const SYN_OR_RST: i32 = 2 | 4;
 const SYN_OR_ACK: i32 = 2 | 16;
 
-/// Longest segments for which there is room in the queue: those of interfaces with the usual MTU, and with jumbo frames.
-const SEGMENT_BYTES: [i32; 2] = [1500, 9000];
+/// Sizes of the records for segments, which the verifier needs to be constant. The largest is for segments that GRO has merged.
+const SEGMENT_BYTES: [i32; 4] = [128, 1500, 9000, 65_535];
 
 /// Index of the loopback interface in every network namespace.
 const LOOPBACK: i32 = 1;
@@ -94,17 +93,6 @@ pub(crate) fn reservation_filter(has_client: bool) -> Vec<Instruction> {
     }
     code.load(U32, LENGTH, CONTEXT, context::LENGTH);
     code.jump_if(LENGTH, Less, TCP_BYTES, FirstPacketLabel::Dropped);
-    code.set(R1, CONTEXT);
-    code.set(R2, 13);
-    code.set(R3, R10);
-    code.add(R3, i32::from(FLAGS));
-    code.set(R4, 1);
-    code.call(function::LOAD_BYTES);
-    code.jump_if(R0, NotEqual, 0, FirstPacketLabel::Dropped);
-    // The worker learns from their number that answers go elsewhere.
-    code.load(U8, R1, R10, FLAGS);
-    code.and(R1, SYN_OR_RST);
-    code.jump_if(R1, NotEqual, 0, FirstPacketLabel::Dropped);
     for bytes in SEGMENT_BYTES {
         code.jump_if(LENGTH, Greater, bytes, FirstPacketLabel::Longer(bytes));
         hand_over_segment(&mut code, bytes);

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::ONLY_ANSWERS;
 use crate::assembler::{Assembler, Operand, Register};
-use crate::layout::{DATAGRAMS, DirectionValue, NatValue, TcpEnds, from_outside};
+use crate::layout::{DATAGRAMS, DirectionValue, NOT_OFFLOADED, NatValue, SEEN, TcpEnds, from_outside};
 
 /// Index of the pair's end in the fabric. No port has it, and the kernel counts from 1.
 pub const CROSSING: u32 = (1 << 30) - 1;
@@ -165,6 +165,8 @@ pub(super) enum NatLabel {
     Payload,
     /// The packet does not answer the first one of a connection.
     Answered,
+    /// The connection is offloaded.
+    Offloaded,
     /// The packet is a FIN.
     Finished,
     /// The packet is not a reset.
@@ -283,7 +285,13 @@ impl Program {
         self.note(version, nat!(sent));
         // From the notes above, a worker learns that a connection of a slow port has ended.
         self.check_fast();
+        self.code.load(U32, R1, RECEIVER, nat!(kind));
+        self.code.and(R1, NOT_OFFLOADED as i32);
+        self.code.jump_if(R1, NotEqual, 0, Slow);
         self.count(SENDER, offset_of!(Counts, sent_frames));
+        if version.transport == Transport::Udp && !version.is_ipv4() {
+            self.clear_flow_label();
+        }
 
         let container = nat!(sent_ends.source);
         let host = nat!(received_ends.destination);
@@ -295,6 +303,20 @@ impl Program {
         self.code.load(U32, R1, RECEIVER, nat!(uplink));
         self.code.store(U32, CONTEXT, context::MARK, R1);
         self.cross(CROSSING);
+    }
+
+    /// Clears the flow label of an IPv6 datagram, as the flow's socket does. A second label could lead to another anycast server.
+    fn clear_flow_label(&mut self) {
+        self.code.load(U32, R1, FRAME, IP);
+        self.code.and(R1, i32::from_ne_bytes([0xff, 0xf0, 0, 0]));
+        self.code.store(U32, R10, KEY, R1);
+        self.code.set(R1, CONTEXT);
+        self.code.set(R2, i32::from(IP));
+        self.code.set(R3, R10);
+        self.code.add(R3, i32::from(KEY));
+        self.code.set(R4, 4);
+        self.code.set(R5, 0);
+        self.code.call(function::STORE_BYTES);
     }
 
     /// `FRAME =` the frame, of which `bytes` can be read. Some drivers leave all but the Ethernet header in another part of memory.
@@ -592,12 +614,13 @@ impl Program {
         const NONE: Label = Label::NotOurs;
         self.code.set(R1, version.outside_network() as i32);
         self.find_translation(version, IP, false, nat!(received_ends), NONE);
-        if version.transport == Transport::Udp {
-            // The socket's datagrams may leave elsewhere, by a rule of the host.
-            self.code.load(U32, R1, CONTEXT, context::INTERFACE);
-            self.code.load(U32, R2, RECEIVER, nat!(uplink));
-            self.unless(Check::Uplink, R1, NotEqual, R2, NONE);
-            self.take_turn(version, nat!(received), NONE);
+        // On any other interface, the host's reverse path filter has to decide.
+        self.code.load(U32, R1, CONTEXT, context::INTERFACE);
+        self.code.load(U32, R2, RECEIVER, nat!(uplink));
+        self.unless(Check::Uplink, R1, NotEqual, R2, NONE);
+        match version.transport {
+            Transport::Udp => self.take_turn(version, nat!(received), NONE),
+            Transport::Tcp => self.check_offloaded(version),
         }
         self.note(version, nat!(received));
         let host = nat!(received_ends.destination);
@@ -608,6 +631,20 @@ impl Program {
         self.store(IP + version.destination, container, version.address_bytes);
         self.store(IP + version.bytes + 2, own_port, 2);
         self.enter_fabric(host_end);
+    }
+
+    /// Goes on with a received segment if its connection is offloaded. Otherwise notes the segment as [`SEEN`] and leaves it to the host.
+    fn check_offloaded(&mut self, version: Version) {
+        let offloaded = Label::Nat(NatLabel::Offloaded, version);
+        self.code.load(U32, R1, RECEIVER, nat!(kind));
+        self.code.and(R1, NOT_OFFLOADED as i32);
+        self.code.jump_if(R1, Equal, 0, offloaded);
+        self.code.load(U32, R1, RECEIVER, nat!(received.ended));
+        self.code.set(R2, SEEN as i32);
+        self.code.or(R1, R2);
+        self.code.store(U32, RECEIVER, nat!(received.ended), R1);
+        self.code.jump(Label::NotOurs);
+        self.code.label(offloaded);
     }
 
     /// Leaves the first packet of a connection to the host, with a seal.

@@ -36,6 +36,11 @@ pub fn report_traffic_classes(socket: impl AsFd, is_ipv6: bool) -> io::Result<()
     }
 }
 
+/// Makes an IPv6 socket send with flow label 0.
+pub fn disable_flow_labels(socket: impl AsFd) -> io::Result<()> {
+    set_option(socket, libc::SOL_IPV6, libc::IPV6_AUTOFLOWLABEL, 0)
+}
+
 /// Sets the time to live, or hop limit, of what a socket sends; 1 to 255.
 pub fn set_hops(socket: impl AsFd, is_ipv6: bool, hops: u8) -> io::Result<()> {
     if is_ipv6 {

@@ -92,6 +92,44 @@ impl Fabric {
         }
     }
 
+    /// Publishes the host's current configuration to the workers, if any network wants the kernel path.
+    pub fn inspect_host(&self, is_firewall_changed: bool) {
+        let is_needed = *self.needs_crossing();
+        if is_needed {
+            self.publish_policy(&self.nat(), is_firewall_changed);
+        }
+    }
+
+    fn publish_policy(&self, nat: &Nat, is_firewall_changed: bool) {
+        let mut inspector = self.inspector.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_firewall_changed || inspector.has_read_failed() {
+            inspector.read_firewall();
+        }
+        let policy = inspector.policy(&nat.uplinks());
+        if policy != *nat.policy() {
+            nat.set_policy(policy);
+        }
+    }
+
+    /// Returns the index of this host's end of the veth pair. Creates the pair if it is missing or that end was moved to another namespace,
+    /// and sets that end up.
+    fn require_pair(&self, here: &NetNs) -> Result<u32, FabricError> {
+        let fabric_end = netlink::link(&self.namespace, FABRIC_END)?;
+        let host_end =
+            fabric_end.as_ref().and_then(|link| link.peer).map(|index| netlink::link_at(here, index));
+        if let Some(host_end) = host_end.transpose()?.flatten().filter(|link| link.peer == Some(CROSSING)) {
+            if !host_end.up {
+                tracing::warn!(interface = host_end.name, "the interface was set down; setting it up again");
+                netlink::set_up(here, &host_end.name, true)?;
+            }
+            return Ok(host_end.index);
+        }
+        if fabric_end.is_some() {
+            netlink::delete_link(&self.namespace, FABRIC_END)?;
+        }
+        Ok(netlink::add_crossing(&self.namespace, FABRIC_END, CROSSING, here, HOST_END)?)
+    }
+
     fn needs_crossing(&self) -> MutexGuard<'_, bool> {
         self.needs_crossing.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -121,11 +159,7 @@ impl Fabric {
     fn open_crossing(&self) -> Result<(), FabricError> {
         let here = NetNs::current()?;
         let mut fast = self.fast();
-        let found = netlink::link(&self.namespace, FABRIC_END)?;
-        let host_end = match found.and_then(|link| link.peer) {
-            Some(host_end) => host_end,
-            None => netlink::add_crossing(&self.namespace, FABRIC_END, CROSSING, &here, HOST_END)?,
-        };
+        let host_end = self.require_pair(&here)?;
         let nat = fast.nat();
         let leaves_bridges = netlink::rules_apply_to_bridges();
         let has_changed = self.leaves_bridges.load(Ordering::Relaxed) != leaves_bridges;
@@ -144,6 +178,8 @@ impl Fabric {
             nat.choose_uplinks(&chosen.collect::<Vec<_>>());
             found.iter().filter(|found| is_left(found)).try_for_each(|left| fast.leave_uplink(left.index))?;
             self.leaves_bridges.store(leaves_bridges, Ordering::Relaxed);
+            // No connection may use an interface before its filters are known.
+            self.publish_policy(&nat, !nat.is_open());
         }
         fast.open_crossing(host_end)?;
         Ok(fast.recycle()?)

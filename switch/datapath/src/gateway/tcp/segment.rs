@@ -211,10 +211,35 @@ impl TcpAddresses {
     pub fn write(&self, segment: &Segment, payload_bytes: usize, mss: u16, room: &mut [u8]) {
         let transport_at = self.envelope.transport_at();
         let header_bytes = segment.header_bytes();
+        segment.write(
+            self.source_port,
+            self.destination_port,
+            &mut room[transport_at..transport_at + header_bytes],
+        );
+        self.write_around(header_bytes, payload_bytes, mss, room);
+    }
+
+    /// Writes a frame with another host's segment, which keeps its options. Returns the length of the frame. `mss` is the largest payload
+    /// of a segment without options.
+    ///
+    /// # Panics
+    /// If [`Segment::parse`] refuses the segment, or `room` is too short for it.
+    pub fn write_forwarded(&self, transport: &[u8], mss: u16, room: &mut [u8]) -> usize {
+        let transport_at = self.envelope.transport_at();
+        let header_bytes = usize::from(transport[12] >> 4) * 4;
+        room[transport_at..][..transport.len()].copy_from_slice(transport);
+        room[transport_at + 2..][..2].copy_from_slice(&self.destination_port.to_be_bytes());
+        let mss = mss.saturating_sub((header_bytes - TCP_HEADER_BYTES_MIN) as u16).max(1);
+        self.write_around(header_bytes, transport.len() - header_bytes, mss, room);
+        transport_at + transport.len()
+    }
+
+    /// Writes the headers that precede a TCP header, and its partial checksum.
+    fn write_around(&self, header_bytes: usize, payload_bytes: usize, mss: u16, room: &mut [u8]) {
+        let transport_at = self.envelope.transport_at();
         let transport_bytes = header_bytes + payload_bytes;
         self.envelope.write(room, PROTOCOL_TCP, HOPS, transport_bytes);
         let header = &mut room[transport_at..transport_at + header_bytes];
-        segment.write(self.source_port, self.destination_port, header);
         let checksum = self.envelope.pseudo_header(PROTOCOL_TCP, transport_bytes).folded();
         let checksum_at = usize::from(TCP_CHECKSUM_AT);
         header[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());

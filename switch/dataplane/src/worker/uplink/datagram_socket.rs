@@ -109,6 +109,10 @@ impl DatagramSocket {
         if setsockopt(&socket, RcvBufForce, &BUFFER_BYTES).is_err() {
             let _ = setsockopt(&socket, RcvBuf, &BUFFER_BYTES);
         }
+        if is_ipv6 {
+            // The eBPF programs that may carry the flow later cannot compute the kernel's label, and a flow must keep one label.
+            udp::disable_flow_labels(&socket)?;
+        }
         DatagramSocket::new(socket, is_ipv6)
     }
 

@@ -4,14 +4,18 @@
 //! this host, tells the kernel, and sends the packet. From then on it only looks now and then whether the connection goes on. Those of
 //! clients of published ports begin in [`clients`].
 //!
-//! All others are flows of [`tcp`](super::tcp): connections to this host itself, those of ports without a fast path, all of a
-//! host with IPsec policies, and those by interfaces without Ethernet headers. Other programs of the host may send an answer
-//! elsewhere, for example rules for its NAT: then the reservation gets it, and the flow begins anew as a socket. So does one whose first
-//! packet comes again without any answer: eBPF programs may translate the address of a service only for this host's sockets.
+//! [`offload`] decides whether a flow's packets may bypass the host's network stack.
+//!
+//! All other connections are flows of [`tcp`](super::tcp): those to this host itself, those of ports without a fast path, and all that begin
+//! while the host or their route is not plain. The host's NAT may send an answer elsewhere: then the reservation gets it, and the flow starts
+//! again as a socket. So does one whose first packet comes again without any answer: eBPF programs may translate the address of a service
+//! only for this host's sockets.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use nix::sys::epoll::{EpollEvent, EpollFlags};
+use slotmap::Key as _;
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::egress::{Service, reach};
@@ -28,11 +32,14 @@ use vswitch_sys::tcp;
 use super::super::share::Cost;
 use super::tcp::Outcome;
 use super::{After, Flow, FlowInfo, FlowKey, FlowTuple, Io, TxContext, Uplink};
+use offload::{Direction, Offload};
 use reservations::Reservation;
+use translator::IpFields;
 
 pub(super) mod clients;
 mod destination_notes;
 mod half_open;
+mod offload;
 mod reservations;
 mod rules;
 mod strays;
@@ -48,9 +55,6 @@ pub(super) use uplink_routes::UplinkRoute;
 const FIRST_LOOK: Duration = Duration::from_millis(10);
 const LOOK_MAX: Duration = Duration::from_secs(10);
 
-/// Time within which the programs of this host's interfaces are restored.
-const RESTORED_WITHIN: Duration = Duration::from_secs(4);
-
 /// Age of a flow from which on its first packet comes again because there was no answer. Containers wait for a second, and a copy that
 /// comes earlier was made on the way.
 const SENT_AGAIN_FROM: Duration = Duration::from_millis(500);
@@ -61,13 +65,11 @@ const SYN_TIME_MIN: Duration = Duration::from_secs(1);
 /// Shortest time for which the kernel still translates a closed connection, whose last packets may be sent again.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Age from which on this host's connection tracking is told of a connection, and the time for which it remembers that: as long as it
-/// remembers a first packet without an answer.
-const TOLD_FROM: Duration = Duration::from_secs(1);
-const REMEMBERED_FOR: Duration = Duration::from_secs(120);
+/// Age from which a connection's reservation is polled, so that `ss -K` ends it at once. A younger one is checked often enough.
+const POLLED_FROM: Duration = Duration::from_millis(500);
 
-/// Time for which a connection waits for its address of this host. It often comes back with the network that had it.
-const ADDRESS_AWAITED_FOR: Duration = Duration::from_secs(10);
+/// Time until the first check of a connection that an earlier process has left.
+const TAKEN_OVER_FOR: Duration = Duration::from_millis(500);
 
 /// Time for which a client may not answer a container: twice the longest pause after which that answers again.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(64);
@@ -78,8 +80,11 @@ pub(in super::super) struct TranslatedFlow {
     addresses: TcpAddresses,
     translation: Translation,
     reservation: Reservation,
-    /// The segments that have come to the reservation, and that the container has got.
-    strayed: Sent,
+    /// Whether the reservation is in the worker's epoll set.
+    is_polled: bool,
+    offload: Offload,
+    /// Fields of the container's last packet that passed the worker.
+    ip_fields: IpFields,
     /// The segment that has begun the connection.
     syn: Segment,
     /// Whether nothing has come from the remote end, and the flow counts as one that is opening.
@@ -87,20 +92,12 @@ pub(in super::super) struct TranslatedFlow {
     /// Packets of container and remote end until the last look.
     sent: [Sent; 2],
     opened_at: Instant,
-    /// Time since which packets of the remote end come there, and none to the programs.
-    missed_since: Option<Instant>,
-    /// Time at which the remote end was asked for a packet because of that.
-    asked_at: Option<Instant>,
     /// Number of the last reset about which the container was asked.
     asked_about: Option<u32>,
     /// Time of the last look at which there were new packets.
     active_at: Instant,
     /// Time of the first look at which it was closed.
     closed_at: Option<Instant>,
-    /// Time of the first look at which this host did not have its address.
-    address_missing_since: Option<Instant>,
-    /// Whether this host's firewall has dropped the last packet that a slow port has sent.
-    is_refused: bool,
 }
 
 /// A flow that has to begin anew, as a socket.
@@ -137,6 +134,9 @@ pub(super) fn begin(
         return Err(SocketReason::NotReady);
     }
     translator.check(tx, tuple.port, remote)?;
+    if let Some(obstacle) = &translator.policy().for_tcp(remote).obstacle {
+        return Err(obstacle.reason);
+    }
     let own = tx.tables.ports.get(&tuple.port).ok_or(SocketReason::NotReady)?;
     // The kernel's programs give answers to no other MAC address, for example that of a nested container.
     if own.mac != addresses.envelope.container {
@@ -154,31 +154,22 @@ pub(super) fn begin(
     let (reservation, translation) =
         translator.translate(&tuple, &addresses, remote, port.unwrap_or_default(), syn.seq, tx.now)?;
     let connection = *translation.connection();
-    let sent =
-        translator.send(&connection, packet.hops.saturating_sub(1), packet.transport, &mut uplink.io.room);
-    uplink.io.cost += Cost::written(packet.transport.len());
-    let refusal = match sent {
-        // The container sends it again.
-        Ok(()) => None,
-        Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => None,
-        Err(e) => Some(e),
-    };
-    if let Some(error) = refusal {
-        let _ = translation.remove();
-        // Rules of the host's firewall forbid it. For all else, a socket finds the reason.
-        if error.kind() != ErrorKind::PermissionDenied {
-            return Err(SocketReason::NotReady);
-        }
-        // The error is the same without room in its connection tracking. Then the container sends the packet again.
-        if !conntrack::is_full() {
-            uplink.io.cells().add(GatewayCounter::FailedConnects, 1);
-            uplink.io.report(tx, tuple.port, packet, None, Problem::Prohibited);
-        }
-        return Ok(());
-    }
-    translator.expect_packets(&reservation, tuple);
     let flow = TranslatedFlow::new(tuple, addresses, translation, reservation, tx.now);
-    let flow = TranslatedFlow { syn: *syn, is_opening: true, ..flow };
+    let mut flow = TranslatedFlow { syn: *syn, is_opening: true, ip_fields: IpFields::of(packet), ..flow };
+    flow.begin_handshake(translator);
+    let sent = translator.send(&connection, flow.ip_fields, packet.transport, &mut uplink.io.room);
+    uplink.io.cost += Cost::written(packet.transport.len());
+    if let Err(error) = sent {
+        let _ = flow.translation.remove();
+        return match error.kind() {
+            // Conntrack has no room. The container retransmits the packet.
+            ErrorKind::PermissionDenied if conntrack::is_full() => Ok(()),
+            // The error does not tell a drop from a reject. A socket retries after the first, and fails after the second.
+            ErrorKind::PermissionDenied => Err(SocketReason::Blocked),
+            _ => Err(SocketReason::NotReady),
+        };
+    }
+    translator.expect_packets(&flow.reservation, tuple);
     // It was admitted.
     let key = uplink.add(tuple, Flow::Translated(Box::new(flow))).map_err(not_ready)?;
     uplink.io.cells().add(GatewayCounter::TranslatedFlows, 1);
@@ -224,18 +215,16 @@ impl TranslatedFlow {
             addresses,
             translation,
             reservation,
-            strayed: Sent::default(),
+            is_polled: false,
+            offload: Offload::inherited(true),
+            ip_fields: IpFields::DEFAULT,
             syn: Segment::default(),
             is_opening: false,
             sent: Default::default(),
             opened_at: now,
-            missed_since: None,
-            asked_at: None,
             asked_about: None,
             active_at: now,
             closed_at: None,
-            address_missing_since: None,
-            is_refused: false,
         }
     }
 
@@ -244,7 +233,7 @@ impl TranslatedFlow {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.read_sent().is_ok_and(|sent| State::of(&sent) == State::Closed)
+        self.translation.sent().is_ok_and(|sent| State::of(&sent) == State::Closed)
     }
 
     fn is_published(&self) -> bool {
@@ -256,6 +245,10 @@ impl TranslatedFlow {
         self.settle(io);
         if let Some(translator) = &mut io.translator {
             translator.served.remove(&self.reservation.socket.cookie());
+        }
+        if self.is_polled {
+            // The socket may serve another connection. A stale event would be ignored.
+            let _ = io.epoll.delete(self.reservation.socket.stream());
         }
     }
 
@@ -279,7 +272,8 @@ impl TranslatedFlow {
         io: &mut Io,
         tx: &TxContext<'_>,
     ) -> Outcome {
-        if segment.flags & (SYN | ACK | RST) == SYN {
+        let is_first = segment.flags & (SYN | ACK | RST) == SYN;
+        if is_first {
             // A container that connects to the address of a client begins a connection of its own, to which other rules apply.
             if self.is_published() || segment.seq != self.syn.seq {
                 return Outcome::Renewed;
@@ -297,7 +291,15 @@ impl TranslatedFlow {
             io.report(tx, self.tuple.port, packet, None, Problem::TooBig { mtu: connection.mtu });
             return Outcome::Flow(After::Keep);
         }
-        let Some(translator) = &io.translator else { return Outcome::Flow(After::End) };
+        let Some(translator) = &mut io.translator else { return Outcome::Flow(After::End) };
+        self.ip_fields = IpFields::of(packet);
+        self.require_entry(translator, tx.now);
+        if self.offload.is_probing() && segment.flags == ACK && payload.is_empty() {
+            let mut probe = header.to_vec();
+            probe[4..8].copy_from_slice(&segment.seq.0.wrapping_sub(1).to_be_bytes());
+            // There may be further probes.
+            let _ = translator.send(&connection, self.ip_fields, &probe, &mut io.room);
+        }
         let parts = payload.len().div_ceil(part_bytes).max(1);
         for index in 0..parts {
             let offset = index * part_bytes;
@@ -307,10 +309,9 @@ impl TranslatedFlow {
                 part[13] &= !(FIN | PSH);
             }
             // What is lost is sent again.
-            let sent = translator.send(&connection, packet.hops.saturating_sub(1), &part, &mut io.room);
-            self.is_refused = sent.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
-                && !translator.nat.admits(self.tuple.port)
-                && !conntrack::is_full();
+            if translator.send(&connection, self.ip_fields, &part, &mut io.room).is_ok() && !is_first {
+                self.note_passed(Direction::Outbound, translator, tx.now);
+            }
             io.cost += Cost::written(part.len());
         }
         Outcome::Flow(After::Keep)
@@ -347,19 +348,19 @@ impl TranslatedFlow {
     fn restart(&mut self) {
         // After an error it seems to be over and is removed. Then the next attempt has another translation.
         let _ = self.translation.restart();
-        (self.sent, self.strayed, self.closed_at, self.asked_about) = Default::default();
+        (self.sent, self.closed_at, self.asked_about) = Default::default();
     }
 
     /// Looks whether the connection goes on, and may do so.
     pub(super) fn look(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        let Ok(sent) = self.read_sent() else { return After::End };
-        let are_missed = self.misses_answers(&sent, io, tx.now);
+        let Ok(sent) = self.translation.sent() else { return After::End };
+        let state = State::of(&sent);
+        let are_missed = state == State::Connecting && self.misses_answers();
         self.count(sent, io, tx.now);
-        if are_missed || self.is_refused || !self.is_allowed(io, tx) {
+        if are_missed || self.is_killed(state) || !self.is_allowed(io, tx) {
             self.give_up(are_missed, io, tx);
             return After::End;
         }
-        let state = State::of(&sent);
         self.closed_at = self.closed_at.or(Some(tx.now)).filter(|_| state == State::Closed);
         let idle = tx.now.saturating_duration_since(self.active_at);
         let age = tx.now.saturating_duration_since(self.opened_at);
@@ -381,7 +382,9 @@ impl TranslatedFlow {
         }
         // A container may go on after a reset that the remote end has not accepted.
         let is_over = state == State::Closed && busy.is_zero();
-        if !is_over && self.loses_route(age, io, tx) {
+        if let Some(translator) = io.translator.as_mut().filter(|_| is_over) {
+            self.delete_entry(translator);
+        } else if self.check_host(io, tx) == After::End {
             self.give_up(false, io, tx);
             return After::End;
         }
@@ -391,7 +394,21 @@ impl TranslatedFlow {
             _ => age.clamp(FIRST_LOOK, LOOK_MAX),
         };
         io.wake_about(key, tx.now + pause.min(idle_max - idle));
+        if let Some(at) = self.offload.next_probe_at().filter(|at| *at > tx.now) {
+            io.wake_about(key, at);
+        }
+        if !self.is_polled && !is_over && age >= POLLED_FROM {
+            let event = EpollEvent::new(EpollFlags::EPOLLERR | EpollFlags::EPOLLET, key.data().as_ffi());
+            self.is_polled = io.epoll.add(self.reservation.socket.stream(), event).is_ok();
+        }
         After::Keep
+    }
+
+    /// Whether the reservation of an open connection was aborted, as by `ss -K`.
+    fn is_killed(&self, state: State) -> bool {
+        let error = || self.reservation.socket.stream().take_error().ok().flatten();
+        matches!(state, State::Established | State::HalfClosed)
+            && error().is_some_and(|error| error.kind() == ErrorKind::ConnectionAborted)
     }
 
     /// Whether this host has given up the first packet, as it would for its own programs: nothing has answered, or a neighbour is not
@@ -401,59 +418,10 @@ impl TranslatedFlow {
             || age >= SYN_TIME_MIN && age >= syn_time()
     }
 
-    /// Has packets take the route that this host has for them. Returns whether it is one that the kernel's programs cannot use, such as a
-    /// VPN's, or needs another address of this host, or whether the host has given the ends to another connection.
-    fn loses_route(&mut self, age: Duration, io: &mut Io, tx: &TxContext<'_>) -> bool {
-        let Some(translator) = &mut io.translator else { return false };
-        let Connection { host, remote, is_published, .. } = *self.translation.connection();
-        if !tx.tables.outside.is_host(host.ip()) {
-            let since = *self.address_missing_since.get_or_insert(tx.now);
-            let has_waited = tx.now.saturating_duration_since(since) >= ADDRESS_AWAITED_FOR;
-            return has_waited && translator.reaches(remote, tx.now);
-        }
-        self.address_missing_since = None;
-        if age >= TOLD_FROM && !is_published {
-            // Otherwise this host could give the same ends to a machine behind it.
-            let remembered = translator
-                .tracking(tx.now)
-                .map(|tracking| tracking.remember(PROTOCOL_TCP, [host, remote], REMEMBERED_FOR));
-            if matches!(remembered, Some(Err(error)) if error.kind() == ErrorKind::AlreadyExists) {
-                return true;
-            }
-        }
-        // After another error it keeps its present route.
-        let followed = translator.follow_route(&mut self.translation, tx.now);
-        followed.is_err_and(|reason| reason != SocketReason::NotReady)
-    }
-
-    /// Whether the remote end's packets come to the reservation, and not to the programs. An open connection waits for some time,
-    /// since a program that was removed is restored. Then the remote end is asked for a packet: others can forge those that come to
-    /// the reservation, such as a SYN, without knowing any sequence number.
-    fn misses_answers(&mut self, sent: &[Sent; 2], io: &mut Io, now: Instant) -> bool {
-        if State::of(sent) == State::Closed {
-            return false;
-        }
+    /// Whether an answer to the container's first packet has reached the reservation without passing the program on the uplink.
+    fn misses_answers(&mut self) -> bool {
         let strays = tcp::strays(self.reservation.socket.stream()).unwrap_or(self.reservation.strays);
-        let are_more = strays != std::mem::replace(&mut self.reservation.strays, strays);
-        if sent[1].packets != self.sent[1].packets {
-            (self.missed_since, self.asked_at) = (None, None);
-        }
-        if !are_more {
-            return false;
-        }
-        let is_late = |since: Instant| now.saturating_duration_since(since) > RESTORED_WITHIN;
-        let since = *self.missed_since.get_or_insert(now);
-        if State::of(sent) == State::Connecting {
-            // A client's first packet comes there, too, and its next one again and again.
-            return !self.is_published();
-        }
-        if is_late(since) && self.asked_at.is_none() {
-            self.asked_at = Some(now);
-            if let Some(translator) = &io.translator {
-                translator.ask(self.translation.connection(), sent, &mut io.room);
-            }
-        }
-        self.asked_at.is_some_and(is_late)
+        strays != std::mem::replace(&mut self.reservation.strays, strays) && self.may_be_natted_by_host()
     }
 
     /// Asks the container whether it has accepted a reset of the remote end, if that is not certain: data may have come just before,
@@ -519,7 +487,7 @@ impl TranslatedFlow {
     }
 
     /// Whether the rules, and the host, still allow the connection as it is.
-    pub(super) fn is_allowed(&self, io: &mut Io, tx: &TxContext<'_>) -> bool {
+    pub(super) fn is_allowed(&self, io: &Io, tx: &TxContext<'_>) -> bool {
         let Connection { container, remote, gateway_mac, container_mac, is_published, .. } =
             *self.translation.connection();
         // The flows of a removed port end with it.
@@ -533,9 +501,8 @@ impl TranslatedFlow {
             && port.mac == container_mac
             && reach(tx.tables, network, remote.ip(), Service::Tcp(remote.port())) == Ok(remote.ip())
             && (!is_published || is_seen())
-            && io.translator.as_mut().is_some_and(|translator| {
-                translator.nat.keeps(self.tuple.port) && translator.check_remote(tx, remote).is_ok()
-            })
+            && !tx.tables.outside.is_host(remote.ip())
+            && io.translator.as_ref().is_some_and(|translator| translator.nat.keeps(self.tuple.port))
     }
 
     /// See [`Flow::yields`].
@@ -553,7 +520,7 @@ impl TranslatedFlow {
 
     /// Description for `vswitchctl flow ls`.
     pub(super) fn info(&self, now: Instant) -> FlowInfo {
-        let sent = self.read_sent().unwrap_or(self.sent);
+        let sent = self.translation.sent().unwrap_or(self.sent);
         let is_active = sent != self.sent;
         FlowInfo {
             port: self.tuple.port,
@@ -561,7 +528,7 @@ impl TranslatedFlow {
             container: self.tuple.container,
             remote: self.tuple.remote,
             host: Some(self.translation.connection().host),
-            socket_reason: None,
+            socket_reason: self.offload.reason(),
             state: match State::of(&sent) {
                 State::Connecting => "connecting",
                 State::Established => "established",
@@ -576,10 +543,11 @@ impl TranslatedFlow {
     }
 
     /// Ends the translation. If a container's connection is over, its ends are freed a moment later.
-    pub(super) fn retire(self, io: &mut Io) {
-        let Some(translator) = io.translator.as_ref().filter(|_| self.is_closed()) else {
+    pub(super) fn retire(mut self, io: &mut Io) {
+        let Some(translator) = io.translator.as_mut().filter(|_| self.is_closed()) else {
             return self.end(io);
         };
+        self.delete_entry(translator);
         if self.is_published() {
             // At once, since a client that finds its ends taken has the socket serve all clients for a while. Nothing can be done about
             // an error.
@@ -591,13 +559,16 @@ impl TranslatedFlow {
     }
 
     /// Ends the translation. The remote end is told unless the connection is over.
-    pub(super) fn end(self, io: &mut Io) {
+    pub(super) fn end(mut self, io: &mut Io) {
         let connection = *self.translation.connection();
-        let sent = self.read_sent().unwrap_or(self.sent);
+        let sent = self.translation.sent().unwrap_or(self.sent);
+        let is_over = State::of(&sent) == State::Closed;
+        if let Some(translator) = io.translator.as_mut().filter(|_| is_over) {
+            self.delete_entry(translator);
+        }
         // Nothing can be done about an error.
         let _ = self.translation.remove();
         let Some(translator) = &io.translator else { return };
-        let is_over = State::of(&sent) == State::Closed;
         // The socket of a client would keep the published port, which may have been removed.
         if is_over && !connection.is_published {
             return translator.reservations.release(self.reservation);
@@ -605,10 +576,11 @@ impl TranslatedFlow {
         drop(self.reservation);
         let expected = sent[1].acknowledged;
         if !is_over && expected != 0 {
-            translator.send_empty(&connection, expected, 0, RST, &mut io.room);
+            translator.send_empty(&connection, self.ip_fields, expected, 0, RST, &mut io.room);
             // An end that has not acknowledged its last data yet ignores the reset. It answers a question, and this host, which has
             // no such connection now, refuses the answer with the right number.
-            translator.ask(&connection, &sent, &mut io.room);
+            let (seq, ack) = (expected.wrapping_sub(1), sent[0].acknowledged);
+            translator.send_empty(&connection, self.ip_fields, seq, ack, ACK, &mut io.room);
         }
     }
 }
@@ -649,15 +621,16 @@ pub(in super::super) fn take_over(uplink: &mut Uplink, port: PortId, now: Instan
         if let Some(translator) = &mut uplink.io.translator {
             translator.expect_packets(&reservation, tuple);
         }
+        let offload = Offload::inherited(translation.is_offloaded().unwrap_or(true));
         let flow = TranslatedFlow::new(tuple, addresses, translation, reservation, now);
         let is_opening = is_published && State::of(&sent) == State::Connecting;
-        let flow = TranslatedFlow { sent, is_opening, ..flow };
+        let flow = TranslatedFlow { sent, is_opening, offload, ..flow };
         // It was admitted.
         if let Ok(key) = uplink.add(tuple, Flow::Translated(Box::new(flow))) {
             if is_opening {
                 uplink.io.half_open.add(port);
             }
-            uplink.io.wake_at(key, now + LINGER);
+            uplink.io.wake_at(key, now + TAKEN_OVER_FOR);
         }
     }
 }

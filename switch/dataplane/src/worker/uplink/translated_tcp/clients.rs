@@ -1,7 +1,7 @@
 //! Clients of published ports whose connections the kernel translates.
 //!
 //! The port's socket listens as for any other client, so the host's firewall judges each of them. But its filter hands their first
-//! packets to the worker ([`FirstPackets`]), which has the kernel translate the connection and gives the packet to the container.
+//! packets to the worker ([`FirstPackets`](vswitch_fastpath::first_packets::FirstPackets)), which has the kernel translate the connection and gives the packet to the container.
 //! That answers itself: a port without a server refuses at once.
 //!
 //! A client that does not fit gets its answer from the socket after all: the worker sends the packet to it again, by the host's
@@ -17,7 +17,7 @@ use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::egress::{Service, reach};
 use vswitch_datapath::gateway::packet::{Envelope, pseudo_header};
 use vswitch_datapath::gateway::tcp::segment::{HEADERS_BYTES_MAX, Segment, TcpAddresses, mss};
-use vswitch_fastpath::first_packets::{FirstPacket, FirstPackets, RELEASED_HOPS, Received};
+use vswitch_fastpath::first_packets::{FirstPacket, RELEASED_HOPS, Received};
 use vswitch_fastpath::nat::Nat;
 use vswitch_proto::api::{GatewayCounter, SocketReason};
 use vswitch_proto::id::{MacAddr, PortId};
@@ -123,13 +123,15 @@ impl Io {
     }
 
     /// Whether the kernel may translate the connections of a port's next clients.
-    fn translates_clients(&mut self, tx: &TxContext<'_>, port: PortId) -> bool {
+    fn translates_clients(&mut self, port: PortId, address: SocketAddr) -> bool {
         if self.nat.as_ref().is_some_and(Nat::is_open) {
             self.open_translator();
         }
         let translator = self.translator.as_mut().filter(|_| self.half_open.has_room(port));
         translator.is_some_and(|translator| {
-            translator.nat.is_open() && translator.nat.admits(port) && !translator.routes.has_policies(tx.now)
+            translator.nat.is_open()
+                && translator.nat.admits(port)
+                && translator.policy().for_tcp(address).obstacle.is_none()
         })
     }
 
@@ -170,7 +172,8 @@ impl ClientChoice {
             .ports
             .get(&tuple.port)
             .is_some_and(|port| if is_ipv4 { port.ipv4.is_some() } else { port.ipv6.is_some() });
-        let takes_clients = !is_paused && has_address && io.translates_clients(tx, tuple.port);
+        let takes_clients =
+            !is_paused && has_address && tuple.remote.is_some_and(|at| io.translates_clients(tuple.port, at));
         match (takes_clients, self.cookie) {
             (true, None) => {
                 let translator = io.translator.as_mut();
@@ -221,12 +224,14 @@ impl ClientChoice {
         let Some(translator) = &mut io.translator else { return SocketReason::NotReady };
         let unfit = self.unfit.filter(|(unfit, _)| *unfit == client).map(|(_, reason)| reason);
         let mut reason = translator.check(tx, port, client).err().or(unfit);
+        reason =
+            reason.or(translator.policy().for_tcp(client).obstacle.as_ref().map(|obstacle| obstacle.reason));
         if self.cookie.is_some()
             && let Ok(host) = accepted.local_addr()
         {
             let host = SocketAddr::new(host.ip().to_canonical(), host.port());
             // The question has the interface prepared.
-            let route = translator.route(PROTOCOL_TCP, [host, client], true, tx.now);
+            let route = translator.route(PROTOCOL_TCP, [host, client], tx.now);
             reason = reason.or(route.err());
         }
         reason.unwrap_or(SocketReason::NotReady)
@@ -237,7 +242,7 @@ impl ClientChoice {
 pub(in super::super) fn serve(uplink: &mut Uplink, tx: &TxContext<'_>, round: u64) -> bool {
     for _ in 0..BURST {
         let Some(translator) = &mut uplink.io.translator else { return false };
-        let received = translator.first_packets.as_mut().and_then(FirstPackets::take);
+        let received = translator.receive();
         let Some(received) = received else { return false };
         let (Received::First(FirstPacket { socket, .. }) | Received::Segment { socket, .. }) = &received;
         let served = translator.served.get(socket).copied();
@@ -325,7 +330,7 @@ fn begin(
     // If the client uses its port for a connection to another node, the socket gives it another one.
     let claim = uplink.claim_client(tx, &tuple).map_err(|_| SocketReason::StandIn)?;
     uplink.admit(id).map_err(not_ready)?;
-    if !uplink.io.translates_clients(tx, id) {
+    if !uplink.io.translates_clients(id, syn.client) {
         return Err(SocketReason::NotReady);
     }
     let envelope = Envelope {
@@ -379,7 +384,8 @@ fn translate(
         return Err(SocketReason::ClientInterface);
     }
     translator.expect_packets(&reservation, tuple);
-    let flow = TranslatedFlow::new(tuple, addresses, translation, reservation, tx.now);
+    let mut flow = TranslatedFlow::new(tuple, addresses, translation, reservation, tx.now);
+    flow.begin_handshake(translator);
     Ok(TranslatedFlow { syn: syn.segment, is_opening: true, ..flow })
 }
 
@@ -392,7 +398,8 @@ impl TranslatedFlow {
 
     /// Whether it is the connection of a client to which the container has not sent any segment.
     pub(in super::super) fn is_unanswered_client(&self) -> bool {
-        self.is_published() && self.read_sent().is_ok_and(|sent| sent.iter().all(|end| end.packets == 0))
+        self.is_published()
+            && self.translation.sent().is_ok_and(|sent| sent.iter().all(|end| end.packets == 0))
     }
 
     /// Whether a client's first packet is between the same ends on the wire, too.
@@ -403,11 +410,16 @@ impl TranslatedFlow {
     /// Takes a client's first packet between ends that have a connection already. While that is open, the container answers as its state
     /// says (RFC 9293 section 3.10.7.4).
     fn take_first(&mut self, syn: &ClientSyn<'_>, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) {
-        let sent = self.read_sent().unwrap_or(self.sent);
+        let sent = self.translation.sent().unwrap_or(self.sent);
         if syn.segment.seq != self.syn.seq && State::of(&sent) == State::Closed {
+            // The firewall took this SYN for part of the old connection. It judges the retransmission as a new one.
+            if io.translator.as_mut().is_some_and(|translator| self.delete_entry(translator)) {
+                return;
+            }
             self.count(sent, io, tx.now);
             self.settle(io);
             self.restart();
+            io.translator.iter_mut().for_each(|translator| self.begin_handshake(translator));
             (self.syn, self.is_opening) = (syn.segment, true);
             (self.opened_at, self.active_at) = (tx.now, tx.now);
             io.cells().add(GatewayCounter::OpenedFlows, 1);

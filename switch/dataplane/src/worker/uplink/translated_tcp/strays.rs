@@ -1,69 +1,84 @@
-//! Segments of translated connections that have come to the socket which keeps their ends. The kernel's programs leave fragments to this
-//! host, which puts them together.
+//! Segments of translated connections that have passed the host's network stack and reached the reservation: fragmented ones, which the
+//! host reassembles, and all segments of a connection that is not [offloaded](super::offload).
 
-use std::io;
+use std::io::IoSlice;
 
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::packet::{HOPS, pseudo_header};
-use vswitch_datapath::gateway::tcp::segment::{FIN, Segment, Seq};
+use vswitch_datapath::gateway::tcp::segment::{ACK, FIN, RST, SYN, Segment, mss};
 use vswitch_fastpath::nat::{Connection, Sent};
 
 use super::super::{Io, TxContext};
 use super::TranslatedFlow;
+use super::offload::Direction;
 
 impl TranslatedFlow {
     /// Gives a segment of the remote end to the container.
     pub(super) fn take_stray(&mut self, transport: &[u8], io: &mut Io, tx: &TxContext<'_>) {
-        let Connection { host, remote, .. } = *self.translation.connection();
+        let Connection { host, remote, mtu, .. } = *self.translation.connection();
+        let Some((segment, payload)) = Segment::parse(transport) else { return };
+        // No socket has verified the checksum. After GRO, and from a virtual interface, it covers only the pseudo-header.
         let sum = pseudo_header(remote.ip(), host.ip(), PROTOCOL_TCP, transport.len());
-        // No socket has checked it.
-        let parsed = Segment::parse(transport).filter(|_| sum.bytes(transport).is_intact());
-        let Some((segment, payload)) = parsed else { return };
-        // It may be of the connection that the socket has served before.
-        if transport[..4] != *[remote, host].map(|end| end.port().to_be_bytes()).as_flattened() {
+        let is_intact = transport[16..18] == sum.folded().to_be_bytes() || sum.bytes(transport).is_intact();
+        // The segment may belong to the previous connection of the socket.
+        let has_ports = transport[..4] == *[remote, host].map(|end| end.port().to_be_bytes()).as_flattened();
+        let Ok([_, before]) = self.translation.sent() else { return };
+        let is_first = segment.flags & (SYN | ACK | RST) == SYN;
+        let fits = self.addresses.envelope.transport_at() + transport.len() <= io.room.len();
+        if !is_intact
+            || !has_ports
+            || is_first
+            || !fits
+            || before.packets == 0 && self.may_be_natted_by_host()
+        {
             return;
         }
-        let finished_at = segment.has(FIN).then(|| (segment.seq + segment.units(payload.len())).0);
-        let bytes = payload.len() as u64;
-        let acknowledged = segment.ack.0;
-        let sent = Sent { packets: 1, bytes, acknowledged, finished_at, ..Sent::default() };
-        self.strayed = join(self.strayed, sent);
-        self.give(transport, HOPS, io, tx);
+        // After an error the connection ends at its next check.
+        let _ = self.translation.set_received(add(before, &segment, payload.len()));
+        if let Some(translator) = &mut io.translator {
+            self.note_passed(Direction::Inbound, translator, tx.now);
+        }
+        if payload.is_empty() {
+            return self.give(transport, HOPS, io, tx);
+        }
+        let port_mtu = tx.tables.ports.get(&self.tuple.port).map_or(mtu, |port| port.mtu);
+        let segment_bytes = mss(port_mtu, remote.is_ipv6());
+        let length = self.addresses.write_forwarded(transport, segment_bytes, &mut io.room);
+        io.cost += tx.write(self.tuple.port, &[IoSlice::new(&io.room[..length])]);
     }
 
-    /// Reads what container and remote end have sent.
-    pub(super) fn read_sent(&self) -> io::Result<[Sent; 2]> {
-        let [container, remote] = self.translation.sent()?;
-        Ok([container, join(remote, self.strayed)])
+    /// Whether the answer to the container's first packet may have had other addresses on the wire, because of the host's NAT.
+    pub(super) fn may_be_natted_by_host(&self) -> bool {
+        !self.is_published() && !self.translation.was_seen_on_uplink()
     }
 }
 
-/// Joins what the remote end has sent by two ways. The number of packets is that of the first one.
-fn join(one: Sent, other: Sent) -> Sent {
-    match (one.packets, other.packets) {
-        (_, 0) => one,
-        (0, _) => other,
-        _ => Sent {
-            bytes: one.bytes + other.bytes,
-            acknowledged: Seq(one.acknowledged).or_later(Seq(other.acknowledged)).0,
-            finished_at: other.finished_at.or(one.finished_at),
-            ..one
-        },
+/// Adds a segment to what the remote end has sent, as the programs do.
+fn add(before: Sent, segment: &Segment, payload_bytes: usize) -> Sent {
+    let counted = Sent { packets: before.packets + 1, bytes: before.bytes + payload_bytes as u64, ..before };
+    if segment.has(RST) {
+        return Sent { reset_at: Some(segment.seq.0), ..counted };
     }
+    let finished_at = segment.has(FIN).then(|| (segment.seq + segment.units(payload_bytes)).0);
+    Sent { acknowledged: segment.ack.0, finished_at: finished_at.or(before.finished_at), ..counted }
 }
 
 #[cfg(test)]
 mod tests {
+    use vswitch_datapath::gateway::tcp::segment::Seq;
+
     use super::*;
 
     #[test]
-    fn an_end_that_came_in_fragments_is_known() {
-        let whole = Sent { packets: 5, bytes: 100, acknowledged: u32::MAX, ..Sent::default() };
-        let cut = Sent { packets: 1, bytes: 50, acknowledged: 3, finished_at: Some(9), ..Sent::default() };
-        let both = Sent { packets: 5, bytes: 150, ..cut };
-        assert_eq!(join(whole, cut), both);
-        // A later acknowledgement has come whole.
-        assert_eq!(join(Sent { acknowledged: 4, ..whole }, cut), Sent { acknowledged: 4, ..both });
-        assert_eq!(join(whole, Sent::default()), whole);
+    fn the_end_of_a_connection_is_noted() {
+        let before = Sent { packets: 5, bytes: 100, acknowledged: 2, ..Sent::default() };
+        let segment = |flags| Segment { seq: Seq(10), ack: Seq(3), flags, ..Segment::default() };
+        let finished = add(before, &segment(ACK | FIN), 50);
+        assert_eq!(
+            finished,
+            Sent { packets: 6, bytes: 150, acknowledged: 3, finished_at: Some(61), ..before }
+        );
+        assert_eq!(add(finished, &segment(ACK), 0), Sent { packets: 7, ..finished });
+        assert_eq!(add(before, &segment(RST), 0), Sent { packets: 6, reset_at: Some(10), ..before });
     }
 }

@@ -2,15 +2,17 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP, TCP_HEADER_BYTES_MIN};
-use vswitch_datapath::gateway::packet::{Envelope, HOPS};
-use vswitch_datapath::gateway::tcp::segment::{ACK, Seq, TcpAddresses, mss};
+use vswitch_datapath::gateway::packet::{Envelope, HOPS, Packet};
+use vswitch_datapath::gateway::tcp::segment::{Seq, TcpAddresses, mss};
 use vswitch_fastpath::Unsupported;
-use vswitch_fastpath::first_packets::{self, FirstPackets};
-use vswitch_fastpath::nat::{self, Connection, Nat, Sent, Translation};
+use vswitch_fastpath::first_packets::{self, FirstPackets, Received};
+use vswitch_fastpath::nat::policy::HostPolicy;
+use vswitch_fastpath::nat::{self, Connection, Nat, Translation};
 use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::checksum::Sum;
@@ -28,17 +30,40 @@ use super::uplink_routes::{UplinkRoute, UplinkRoutes};
 /// Time for which the answer counts whether this host tracks connections. Asking costs a worker as much as a tenth of a connection.
 const TRACKING_FOR: Duration = Duration::from_millis(10);
 
+/// The fields of the IP header that packets keep on their way from the container. Multipath routers hash the flow label, so all packets of
+/// a connection need the same one.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct IpFields {
+    hops: u8,
+    /// The start of the header, with the DSCP, the ECN bits and the flow label.
+    first_word: [u8; 4],
+}
+
+impl IpFields {
+    pub(super) const DEFAULT: IpFields = IpFields { hops: HOPS, first_word: [0x60, 0, 0, 0] };
+
+    pub(super) fn of(packet: &Packet<'_>) -> IpFields {
+        let first_word = packet.bytes.first_chunk().copied().unwrap_or(IpFields::DEFAULT.first_word);
+        IpFields { hops: packet.hops.saturating_sub(1), first_word }
+    }
+}
+
 /// A worker's means to have the kernel translate flows.
 pub(in super::super) struct Translator {
     pub(super) nat: Nat,
     pub(super) sender: PacketSender,
-    pub(super) routes: UplinkRoutes,
+    routes: UplinkRoutes,
+    policy: Arc<HostPolicy>,
+    /// The [epoch](Nat::epoch) of `routes` and `policy`.
+    epoch: u64,
+    /// The version of the firewall at the last time that the queue of `first_packets` was empty.
+    pub(super) drained_generation: u64,
     /// Destinations that sockets serve, and why.
     pub(super) unfit: DestinationNotes<SocketReason>,
     /// Destinations whose answers have come to the programs.
     pub(super) answering: DestinationNotes<()>,
     pub(super) reservations: Reservations,
-    tracking: Tracking,
+    pub(super) tracking: Tracking,
     /// Whether this host tracks connections, and when that was asked.
     is_tracking: (Instant, bool),
     /// Packets that sockets hand over, such as the first ones of clients. `None` if sockets serve all clients.
@@ -68,6 +93,9 @@ impl Translator {
         let opened = opened.inspect_err(|error| tracing::info!(%error, "the gateway uses sockets only"));
         let (sender, routes, reservations, first_packets) = opened.ok()?;
         Some(Translator {
+            epoch: nat.epoch(),
+            policy: nat.policy(),
+            drained_generation: 0,
             nat,
             sender,
             routes,
@@ -85,12 +113,32 @@ impl Translator {
         &self.nat
     }
 
+    /// Returns the host's current configuration.
+    pub(super) fn policy(&mut self) -> &HostPolicy {
+        let epoch = self.nat.epoch();
+        if std::mem::replace(&mut self.epoch, epoch) != epoch {
+            self.policy = self.nat.policy();
+            self.routes.clear();
+        }
+        &self.policy
+    }
+
+    /// Takes the next packet that a socket has handed over.
+    pub(super) fn receive(&mut self) -> Option<Received> {
+        let generation = self.policy().firewall_generation;
+        let received = self.first_packets.as_mut().and_then(FirstPackets::take);
+        if received.is_none() {
+            self.drained_generation = generation;
+        }
+        received
+    }
+
     /// Checks whether connections of a port from or to this address may be translated.
     ///
     /// # Errors
     /// The reason why not.
     pub(in super::super) fn check(
-        &mut self,
+        &self,
         tx: &TxContext<'_>,
         port: PortId,
         remote: SocketAddr,
@@ -98,22 +146,7 @@ impl Translator {
         if !self.nat.admits(port) {
             return Err(SocketReason::NotReady);
         }
-        self.check_remote(tx, remote)
-    }
-
-    /// Checks whether connections from or to this address may be translated, as [`Translator::check`] does.
-    pub(super) fn check_remote(
-        &mut self,
-        tx: &TxContext<'_>,
-        remote: SocketAddr,
-    ) -> Result<(), SocketReason> {
-        if tx.tables.outside.is_host(remote.ip()) {
-            Err(SocketReason::Host)
-        } else if self.routes.has_policies(tx.now) {
-            Err(SocketReason::Ipsec)
-        } else {
-            Ok(())
-        }
+        if tx.tables.outside.is_host(remote.ip()) { Err(SocketReason::Host) } else { Ok(()) }
     }
 
     /// Whether packets from the second end to the first one, which is of this host, belong to another connection, which this host
@@ -180,7 +213,11 @@ impl Translator {
         is_published: bool,
         now: Instant,
     ) -> Result<Translation, SocketReason> {
-        let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_TCP, [host, remote], is_published, now)?;
+        let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_TCP, [host, remote], now)?;
+        // Without the queue, the worker cannot receive packets that have to pass the firewall.
+        if self.first_packets.is_none() {
+            return Err(SocketReason::Unavailable);
+        }
         let connection = Connection {
             port: tuple.port,
             container: tuple.container,
@@ -196,7 +233,7 @@ impl Translator {
         self.nat.add(connection).map_err(not_ready)
     }
 
-    /// Has packets take the route that this host has for them.
+    /// Makes offloaded datagrams take the host's current route.
     ///
     /// # Errors
     /// Those of [`Translator::route`].
@@ -205,48 +242,70 @@ impl Translator {
         translation: &mut Translation,
         now: Instant,
     ) -> Result<(), SocketReason> {
-        let Connection { host, remote, is_published, is_udp, .. } = *translation.connection();
-        let protocol = if is_udp { PROTOCOL_UDP } else { PROTOCOL_TCP };
-        let UplinkRoute { uplink, mtu, .. } = self.route(protocol, [host, remote], is_published, now)?;
+        let Connection { host, remote, .. } = *translation.connection();
+        let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_UDP, [host, remote], now)?;
         translation.set_way(uplink, mtu).map_err(not_ready)
     }
 
-    /// Finds the route by which packets leave this host for a remote end. `is_published`: whether that is the client.
+    /// Finds the route for a flow that is to be offloaded.
     ///
     /// # Errors
-    /// [`SocketReason::NotReady`] as long as there is none for the programs, and others if they cannot take it.
+    /// The reason why the flow cannot be offloaded.
     pub(in super::super) fn route(
         &mut self,
         protocol: u8,
         [host, remote]: [SocketAddr; 2],
-        is_published: bool,
         now: Instant,
     ) -> Result<UplinkRoute, SocketReason> {
-        self.routes.follow(self.nat.epoch());
-        // Rules can choose a route by the port of a service. That of its client is any.
-        let any_port = |end: SocketAddr| SocketAddr::new(end.ip(), 0);
-        let ends = if is_published { [host, any_port(remote)] } else { [any_port(host), remote] };
-        let route = self.routes.find(protocol, ends, now).map_err(not_ready)?;
-        if route.is_by_port {
-            return Err(SocketReason::PortRule);
-        }
-        match self.nat.uplink(route.uplink) {
-            nat::Uplink::Unfit => Err(SocketReason::Interface(route.uplink)),
-            nat::Uplink::Ready => Ok(route),
-            nat::Uplink::Asked | nat::Uplink::Awaited => Err(SocketReason::NotReady),
-        }
+        let route = self.find_route(protocol, [host, remote], now)?;
+        self.obstacle(protocol, remote, route).map_or(Ok(route), Err)
+    }
+
+    /// Finds the route by which the host sends from the first end to the second one.
+    ///
+    /// # Errors
+    /// Those of [`UplinkRoutes::find`].
+    pub(super) fn find_route(
+        &mut self,
+        protocol: u8,
+        ends: [SocketAddr; 2],
+        now: Instant,
+    ) -> Result<UplinkRoute, SocketReason> {
+        // Without ports, all connections between two addresses share a cache entry.
+        let ends =
+            if self.policy().has_port_rules { ends } else { ends.map(|end| SocketAddr::new(end.ip(), 0)) };
+        self.routes.find(protocol, ends, now)
+    }
+
+    /// Returns why a flow with this route cannot be offloaded. The reason is [`SocketReason::NotReady`] while the interface is being prepared.
+    pub(super) fn obstacle(
+        &self,
+        protocol: u8,
+        remote: SocketAddr,
+        route: UplinkRoute,
+    ) -> Option<SocketReason> {
+        let policy = &self.policy;
+        let assessment =
+            if protocol == PROTOCOL_TCP { policy.for_tcp(remote) } else { policy.for_udp(remote) };
+        let of_host = assessment.obstacle.as_ref().map(|obstacle| obstacle.reason);
+        of_host.or(route.obstacle).or_else(|| match self.nat.uplink(route.uplink) {
+            nat::Uplink::Unfit => Some(SocketReason::Interface(route.uplink)),
+            _ if policy.filtered_uplinks.contains(&route.uplink) => Some(SocketReason::TcFilter),
+            nat::Uplink::Asked | nat::Uplink::Awaited => Some(SocketReason::NotReady),
+            nat::Uplink::Ready => None,
+        })
     }
 
     /// Whether this host reaches a remote end, from whichever address.
     pub(super) fn reaches(&mut self, remote: SocketAddr, now: Instant) -> bool {
-        self.routes.find(PROTOCOL_TCP, [SocketAddr::new(any_like(remote), 0), remote], now).is_ok()
+        self.find_route(PROTOCOL_TCP, [SocketAddr::new(any_like(remote), 0), remote], now).is_ok()
     }
 
     /// Sends a container's segment to the remote end, as one of this host.
     pub(super) fn send(
         &self,
         connection: &Connection,
-        hops: u8,
+        fields: IpFields,
         transport: &[u8],
         room: &mut [u8],
     ) -> io::Result<()> {
@@ -262,14 +321,21 @@ impl Translator {
         segment[..2].copy_from_slice(&connection.host.port().to_be_bytes());
         limit_mss(segment, mss(connection.mtu, destination.is_ipv6()));
         write_checksum(segment, ends.pseudo_header(PROTOCOL_TCP, transport.len()));
-        ends.write(room, PROTOCOL_TCP, hops, transport.len());
-        self.sender.send(&room[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..], destination)
+        ends.write(room, PROTOCOL_TCP, fields.hops, transport.len());
+        let packet = &mut room[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..];
+        if destination.is_ipv6() {
+            packet[..4].copy_from_slice(&fields.first_word);
+        } else {
+            packet[1] = fields.first_word[1];
+        }
+        self.sender.send_from(packet, source, destination)
     }
 
     /// Sends a segment without payload to the remote end. It may be lost.
     pub(super) fn send_empty(
         &self,
         connection: &Connection,
+        fields: IpFields,
         seq: u32,
         acknowledged: u32,
         flags: u8,
@@ -280,12 +346,7 @@ impl Translator {
         segment[4..8].copy_from_slice(&seq.to_be_bytes());
         segment[8..12].copy_from_slice(&acknowledged.to_be_bytes());
         (segment[12], segment[13]) = ((TCP_HEADER_BYTES_MIN as u8 / 4) << 4, flags);
-        let _ = self.send(connection, HOPS, &segment, room);
-    }
-
-    /// Asks the remote end for a packet, as a keep-alive probe does: by a number that it has acknowledged before.
-    pub(super) fn ask(&self, connection: &Connection, [container, remote]: &[Sent; 2], room: &mut [u8]) {
-        self.send_empty(connection, remote.acknowledged.wrapping_sub(1), container.acknowledged, ACK, room);
+        let _ = self.send(connection, fields, &segment, room);
     }
 }
 

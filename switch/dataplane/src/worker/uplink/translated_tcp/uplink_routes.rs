@@ -1,93 +1,82 @@
-//! Routes of packets that leave this host, as the kernel says. Asking costs as much as all else about a short connection, so
-//! answers count for a moment.
+//! The host's routes for translated flows. A lookup costs as much as all other work for a short connection, so results are cached briefly.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use vswitch_datapath::forward::tables::Map;
-use vswitch_sys::ip::Routes;
+use vswitch_proto::api::SocketReason;
+use vswitch_sys::ip::{MAIN_TABLE, Route, Routes};
 use vswitch_sys::tcp;
 
-/// Time for which the answer about the host's IPsec policies counts.
-const POLICIES_FOR: Duration = Duration::from_secs(1);
+use super::not_ready;
 
-/// Time for which a route counts, and the largest number of those that are known.
+/// Lifetime of a cached route, and the maximum number of cached routes.
 const ROUTE_FOR: Duration = Duration::from_millis(100);
 const ROUTES_MAX: usize = 1024;
 
 /// Route by which packets leave this host for an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in super::super) struct UplinkRoute {
-    /// Index of the interface.
+    /// Index of the interface; 0 for a route with several next hops.
     pub(in super::super) uplink: u32,
     /// Largest packet, bytes.
     pub(in super::super) mtu: u32,
-    /// Whether a rule of the host chooses it by the ports. The kernel's programs do not ask for routes with these.
-    pub(super) is_by_port: bool,
+    /// Why the eBPF programs might send packets elsewhere than the host would.
+    pub(super) obstacle: Option<SocketReason>,
 }
 
-/// Routes that the kernel was asked for lately.
+type Lookup = Result<UplinkRoute, SocketReason>;
+
 pub(super) struct UplinkRoutes {
     routes: Routes,
-    /// Known routes by protocol and both ends, with the times at which they were asked for.
-    known: Map<(u8, [SocketAddr; 2]), (Instant, UplinkRoute)>,
-    /// The [epoch](vswitch_fastpath::nat::Nat::epoch) of these.
-    epoch: u64,
-    /// Whether the host has IPsec policies, which the kernel's programs would ignore, and when that was asked.
-    has_policies: (Instant, bool),
+    /// Results by protocol and both ends, with the time of each lookup.
+    cache: Map<(u8, [SocketAddr; 2]), (Instant, Lookup)>,
 }
 
 impl UplinkRoutes {
     /// # Errors
     /// Those of socket(2).
     pub(super) fn open() -> io::Result<UplinkRoutes> {
-        let routes = Routes::open()?;
-        let has_policies = (Instant::now(), routes.has_policies());
-        Ok(UplinkRoutes { routes, known: Map::default(), epoch: 0, has_policies })
+        Ok(UplinkRoutes { routes: Routes::open()?, cache: Map::default() })
     }
 
-    pub(super) fn has_policies(&mut self, now: Instant) -> bool {
-        if now.saturating_duration_since(self.has_policies.0) > POLICIES_FOR {
-            self.has_policies = (now, self.routes.has_policies());
-        }
-        self.has_policies.1
+    pub(super) fn clear(&mut self) {
+        self.cache.clear();
     }
 
-    /// Forgets the routes of an earlier epoch, since they have changed.
-    pub(super) fn follow(&mut self, epoch: u64) {
-        if epoch != self.epoch {
-            self.epoch = epoch;
-            self.known.clear();
-        }
-    }
-
-    /// The route from one end to the other one. Port 0 stands for any.
+    /// Finds the route from the first end to the second one. Port 0 stands for any.
     ///
     /// # Errors
-    /// When there is no route.
-    pub(super) fn find(
-        &mut self,
-        protocol: u8,
-        ends: [SocketAddr; 2],
-        now: Instant,
-    ) -> io::Result<UplinkRoute> {
-        let known = self.known.get(&(protocol, ends));
-        if let Some((asked, route)) = known
-            && now.saturating_duration_since(*asked) < ROUTE_FOR
+    /// [`SocketReason::Route`] if there is none, and [`SocketReason::PortRule`] if it depends on the protocol or the ports.
+    pub(super) fn find(&mut self, protocol: u8, ends: [SocketAddr; 2], now: Instant) -> Lookup {
+        if let Some((found_at, route)) = self.cache.get(&(protocol, ends))
+            && now.saturating_duration_since(*found_at) < ROUTE_FOR
         {
-            return Ok(*route);
+            return *route;
         }
-        let [from, to] = ends;
-        let found = self.routes.find(Some(protocol), from, to)?;
-        // One table may have several routes to the same address. Each packet may take any of them.
-        let usual = self.routes.find(None, from, to).ok();
-        let is_by_port = usual.is_none_or(|usual| usual.table != found.table);
-        let route = UplinkRoute { uplink: found.interface, mtu: tcp::path_mtu(from.ip(), to)?, is_by_port };
-        if self.known.len() >= ROUTES_MAX {
-            self.known.clear();
+        let route = self.look_up(protocol, ends);
+        if self.cache.len() >= ROUTES_MAX {
+            self.cache.clear();
         }
-        self.known.insert((protocol, ends), (now, route));
-        Ok(route)
+        self.cache.insert((protocol, ends), (now, route));
+        route
+    }
+
+    fn look_up(&self, protocol: u8, [from, to]: [SocketAddr; 2]) -> Lookup {
+        let find = || {
+            let [found, neutral] =
+                [Some(protocol), None].map(|protocol| self.routes.find(protocol, from, to).ok());
+            (found.map(|route| route.table) == neutral.map(|route| route.table)).then_some(found)
+        };
+        // The routes may change between the two lookups.
+        let found = find().or_else(find).ok_or(SocketReason::PortRule)?;
+        let Route { interface, table, special_feature } = found.ok_or(SocketReason::Route)?;
+        let obstacle = if table == MAIN_TABLE {
+            special_feature.map(|_| SocketReason::Route)
+        } else {
+            Some(SocketReason::Rule)
+        };
+        Ok(UplinkRoute { uplink: interface, mtu: tcp::path_mtu(from.ip(), to).map_err(not_ready)?, obstacle })
     }
 }

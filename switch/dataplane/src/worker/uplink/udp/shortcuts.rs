@@ -310,8 +310,7 @@ impl UdpMapping {
             return Err(SocketReason::HostNat);
         }
         let is_published = self.published.is_some();
-        let UplinkRoute { uplink, mtu, .. } =
-            translator.route(PROTOCOL_UDP, [host, remote], is_published, tx.now)?;
+        let UplinkRoute { uplink, mtu, .. } = translator.route(PROTOCOL_UDP, [host, remote], tx.now)?;
         let connection = Connection {
             port: self.tuple.port,
             container,

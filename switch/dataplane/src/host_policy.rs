@@ -1,0 +1,112 @@
+//! Decides whether the host is *plain*: whether a flow that bypasses its network stack behaves like one of its own sockets.
+//!
+//! The decision is an allow list. Anything that is not known to be harmless is an [`Obstacle`], and sockets carry the flows. The route of
+//! each flow is checked by its worker.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use vswitch_fastpath::has_foreign_filter;
+use vswitch_fastpath::nat::policy::{Assessment, HostPolicy, Obstacle};
+use vswitch_proto::api::SocketReason;
+use vswitch_sys::ip::Routes;
+
+use ruleset::{Protocol, Ruleset};
+
+mod nftables;
+mod routing;
+mod ruleset;
+#[cfg(test)]
+mod tests;
+
+pub use routing::describe_routes;
+
+/// Reads the configuration of the calling thread's network namespace. The firewall is expensive to read, so its assessment is cached.
+#[derive(Debug)]
+pub struct Inspector {
+    /// Assessments of nftables for TCP and UDP, each for IPv4 and IPv6.
+    firewall: [[Assessment; 2]; 2],
+    generation: u64,
+    has_read_failed: bool,
+    routes: Option<Routes>,
+}
+
+impl Inspector {
+    /// Creates an inspector that knows no firewall until [`Inspector::read_firewall`] is called.
+    pub fn open() -> Inspector {
+        Inspector {
+            firewall: Default::default(),
+            generation: 0,
+            has_read_failed: false,
+            routes: Routes::open().ok(),
+        }
+    }
+
+    /// Reads the firewall, which counts as a change.
+    pub fn read_firewall(&mut self) {
+        let ruleset = nftables::read();
+        self.firewall = assess_firewall(&ruleset);
+        self.has_read_failed = ruleset.is_err();
+        self.generation += 1;
+    }
+
+    /// Whether the firewall has to be read again although it has not changed.
+    pub fn has_read_failed(&self) -> bool {
+        self.has_read_failed
+    }
+
+    /// Combines the cached firewall with the current state of everything else. `uplinks` are interface indexes.
+    pub fn policy(&self, uplinks: &[u32]) -> HostPolicy {
+        let [mut tcp, mut udp] = self.firewall.clone();
+        let has_ipsec = self.routes.as_ref().is_some_and(Routes::has_policies);
+        let mut has_port_rules = false;
+        for is_ipv6 in [false, true] {
+            let rules = routing::rules(is_ipv6);
+            has_port_rules |= rules.iter().flatten().any(|rule| rule.matches_ports);
+            let obstacle = match &rules {
+                _ if has_ipsec => Some(obstacle(SocketReason::Ipsec, "the host has IPsec policies".into())),
+                Ok(rules) => rules.iter().find_map(routing::Rule::obstacle).or_else(|| legacy_table(is_ipv6)),
+                Err(error) => {
+                    Some(obstacle(SocketReason::Rule, format!("cannot read the ip rules: {error}")))
+                }
+            };
+            for assessment in [&mut tcp, &mut udp].map(|both| &mut both[usize::from(is_ipv6)]) {
+                assessment.obstacle = obstacle.clone().or(assessment.obstacle.take());
+            }
+        }
+        let is_filtered = |uplink: &u32| has_foreign_filter(*uplink).unwrap_or(true);
+        let filtered_uplinks = uplinks.iter().copied().filter(is_filtered).collect();
+        HostPolicy { tcp, udp, firewall_generation: self.generation, has_port_rules, filtered_uplinks }
+    }
+}
+
+fn obstacle(reason: SocketReason, description: String) -> Obstacle {
+    Obstacle { reason, description }
+}
+
+fn assess_firewall(ruleset: &io::Result<Ruleset>) -> [[Assessment; 2]; 2] {
+    let assess = |protocol, is_ipv6| match ruleset {
+        Ok(ruleset) => ruleset.assess(protocol, is_ipv6),
+        Err(error) => Assessment {
+            obstacle: Some(obstacle(SocketReason::Firewall, format!("cannot read the firewall: {error}"))),
+            may_drop: true,
+            is_stateful: true,
+            has_nat: true,
+        },
+    };
+    [Protocol::Tcp, Protocol::Udp].map(|protocol| [false, true].map(|is_ipv6| assess(protocol, is_ipv6)))
+}
+
+/// Finds a table of iptables-legacy. The kernel does not announce changes to these tables, so their rules could not be enforced in time.
+fn legacy_table(is_ipv6: bool) -> Option<Obstacle> {
+    let ip = if is_ipv6 { "ip6" } else { "ip" };
+    // The file is missing unless the kernel module is loaded.
+    let names = std::fs::read_to_string(format!("/proc/thread-self/net/{ip}_tables_names")).ok()?;
+    let table = names.lines().next()?;
+    Some(obstacle(SocketReason::Firewall, format!("{ip}tables-legacy has the table {table}")))
+}
+
+fn open_netlink(protocol: SockProtocol) -> io::Result<OwnedFd> {
+    Ok(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?)
+}

@@ -1,0 +1,69 @@
+//! The allow list for the matches and targets that iptables-nft embeds in nftables rules (iptables-extensions(8)).
+
+use vswitch_datapath::frame::headers::PROTOCOL_TCP;
+
+use super::super::ruleset::{Field, Step, Verdict};
+
+/// Matches with the same result for all packets of a flow.
+const PER_FLOW: &str = "addrtype ah cgroup connmark devgroup dscp esp frag hl icmp icmp6 iprange ipv6header mac mark \
+    multiport owner physdev pkttype policy rpfilter rt sctp socket tcpmss tos ttl udp";
+
+/// Decodes a match. `info` is its structure from include/uapi/linux/netfilter/xt_*.h.
+pub(super) fn of_match(name: &str, revision: Option<u32>, info: &[u8]) -> Vec<Step> {
+    let uses_conntrack = name == "state" || name.starts_with("conn");
+    let decoded = match name {
+        "comment" => Some(Vec::new()),
+        "conntrack" => conntrack(revision, info),
+        "state" => info.first_chunk().map(|states| vec![any_state(u32::from_ne_bytes(*states), false)]),
+        "tcp" => tcp(info),
+        // Conntrack does not see an offloaded connection close, and would go on counting it.
+        "connlimit" => Some(vec![Step::Unsupported("-m connlimit".into())]),
+        _ if PER_FLOW.split(' ').any(|known| known == name) => Some(vec![Step::PerFlow]),
+        _ => None,
+    };
+    let steps = decoded.unwrap_or_else(|| vec![Step::PerPacket(format!("-m {name}"))]);
+    uses_conntrack.then_some(Step::Conntrack).into_iter().chain(steps).collect()
+}
+
+/// Decodes a target. `None` if it has no effect on the packet.
+pub(super) fn of_target(name: &str) -> Option<Step> {
+    match name {
+        "LOG" | "NFLOG" => None,
+        "REJECT" => Some(Step::Verdict(Verdict::Drop)),
+        "DNAT" | "SNAT" | "MASQUERADE" | "REDIRECT" | "NETMAP" => Some(Step::Verdict(Verdict::Accept)),
+        _ => Some(Step::Unsupported(format!("-j {name}"))),
+    }
+}
+
+fn any_state(states: u32, is_inverted: bool) -> Step {
+    Step::Test { field: Field::State, mask: states, values: vec![0], is_inverted: !is_inverted }
+}
+
+/// Decodes `struct xt_conntrack_mtinfo2` or `xt_conntrack_mtinfo3`.
+fn conntrack(revision: Option<u32>, info: &[u8]) -> Option<Vec<Step>> {
+    const STATE: u16 = 1;
+    const EXPIRES: u16 = 1 << 7;
+    /// Only records that the rule was written with `-m state`.
+    const STATE_ALIAS: u16 = 1 << 13;
+    revision.filter(|revision| matches!(revision, 2 | 3))?;
+    let number = |at: usize| info.get(at..)?.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes));
+    let (matched, inverted, states) = (number(146)?, number(148)?, number(150)?);
+    let state = (matched & STATE != 0).then(|| any_state(states.into(), inverted & STATE != 0));
+    let others = (matched & !(STATE | STATE_ALIAS) != 0).then_some(Step::PerFlow);
+    (matched & EXPIRES == 0).then(|| state.into_iter().chain(others).collect())
+}
+
+/// Decodes `struct xt_tcp`.
+fn tcp(info: &[u8]) -> Option<Vec<Step>> {
+    const FLAGS_INVERTED: u8 = 4;
+    let &[mask, value, inverted] = info.get(9..)?.first_chunk()?;
+    let test = |field, mask: u8, value: u8, is_inverted| Step::Test {
+        field,
+        mask: mask.into(),
+        values: vec![value.into()],
+        is_inverted,
+    };
+    let flags = test(Field::TcpFlags, mask, value, inverted & FLAGS_INVERTED != 0);
+    // The last step stands for the ports.
+    Some(vec![test(Field::Protocol, u8::MAX, PROTOCOL_TCP, false), flags, Step::PerFlow])
+}

@@ -1,0 +1,106 @@
+//! Policy routing rules (ip-rule(8)), and routes that the eBPF programs cannot use (include/uapi/linux/fib_rules.h).
+
+use std::io;
+use std::net::IpAddr;
+
+use nix::sys::socket::SockProtocol;
+use vswitch_fastpath::nat::policy::Obstacle;
+use vswitch_proto::api::SocketReason;
+use vswitch_sys::ip::{MAIN_TABLE, ROUTE_HEADER_BYTES, Route};
+use vswitch_sys::netlink::{attribute, attributes, dump};
+
+use super::{obstacle, open_netlink};
+
+const GET_ROUTE: u16 = 26;
+const GET_RULE: u16 = 34;
+
+/// Attributes of rules (`FRA_*`). A route has its destination in the same attribute.
+const DESTINATION: u16 = 1;
+const PRIORITY: u16 = 6;
+const TABLE: u16 = 15;
+const SOURCE_PORTS: u16 = 23;
+const DESTINATION_PORTS: u16 = 24;
+
+/// Attributes that our route lookup can account for: addresses, incoming interface, goto, priority, mark, realm, suppressors, table, padding,
+/// VRF, origin, IP protocol and ports. It cannot account for the outgoing interface, the user, the DSCP or the flow label.
+const ALLOWED: [u16; 19] = [1, 2, 3, 4, 6, 10, 11, 13, 14, 15, 16, 18, 19, 21, 22, 23, 24, 28, 29];
+
+/// The tables `default`, `main` and `local`, to which the kernel's own rules lead.
+const BUILT_IN_TABLES: [u32; 3] = [253, MAIN_TABLE, 255];
+
+/// A policy routing rule.
+#[derive(Debug)]
+pub(super) struct Rule {
+    /// For example `ip -6 rule 100`.
+    name: String,
+    table: u32,
+    pub(super) matches_ports: bool,
+    is_allowed: bool,
+}
+
+impl Rule {
+    fn parse(message: &[u8], is_ipv6: bool) -> Option<Rule> {
+        // The header, `struct fib_rule_hdr`, is laid out like that of a route.
+        let (header, rest) = message.split_first_chunk::<ROUTE_HEADER_BYTES>()?;
+        let tos = header[3];
+        let number = |kind| attribute(rest, kind)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes));
+        Some(Rule {
+            name: format!("ip {}rule {}", if is_ipv6 { "-6 " } else { "" }, number(PRIORITY).unwrap_or(0)),
+            table: number(TABLE).unwrap_or(0),
+            matches_ports: attributes(rest).any(|(kind, _)| matches!(kind, SOURCE_PORTS | DESTINATION_PORTS)),
+            is_allowed: tos == 0 && attributes(rest).all(|(kind, _)| ALLOWED.contains(&kind)),
+        })
+    }
+
+    /// Returns an obstacle if a route lookup cannot tell which flows the rule applies to.
+    pub(super) fn obstacle(&self) -> Option<Obstacle> {
+        let describe = || format!("{} matches on more than addresses, ports and marks", self.name);
+        (!self.is_allowed).then(|| obstacle(SocketReason::Rule, describe()))
+    }
+}
+
+/// Lists the rules of one IP version.
+pub(super) fn rules(is_ipv6: bool) -> io::Result<Vec<Rule>> {
+    Ok(list(GET_RULE, is_ipv6)?.iter().filter_map(|message| Rule::parse(message, is_ipv6)).collect())
+}
+
+/// Describes the first rule and the first route of each IP version whose flows are left to sockets.
+pub fn describe_routes() -> Vec<String> {
+    let describe = |is_ipv6| {
+        let rules = rules(is_ipv6).unwrap_or_default();
+        let rule = rules.iter().find(|rule| rule.table != 0 && !BUILT_IN_TABLES.contains(&rule.table));
+        let routes = list(GET_ROUTE, is_ipv6).unwrap_or_default();
+        let route = routes.iter().find_map(|message| describe_route(message, is_ipv6));
+        [rule.map(|rule| format!("{} selects table {}", rule.name, rule.table)), route]
+    };
+    [false, true].into_iter().flat_map(describe).flatten().collect()
+}
+
+fn describe_route(message: &[u8], is_ipv6: bool) -> Option<String> {
+    let feature = Route::parse(message).filter(|route| route.table == MAIN_TABLE)?.special_feature?;
+    let prefix_length = message[1];
+    let name = match attribute(&message[ROUTE_HEADER_BYTES..], DESTINATION) {
+        None => format!("the {} default route", if is_ipv6 { "IPv6" } else { "IPv4" }),
+        Some(octets) => {
+            let address = match octets.first_chunk::<16>() {
+                Some(octets) => IpAddr::from(*octets),
+                None => IpAddr::from(*octets.first_chunk::<4>()?),
+            };
+            format!("the route to {address}/{prefix_length}")
+        }
+    };
+    Some(format!("{name} has {feature}"))
+}
+
+fn list(kind: u16, is_ipv6: bool) -> io::Result<Vec<Vec<u8>>> {
+    let mut request = [0; ROUTE_HEADER_BYTES];
+    request[0] = if is_ipv6 { libc::AF_INET6 } else { libc::AF_INET } as u8;
+    match dump(&open_netlink(SockProtocol::NetlinkRoute)?, kind, &request) {
+        // The kernel lacks IPv6 or policy routing.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EOPNOTSUPP)) => {
+            Ok(Vec::new())
+        }
+        // For an unknown address family, the kernel lists all families.
+        listed => Ok(listed?.into_iter().filter(|message| message.first() == request.first()).collect()),
+    }
+}

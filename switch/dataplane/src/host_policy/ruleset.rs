@@ -1,0 +1,273 @@
+//! A model of an nftables ruleset, and the analysis of what it can do to a flow that the host sends or receives.
+//!
+//! The analysis follows a packet of which only the IP version, the protocol and the conntrack state are known. Every other match may or may
+//! not apply, so both outcomes are followed. Errors are therefore always on the side of sockets.
+
+use std::collections::HashMap;
+
+use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
+use vswitch_datapath::gateway::tcp::segment::{ACK, FIN, PSH, RST, SYN};
+use vswitch_fastpath::nat::policy::Assessment;
+use vswitch_proto::api::SocketReason;
+
+use super::obstacle;
+
+/// Families of tables (`NFPROTO_*`).
+pub(super) const INET: u8 = 1;
+pub(super) const IPV4: u8 = 2;
+pub(super) const NETDEV: u8 = 5;
+pub(super) const IPV6: u8 = 10;
+
+/// Bits of the conntrack state, which are the same in nftables and iptables.
+const ESTABLISHED: u32 = 2;
+const NEW: u32 = 8;
+
+/// TCP flags of the segments after the handshake.
+const LATER_SEGMENTS: [u8; 5] = [ACK, ACK | PSH, ACK | FIN, ACK | RST, RST];
+
+/// Names a match on the TCP flags in messages.
+pub(super) const TCP_FLAGS: &str = "tcp flags";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Tcp,
+    Udp,
+}
+
+/// Identifies a chain or a set.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Name {
+    pub(super) family: u8,
+    pub(super) table: String,
+    pub(super) name: String,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ruleset {
+    /// The base chains on the hooks that the host's own packets pass.
+    pub(super) hooks: Vec<BaseChain>,
+    /// The rules of each chain.
+    pub(super) chains: HashMap<Name, Vec<Rule>>,
+}
+
+#[derive(Debug)]
+pub(super) struct BaseChain {
+    pub(super) name: Name,
+    /// NAT chains see only the first packet of a flow.
+    pub(super) is_nat: bool,
+    /// Whether the chain runs after conntrack.
+    pub(super) knows_state: bool,
+    pub(super) has_drop_policy: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Rule {
+    pub(super) handle: u64,
+    pub(super) steps: Vec<Step>,
+}
+
+/// A property of packets that the analysis knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Field {
+    Family,
+    Protocol,
+    State,
+    TcpFlags,
+}
+
+/// A match, verdict or statement of a rule. Counters, comments and logging are left out.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Matches if the masked field has one of the values.
+    Test {
+        field: Field,
+        mask: u32,
+        values: Vec<u32>,
+        is_inverted: bool,
+    },
+    /// A match with the same result for all packets of a flow, such as one on addresses.
+    PerFlow,
+    /// A match whose result can change during a flow without a change to the ruleset, such as a quota. Holds its name.
+    PerPacket(String),
+    /// The rule reads conntrack data. The match itself follows.
+    Conntrack,
+    Verdict(Verdict),
+    /// Verdicts by the value of a field. `None` stands for a key that the analysis does not know.
+    VerdictMap(Option<Field>, Vec<(u32, Verdict)>),
+    /// Anything that is not on the allow list. Holds its name.
+    Unsupported(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// Includes NAT, which workers detect for each flow.
+    Accept,
+    /// Includes reject.
+    Drop,
+    Continue,
+    Return,
+    Jump(Name),
+    Goto(Name),
+}
+
+/// The ways in which a packet can come back from a verdict.
+#[derive(Debug, Clone, Copy, Default)]
+struct Exits {
+    to_next_rule: bool,
+    to_caller: bool,
+}
+
+/// The walk of one kind of packet through a base chain and the chains that it jumps to.
+struct Walk<'a> {
+    ruleset: &'a Ruleset,
+    protocol: Protocol,
+    family: u8,
+    is_established: bool,
+    knows_state: bool,
+    /// Whether the packet can return from each visited chain.
+    visited: HashMap<&'a Name, bool>,
+    found: &'a mut Assessment,
+}
+
+impl Ruleset {
+    pub(super) fn assess(&self, protocol: Protocol, is_ipv6: bool) -> Assessment {
+        let family = if is_ipv6 { IPV6 } else { IPV4 };
+        let mut found = Assessment::default();
+        for base in self.hooks.iter().filter(|base| [family, INET, NETDEV].contains(&base.name.family)) {
+            found.has_nat |= base.is_nat;
+            for is_established in [false, true].into_iter().filter(|is| !(*is && base.is_nat)) {
+                let mut walk = Walk {
+                    ruleset: self,
+                    protocol,
+                    family,
+                    is_established,
+                    knows_state: base.knows_state,
+                    visited: HashMap::new(),
+                    found: &mut found,
+                };
+                let reaches_policy = walk.chain(&base.name);
+                found.may_drop |= is_established && reaches_policy && base.has_drop_policy;
+            }
+        }
+        found
+    }
+}
+
+impl<'a> Walk<'a> {
+    /// Returns whether the packet can leave the chain without a final verdict.
+    fn chain(&mut self, name: &'a Name) -> bool {
+        if let Some(returns) = self.visited.get(name) {
+            return *returns;
+        }
+        // The kernel refuses loops, but a ruleset that changed while it was read can have one.
+        self.visited.insert(name, true);
+        let mut returns = false;
+        let mut rules = self.ruleset.chains.get(name).into_iter().flatten();
+        let reaches_end = rules.all(|rule| {
+            let exits = self.rule(name, rule);
+            returns |= exits.to_caller;
+            exits.to_next_rule
+        });
+        self.visited.insert(name, returns || reaches_end);
+        returns || reaches_end
+    }
+
+    fn rule(&mut self, chain: &Name, rule: &'a Rule) -> Exits {
+        let mut may_miss = false;
+        let mut per_packet = None;
+        for step in &rule.steps {
+            let verdicts = match step {
+                Step::Test { field, mask, values, is_inverted } => {
+                    let matches = |value: u32| values.contains(&(value & mask)) != *is_inverted;
+                    let results: Vec<bool> = self.values(*field).into_iter().map(matches).collect();
+                    if !results.is_empty() && !results.contains(&true) {
+                        return Exits { to_next_rule: true, to_caller: false };
+                    }
+                    may_miss |= results.is_empty() || results.contains(&false);
+                    // A match on only the handshake's segments is fine, since those pass the firewall.
+                    let matches_later = LATER_SEGMENTS.into_iter().any(|flags| matches(flags.into()));
+                    if *field == Field::TcpFlags && matches_later && results.contains(&false) {
+                        per_packet = Some(TCP_FLAGS);
+                    }
+                    continue;
+                }
+                Step::Conntrack => {
+                    self.found.is_stateful |= self.knows_state;
+                    continue;
+                }
+                Step::PerFlow => {
+                    may_miss = true;
+                    continue;
+                }
+                Step::PerPacket(name) => {
+                    (may_miss, per_packet) = (true, Some(name.as_str()));
+                    continue;
+                }
+                Step::Unsupported(name) => {
+                    self.refuse(chain, rule, name);
+                    continue;
+                }
+                Step::Verdict(verdict) => vec![verdict],
+                Step::VerdictMap(field, entries) => {
+                    let keys = field.map(|field| self.values(field)).unwrap_or_default();
+                    let has = |key: &u32| entries.iter().any(|(known, _)| known == key);
+                    may_miss |= keys.is_empty() || !keys.iter().all(has);
+                    let possible = entries.iter().filter(|(key, _)| keys.is_empty() || keys.contains(key));
+                    possible.map(|(_, verdict)| verdict).collect()
+                }
+            };
+            // The first packet of a flow passes the firewall anyway.
+            if let Some(name) = per_packet.filter(|_| self.is_established) {
+                self.refuse(chain, rule, name);
+            }
+            let exits: Vec<Exits> = verdicts.into_iter().map(|verdict| self.verdict(verdict)).collect();
+            return Exits {
+                to_next_rule: may_miss || exits.iter().any(|exits| exits.to_next_rule),
+                to_caller: exits.iter().any(|exits| exits.to_caller),
+            };
+        }
+        Exits { to_next_rule: true, to_caller: false }
+    }
+
+    fn verdict(&mut self, verdict: &'a Verdict) -> Exits {
+        let mut exits = Exits::default();
+        match verdict {
+            Verdict::Accept => {}
+            Verdict::Drop => self.found.may_drop |= self.is_established,
+            Verdict::Continue => exits.to_next_rule = true,
+            Verdict::Return => exits.to_caller = true,
+            Verdict::Jump(chain) => exits.to_next_rule = self.chain(chain),
+            Verdict::Goto(chain) => exits.to_caller = self.chain(chain),
+        }
+        exits
+    }
+
+    /// Returns the values that a field can have. An empty list means that they are unknown.
+    fn values(&self, field: Field) -> Vec<u32> {
+        let is_tcp = self.protocol == Protocol::Tcp;
+        match field {
+            Field::Family => vec![self.family.into()],
+            Field::Protocol => vec![if is_tcp { PROTOCOL_TCP } else { PROTOCOL_UDP }.into()],
+            Field::State if self.knows_state => vec![if self.is_established { ESTABLISHED } else { NEW }],
+            Field::TcpFlags if is_tcp && self.is_established => {
+                LATER_SEGMENTS.into_iter().chain([SYN | ACK]).map(u32::from).collect()
+            }
+            Field::State | Field::TcpFlags => Vec::new(),
+        }
+    }
+
+    /// Records a rule that makes the host not plain, unless an earlier rule already did.
+    fn refuse(&mut self, chain: &Name, rule: &Rule, used: &str) {
+        self.found.obstacle.get_or_insert_with(|| {
+            let family = match chain.family {
+                IPV4 => "ip",
+                IPV6 => "ip6",
+                NETDEV => "netdev",
+                _ => "inet",
+            };
+            let (table, name) = (chain.table.escape_debug(), chain.name.escape_debug());
+            let rule = format!("{family} {table} {name} handle {}", rule.handle);
+            obstacle(SocketReason::Firewall, format!("nftables rule {rule} uses {}", used.escape_debug()))
+        });
+    }
+}

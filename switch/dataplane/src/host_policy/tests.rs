@@ -1,0 +1,149 @@
+//! Real rules, loaded into a network namespace by the real tools.
+
+use std::process::Command;
+
+use vswitch_sys::netns::NetNs;
+
+use super::*;
+
+/// Runs a script in a new network namespace, and returns the policy there.
+fn policy_after(script: &str) -> HostPolicy {
+    let inspect = || {
+        let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        let mut inspector = Inspector::open();
+        inspector.read_firewall();
+        inspector.policy(&[])
+    };
+    NetNs::create().expect("needs root").run(inspect).unwrap()
+}
+
+/// A script that puts rules into a chain on a hook, beside the regular chains `marks` and `drops`.
+fn nft(hook: &str, rules: &str) -> String {
+    format!(
+        "nft -f - <<'END'
+        table inet t {{
+            set banned {{ type ipv4_addr; }}
+            set expiring {{ type ipv4_addr; flags timeout; }}
+            counter seen {{ }}
+            chain marks {{ meta mark set 1; }}
+            chain drops {{ drop; }}
+            chain c {{ type filter hook {hook}; {rules}; }}
+        }}\nEND"
+    )
+}
+
+fn summary(assessment: &Assessment) -> &str {
+    match &assessment.obstacle {
+        Some(obstacle) => &obstacle.description,
+        None if assessment.may_drop => "may drop",
+        None => "passes",
+    }
+}
+
+#[track_caller]
+fn assert_tcp(script: &str, expected: &str) {
+    let policy = policy_after(script);
+    assert!(summary(&policy.tcp[0]).ends_with(expected), "{script}: {:?}", policy.tcp[0]);
+}
+
+#[test]
+fn in_kernel_nftables_rules_are_assessed() {
+    for (rules, expected) in [
+        ("counter; log; counter name seen; limit rate 1/second log", "passes"),
+        ("policy drop", "may drop"),
+        ("ip saddr @banned drop", "may drop"),
+        ("tcp dport 80 reject with tcp reset", "may drop"),
+        ("policy drop; ct state established,related accept", "passes"),
+        ("policy drop; ct state { established, related } accept", "passes"),
+        ("policy drop; ct state vmap { established : accept, invalid : drop }", "passes"),
+        ("policy drop; ct state vmap { new : accept, * : jump marks }", "uses meta set"),
+        ("policy drop; ct state != established accept", "may drop"),
+        ("policy drop; iifname lo ct state established accept", "may drop"),
+        ("policy drop; ct state . tcp dport { established . 22 } accept", "may drop"),
+        ("ct state invalid drop; ct state new drop; udp dport 53 drop; meta nfproto ipv6 drop", "passes"),
+        ("policy drop; goto drops", "may drop"),
+        ("policy drop; tcp dport 22 return; accept", "may drop"),
+        ("accept; jump marks", "passes"),
+        ("tcp dport 22 jump marks", "inet t marks handle 6 uses meta set"),
+        ("tcp dport vmap { 22 : jump marks, 80 : accept }", "uses meta set"),
+        ("ct state new ct mark set 1", "uses ct set"),
+        ("ip ttl set 65", "uses payload set"),
+        ("tcp flags syn tcp option maxseg size set 1200", "uses exthdr"),
+        ("ct state new ct count over 2 drop", "uses connlimit"),
+        ("notrack", "uses notrack"),
+        ("quota over 1 mbytes drop", "uses quota"),
+        ("limit rate over 1 mbytes/second drop", "uses limit"),
+        ("ct state established accept; limit rate over 5/second drop", "passes"),
+        ("meta length > 1000 drop", "uses meta length"),
+        ("meta hour 10:00-11:00 drop", "uses the time"),
+        ("ct bytes > 1000 drop", "uses conntrack counters"),
+        ("@th,160,32 1 drop", "uses the packet's content"),
+        ("ip saddr @expiring accept", "uses the dynamic set expiring"),
+        ("tcp flags & (syn | fin) == syn | fin drop", "passes"),
+        ("tcp flags psh drop", "uses tcp flags"),
+        ("tcp flags & syn == 0 drop", "uses tcp flags"),
+        ("tcp flags vmap { psh : drop }", "uses tcp flags"),
+        ("tcp option sack exists drop", "uses a TCP option"),
+    ] {
+        assert_tcp(&nft("input priority 0", rules), expected);
+    }
+    assert_tcp(&nft("forward priority 0", "policy drop; jump marks"), "passes");
+    // Conntrack has not run yet.
+    assert_tcp(&nft("output priority raw", "policy drop; ct state established accept"), "may drop");
+    assert_tcp(
+        "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; drop; }; }'",
+        "may drop",
+    );
+}
+
+#[test]
+fn in_kernel_iptables_rules_are_assessed() {
+    const ESTABLISHED: &str =
+        "-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -m comment --comment c -j ACCEPT";
+    for (rules, expected) in [
+        (&["-P INPUT DROP", ESTABLISHED, "-A INPUT -m recent --update -j DROP"][..], "passes"),
+        (&["-P INPUT DROP", "-A INPUT -m state --state ESTABLISHED -j ACCEPT"], "passes"),
+        (&["-A INPUT -m conntrack ! --ctstate NEW -j REJECT"], "may drop"),
+        (
+            &["-P INPUT DROP", "-A INPUT -m conntrack --ctstate ESTABLISHED --ctdir REPLY -j ACCEPT"],
+            "may drop",
+        ),
+        (
+            &["-A INPUT -p tcp --syn -j DROP", "-A INPUT -p icmp -m limit -j DROP", "-A INPUT -j LOG"],
+            "passes",
+        ),
+        (&["-t nat -A POSTROUTING -j MASQUERADE", "-t nat -A OUTPUT -j DNAT --to 192.0.2.1"], "passes"),
+        (&["-A OUTPUT -m string --algo bm --string x -j DROP"], "uses -m string"),
+        (&["-t mangle -A OUTPUT -j MARK --set-mark 1"], "uses -j MARK"),
+        (&["-t mangle -A OUTPUT -j DSCP --set-dscp 1"], "uses -j DSCP"),
+    ] {
+        assert_tcp(&rules.iter().map(|rule| format!("iptables-nft {rule}\n")).collect::<String>(), expected);
+    }
+    assert_tcp("iptables-legacy -A OUTPUT -j DROP", "iptables-legacy has the table filter");
+}
+
+#[test]
+fn in_kernel_each_protocol_and_ip_version_is_assessed_apart() {
+    let rules = "meta nfproto ipv6 tcp dport 1 drop; meta nfproto ipv4 udp dport 68 meta mark set 1";
+    let policy = policy_after(&nft("output priority 0", rules));
+    assert_eq!(policy.tcp.each_ref().map(summary), ["passes", "may drop"]);
+    assert_eq!(policy.udp.each_ref().map(|udp| udp.obstacle.is_some()), [true, false]);
+    assert!(!policy.tcp[0].is_stateful);
+    assert!(policy_after(&nft("input priority 0", "ct status assured accept")).tcp[0].is_stateful);
+    let policy = policy_after("iptables-nft -A INPUT -m conntrack --ctstate INVALID -j DROP");
+    assert_eq!(policy.tcp.map(|tcp| tcp.is_stateful), [true, false]);
+}
+
+#[test]
+fn in_kernel_routing_rules_are_assessed() {
+    assert_eq!(policy_after("true"), HostPolicy { firewall_generation: 1, ..HostPolicy::default() });
+    for selector in ["from 192.0.2.1", "not fwmark 1", "iif lo", "ipproto tcp dport 80"] {
+        let policy = policy_after(&format!("ip rule add pref 9 {selector} table 7"));
+        assert_eq!((summary(&policy.tcp[0]), policy.has_port_rules), ("passes", selector.ends_with("80")));
+    }
+    for selector in ["tos 0x10", "oif lo", "uidrange 0-9"] {
+        let script = format!("ip rule add pref 9 {selector} table 7");
+        assert_tcp(&script, "ip rule 9 matches on more than addresses, ports and marks");
+    }
+}

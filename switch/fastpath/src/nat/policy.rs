@@ -1,0 +1,68 @@
+//! The parts of the host's configuration that decide whether a flow may bypass the host's network stack.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use vswitch_proto::api::SocketReason;
+
+use super::{Nat, lock};
+
+/// A part of the host's configuration that the eBPF programs would bypass.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    pub reason: SocketReason,
+    /// Names the rule or table, for `vswitchctl info`.
+    pub description: String,
+}
+
+/// How the host's configuration treats the flows of one IP version and one transport protocol.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Assessment {
+    /// Why every packet has to pass the host's network stack. `None` if the host is plain.
+    pub obstacle: Option<Obstacle>,
+    /// Whether the firewall may drop packets of an established flow, so that each flow has to be tried.
+    pub may_drop: bool,
+    /// Whether the firewall looks at the conntrack state.
+    pub is_stateful: bool,
+    /// Whether the firewall has a NAT chain.
+    pub has_nat: bool,
+}
+
+/// A snapshot of the host's firewall, routing rules, IPsec policies and tc filters.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostPolicy {
+    /// Assessments for IPv4 and IPv6.
+    pub tcp: [Assessment; 2],
+    pub udp: [Assessment; 2],
+    /// Changes whenever the firewall does, even if the assessments stay the same.
+    pub firewall_generation: u64,
+    /// Whether a routing rule matches on ports.
+    pub has_port_rules: bool,
+    /// Indexes of the uplinks on which another program has an ingress tc filter.
+    pub filtered_uplinks: Vec<u32>,
+}
+
+impl HostPolicy {
+    /// Returns the assessment for TCP connections with this remote address.
+    pub fn for_tcp(&self, remote: SocketAddr) -> &Assessment {
+        &self.tcp[usize::from(remote.is_ipv6())]
+    }
+
+    /// Returns the assessment for UDP flows with this remote address.
+    pub fn for_udp(&self, remote: SocketAddr) -> &Assessment {
+        &self.udp[usize::from(remote.is_ipv6())]
+    }
+}
+
+impl Nat {
+    /// Returns the latest snapshot of the host's configuration.
+    pub fn policy(&self) -> Arc<HostPolicy> {
+        Arc::clone(&lock(&self.0.policy))
+    }
+
+    /// Replaces the snapshot and starts a new [epoch](Nat::epoch).
+    pub fn set_policy(&self, policy: HostPolicy) {
+        *lock(&self.0.policy) = Arc::new(policy);
+        self.end_datagrams();
+    }
+}
