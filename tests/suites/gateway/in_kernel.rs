@@ -26,6 +26,7 @@ use super::site::{GATEWAY, Site, exchange, patient, receive_all, reset};
 
 pub mod fragments;
 mod host;
+mod like_the_host;
 mod reuse;
 
 /// Starts a daemon whose gateway uses the kernel where it can, and the container `c` in `net`.

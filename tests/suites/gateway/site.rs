@@ -36,6 +36,11 @@ impl Site {
     pub fn with(arguments: &[&str]) -> Site {
         let outside = Outside::new();
         let lab = Lab::with(outside.machine(), arguments);
+        Site::at(outside, lab)
+    }
+
+    /// Adds the network `net` to a daemon whose machine is connected to the world outside.
+    pub fn at(outside: Outside, lab: Lab) -> Site {
         lab.ok(&["network", "create", "--ipv6", "--subnet=10.3.0.0/24", "--subnet=fd03::/64", "net"]);
         Site { lab, outside }
     }
