@@ -69,6 +69,8 @@ struct FlowTable {
     /// Number of these from each node; no zeros.
     counts: Map<IpAddr, usize>,
     others: Recent<FlowKey, FlowEntry, OTHERS_MAX>,
+    /// UDP clients of this node itself. They are kept apart so that they cannot evict the flows of other nodes.
+    local: Recent<FlowKey, FlowEntry, OTHERS_MAX>,
     /// Number of [`ClientClaim`]s for each connection that this node has accepted itself; no zeros.
     claims: Map<FlowKey, u32>,
     swept_at: Option<Instant>,
@@ -363,7 +365,8 @@ impl FlowTable {
     fn get(&self, key: &FlowKey, now: Instant) -> Option<FlowEntry> {
         let is_used = |flow: &FlowEntry, time| now.saturating_duration_since(flow.used_at) < time;
         let open = self.open.get(key).copied().filter(|flow| is_used(flow, IDLE_MAX));
-        open.or_else(|| self.others.peek(key).filter(|flow| is_used(flow, OTHERS_TIME)))
+        let recent = [&self.others, &self.local].into_iter().filter_map(|flows| flows.peek(key));
+        open.into_iter().chain(recent.filter(|flow| is_used(flow, OTHERS_TIME))).next()
     }
 
     /// Finds the flow of a client's packet or makes a new one, and returns it with the client's port as the container sees it.
@@ -422,7 +425,9 @@ impl FlowTable {
             return;
         }
         self.close(&key);
-        if !(is_open && self.open(key, flow)) {
+        if flow.origin.vtep.is_none() {
+            self.local.insert(key, flow);
+        } else if !(is_open && self.open(key, flow)) {
             self.others.insert(key, flow);
         }
     }

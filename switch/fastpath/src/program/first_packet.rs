@@ -182,6 +182,9 @@ fn select_unsealed(code: &mut Assembler<FirstPacketLabel>, version: Version, hol
         code.load(U32, R1, CONTEXT, context::INTERFACE);
         code.jump_if(R1, NotEqual, LOOPBACK, FirstPacketLabel::Other);
     }
+    // The SYN would lose its firewall mark, which may choose the route of the answer (`tcp_fwmark_accept`).
+    code.load(U32, R1, CONTEXT, context::MARK);
+    code.jump_if(R1, NotEqual, 0, FirstPacketLabel::Other);
     code.load(U8, R1, R10, packet + version.hops);
     code.jump_if(R1, Equal, i32::from(RELEASED_HOPS), FirstPacketLabel::Other);
     if version == IPV6 {

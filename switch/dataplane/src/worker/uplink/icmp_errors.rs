@@ -16,6 +16,9 @@ use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::icmp::{self, ContainerError, IcmpRateLimit, Problem, Quote};
 use vswitch_datapath::gateway::packet::Packet;
 
+/// Smallest MTU that a container may report to the outside. With less, it could make a name server fragment its responses to the host.
+const REPORTED_MTU_MIN: u32 = 1280;
+
 impl Io {
     /// Tells a container about a packet that does not reach its destination, unless it got too many errors lately. The error
     /// comes from `reporter`, or from the gateway.
@@ -51,10 +54,10 @@ impl Io {
         self.raw_sender.as_ref()
     }
 
-    /// Sends an IP packet as one of this host, and returns whether the kernel has taken it.
-    pub(super) fn send_raw(&mut self, packet: &[u8], to: IpAddr) -> bool {
+    /// Sends an IP packet by the route for the host's address `from`, and returns whether the kernel has taken it.
+    pub(super) fn send_raw(&mut self, packet: &[u8], from: IpAddr, to: IpAddr) -> bool {
         self.cost += Cost::written(packet.len());
-        self.raw_sender().is_some_and(|sender| sender.send(packet, to).is_ok())
+        self.raw_sender().is_some_and(|sender| sender.send_from(packet, from, to).is_ok())
     }
 }
 
@@ -71,6 +74,10 @@ pub(super) fn take(
 ) -> Result<(), DropReason> {
     let Quote { protocol, source: seen, destination: container, .. } = error.quote;
     let tuple = FlowTuple { port, protocol, container, remote: Some(seen) };
+    if !uplink.io.admits_error(port, tx.now) {
+        return Err(DropReason::GatewayLimit);
+    }
+    uplink.io.cost += Cost::ASKED;
     let ends = if protocol == PROTOCOL_TCP {
         take_of_tcp(uplink, &tuple, error.problem)
     } else {
@@ -81,15 +88,14 @@ pub(super) fn take(
     let ends = ends.map_err(|reason| if is_for_gateway { DropReason::GatewayUnhandled } else { reason })?;
     let Some([host, remote]) = ends else { return Ok(()) };
     // The receiver lowers its path MTU for everything that it sends to this host. Between nodes, that would include the tunnels.
-    if matches!(error.problem, Problem::TooBig { .. }) && tx.tables.outside.is_node(remote.ip()) {
+    if let Problem::TooBig { mtu } = error.problem
+        && (mtu < REPORTED_MTU_MIN || tx.tables.outside.is_node(remote.ip()))
+    {
         return Err(DropReason::EgressInvalid);
-    }
-    if !uplink.io.admits_error(port, tx.now) {
-        return Err(DropReason::GatewayLimit);
     }
     let mut room = [0; icmp::ROOM_BYTES];
     let packet = error.translate(host, remote, &mut room).ok_or(DropReason::EgressInvalid)?;
-    if uplink.io.send_raw(packet, remote.ip()) { Ok(()) } else { Err(DropReason::EgressInvalid) }
+    if uplink.io.send_raw(packet, host.ip(), remote.ip()) { Ok(()) } else { Err(DropReason::EgressInvalid) }
 }
 
 /// Applies an error to a TCP flow. Returns this host's end and the remote one if the error has to be passed on.

@@ -171,6 +171,10 @@ fn clients_of_a_second_address_are_answered_by_its_own_table() {
         iifname lan ip saddr 192.0.2.2 drop; }; }'");
     site.run("web", &["--net=net", "-p", "8080:80"]);
     wait_for_info(&site, "ip rule 9 selects table 2");
+    for port in [8081, 8080] {
+        let refused = site.outside.dial(([192, 0, 2, 2], port).into()).unwrap_err();
+        assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused, "{port}");
+    }
     let own = inside(&site.netns(), || TcpListener::bind("0.0.0.0:8081")).unwrap();
     for (listener, port) in [(own, 8081), (site.listen("web", ([0; 4], 80)), 8080)] {
         for host in [[192, 0, 2, 2], [198, 51, 100, 10], [192, 0, 2, 2]] {

@@ -103,7 +103,8 @@ impl Io {
         write_checksum(&mut packet[at..], pseudo_header(client.ip(), host.ip(), PROTOCOL_TCP, length));
         packet[if host.is_ipv4() { 8 } else { 7 }] = RELEASED_HOPS;
         // If it is lost, the client sends another one, which the socket gets itself.
-        self.send_raw(packet, host.ip());
+        self.cost += Cost::written(packet.len());
+        let _ = self.raw_sender().map(|sender| sender.send(packet, host.ip()));
     }
 
     /// Answers a client's SYN with a reset, as the host does for a closed port.
@@ -119,7 +120,7 @@ impl Io {
         addresses.write(&reset, 0, u16::MAX, frame);
         let pseudo_header = envelope.pseudo_header(PROTOCOL_TCP, reset.header_bytes());
         write_checksum(&mut frame[envelope.transport_at()..], pseudo_header);
-        self.send_raw(&frame[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..], client.ip());
+        self.send_raw(&frame[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..], host.ip(), client.ip());
     }
 
     /// Whether the kernel may translate the connections of a port's next clients.
