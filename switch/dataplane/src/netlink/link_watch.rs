@@ -14,6 +14,10 @@ use vswitch_sys::netns::NetNs;
 /// Length of `struct nlmsghdr` and `struct ifinfomsg`. The attributes after them are not read.
 const MESSAGE_BYTES: usize = 32;
 
+/// Maximum number of messages that are read at once, and the pause after more than that.
+const MESSAGES_MAX: usize = 1024;
+const FLOOD_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+
 /// Reports when an interface is set up or down. It keeps the interface's network namespace alive.
 #[derive(Debug)]
 pub struct LinkWatch {
@@ -46,6 +50,8 @@ impl LinkWatch {
             let (newest, has_lost_messages) = self.drain()?;
             guard.clear_ready();
             if has_lost_messages {
+                // A container that floods the socket must not occupy a thread of the runtime.
+                tokio::time::sleep(FLOOD_PAUSE).await;
                 self.request_state()?;
             } else if let Some(is_up) = newest.filter(|_| newest != self.reported) {
                 self.reported = newest;
@@ -54,10 +60,10 @@ impl LinkWatch {
         }
     }
 
-    /// Reads all queued messages. Returns the newest state in them, and whether the queue has overflowed.
+    /// Reads the queued messages. Returns the newest state in them, and whether some were lost or left unread.
     fn drain(&self) -> io::Result<(Option<bool>, bool)> {
         let (mut newest, mut has_lost_messages) = (None, false);
-        loop {
+        for _ in 0..MESSAGES_MAX {
             let mut message = [0; MESSAGE_BYTES];
             match recv(self.socket.as_raw_fd(), &mut message, MsgFlags::empty()) {
                 Ok(_) => newest = state_in(&message, self.index)?.or(newest),
@@ -67,6 +73,7 @@ impl LinkWatch {
                 Err(error) => return Err(error.into()),
             }
         }
+        Ok((newest, true))
     }
 
     /// Asks the kernel for the interface. The reply looks like a notification.
