@@ -55,7 +55,7 @@ impl Tunnels {
         if here.host.iter().any(|prefix| prefix.contains(&announced)) {
             self.seen_locally = Some(announced);
         }
-        if self.seen_locally == Some(announced) || nat_address(daemon).is_none() {
+        if self.seen_locally == Some(announced) || nat_address(daemon) != Some(announced) {
             return announced;
         }
         let listen = daemon.config.listen.map(|listen| listen.ip());
