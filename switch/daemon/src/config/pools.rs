@@ -25,7 +25,11 @@ impl FromStr for AddressPool {
         let mut size = None;
         for field in text.split(',') {
             match field.split_once('=') {
-                Some(("base", value)) => base = value.parse().ok().map(|Prefix(base)| canonical(base)),
+                Some(("base", value)) => {
+                    let Prefix(prefix) =
+                        value.parse().map_err(|error| format!("{text:?} is not an address pool: {error}"))?;
+                    base = Some(canonical(prefix));
+                }
                 Some(("size", value)) => size = value.parse::<u8>().ok(),
                 _ => return Err(format!("{field:?} is neither base=PREFIX nor size=LENGTH")),
             }

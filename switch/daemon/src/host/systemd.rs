@@ -88,7 +88,7 @@ async fn connect(config: &Config) -> io::Result<Option<Connection>> {
         return Ok(None);
     };
     let Ok(stream) = tokio::net::UnixStream::connect(socket).await else { return Ok(None) };
-    // A systemd outside of this pid namespace has pid 0 here, and would take our pids for those of other processes.
+    // A systemd outside this pid namespace appears as pid 0 and would misinterpret our pids.
     if stream.peer_cred()?.pid().is_none_or(|pid| pid == 0) {
         return Ok(None);
     }
