@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
-use vswitch_proto::command::NetworkKind;
+use vswitch_proto::command::{ContainerKind, NetworkKind};
 use vswitch_proto::id::{EndpointId, PortId};
 
 use super::interface::present_name;
@@ -16,7 +16,7 @@ use super::{Host, blocking};
 use vswitch_dataplane::netlink::{self, Link, LinkWatch};
 use vswitch_state::{Endpoint, View};
 use vswitch_sys::lock;
-use vswitch_sys::netns::NetNs;
+use vswitch_sys::netns::{NetNs, NetNsId};
 
 /// Minimum time between two changes of one end, which limits the work that a flapping interface causes.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -60,17 +60,44 @@ impl Host {
 
     async fn follow_wire_end(self: Arc<Host>, id: EndpointId) {
         loop {
-            let watch = self.with_interface(id, |ns, link| LinkWatch::open(ns, link.index).ok()).await;
-            if let Some(mut watch) = watch {
-                while let Ok(is_up) = watch.next().await {
-                    self.daemon.set_down_inside(id, !is_up);
-                    tokio::time::sleep(PAUSE).await;
+            let open = |ns: &NetNs, link: &Link| Some((LinkWatch::open(ns, link.index).ok()?, ns.id()));
+            if let Some((mut watch, namespace)) = self.with_interface(id, open).await {
+                let report = async {
+                    while let Ok(is_up) = watch.next().await {
+                        self.daemon.set_down_inside(id, !is_up);
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                };
+                tokio::select! {
+                    () = report => {}
+                    () = self.wait_until_abandoned(id, namespace) => {}
                 }
             }
             // An interface that was moved to another namespace may be in use there.
             self.daemon.set_down_inside(id, false);
             tokio::time::sleep(SEARCH_PAUSE).await;
         }
+    }
+
+    /// Returns when another program's container no longer has this namespace. The watch's socket would keep the namespace and its
+    /// interfaces alive, and their removal is how the daemon learns that such a container is gone.
+    async fn wait_until_abandoned(&self, id: EndpointId, namespace: NetNsId) {
+        loop {
+            tokio::time::sleep(SEARCH_PAUSE).await;
+            let state = self.daemon.state();
+            let Some(container) = state.endpoint(&id).and_then(|end| state.container(&end.container)) else {
+                return;
+            };
+            if matches!(container.kind, ContainerKind::Lab(_)) {
+                break;
+            }
+            let source = self.namespace_of(container);
+            if !blocking(move || source.open().is_ok_and(|ns| ns.id() == namespace)).await {
+                return;
+            }
+        }
+        // The daemon detaches its own containers when they exit.
+        std::future::pending().await
     }
 
     /// Calls `visit` with an endpoint's interface and its namespace. `None` if the interface is not in its container.
