@@ -65,7 +65,7 @@ fn in_kernel_nftables_rules_are_assessed() {
         ("policy drop; goto drops", "may drop"),
         ("policy drop; tcp dport 22 return; accept", "may drop"),
         ("accept; jump marks", "passes"),
-        ("tcp dport 22 jump marks", "inet t marks handle 6 uses meta set"),
+        ("tcp dport 22 jump marks", "inet t marks handle 7 uses meta set"),
         ("tcp dport vmap { 22 : jump marks, 80 : accept }", "uses meta set"),
         ("ct state new ct mark set 1", "uses ct set"),
         ("ip ttl set 65", "uses payload set"),

@@ -294,12 +294,12 @@ impl Shared {
         self.networks.is_same(&other.networks)
     }
 
-    /// Whether both states share their nodes, as [`Shared::shares_network`] says it of a network.
+    /// Whether both states share their nodes, see [`Shared::shares_networks`].
     pub fn shares_nodes(&self, other: &Shared) -> bool {
         self.nodes.is_same(&other.nodes)
     }
 
-    /// Whether both states share their bindings, as [`Shared::shares_network`] says it of a network.
+    /// Whether both states share their bindings, see [`Shared::shares_networks`].
     pub fn shares_bindings(&self, other: &Shared) -> bool {
         self.bindings.is_same(&other.bindings)
     }
