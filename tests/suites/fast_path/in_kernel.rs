@@ -377,7 +377,7 @@ fn data_directories_with_similar_names_share_nothing_also_after_an_upgrade() {
         host.ok(&link).split(':').next().expect("a line has an index").to_owned()
     };
     let reaches = |name: &str| {
-        let ping = ["-H", &socket(name), "exec", "a", "busybox", "ping", "-c1", "-W30", "172.17.0.3"];
+        let ping = ["-H", &socket(name), "exec", "a", "busybox", "ping", "-c1", "-W30", "10.112.0.3"];
         assert_eq!(host.ctl(&ping).code, 0, "the containers of {name} reach each other");
     };
     let one = start("one", "/tmp/a-b");
