@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use vswitch_proto::command::{ContainerKind, NetworkKind};
 use vswitch_proto::id::{EndpointId, PortId};
@@ -23,6 +24,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Time between two searches for an interface that is not in its container. Docker moves it there after it is created.
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
+
+/// Limits the threads that look into containers. In a large lab, all ends start and stop at once.
+static VISITORS: Semaphore = Semaphore::const_new(4);
 
 /// The tasks that watch the ends of wires.
 pub(super) type WireEnds = Mutex<HashMap<PortId, (EndpointId, JoinHandle<()>)>>;
@@ -92,7 +96,7 @@ impl Host {
                 break;
             }
             let source = self.namespace_of(container);
-            if !blocking(move || source.open().is_ok_and(|ns| ns.id() == namespace)).await {
+            if !visit_in_turn(move || source.open().is_ok_and(|ns| ns.id() == namespace)).await {
                 return;
             }
         }
@@ -115,7 +119,7 @@ impl Host {
         // An orchestrator chooses the name itself.
         let name = container.owner().is_none().then(|| interface.name());
         let host_end = self.daemon.fabric.as_ref().ok().and_then(|fabric| fabric.host_end(interface.port));
-        blocking(move || {
+        visit_in_turn(move || {
             let ns = source.open().ok()?;
             let links = netlink::links(&ns).ok()?;
             let name = name.map(|name| present_name(&links, &name, mac));
@@ -128,6 +132,16 @@ impl Host {
         })
         .await
     }
+}
+
+async fn visit_in_turn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let permit = VISITORS.acquire().await;
+    // The thread keeps the permit even if its task is cancelled.
+    blocking(move || {
+        let _permit = permit;
+        work()
+    })
+    .await
 }
 
 fn is_wire_end(view: View<'_>, endpoint: &Endpoint) -> bool {
