@@ -95,10 +95,12 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     write(ROUTED);
     let networks = bench.networks();
     let table = bench.up();
+    let subnet = bench.ok(&["network", "inspect", "--format={{(index .IPAM.Config 0).Subnet}}", "clab"]);
+    let (prefix, _) = subnet.split_once("0/").unwrap();
     let node =
         |name: &str| table.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("{table}"));
     assert_says(node("pc1"), &["linux", "running", "clab-routed-pc1"]);
-    assert_says(node("r1"), &["linux", "running", "clab-routed-r1", "172."]);
+    assert_says(node("r1"), &["linux", "running", "clab-routed-r1", prefix]);
     bench.assert_works();
     let before = bench.nodes();
     assert_eq!(before.len(), 3);
@@ -140,7 +142,7 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     let rows = bench.ok(&["lab", "inspect", "--format=json", &bench.file]);
     let row: serde_json::Value = serde_json::from_str(rows.lines().last().unwrap()).unwrap();
     assert_eq!((&row["lab_name"], &row["name"]), (&"routed".into(), &"clab-routed-r1".into()));
-    assert_says(row["ipv4_address"].as_str().unwrap(), &["172."]);
+    assert_says(row["ipv4_address"].as_str().unwrap(), &[prefix]);
     let labs = bench.ok(&["lab", "ls", "--format={{.name}} {{.nodes}} {{.running}} {{.file}}"]);
     assert_eq!(labs, format!("routed 2 2 {}\n", bench.file));
     assert_eq!(bench.ok(&["lab", "down", &bench.file]), "routed\n");
