@@ -263,8 +263,10 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
     Ok(match port.protocol {
         Protocol::Tcp => {
             // Otherwise the kernel would accept clients before a worker can ask the container. They retry a second later.
-            // A daemon that lacks the privileges for this cannot screen clients at all.
-            let _ = vswitch_sys::tcp::drop_all_packets(&socket);
+            // An ordinary user's daemon cannot screen clients at all.
+            if !vswitch_sys::features::is_in_user_namespace() {
+                let _ = vswitch_sys::tcp::drop_all_packets(&socket);
+            }
             socket::listen(&socket, Backlog::MAXALLOWABLE)?;
             Listener::Tcp(TcpListener::from(socket))
         }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use vswitch_proto::id::PortId;
+use vswitch_sys::features;
 use vswitch_sys::ip::PacketSender;
 use vswitch_sys::udp::Failure;
 
@@ -46,9 +47,9 @@ impl Io {
         self.errors.entry(port).or_insert_with(|| IcmpRateLimit::new(now)).admit(now)
     }
 
-    /// The raw sockets, which are opened on first use. `None` without CAP_NET_RAW.
+    /// The raw sockets, which are opened on first use. `None` for an ordinary user's daemon, or without CAP_NET_RAW.
     pub(super) fn raw_sender(&mut self) -> Option<&PacketSender> {
-        if self.raw_sender.is_none() {
+        if self.raw_sender.is_none() && !features::is_in_user_namespace() {
             self.raw_sender = PacketSender::open().ok();
         }
         self.raw_sender.as_ref()
