@@ -101,7 +101,7 @@ impl Host {
             }
         }
         // The daemon detaches its own containers when they exit.
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     /// Calls `visit` with an endpoint's interface and its namespace. `None` if the interface is not in its container.
