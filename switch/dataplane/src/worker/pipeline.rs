@@ -154,6 +154,8 @@ impl Pipeline {
         if admission.charge(cost, self.batch.len(), self.round) {
             self.output.cells().tunnel.add(TunnelCounter::RxDeferred, 1);
         }
+        // Answers of containers on other hosts may be waiting in the uplink's batch.
+        self.end_burst(Instant::now());
         // The kernel returns less than a full batch only when there is nothing more, and later datagrams make an event.
         if is_full { Readiness::Ready } else { Readiness::Drained }
     }
@@ -163,7 +165,7 @@ impl Pipeline {
         (&mut self.uplink, TxContext { tables: self.tables.load(), output: &self.output, now })
     }
 
-    /// Ends a burst of frames from ports.
+    /// Ends a burst of frames from ports or tunnels.
     pub(super) fn end_burst(&mut self, now: Instant) {
         let (uplink, tx) = self.uplink(now);
         uplink.end_burst(&tx);
