@@ -257,9 +257,9 @@ impl Decoder<'_> {
             ("ct", 5 | 14..=16, _) => Err("conntrack counters"),
             ("payload", NETWORK_HEADER, (9, 1)) if self.chain.family == IPV4 => Ok(Some(Field::Protocol)),
             ("payload", NETWORK_HEADER, (6, 1)) if self.chain.family == IPV6 => Ok(Some(Field::Protocol)),
-            ("payload", NETWORK_HEADER, (2 | 4, 2)) => Err("the packet's length or ID"),
+            ("payload", NETWORK_HEADER, (2 | 4, 2)) => Err("the packet length or ID"),
             ("payload", TRANSPORT_HEADER, (13, 1)) => Ok(Some(Field::TcpFlags)),
-            ("payload", TRANSPORT_HEADER, (4.., _)) | ("payload", 3.., _) => Err("the packet's content"),
+            ("payload", TRANSPORT_HEADER, (4.., _)) | ("payload", 3.., _) => Err("packet content"),
             _ => Ok(None),
         };
         self.loaded = match (field, self.loaded, data.number(1)) {

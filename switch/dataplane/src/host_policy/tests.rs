@@ -78,7 +78,7 @@ fn in_kernel_nftables_rules_are_assessed() {
         ("meta length > 1000 drop", "uses meta length"),
         ("meta hour 10:00-11:00 drop", "uses the time"),
         ("ct bytes > 1000 drop", "uses conntrack counters"),
-        ("@th,160,32 1 drop", "uses the packet's content"),
+        ("@th,160,32 1 drop", "uses packet content"),
         ("ip saddr @expiring accept", "uses the dynamic set expiring"),
         ("tcp flags & (syn | fin) == syn | fin drop", "passes"),
         ("tcp flags psh drop", "uses tcp flags"),
