@@ -117,7 +117,7 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     assert_eq!(bench.up(), table);
     assert_eq!(bench.nodes(), before);
 
-    // A node that is gone, one that has ended and one without its link are made anew, and no other.
+    // A node that is gone, one that has ended and one without its link are recreated, and no other.
     let repairs = |args: &[&str], names: &[&str]| {
         let before = bench.nodes();
         bench.ok(args);

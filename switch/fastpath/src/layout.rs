@@ -58,7 +58,7 @@ pub(crate) const MAPS: [(&str, MapShape); MAPS_COUNT] = [
 /// have no native XDP program. See [`crate::delivery`].
 pub(crate) const RELAY_FLAG: u32 = PORTS_MAX;
 
-/// Shapes of the maps that each process creates anew: the flags, and the array that holds the program for direct delivery.
+/// Shapes of the maps that each process creates for itself: the flags, and the array that holds the program for direct delivery.
 pub(crate) const FLAGS: MapShape = shape(MapKind::Array, 4, 4, PORTS_MAX + 1);
 pub(crate) const DIRECT: MapShape = shape(MapKind::ProgramArray, 4, 4, 1);
 

@@ -36,7 +36,7 @@
 //! # Restart
 //! Programs and maps live as long as the fabric and its interfaces, and forward while no daemon runs. The next one finds the maps
 //! by the program on the fabric's loopback interface, and replaces the programs by its own. Maps whose layout differs in its version
-//! are made anew, and the earlier programs keep forwarding with the earlier maps until the new ones are filled
+//! are recreated, and the earlier programs keep forwarding with the earlier maps until the new ones are filled
 //! ([`FastPath::finish_take_over`]). Connections to the outside end only if it is their maps that differ.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

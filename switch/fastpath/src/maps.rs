@@ -60,7 +60,7 @@ fn create<const N: usize>(maps: [(&str, MapShape); N]) -> io::Result<[Map; N]> {
 
 impl Maps {
     /// Takes over the maps that an earlier process has left, by their ids. Those of connections to the outside count as one, and so do
-    /// all others: if one of them is missing, or has another layout, all are made anew.
+    /// all others: if one of them is missing, or has another layout, all are recreated.
     pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, TakenOver)> {
         let [links, macs, ports, counts, remote, replies, diverted, flows, nat] = MAPS;
         let of_ports = [links, macs, ports, counts, remote, replies, diverted];
@@ -78,7 +78,7 @@ impl Maps {
         Ok((maps, taken_over))
     }
 
-    /// The maps in the order of [`MAPS`], followed by those that each process creates anew.
+    /// The maps in the order of [`MAPS`], followed by those that each process creates for itself.
     pub(crate) fn shared(&self) -> [&Map; MAPS_COUNT + 2] {
         let Maps {
             links,

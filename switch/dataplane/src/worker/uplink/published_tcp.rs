@@ -283,7 +283,7 @@ impl ClientEnds {
             let tuple = self.tuple();
             match uplink.find(&tuple) {
                 None => {}
-                // The client begins anew from the same port.
+                // The client reconnects from the same port.
                 Some((key, flow, _)) if flow.is_closed() => uplink.remove(key),
                 Some(_) if self.stand_in() => continue,
                 Some(_) => break,
