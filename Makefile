@@ -172,10 +172,12 @@ bench: ## measure beside the kernel and other switches and gateways (10 minutes)
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-full: ## measure everything that docs/performance.md has (at most 25 minutes)
-	@packaging/setup bench
+bench-full: ## measure every figure in docs/performance.md (about 30 minutes; some figures need root)
+	@packaging/setup test bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
+	$(if $(LAB),,$(RELEASE)/vswitch-perf captures)
+	$(if $(LAB),,$(RELEASE)/vswitch-perf impairments --rounds 2)
 
 bench-publish: ## put the tables and charts of the last bench-full into docs/performance.md
 	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md

@@ -3,6 +3,7 @@
 //! One stream of TCP flows between two containers, with and without a capture of their network, in turn, so that changes of the machine
 //! over time affect both equally.
 
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
@@ -12,13 +13,14 @@ use vswitch_tests::wait::eventually;
 use vswitch_tests::{Endpoint, Host, Lab};
 
 use crate::fairness::stream;
+use crate::report::publish;
 use crate::report::table::Table;
 use crate::stats::Summary;
 
 const NETWORK: &str = "bridge";
 
 /// Kinds of interfaces, each with the daemon's option for it.
-const KINDS: [(&str, &str); 2] = [("vswitch", "--ports=veth"), ("vswitch, TAPs", "--ports=tap")];
+const KINDS: [(&str, &str); 2] = [("vswitch", "--ports=veth"), ("vswitch TAP", "--ports=tap")];
 
 /// Pause after a capture has begun or ended.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -34,6 +36,9 @@ pub struct Captures {
     /// Samples per figure
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeats: u32,
+    /// Directory in which the results are stored for `publish`
+    #[arg(long, default_value = "bench-out")]
+    out: PathBuf,
 }
 
 /// Throughputs of a kind of interfaces, Gbit/s.
@@ -64,7 +69,7 @@ pub fn run(args: &Captures) -> anyhow::Result<bool> {
             }
         }
     }
-    let mut table = Table::new(["TCP, 1 stream, Gbit/s", "without", "beside a capture", "ratio", ""]);
+    let mut table = Table::new(["TCP, 1 stream, Gbit/s", "Without capture", "With capture", "Ratio"]);
     let mut is_enough = true;
     for ((name, _), samples) in KINDS.iter().zip(&samples) {
         let summary = |samples: &[f64]| Summary::of(samples).context("there are no samples");
@@ -75,11 +80,11 @@ pub fn run(args: &Captures) -> anyhow::Result<bool> {
             format!("{:.1} ({low:.1}-{high:.1})", summary.median)
         };
         let ratio = beside.median / without.median;
-        let remark = if ratio < GOAL { "goal missed" } else { "" };
-        table.push([(*name).into(), cell(&without), cell(&beside), format!("{ratio:.2}"), remark.into()]);
+        let remark = if ratio < GOAL { " (goal missed)" } else { "" };
+        table.push([(*name).into(), cell(&without), cell(&beside), format!("{ratio:.2}{remark}")]);
         is_enough &= ratio >= GOAL;
     }
-    println!("{}", table.to_terminal());
+    publish::save(&table, &args.out, "captures")?;
     Ok(is_enough)
 }
 

@@ -14,6 +14,7 @@ use vswitch_tests::netns::inside;
 use vswitch_tests::{Host, Lab};
 
 use crate::lab::find_program;
+use crate::report::publish;
 use crate::report::table::Table;
 use crate::stats::{Summary, quantile};
 
@@ -25,6 +26,9 @@ pub struct Impairments {
     /// Number of links that are impaired at the same time
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(2..=250))]
     links: u32,
+    /// Directory in which the results are stored for `publish`
+    #[arg(long, default_value = "bench-out")]
+    out: PathBuf,
 }
 
 /// Something that is asked of a link.
@@ -245,7 +249,7 @@ fn median(samples: &[f64]) -> anyhow::Result<f64> {
     Ok(Summary::of(samples).context("there are no samples")?.median)
 }
 
-/// Measures everything, and prints two tables in Markdown.
+/// Measures everything, and prints and stores two tables.
 ///
 /// # Errors
 /// Also when vswitch's delays or rates are not within their tolerance.
@@ -267,19 +271,19 @@ pub fn run(args: &Impairments) -> anyhow::Result<()> {
         }
     }
     let mut table =
-        Table::new(["asked".to_owned()].into_iter().chain(links.iter().map(|link| link.name.into())));
+        Table::new(["Setting".to_owned()].into_iter().chain(links.iter().map(|link| link.name.into())));
     for (asked, samples) in ASKED.iter().zip(&samples) {
         let shown = |samples: &Vec<f64>| {
             Summary::of(samples).map_or_else(String::new, |summary| {
                 let (low, high) = summary.spread();
-                format!("{:.2} ({low:.2} to {high:.2})", summary.median)
+                format!("{:.2} ({low:.2}-{high:.2})", summary.median)
             })
         };
         table.push([asked.title()].into_iter().chain(samples.iter().map(shown)));
     }
     drop(links);
-    println!("{}", table.to_markdown());
-    print!("{}", many(args.links)?.to_markdown());
+    publish::save(&table, &args.out, "impairments")?;
+    publish::save(&many(args.links)?, &args.out, "impaired-links")?;
     let of_vswitch = ASKED.iter().zip(samples.iter().map(|of_links| &of_links[0]));
     let missed = of_vswitch.filter(|(asked, achieved)| !asked.is_met(achieved));
     let missed: Vec<String> = missed.map(|(asked, _)| asked.title()).collect();
@@ -314,8 +318,12 @@ fn many(count: u32) -> anyhow::Result<Table> {
          n=$((n + 1)); done; wait; cat /tmp/ping.*",
         namespaces.join(" ")
     );
-    let mut table =
-        Table::new([format!("{count} links"), "median".into(), "99th percentile".into(), "lost".into()]);
+    let mut table = Table::new([
+        format!("Ping on {count} links"),
+        "Median".into(),
+        "99th percentile".into(),
+        "Lost".into(),
+    ]);
     for delay in [None, Some("--delay=10ms")] {
         for n in (0..count).filter(|_| delay.is_some()) {
             lab.ok(&["impair", "set", &format!("{}:right", name(n)), delay.unwrap_or_default()]);

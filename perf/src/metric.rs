@@ -111,100 +111,93 @@ impl Metric {
     pub const fn spec(self) -> Spec {
         match self {
             Metric::TcpOne => plain("TCP, 1 stream", "Gbit/s", Higher),
-            Metric::TcpOneCpu => plain("TCP, 1 stream: CPU of the machine", CPU_PER_GBIT, Lower),
-            Metric::TcpOneSwitchCpu => plain("TCP, 1 stream: CPU of the switch", CPU_PER_GBIT, Lower),
+            Metric::TcpOneCpu => plain("TCP, 1 stream: total CPU time", CPU_PER_GBIT, Lower),
+            Metric::TcpOneSwitchCpu => plain("TCP, 1 stream: switch CPU time", CPU_PER_GBIT, Lower),
             Metric::TcpFour => plain("TCP, 4 streams", "Gbit/s", Higher),
-            Metric::TcpFourCpu => plain("TCP, 4 streams: CPU of the machine", CPU_PER_GBIT, Lower),
+            Metric::TcpFourCpu => plain("TCP, 4 streams: total CPU time", CPU_PER_GBIT, Lower),
             Metric::RttMean => plain("ICMP round trip, idle: mean", "µs", Lower),
             Metric::RttP50 => plain("ICMP round trip, idle: p50", "µs", Lower),
             Metric::RttP99 => plain("ICMP round trip, idle: p99", "µs", Lower),
             Metric::RttPacedMean => plain("ICMP round trip, one every 10 ms: mean", "µs", Lower),
             Metric::Rate64 => plain("64-byte frames, saturated", "Mpps", Higher),
             Metric::Rate64Loss => plain("64-byte frames, saturated: loss", "%", Lower),
-            Metric::Rate64Cpu => plain("64-byte frames: CPU of the machine", CPU_PER_MILLION, Lower),
-            Metric::Rate64SwitchCpu => plain("64-byte frames: CPU of the switch", CPU_PER_MILLION, Lower),
+            Metric::Rate64Cpu => plain("64-byte frames: total CPU time", CPU_PER_MILLION, Lower),
+            Metric::Rate64SwitchCpu => plain("64-byte frames: switch CPU time", CPU_PER_MILLION, Lower),
             Metric::Memory => plain("Resident memory of the switch", "MiB", Lower),
-            Metric::Connect => plain("`network connect` to first answered ping", "ms", Lower),
+            Metric::Connect => plain("Time from `network connect` to the first ping reply", "ms", Lower),
             Metric::PortCreate => {
-                sized("Adopting a namespace, mean of the last hundred", "ms", Lower, "ports")
+                sized("Time to attach a namespace, mean of the last 100", "ms", Lower, "ports")
             }
-            Metric::PortMemory => sized("Resident memory of the switch for a port", "KiB", Lower, "ports"),
-            Metric::PortMemoryAll => sized("Memory for a port, the kernel's included", "KiB", Lower, "ports"),
-            Metric::PortsIdle => sized("CPU of an idle switch", "% of a processor", Lower, "ports"),
+            Metric::PortMemory => sized("Resident memory of the switch per port", "KiB", Lower, "ports"),
+            Metric::PortMemoryAll => sized("Memory per port, including kernel memory", "KiB", Lower, "ports"),
+            Metric::PortsIdle => sized("CPU usage when idle", "% of one CPU", Lower, "ports"),
             Metric::PortsRate => sized("64-byte frames between 2 of N ports", "Mpps", Higher, "ports"),
-            Metric::PortsCpu => sized(
-                "64-byte frames between 2 of N ports: CPU of the switch",
-                CPU_PER_MILLION,
-                Lower,
-                "ports",
-            ),
-            Metric::MacsRate => sized("64-byte frames to N addresses in turn", "Mpps", Higher, "addresses"),
+            Metric::PortsCpu => {
+                sized("64-byte frames between 2 of N ports: switch CPU time", CPU_PER_MILLION, Lower, "ports")
+            }
+            Metric::MacsRate => sized("64-byte frames to N MAC addresses", "Mpps", Higher, "addresses"),
             Metric::MacsCpu => sized(
-                "64-byte frames to N addresses in turn: CPU of the switch",
+                "64-byte frames to N MAC addresses: switch CPU time",
                 CPU_PER_MILLION,
                 Lower,
                 "addresses",
             ),
-            Metric::UpOne => plain("TCP to the outside, 1 stream", "Gbit/s", Higher),
-            Metric::UpOneCpu => plain("TCP to the outside: CPU of the machine", CPU_PER_GBIT, Lower),
-            Metric::UpFour => plain("TCP to the outside, 4 streams", "Gbit/s", Higher),
-            Metric::DownOne => plain("TCP from the outside, 1 stream", "Gbit/s", Higher),
-            Metric::DownOneCpu => plain("TCP from the outside: CPU of the machine", CPU_PER_GBIT, Lower),
-            Metric::DownFour => plain("TCP from the outside, 4 streams", "Gbit/s", Higher),
+            Metric::UpOne => plain("TCP upload, 1 stream", "Gbit/s", Higher),
+            Metric::UpOneCpu => plain("TCP upload: total CPU time", CPU_PER_GBIT, Lower),
+            Metric::UpFour => plain("TCP upload, 4 streams", "Gbit/s", Higher),
+            Metric::DownOne => plain("TCP download, 1 stream", "Gbit/s", Higher),
+            Metric::DownOneCpu => plain("TCP download: total CPU time", CPU_PER_GBIT, Lower),
+            Metric::DownFour => plain("TCP download, 4 streams", "Gbit/s", Higher),
             Metric::PublishedOne => plain("TCP to a published port, 1 stream", "Gbit/s", Higher),
             Metric::PublishedFour => plain("TCP to a published port, 4 streams", "Gbit/s", Higher),
             Metric::PublishedBackOne => plain("TCP from a published port, 1 stream", "Gbit/s", Higher),
             Metric::PublishedBackFour => plain("TCP from a published port, 4 streams", "Gbit/s", Higher),
-            Metric::RequestsEight => plain("Connect, request, response, close, 8 clients", "1/s", Higher),
-            Metric::PublishedRequests => plain("Connect to a published port, request, close", "1/s", Higher),
+            Metric::RequestsEight => plain("New outbound connections, 8 clients", "1/s", Higher),
+            Metric::PublishedRequests => {
+                plain("New connections to a published port, 1 client", "1/s", Higher)
+            }
             Metric::PublishedRequestsEight => {
-                plain("Connect to a published port, request, close, 8 clients", "1/s", Higher)
+                plain("New connections to a published port, 8 clients", "1/s", Higher)
             }
-            Metric::TripTcp => plain("Request and response of an open connection: p50", "µs", Lower),
-            Metric::TripUdp => plain("Datagram and answer: p50", "µs", Lower),
-            Metric::Requests => plain("Connect, request, response, close", "1/s", Higher),
-            Metric::RequestP50 => plain("Connect, request, response, close: p50", "µs", Lower),
-            Metric::Datagrams => plain("64-byte datagrams to the outside, saturated", "Mpps", Higher),
+            Metric::TripTcp => plain("TCP round trip on an open connection: p50", "µs", Lower),
+            Metric::TripUdp => plain("UDP round trip: p50", "µs", Lower),
+            Metric::Requests => plain("New outbound connections, 1 client", "1/s", Higher),
+            Metric::RequestP50 => plain("Duration of a short connection: p50", "µs", Lower),
+            Metric::Datagrams => plain("64-byte outbound UDP packets, saturated", "Mpps", Higher),
             Metric::Names => plain("DNS queries", "1/s", Higher),
-            Metric::FlowMemory => plain("Resident memory of the gateway for an idle flow", "KiB", Lower),
-            Metric::Sync => plain("the disk alone: 4 KiB written and synced, median", "ms", Lower),
-            Metric::LeaderMedian => plain("an endpoint at the leader, 1 client, median", "ms", Lower),
-            Metric::LeaderP99 => plain("an endpoint at the leader, 1 client, p99", "ms", Lower),
-            Metric::FollowerMedian => plain("an endpoint at a follower, 1 client, median", "ms", Lower),
-            Metric::FollowerP99 => plain("an endpoint at a follower, 1 client, p99", "ms", Lower),
-            Metric::ReadMedian => plain("a linearizable read at a follower, median", "ms", Lower),
-            Metric::ReadP99 => plain("a linearizable read at a follower, p99", "ms", Lower),
+            Metric::FlowMemory => plain("Resident memory per idle flow", "KiB", Lower),
+            Metric::Sync => plain("Disk baseline (write and sync 4 KiB): median", "ms", Lower),
+            Metric::LeaderMedian => plain("Write on the leader, 1 client: median", "ms", Lower),
+            Metric::LeaderP99 => plain("Write on the leader, 1 client: p99", "ms", Lower),
+            Metric::FollowerMedian => plain("Write on a follower, 1 client: median", "ms", Lower),
+            Metric::FollowerP99 => plain("Write on a follower, 1 client: p99", "ms", Lower),
+            Metric::ReadMedian => plain("Linearizable read on a follower: median", "ms", Lower),
+            Metric::ReadP99 => plain("Linearizable read on a follower: p99", "ms", Lower),
             Metric::MoveMedian => {
-                plain("a lease moved to another node, known on the third, median", "ms", Lower)
+                plain("Time until all nodes know that an address moved: median", "ms", Lower)
             }
-            Metric::ManyRate => plain("endpoints, 64 clients on 3 nodes", "/s", Higher),
-            Metric::ManyMedian => plain("an endpoint among 64 clients, median", "ms", Lower),
-            Metric::ManyP99 => plain("an endpoint among 64 clients, p99", "ms", Lower),
-            Metric::ManyCpu => plain("CPU time of all 3 nodes for an endpoint among 64 clients", "ms", Lower),
-            Metric::NewLeader => plain("leader killed: until the next one is known", "s", Lower),
-            Metric::FirstWrite => plain("leader killed: until the first endpoint", "s", Lower),
-            Metric::Restart => plain("start of a killed node with 10,000 endpoints", "s", Lower),
-            Metric::RestartRead => plain(
-                "start of a killed node with 10,000 endpoints, until its first linearizable read",
-                "s",
-                Lower,
-            ),
-            Metric::LeaseMemory => plain("memory of each node for an endpoint, 10,000 of them", "KiB", Lower),
-            Metric::SnapshotSave => plain("snapshot of 10,000 endpoints saved to the disk", "s", Lower),
-            Metric::SnapshotBytes => plain("size of a snapshot of 10,000 endpoints", "MiB", Lower),
-            Metric::FullMedian => {
-                plain("an endpoint at the leader beside 10,000, 1 client, median", "ms", Lower)
-            }
-            Metric::FullP99 => plain("an endpoint at the leader beside 10,000, 1 client, p99", "ms", Lower),
-            Metric::FullRate => plain("endpoints beside 10,000, 64 clients on 3 nodes", "/s", Higher),
+            Metric::ManyRate => plain("Writes, 64 clients on 3 nodes", "1/s", Higher),
+            Metric::ManyMedian => plain("Write, 64 clients: median", "ms", Lower),
+            Metric::ManyP99 => plain("Write, 64 clients: p99", "ms", Lower),
+            Metric::ManyCpu => plain("CPU time of all nodes per write, 64 clients", "ms", Lower),
+            Metric::NewLeader => plain("Failover: time until a new leader is known", "s", Lower),
+            Metric::FirstWrite => plain("Failover: time until the first write", "s", Lower),
+            Metric::Restart => plain("Restart of a killed node with 10,000 endpoints", "s", Lower),
+            Metric::RestartRead => plain("Restart with 10,000 endpoints, until the first read", "s", Lower),
+            Metric::LeaseMemory => plain("Memory per endpoint on each node", "KiB", Lower),
+            Metric::SnapshotSave => plain("Time to save a snapshot of 10,000 endpoints", "s", Lower),
+            Metric::SnapshotBytes => plain("Size of a snapshot of 10,000 endpoints", "MiB", Lower),
+            Metric::FullMedian => plain("Write with 10,000 endpoints, 1 client: median", "ms", Lower),
+            Metric::FullP99 => plain("Write with 10,000 endpoints, 1 client: p99", "ms", Lower),
+            Metric::FullRate => plain("Writes with 10,000 endpoints, 64 clients", "1/s", Higher),
             Metric::Slowest => {
-                sized("slowest of 50 changes until all hosts have it", "ms simulated", Lower, "hosts")
+                sized("Time for a change to reach all hosts, worst of 50", "ms simulated", Lower, "hosts")
             }
-            Metric::MessagesPerChange => sized("messages for a change", "", Lower, "hosts"),
-            Metric::BytesPerChange => sized("bytes for a change", "KiB", Lower, "hosts"),
-            Metric::IdleMessages => sized("messages in a second without changes", "", Lower, "hosts"),
-            Metric::IdleBytes => sized("bytes in a second without changes", "KiB", Lower, "hosts"),
-            Metric::StateBytes => sized("the state as a snapshot", "KiB", Lower, "hosts"),
+            Metric::MessagesPerChange => sized("Messages per change", "", Lower, "hosts"),
+            Metric::BytesPerChange => sized("Traffic per change", "KiB", Lower, "hosts"),
+            Metric::IdleMessages => sized("Messages per second when idle", "", Lower, "hosts"),
+            Metric::IdleBytes => sized("Traffic per second when idle", "KiB", Lower, "hosts"),
+            Metric::StateBytes => sized("Snapshot size", "KiB", Lower, "hosts"),
         }
     }
 }

@@ -169,9 +169,13 @@ impl Results {
         Ok(serde_json::to_string_pretty(self)? + "\n")
     }
 
+    /// Returns the samples of a series in the order in which they were taken.
+    pub fn samples(&self, key: Key) -> &[f64] {
+        self.series.iter().find(|series| series.key == key).map_or(&[], |series| &series.samples)
+    }
+
     pub fn summary(&self, key: Key) -> Option<Summary> {
-        let series = self.series.iter().find(|series| series.key == key)?;
-        Summary::of(&series.samples)
+        Summary::of(self.samples(key))
     }
 
     /// Summary of a metric that has no axis.

@@ -15,7 +15,7 @@ pub fn terminal(results: &Results) -> String {
 
 /// Table of the figures that do not depend on the number of hosts.
 pub fn plain(results: &Results) -> Table {
-    let mut table = Table::new(["", "median (spread)"]);
+    let mut table = Table::new(["Measurement", "Median (spread)"]);
     for key in results.series.iter().map(|series| series.key).filter(|key| key.at.is_none()) {
         if let Some(summary) = results.summary(key) {
             table.push([key.metric.spec().title_with_unit(), number::with_spread(&summary)]);
@@ -31,7 +31,7 @@ pub fn sizes(results: &Results) -> Table {
     keys.dedup_by_key(|key| key.metric);
     let hosts = keys.first().map(|key| results.sizes(key.metric)).unwrap_or_default();
     let names = hosts.iter().map(|hosts| format!("{hosts} hosts"));
-    let mut table = Table::new([String::new()].into_iter().chain(names));
+    let mut table = Table::new([String::from("Measurement")].into_iter().chain(names));
     for key in keys {
         let cells = hosts.iter().map(|hosts| {
             let summary = results.summary(Key { at: Some(*hosts), ..key });
@@ -61,11 +61,11 @@ mod tests {
         ]);
         let text = plain(&results).to_markdown() + &sizes(&results).to_markdown();
         for part in [
-            "| an endpoint at the leader, 1 client, median, ms | 2.00 (1.00-3.00) |",
-            "| endpoints, 64 clients on 3 nodes, /s | 1900 (1500-2500) |",
-            "| an endpoint at the leader, 1 client, p99, ms | 4.50 (4.00-5.00) |",
-            "|  | 10 hosts | 200 hosts |",
-            "| slowest of 50 changes until all hosts have it, ms simulated | 4.00 | 1004 |",
+            "| Write on the leader, 1 client: median, ms | 2.00 (1.00-3.00) |",
+            "| Writes, 64 clients on 3 nodes, 1/s | 1900 (1500-2500) |",
+            "| Write on the leader, 1 client: p99, ms | 4.50 (4.00-5.00) |",
+            "| Measurement | 10 hosts | 200 hosts |",
+            "| Time for a change to reach all hosts, worst of 50, ms simulated | 4.00 | 1004 |",
         ] {
             assert!(text.contains(part), "{part} is not in\n{text}");
         }

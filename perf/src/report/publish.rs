@@ -14,6 +14,7 @@ use crate::cluster::report as cluster;
 use crate::metric::Metric;
 use crate::peers::PeerKind;
 use crate::results::{Key, Machine, Results};
+use crate::stats::Summary;
 
 /// A table of the document: its name, a column for each peer, and a row for each metric.
 type Contents = (&'static str, &'static [(PeerKind, &'static str)], &'static [Metric]);
@@ -34,8 +35,8 @@ const TABLES: [Contents; 4] = [
         "one-host",
         &[
             (PeerKind::VswitchVeth, "vswitch"),
-            (PeerKind::Vswitch, "vswitch, TAPs"),
-            (PeerKind::Bridge, "kernel bridge"),
+            (PeerKind::Vswitch, "vswitch TAP"),
+            (PeerKind::Bridge, "Linux bridge"),
             (PeerKind::Macvlan, "macvlan"),
             (PeerKind::OvsTso, "Open vSwitch"),
         ],
@@ -45,18 +46,18 @@ const TABLES: [Contents; 4] = [
         "two-hosts",
         &[
             (PeerKind::VswitchVxlanVeth, "vswitch"),
-            (PeerKind::VswitchVxlan, "vswitch, TAPs"),
-            (PeerKind::KernelVxlan, "kernel vxlan"),
-            (PeerKind::VswitchVxlanVethSeg, "vswitch, cut"),
-            (PeerKind::VswitchVxlanSeg, "vswitch, TAPs, cut"),
-            (PeerKind::KernelVxlanSeg, "kernel vxlan, cut"),
+            (PeerKind::VswitchVxlan, "vswitch TAP"),
+            (PeerKind::KernelVxlan, "Linux VXLAN"),
+            (PeerKind::VswitchVxlanVethSeg, "vswitch, segmented"),
+            (PeerKind::VswitchVxlanSeg, "vswitch TAP, segmented"),
+            (PeerKind::KernelVxlanSeg, "Linux VXLAN, segmented"),
         ],
         SWITCH,
     ),
     (
         "gateway",
         &[
-            (PeerKind::VswitchGatewayKernel, "vswitch, kernel"),
+            (PeerKind::VswitchGatewayKernel, "vswitch, offloaded"),
             (PeerKind::VswitchGateway, "vswitch, sockets"),
             (PeerKind::KernelNat, "nftables"),
             (PeerKind::Pasta, "pasta, MTU 1500"),
@@ -87,10 +88,41 @@ const TABLES: [Contents; 4] = [
     ),
     (
         "containers",
-        &[(PeerKind::VswitchVeth, "vswitch"), (PeerKind::Vswitch, "vswitch, TAPs")],
+        &[(PeerKind::VswitchVeth, "vswitch"), (PeerKind::Vswitch, "vswitch TAP")],
         &[Metric::Connect, Metric::PortCreate, Metric::PortMemoryAll, Metric::PortsIdle],
     ),
 ];
+
+/// A row of the summary: its title, the metric, vswitch in kernel and in userspace mode, and the kernel's own equivalent.
+type Comparison = (&'static str, Metric, [PeerKind; 3]);
+
+const ONE_HOST: [PeerKind; 3] = [PeerKind::VswitchVeth, PeerKind::Vswitch, PeerKind::Bridge];
+const TWO_HOSTS: [PeerKind; 3] = [PeerKind::VswitchVxlanVeth, PeerKind::VswitchVxlan, PeerKind::KernelVxlan];
+const GATEWAY: [PeerKind; 3] =
+    [PeerKind::VswitchGatewayKernel, PeerKind::VswitchGateway, PeerKind::KernelNat];
+
+const SUMMARY: [Comparison; 8] = [
+    ("TCP on one host (Linux bridge)", Metric::TcpOne, ONE_HOST),
+    ("64-byte frames on one host (Linux bridge)", Metric::Rate64, ONE_HOST),
+    ("TCP between hosts (Linux VXLAN)", Metric::TcpOne, TWO_HOSTS),
+    ("64-byte frames between hosts (Linux VXLAN)", Metric::Rate64, TWO_HOSTS),
+    ("TCP upload (nftables NAT)", Metric::UpOne, GATEWAY),
+    ("TCP download (nftables NAT)", Metric::DownOne, GATEWAY),
+    ("New connections per second, 8 clients (nftables NAT)", Metric::RequestsEight, GATEWAY),
+    ("DNS queries per second (nftables NAT)", Metric::Names, GATEWAY),
+];
+
+/// Tables that other benchmarks leave in the run's directory, see [`save`].
+const SAVED: [&str; 3] = ["captures", "impairments", "impaired-links"];
+
+/// Prints a finished table and stores it in the directory of a run, where [`publish`] finds it.
+pub fn save(table: &Table, run: &Path, name: &str) -> anyhow::Result<()> {
+    println!("{}", table.to_terminal());
+    let file = run.join(format!("{name}.md"));
+    fs::create_dir_all(run)
+        .and_then(|()| fs::write(&file, table.to_markdown()))
+        .with_context(|| format!("cannot write {}", file.display()))
+}
 
 /// Replaces the tables of a document, and the charts beside it, with those of the run in a directory. A table without any figure
 /// in this run stays as it is.
@@ -104,10 +136,16 @@ pub fn publish(run: &Path, document: &Path) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     put("machine", &machine(&results))?;
-    for contents in TABLES {
-        let table = table(&results, contents);
+    let tables = TABLES.map(|contents| (contents.0, table(&results, contents)));
+    for (name, table) in tables.into_iter().chain([("summary", summary(&results))]) {
         if !table.is_empty() {
-            put(contents.0, &table.to_markdown())?;
+            put(name, &table.to_markdown())?;
+        }
+    }
+    for name in SAVED {
+        let file = run.join(format!("{name}.md"));
+        if file.exists() {
+            put(name, &fs::read_to_string(&file).with_context(|| cannot("read", &file))?)?;
         }
     }
     let of_cluster = run.join("cluster.json");
@@ -154,7 +192,7 @@ fn machine(results: &Results) -> String {
     ];
     facts.extend(versions);
     if machine.stolen_percent >= 0.5 {
-        facts.push(format!("{:.0}% of the processor time taken by the hypervisor", machine.stolen_percent));
+        facts.push(format!("{:.0}% of CPU time stolen by the hypervisor", machine.stolen_percent));
     }
     facts.join("; ") + ".\n"
 }
@@ -167,7 +205,7 @@ fn table(results: &Results, (_, columns, metrics): Contents) -> Table {
     };
     let has_figures = |&&(peer, _): &&(PeerKind, &str)| metrics.iter().any(|&m| find(m, peer).is_some());
     let columns: Vec<_> = columns.iter().filter(has_figures).collect();
-    let mut table = Table::new([""].into_iter().chain(columns.iter().map(|(_, title)| *title)));
+    let mut table = Table::new(["Measurement"].into_iter().chain(columns.iter().map(|(_, title)| *title)));
     for &metric in metrics {
         let cells: Vec<_> = columns.iter().map(|(peer, _)| find(metric, *peer)).collect();
         if cells.iter().all(Option::is_none) {
@@ -184,13 +222,37 @@ fn table(results: &Results, (_, columns, metrics): Contents) -> Table {
     table
 }
 
+/// Builds the table of ratios to the kernel. Each ratio compares two samples of the same round.
+fn summary(results: &Results) -> Table {
+    let mut table = Table::new(["Measurement (baseline)", "Kernel fast path", "Userspace"]);
+    for (title, metric, [kernel, userspace, baseline]) in SUMMARY {
+        let samples = |peer| results.samples(Key { metric, peer, at: None });
+        let ratio = |peer| {
+            // If a sample is missing, the others cannot be assigned to their rounds.
+            let (ours, theirs) = (samples(peer), samples(baseline));
+            let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
+            let summary = Summary::of(&ratios).filter(|_| ours.len() == theirs.len())?;
+            let (low, high) = summary.spread();
+            Some(format!("{:.2} ({low:.2}-{high:.2})", summary.median))
+        };
+        let cells = [ratio(kernel), ratio(userspace)];
+        if cells.iter().any(Option::is_some) {
+            table.push([title.to_owned()].into_iter().chain(cells.map(|cell| cell.unwrap_or("-".into()))));
+        }
+    }
+    table
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::results::tests::results;
 
     fn document() -> String {
-        let names = ["machine", "cluster", "cluster-sizes"].into_iter().chain(TABLES.map(|(name, ..)| name));
+        let names = ["machine", "summary", "cluster", "cluster-sizes"]
+            .into_iter()
+            .chain(SAVED)
+            .chain(TABLES.map(|(name, ..)| name));
         let places = names.map(|name| format!("# {name}\n\n{}\nold {name}\n{END}\n", mark(name)));
         places.collect::<String>() + "![TCP](charts/tcp-one.svg)\n"
     }
@@ -206,18 +268,22 @@ mod tests {
             (Metric::PortsIdle, PeerKind::Vswitch, Some(500), &[4.0]),
         ]);
         run.save(&at("run/results.json")).unwrap();
+        save(&Table::new(["Ports", "Ratio"]), &at("run"), "captures").unwrap();
         fs::create_dir(at("charts")).unwrap();
         fs::write(at("page.md"), document()).unwrap();
         publish(&at("run"), &at("page.md")).unwrap();
         let page = fs::read_to_string(at("page.md")).unwrap();
         for part in [
             "# machine\n\n<!-- table: machine -->\n\nSome <CPU>, 2 cores, ",
-            "|  | vswitch, TAPs | kernel bridge |\n",
+            "| Measurement | vswitch TAP | Linux bridge |\n",
             "| TCP, 1 stream, Gbit/s | 9.25 (9.00-9.50) | 11.0 (10.0-12.0) |\n",
             "mean, µs | - | 10.0 |\n\n<!-- end -->\n# two-hosts",
+            "| TCP on one host (Linux bridge) | - | 0.85 (0.79-0.90) |\n",
+            "<!-- table: captures -->\n\n| Ports | Ratio |\n",
+            "old impairments",
             "old two-hosts",
             "old cluster",
-            "| CPU of an idle switch (500 ports), % of a processor | 4.00 |\n",
+            "| CPU usage when idle (500 ports), % of one CPU | 4.00 |\n",
         ] {
             assert!(page.contains(part), "{part} is not in\n{page}");
         }
