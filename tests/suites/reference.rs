@@ -93,7 +93,7 @@ fn flags(help: &str) -> String {
 #[test]
 fn flags_of_the_daemon_are_those_of_its_help() {
     let help = Command::new(binary("vswitchd")).arg("--help").output().expect("vswitchd runs");
-    check("configuration.md", &[("flags", flags(&String::from_utf8(help.stdout).expect("it is text")))]);
+    check("vswitchd.md", &[("flags", flags(&String::from_utf8(help.stdout).expect("it is text")))]);
 }
 
 /// A row of the page with the options of networks.
