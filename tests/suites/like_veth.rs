@@ -1,5 +1,5 @@
 //! A wire behaves like a plain veth pair. Each probe runs on both, and the outcomes must be equal, except for the differences that
-//! docs/labs.md lists, whose outcomes are pinned here.
+//! docs/wires.md lists, whose outcomes are pinned here.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ struct Difference {
     /// The kinds of ports that differ.
     ports: &'static [&'static str],
     outcome: &'static str,
-    /// Words from the row of docs/labs.md that describes it.
+    /// Words from the row of docs/wires.md that describes it.
     documented: &'static str,
 }
 
@@ -63,7 +63,7 @@ const DIFFERENCES: &[Difference] = &[
         probe: "deletion",
         ports: BOTH,
         outcome: "the other end stays",
-        documented: "A deleted interface is created again",
+        documented: "A deleted interface is recreated",
     },
     Difference {
         probe: "smaller MTU at the receiver",
@@ -161,10 +161,10 @@ fn xdp_in_kernel_behaves_as_on_a_veth_pair_with_veth_ports() {
 
 #[test]
 fn each_difference_is_documented() {
-    let page = include_str!("../../docs/labs.md");
+    let page = include_str!("../../docs/wires.md");
     for Difference { probe, documented, .. } in DIFFERENCES {
         assert!(probes::UNPRIVILEGED.iter().chain(probes::XDP).any(|(name, _)| name == probe), "{probe}");
-        assert!(page.contains(documented), "docs/labs.md does not say {documented:?}");
+        assert!(page.contains(documented), "docs/wires.md does not say {documented:?}");
     }
 }
 
