@@ -146,7 +146,7 @@ mod tests {
             ),
             (
                 "vswitchctl run --link a:b sh",
-                "--link is not supported: containers in a network find each other by name and by --network-alias; \
+                "--link is not supported: use container names or --network-alias instead; \
                  see 'vswitchctl run --help'",
             ),
             (

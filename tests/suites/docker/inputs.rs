@@ -8,7 +8,7 @@ use super::*;
 
 const PAGE: &str = include_str!("../../../docs/docker-cli.md");
 /// Section of the page whose points are the reasons in the tables here.
-const SECTION: &str = "## Values that are read differently";
+const SECTION: &str = "## Differences in flag values";
 
 /// Words of a command line, and what becomes of them.
 struct Input {
@@ -63,14 +63,14 @@ const fn by_us_only(words: &'static [&'static str], probe: &'static str, differe
 
 const WRITES: &str = "touch $AT/x 2>/dev/null && echo rw || echo ro";
 
-const BYTES: &str = "arguments, variables and paths may be any bytes";
-const EQUALS: &str = "`--add-host` takes NAME=IP";
-const HOST_BITS: &str = "a subnet with host bits is refused";
-const LONG_LINES: &str = "a line of a file may have more than 64 KiB";
-const SIZE: &str = "a command has at most 1 MiB with its variables and labels";
-const SPELLINGS: &str = "addresses are shown in their shortest form";
-const UTF16: &str = "files in UTF-16 with a byte-order mark, as Windows PowerShell writes them, are read";
-const VOLUMES: &str = "there are no named volumes";
+const BYTES: &str = "Arguments, variables and paths may contain any bytes";
+const EQUALS: &str = "`--add-host` accepts NAME=IP, like newer Docker versions";
+const HOST_BITS: &str = "A subnet with host bits is refused";
+const LONG_LINES: &str = "Lines in files may be longer than 64 KiB";
+const SIZE: &str = "A command is limited to 1 MiB, including its variables and labels";
+const SPELLINGS: &str = "Addresses are shown in their shortest form";
+const UTF16: &str = "UTF-16 files with a byte-order mark are accepted";
+const VOLUMES: &str = "Named volumes are not supported";
 
 /// Files of the tests. `latin` is not UTF-8.
 const FILES: &str = r#"

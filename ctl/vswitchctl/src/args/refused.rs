@@ -1,7 +1,7 @@
-//! Flags of docker that vswitchctl refuses, each with the reason shown to the user.
+//! Docker flags that vswitchctl refuses, each with the reason shown to the user.
 //!
-//! To implement one, remove its line here, declare the flag, and change its row in `docs/docker-cli.md`, which a test
-//! compares with this list and with docker's own help.
+//! To implement a flag, remove its line here, declare the flag, and update its row in `docs/docker-cli.md`. Tests compare
+//! that page with this list and with Docker's help.
 #![deny(clippy::disallowed_methods)]
 
 use std::ffi::OsStr;
@@ -23,9 +23,9 @@ struct Refused {
 
 #[derive(Debug, Clone, Copy)]
 enum FlagKind {
-    /// A boolean flag, with docker's default as the only accepted value.
+    /// A boolean flag, with Docker's default as the only accepted value.
     Boolean(bool),
-    /// A flag with a value. The empty value and those listed are accepted, because they change nothing.
+    /// A flag with a value. The empty string and the listed values are accepted, because they have no effect.
     Value(&'static [&'static str]),
 }
 
@@ -47,31 +47,25 @@ impl Refused {
     }
 }
 
-/// Commands with docker's flags for a new container.
+/// Commands that create a container and take the flags of `docker run`.
 const NEW_CONTAINER: &[&str] = &["run", "create"];
 
-const NO_IMAGES: &str = "there are no images; containers use the files of the host, or those of --rootfs";
-const NO_LINKS: &str = "containers in a network find each other by name and by --network-alias";
-const NO_LINK_LOCAL: &str = "an interface has one address of each family; use --ip or --ip6";
-const NO_BLOCK_IO: &str = "block I/O cannot be limited; there are --memory, --cpus and --pids-limit";
-const NO_DEVICES: &str = "devices cannot be added; all containers have the same ones";
-const NO_CPU: &str = "--cpus is the only limit for processors";
-const NO_MEMORY: &str = "--memory is the only limit for memory";
-const NO_OOM: &str = "the kernel's choice of processes to kill cannot be influenced";
-const NO_HEALTH: &str = "there are no health checks; run one with 'vswitchctl exec'";
-const NO_SANDBOX: &str =
-    "every container has its own namespaces and the same privileges; neither can be changed";
-const NO_WINDOWS: &str = "it exists for Windows only";
+const NO_IMAGES: &str = "there are no images; containers use the host's filesystem or --rootfs";
+const NO_LINKS: &str = "use container names or --network-alias instead";
+const NO_LINK_LOCAL: &str = "an interface has one address per IP version; use --ip or --ip6";
+const NO_BLOCK_IO: &str = "block I/O cannot be limited";
+const NO_DEVICES: &str = "the set of devices is fixed";
+const NO_CPU: &str = "use --cpus to limit CPU usage";
+const NO_MEMORY: &str = "use --memory to limit memory usage";
+const NO_OOM: &str = "the OOM killer cannot be configured";
+const NO_HEALTH: &str = "run health checks with 'vswitchctl exec' instead";
+const NO_NAMESPACES: &str = "this namespace cannot be configured";
+const NO_PRIVILEGED: &str = "containers get all capabilities of vswitchd unless you use --cap-drop";
+const NO_WINDOWS: &str = "it applies only to Windows";
 
-const RUN: &[Refused] = &[
-    value("annotation", "there is no OCI runtime to pass it to; use --label"),
-    value("attach", "run always shows the output, and forwards input with -i").short('a'),
+/// Refused resource limits, shared by `run`, `create` and `update`.
+const RESOURCES: &[Refused] = &[
     neutral("blkio-weight", &["0"], NO_BLOCK_IO),
-    value("blkio-weight-device", NO_BLOCK_IO),
-    value("cgroup-parent", NO_SANDBOX),
-    neutral("cgroupns", &["private"], NO_SANDBOX),
-    neutral("cpu-count", &["0"], NO_WINDOWS),
-    neutral("cpu-percent", &["0"], NO_WINDOWS),
     neutral("cpu-period", &["0"], NO_CPU),
     neutral("cpu-quota", &["0"], NO_CPU),
     neutral("cpu-rt-period", &["0"], NO_CPU),
@@ -79,6 +73,20 @@ const RUN: &[Refused] = &[
     neutral("cpu-shares", &["0"], NO_CPU).short('c'),
     value("cpuset-cpus", NO_CPU),
     value("cpuset-mems", NO_CPU),
+    neutral("kernel-memory", &["0"], NO_MEMORY),
+    neutral("memory-reservation", &["0"], NO_MEMORY),
+    neutral("memory-swap", &["0"], NO_MEMORY),
+];
+
+/// Other refused flags of `run` and `create`.
+const RUN: &[Refused] = &[
+    value("annotation", "vswitchd does not use an OCI runtime; use --label"),
+    value("attach", "output is always attached; use -i to attach input").short('a'),
+    value("blkio-weight-device", NO_BLOCK_IO),
+    value("cgroup-parent", "the parent cgroup is fixed"),
+    neutral("cgroupns", &["private"], NO_NAMESPACES),
+    neutral("cpu-count", &["0"], NO_WINDOWS),
+    neutral("cpu-percent", &["0"], NO_WINDOWS),
     value("device", NO_DEVICES),
     value("device-cgroup-rule", NO_DEVICES),
     value("device-read-bps", NO_BLOCK_IO),
@@ -95,44 +103,42 @@ const RUN: &[Refused] = &[
     neutral("health-timeout", &["0s", "0"], NO_HEALTH),
     neutral("io-maxbandwidth", &["0"], NO_WINDOWS),
     neutral("io-maxiops", &["0"], NO_WINDOWS),
-    neutral("ipc", &["private", "shareable"], NO_SANDBOX),
+    neutral("ipc", &["private", "shareable"], NO_NAMESPACES),
     neutral("isolation", &["default"], NO_WINDOWS),
-    neutral("kernel-memory", &["0"], NO_MEMORY),
     value("link", NO_LINKS),
     value("link-local-ip", NO_LINK_LOCAL),
     neutral(
         "log-driver",
         &["json-file", "local"],
-        "vswitchd stores logs as docker's json-file does; see 'vswitchctl logs'",
+        "logs are always stored locally; read them with 'vswitchctl logs'",
     ),
-    neutral("memory-reservation", &["0"], NO_MEMORY),
-    neutral("memory-swap", &["0"], NO_MEMORY),
     neutral("memory-swappiness", &["-1"], NO_MEMORY),
     boolean("oom-kill-disable", NO_OOM),
     neutral("oom-score-adj", &["0"], NO_OOM),
-    value("pid", NO_SANDBOX),
+    value("pid", NO_NAMESPACES),
     value("platform", NO_IMAGES),
-    boolean("privileged", NO_SANDBOX),
+    boolean("privileged", NO_PRIVILEGED),
     neutral("pull", &["missing", "never"], NO_IMAGES),
     boolean("no-healthcheck", NO_HEALTH),
     boolean("quiet", NO_IMAGES).short('q'),
-    neutral("runtime", &["runc"], "vswitchd runs containers itself, without a runtime"),
+    neutral("runtime", &["runc"], "vswitchd does not use an OCI runtime"),
     value("storage-opt", NO_IMAGES),
     boolean("use-api-socket", "there is no Docker socket to share"),
-    value("userns", NO_SANDBOX),
-    value("uts", NO_SANDBOX),
-    neutral("volume-driver", &["local"], "volumes are directories of the host; use --volume HOST:CONTAINER"),
-    value("volumes-from", "volumes are directories of the host; give the same --volume to both containers"),
+    value("userns", NO_NAMESPACES),
+    value("uts", NO_NAMESPACES),
+    neutral("volume-driver", &["local"], "volumes are bind mounts; use --volume HOST:CONTAINER"),
+    value("volumes-from", "volumes are bind mounts; pass the same --volume to both containers"),
 ];
 
 const NO_ATTACH: &str = "start the container, then use 'vswitchctl attach' or 'vswitchctl logs -f'";
 const NO_CHECKPOINTS: &str = "there are no checkpoints";
 const SIZE: Refused = boolean("size", "containers have no writable layer to measure").short('s');
-const SIGNAL: Refused = value("signal", "use --stop-signal of run, or 'vswitchctl kill --signal'").short('s');
+const SIGNAL: Refused =
+    value("signal", "use 'vswitchctl run --stop-signal' or 'vswitchctl kill --signal'").short('s');
 
-/// Refused flags of the other commands for containers. Each also applies after `container`.
+/// Refused flags of the other container commands. Each entry also applies to `vswitchctl container COMMAND`.
 const VERBS: &[(&str, &[Refused])] = &[
-    ("exec", &[boolean("privileged", NO_SANDBOX)]),
+    ("exec", &[boolean("privileged", NO_PRIVILEGED)]),
     ("inspect", &[SIZE]),
     ("logs", &[boolean("details", "logs have no extra attributes")]),
     ("ps", &[SIZE]),
@@ -149,46 +155,29 @@ const VERBS: &[(&str, &[Refused])] = &[
         ],
     ),
     ("stop", &[SIGNAL]),
-    (
-        "update",
-        &[
-            neutral("blkio-weight", &["0"], NO_BLOCK_IO),
-            neutral("cpu-period", &["0"], NO_CPU),
-            neutral("cpu-quota", &["0"], NO_CPU),
-            neutral("cpu-rt-period", &["0"], NO_CPU),
-            neutral("cpu-rt-runtime", &["0"], NO_CPU),
-            neutral("cpu-shares", &["0"], NO_CPU).short('c'),
-            value("cpuset-cpus", NO_CPU),
-            value("cpuset-mems", NO_CPU),
-            neutral("kernel-memory", &["0"], NO_MEMORY),
-            neutral("memory-reservation", &["0"], NO_MEMORY),
-            neutral("memory-swap", &["0"], NO_MEMORY),
-        ],
-    ),
+    ("update", RESOURCES),
 ];
 
 const NETWORK_CREATE: &[Refused] = &[
-    boolean("ingress", "there is no swarm, and so no routing mesh"),
+    boolean("ingress", "vswitch has no Swarm routing mesh"),
     Refused {
         long: "ipv4",
         short: None,
         kind: FlagKind::Boolean(true),
-        reason: "every network has IPv4; --ipv6 adds IPv6",
+        reason: "a network cannot be IPv6-only; use --ipv6 for dual stack",
     },
 ];
 
 const NETWORK_CONNECT: &[Refused] = &[
-    neutral("gw-priority", &["0"], "the default route always leads to the container's first network"),
+    neutral("gw-priority", &["0"], "the default route always uses the container's first network"),
     value("link", NO_LINKS),
     value("link-local-ip", NO_LINK_LOCAL),
 ];
 
-/// Adds the refused flags to each command. They are hidden in its help.
+/// Adds the refused flags to each subcommand, hidden from `--help`.
 pub fn add(command: Command) -> Command {
-    let command = NEW_CONTAINER.iter().fold(command, |command, name| {
-        add_below(add_below(command, &[name], RUN), &["container", name], RUN)
-    });
-    let command = VERBS.iter().fold(command, |command, (name, flags)| {
+    let new_container = NEW_CONTAINER.iter().flat_map(|&name| [(name, RUN), (name, RESOURCES)]);
+    let command = new_container.chain(VERBS.iter().copied()).fold(command, |command, (name, flags)| {
         add_below(add_below(command, &[name], flags), &["container", name], flags)
     });
     [("create", NETWORK_CREATE), ("connect", NETWORK_CONNECT)]
@@ -196,7 +185,7 @@ pub fn add(command: Command) -> Command {
         .fold(command, |command, (verb, flags)| add_below(command, &["network", verb], flags))
 }
 
-/// Adds flags to the subcommand at `path`. Unchanged if there is no such subcommand.
+/// Adds flags to the subcommand at `path`. Returns `command` unchanged if there is no such subcommand.
 fn add_below(command: Command, path: &[&str], flags: &'static [Refused]) -> Command {
     let Some((name, rest)) = path.split_first() else {
         return command.args(flags.iter().map(argument));
@@ -256,8 +245,8 @@ mod tests {
         for (line, message) in [
             ("vswitchctl run -itdq nginx", format!("--quiet is not supported: {NO_IMAGES}")),
             ("vswitchctl run -c5 --nope", format!("--cpu-shares is not supported: {NO_CPU}")),
-            ("vswitchctl run --privileged sh", format!("--privileged is not supported: {NO_SANDBOX}")),
-            ("vswitchctl run --pid host sh", format!("--pid is not supported: {NO_SANDBOX}")),
+            ("vswitchctl run --privileged sh", format!("--privileged is not supported: {NO_PRIVILEGED}")),
+            ("vswitchctl run --pid host sh", format!("--pid is not supported: {NO_NAMESPACES}")),
             ("vswitchctl network connect --link a:b n c", format!("--link is not supported: {NO_LINKS}")),
         ] {
             assert_eq!(refusal(line), format!("error: {message}"), "{line}");
