@@ -58,7 +58,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo test test-kernels docker-test lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo test test-kernels docker-test book reference lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -145,6 +145,15 @@ test-kernels: ## run the tests of programs in the kernel on those of Debian 12 a
 	  CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="$(CURDIR)/tests/kernels/run $$release" \
 	    $(CARGO) test --locked --offline --workspace --lib --test suites -- in_kernel --test-threads 4 || exit 1; \
 	done
+
+book: ## build the manual as a website in target/book
+	@packaging/setup book
+	mdbook build docs --dest-dir $(CARGO_TARGET_DIR)/book
+
+reference: ## regenerate the manual's reference pages from the code
+	@packaging/setup test
+	$(CARGO) build --locked --workspace --bins --tests
+	VSWITCH_WRITE_TABLES=yes $(LAB) $(CARGO) test --locked --offline --workspace --test suites reference::
 
 lint: ## formatting, clippy and documentation, warnings denied
 	@packaging/setup lint
