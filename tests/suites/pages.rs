@@ -41,10 +41,16 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md", Root;
-    tour: "docs/tour.md", Root;
+    quick_start: "docs/quick-start.md", Root;
+    api: "docs/api.md", Root;
+    backup: "docs/backup.md", Root;
+    host: "docs/host.md", Root;
+    impair: "docs/impair.md", Root;
+    outbound: "docs/outbound.md", Root;
+    wires: "docs/wires.md", Root;
     troubleshooting: "docs/troubleshooting.md", Root;
-    metrics: "docs/metrics.md", Root;
-    configuration: "docs/configuration.md", Root;
+    monitoring: "docs/monitoring.md", Root;
+    vswitchd: "docs/vswitchd.md", Root;
     cluster: "docs/cluster.md", Root;
     cni_with_podman: "docs/cni.md", Podman;
     containers: "docs/containers.md", Root;
@@ -52,7 +58,7 @@ pages! {
     gateway: "docs/gateway.md", Root;
     labs: "docs/labs.md", Root;
     performance: "docs/performance.md", Root;
-    port_security: "docs/port-security.md", Root;
+    security: "docs/security.md", Root;
     ports: "docs/ports.md", Root;
     rootless: "docs/rootless.md", User;
     docker_with_docker: "docs/docker.md", Docker;
@@ -124,6 +130,25 @@ fn links_lead_somewhere() {
         }
     }
     assert!(wrong.is_empty(), "links that lead nowhere:\n{}\n", wrong.join("\n"));
+}
+
+/// The book and the packages contain only `docs`, and the book contains only the pages that its table of contents lists.
+#[test]
+fn the_manual_is_complete_and_self_contained() {
+    let listed: Vec<String> =
+        read("docs/SUMMARY.md").links.iter().map(|link| format!("docs/{}", link.text)).collect();
+    for path in paths().iter().filter(|path| path.starts_with("docs/") && *path != "docs/SUMMARY.md") {
+        assert!(listed.contains(path), "docs/SUMMARY.md does not list {path}");
+        let outside = "../".repeat(path.matches('/').count());
+        for link in read(path).links {
+            assert!(
+                !link.text.starts_with(&outside),
+                "{path}:{}: {} is not in the manual",
+                link.line,
+                link.text
+            );
+        }
+    }
 }
 
 /// Words in capital letters that stand for a value of their kind.

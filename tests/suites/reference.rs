@@ -1,6 +1,5 @@
-//! Compares the pages that list something completely with the program: each option of networks, each counter and reason for
-//! dropped frames, each flag of the daemon. Files of the source that a page names have to be there, with the
-//! functions that it names after them.
+//! Generates the reference pages of the manual from the code, and fails if the committed pages differ. `make reference` writes them.
+//! Also checks that the source files and functions that the manual names exist.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,13 +8,17 @@ use std::{env, fs};
 
 use vswitch_datapath::forward::DropReason;
 use vswitch_proto::api::{Counter, GatewayStats, ImpairmentStats, PortCounters, TrafficStats, TunnelStats};
-use vswitch_proto::command::Driver;
-use vswitch_state::Rejected;
+use vswitch_proto::command::{Driver, NetworkKind};
+use vswitch_state::options::{NetworkOption, OPTIONS};
 use vswitch_tests::{Host, Lab, binary};
 
 use crate::pages::root;
 
-/// Environment variable that has the tests write the tables made from the code, instead of comparing them.
+mod api;
+mod command_line;
+mod routes;
+
+/// Environment variable that makes the tests write the generated text instead of comparing it.
 const WRITE: &str = "VSWITCH_WRITE_TABLES";
 
 fn page(name: &str) -> PathBuf {
@@ -32,39 +35,59 @@ fn with_table(page: &str, name: &str, table: &str) -> String {
     }
 }
 
-/// Checks that a page has these tables.
+/// Checks that a page contains these tables.
 fn check(name: &str, tables: &[(&str, String)]) {
-    let path = page(name);
-    let text = fs::read_to_string(&path).expect("the page is there");
-    let renewed = tables.iter().fold(text.clone(), |page, (name, table)| with_table(&page, name, table));
+    let text = fs::read_to_string(page(name)).expect("the page exists");
+    check_file(name, &tables.iter().fold(text, |page, (name, table)| with_table(&page, name, table)));
+}
+
+/// Checks that a file in `docs` has exactly this content.
+fn check_file(name: &str, generated: &str) {
     if env::var_os(WRITE).is_some() {
-        fs::write(path, renewed).expect("the page can be written");
-        return;
+        return fs::write(page(name), generated).expect("the page is writable");
     }
-    let missing: Vec<&str> = renewed.lines().filter(|line| !text.contains(line)).collect();
-    assert!(
-        renewed == text,
-        "docs/{name} is not what the code says, it lacks:\n{}\nWrite its tables with:\n  \
-         {WRITE}=yes cargo test -p vswitch-tests --test suites reference::",
-        missing.join("\n")
-    );
+    let text = fs::read_to_string(page(name)).expect("the page exists");
+    let missing = || generated.lines().filter(|line| !text.contains(line)).collect::<Vec<_>>().join("\n");
+    assert!(text == generated, "docs/{name} is out of date; run `make reference`. It lacks:\n{}", missing());
+}
+
+/// Formats a Markdown table.
+fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    let lines = [head.map(String::from), ["---"; N].map(String::from)].into_iter().chain(rows);
+    lines.map(|cells| format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "))).collect()
+}
+
+/// Escapes the characters of a plain text that Markdown would interpret, except within code spans.
+fn text(plain: &str) -> String {
+    let escape = |(index, part): (usize, &str)| match index % 2 {
+        0 => ['\\', '<', '*'].iter().fold(part.to_owned(), |part, c| part.replace(*c, &format!("\\{c}"))),
+        _ => part.to_owned(),
+    };
+    plain.split('`').enumerate().map(escape).collect::<Vec<_>>().join("`")
+}
+
+/// Starts a daemon that has every kind of object: a cluster, and a container named `c`.
+fn lab_with_cluster() -> Lab {
+    let lab = Lab::with(Host::new(), &["--listen=127.0.0.1"]);
+    lab.ok(&["cluster", "init"]);
+    lab.ok(&["network", "create", "-d", "overlay", "shared"]);
+    lab.run_idle("c", &[]);
+    lab
 }
 
 fn counters(all: &[Counter]) -> String {
-    let rows = all.iter().map(|c| format!("| {} | `{}` | {} |\n", c.label, c.name, c.help));
-    format!("| row | in JSON | counts |\n| --- | --- | --- |\n{}", rows.collect::<String>())
+    let row = |counter: &Counter| [counter.label.into(), format!("`{}`", counter.name), text(counter.help)];
+    table(["Label", "JSON key", "Description"], all.iter().map(row))
 }
 
 #[test]
 fn drop_reasons_and_counters_are_those_of_the_code() {
     let row =
-        |reason: &DropReason| format!("| `{}` | {} | {} |\n", reason.name(), reason.cause(), reason.remedy());
-    let reasons: String = DropReason::ALL.iter().map(row).collect();
-    let reasons = format!("| reason | dropped frame | what helps |\n| --- | --- | --- |\n{reasons}");
+        |reason: &DropReason| [format!("`{}`", reason.name()), text(reason.cause()), text(reason.remedy())];
     check(
         "drops.md",
         &[
-            ("reasons", reasons),
+            ("reasons", table(["Reason", "Cause", "Remedy"], DropReason::ALL.iter().map(row))),
             ("traffic", counters(TrafficStats::COUNTERS)),
             ("tunnels", counters(TunnelStats::COUNTERS)),
             ("gateways", counters(GatewayStats::COUNTERS)),
@@ -74,17 +97,32 @@ fn drop_reasons_and_counters_are_those_of_the_code() {
     );
 }
 
+#[test]
+fn metrics_are_those_of_a_running_daemon() {
+    let exposition = lab_with_cluster().http("GET", "/metrics", "").body;
+    let row = |family: &str| {
+        let mut lines = family.lines();
+        let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("a family has help");
+        let kind = lines.next().and_then(|line| line.rsplit(' ').next()).expect("a family has a type");
+        let labels = lines.next().and_then(|line| line.split_once('{')).map_or("", |(_, labels)| labels);
+        let labels = labels.split(',').filter_map(|label| Some(format!("`{}`", label.split_once('=')?.0)));
+        [format!("`{name}`"), kind.into(), labels.collect::<Vec<_>>().join(", "), text(help)]
+    };
+    let rows = exposition.split("# HELP ").skip(1).map(row);
+    check("metrics.md", &[("metrics", table(["Metric", "Type", "Labels", "Description"], rows))]);
+}
+
 /// Flags with their values and explanations, from the help of a command.
 fn flags(help: &str) -> String {
-    let mut rows = String::from("| flag | |\n| --- | --- |\n");
+    let mut rows = String::from("| Flag | Description |\n| --- | --- |\n");
     for paragraph in help.split("\n\n") {
         let mut lines = paragraph.lines().map(str::trim);
         let flag = lines.find(|line| line.starts_with("--")).unwrap_or_default();
-        let text: Vec<&str> = lines.take_while(|line| !line.is_empty()).collect();
+        let help: Vec<&str> = lines.take_while(|line| !line.is_empty()).collect();
         if !flag.is_empty() {
             // A switch takes a value, too, which nobody needs to know. The bar of a table has to be escaped.
             let flag = flag.split(" [").next().unwrap_or_default().replace(['<', '>'], "");
-            rows += &format!("| `{flag}` | {} |\n", text.join(" ").replace('|', "\\|"));
+            rows += &format!("| `{flag}` | {} |\n", text(&help.join(" ")).replace('|', "\\|"));
         }
     }
     rows
@@ -96,60 +134,49 @@ fn flags_of_the_daemon_are_those_of_its_help() {
     check("vswitchd.md", &[("flags", flags(&String::from_utf8(help.stdout).expect("it is text")))]);
 }
 
-/// A row of the page with the options of networks.
-struct Row {
-    option: String,
-    values: Vec<String>,
-    networks: String,
-}
-
-fn rows() -> Vec<Row> {
-    let page = fs::read_to_string(page("options.md")).expect("the page is there");
-    let networks = page.split("\n## ").next().unwrap_or_default();
-    let rows = networks.lines().filter_map(|line| line.strip_prefix("| `"));
-    rows.filter_map(|row| {
-        let cells: Vec<&str> = row.split(" | ").collect();
-        let [option, values, networks, _] = cells[..] else { return None };
-        let values = values.split('`').skip(1).step_by(2).map(String::from).collect();
-        Some(Row { option: option.trim_end_matches('`').into(), values, networks: networks.into() })
-    })
-    .collect()
-}
-
-/// Options that a driver lists when it refuses one.
-fn options(driver: Driver) -> BTreeSet<String> {
-    let refusal = Rejected::UnknownOption { option: "none".into(), driver }.to_string();
-    let list = refusal.split_once("there are ").and_then(|(_, list)| list.split_once(';'));
-    let (list, _) = list.unwrap_or_else(|| panic!("{refusal:?} lists no options"));
-    list.split(", ").map(String::from).collect()
-}
-
 #[test]
-fn options_of_networks_are_those_of_their_drivers() {
-    for (driver, name) in [(Driver::Bridge, "bridge"), (Driver::Overlay, "overlay")] {
-        let listed: BTreeSet<String> =
-            rows().into_iter().filter(|row| row.networks.contains(name)).map(|row| row.option).collect();
-        assert_eq!(
-            listed,
-            options(driver),
-            "on the left, options with a row in docs/options.md for the driver {name}; on the right, those that it has: \
-             write a row `| option | values | drivers | meaning |` for each that lacks one"
-        );
-    }
+fn network_options_are_those_of_the_code() {
+    let row = |option: &NetworkOption| {
+        let values: Vec<String> = option.values.iter().map(|value| format!("`{value}`")).collect();
+        let drivers = match option.only {
+            Some(Driver::Bridge) => "bridge",
+            Some(_) => "overlay",
+            None => "all",
+        };
+        let kinds = [(NetworkKind::Unaddressed, "no addresses"), (NetworkKind::Wire, "wire")];
+        let kinds = kinds.iter().filter(|(kind, _)| option.also_in.contains(kind)).map(|(_, name)| *name);
+        let kinds = kinds.collect::<Vec<_>>().join(", ");
+        [format!("`{}`", option.name), values.join(", "), text(option.help), drivers.into(), kinds]
+    };
+    let head = ["Option", "Values or example", "Description", "Drivers", "Also valid with"];
+    check("options.md", &[("options", table(head, OPTIONS.iter().map(row)))]);
 }
 
 #[test]
 fn options_of_networks_take_the_documented_values() {
     let lab = Lab::with(Host::new(), &["--listen=127.0.0.1"]);
-    for row in rows() {
-        for driver in ["bridge", "overlay"].into_iter().filter(|driver| row.networks.contains(driver)) {
-            assert!(!row.values.is_empty(), "{} has no value in docs/options.md", row.option);
-            for value in &row.values {
-                let option = format!("{}={value}", row.option);
-                lab.ok(&["network", "create", "-d", driver, "--subnet=10.1.0.0/24", "-o", &option, "net"]);
-                lab.ok(&["network", "rm", "net"]);
+    for (driver, name) in [(Driver::Bridge, "bridge"), (Driver::Overlay, "overlay")] {
+        let mut accepted = BTreeSet::new();
+        for option in OPTIONS {
+            for value in option.values {
+                let given = format!("{}={value}", option.name);
+                let created =
+                    lab.ctl(&["network", "create", "-d", name, "--subnet=10.1.0.0/24", "-o", &given, "net"]);
+                assert_eq!(
+                    created.code == 0,
+                    option.only.is_none_or(|only| only == driver),
+                    "{given}: {created:?}"
+                );
+                if created.code == 0 {
+                    lab.ok(&["network", "rm", "net"]);
+                    accepted.insert(option.name);
+                }
             }
         }
+        let refusal = lab.ctl(&["network", "create", "-d", name, "-o", "none=1", "net"]).stderr;
+        let listed: BTreeSet<&str> =
+            refusal.split([' ', ',', ';']).filter(|word| word.contains('.')).collect();
+        assert_eq!(listed, accepted, "{refusal}");
     }
 }
 

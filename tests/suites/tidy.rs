@@ -289,6 +289,8 @@ fn texts_are_at_home_anywhere() {
         "packaging",
         ".ci",
         ".config",
+        ".github",
+        "SECURITY.md",
         "Makefile",
         "README.md",
         "CHANGELOG.md",
