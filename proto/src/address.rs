@@ -1,4 +1,4 @@
-//! Addresses as users write them: of hosts, networks and nodes.
+//! Parsing of the host, network and node addresses that users enter.
 
 use alloc::string::String;
 use core::fmt;
@@ -11,18 +11,18 @@ use serde::{Deserialize, Deserializer};
 /// Default port for connections between nodes.
 pub const NODE_PORT: u16 = 7946;
 
-/// Length of the prefix of IPv4 addresses that are written as IPv6 ones (RFC 4291 section 2.5.5.2).
+/// Prefix length of the range of IPv4-mapped IPv6 addresses (RFC 4291 section 2.5.5.2).
 const MAPPED_PREFIX_LEN: u8 = 96;
 
-/// Parses an IP address. `::ffff:192.0.2.1` is 192.0.2.1, as for the kernel and for Docker.
+/// Parses an IP address. Like the kernel and Docker, it treats `::ffff:192.0.2.1` as 192.0.2.1.
 ///
 /// # Errors
-/// When it is not an IP address.
+/// Fails if the text is not an IP address.
 pub fn ip(text: &str) -> Result<IpAddr, AddrParseError> {
     text.parse().map(|ip: IpAddr| ip.to_canonical())
 }
 
-/// Prefix in the one spelling that is compared: `::ffff:10.0.0.0/104` is 10.0.0.0/8.
+/// Converts an IPv4-mapped prefix to IPv4, so that prefixes can be compared: `::ffff:10.0.0.0/104` becomes 10.0.0.0/8.
 pub fn canonical(prefix: IpNet) -> IpNet {
     let IpNet::V6(net) = prefix else { return prefix };
     let mapped = net.addr().to_ipv4_mapped().zip(net.prefix_len().checked_sub(MAPPED_PREFIX_LEN));

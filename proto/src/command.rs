@@ -1,7 +1,7 @@
 //! Commands of the replicated log.
 //!
-//! A [`Command`] contains everything that `apply` needs: the proposer draws random ids, reads the clock and
-//! looks up the host's routes, and puts the results into the command, so that applying it is a pure function.
+//! A [`Command`] contains everything that `apply` needs. The node that proposes the command generates random IDs, reads the clock
+//! and looks up the host's routes, and stores the results in the command. Applying a command is therefore a pure function.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -39,13 +39,14 @@ pub use shared::{
     SharedCommand,
 };
 
-/// Entry of a log: of this node's own log by default, or of the cluster's as [`SharedEnvelope`].
+/// Log entry that wraps a command. By default it belongs to this node's local log; [`SharedEnvelope`] is the form for the
+/// cluster's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope<C = Command> {
-    /// Unique id of the request. A second entry with the same id has no effect and returns the first one's
+    /// Unique ID of the request. A second entry with the same ID has no effect and returns the first one's
     /// result.
     pub request_id: RequestId,
-    /// The proposer's wall clock in milliseconds since the Unix epoch; shown to users, never compared.
+    /// Wall-clock time on the proposing node, in milliseconds since the Unix epoch. It is shown to users but never compared.
     pub at_ms: u64,
     pub command: C,
 }
@@ -62,16 +63,16 @@ pub enum Command {
     },
     /// Creates a container with its endpoints atomically.
     CreateContainer(CreateContainer),
-    /// Records that the container's process runs (again). There is one endpoint per attachment, in the same
-    /// order; it is used if the attachment currently has none.
+    /// Records that the container's process has started or restarted. `endpoints` has one entry per attachment, in the same
+    /// order. An entry is used only if its attachment has no endpoint yet.
     StartContainer {
         container: ContainerId,
         endpoints: Vec<NewEndpoint>,
         start: Start,
-        /// Ports of the host that it has until it ends.
+        /// Host ports that are published for the container until it exits.
         ports: Vec<PublishedPort>,
     },
-    /// Records that the container's process ended. Its endpoints are released, its attachments remain.
+    /// Records that the container's process exited. The container's endpoints are released, but its attachments remain.
     ContainerExited {
         container: ContainerId,
         exit_code: i32,
@@ -89,10 +90,10 @@ pub enum Command {
         container: ContainerId,
         network: NetworkId,
     },
-    /// Changes an endpoint that is held for an orchestrator.
+    /// Changes an endpoint that a container runtime owns.
     Owned(OwnedChange),
     Docker(DockerChange),
-    /// Records that a user stops the container, for its restart policy; see [`RestartPolicy::UnlessStopped`].
+    /// Records that a user stopped the container, which affects its restart policy; see [`RestartPolicy::UnlessStopped`].
     StopByHand {
         container: ContainerId,
     },
@@ -106,13 +107,13 @@ pub enum Command {
         restart: RestartPolicy,
         limits: Limits,
     },
-    /// Records the name of a cluster network before a container is attached to it, since the network may be
-    /// removed before its name is needed.
+    /// Records the name of a cluster network before a container is attached to it. Error messages can then name the network even
+    /// after it is removed.
     NoteNetwork {
         network: NetworkId,
         name: Name,
     },
-    /// Records a new network namespace at the path of an adopted container that has ended.
+    /// Records that the namespace path of an exited, adopted container refers to a new network namespace.
     NoteNamespace {
         container: ContainerId,
         namespace: NetnsIdentity,
@@ -122,24 +123,24 @@ pub enum Command {
         container: ContainerId,
         ports: Vec<PublishedPort>,
     },
-    /// Replaces the ports that a container asks for, and those that it has while it runs.
+    /// Replaces a container's port requests and, if it is running, its published ports.
     ChangePorts {
         container: ContainerId,
         requests: Vec<PortRequest>,
         ports: Vec<PublishedPort>,
     },
-    /// Replaces the limit on the traffic of a container in each of its networks.
+    /// Replaces the container's rate limit in each of its networks.
     LimitTraffic {
         container: ContainerId,
         rate: Rate,
     },
-    /// Replaces the impairments of what a container sends into a network.
+    /// Replaces the impairment of the traffic that a container sends into a network.
     Impair {
         container: ContainerId,
         network: NetworkId,
         impairment: Option<Impairment>,
     },
-    /// Has the link between a container and a network fail, or work again.
+    /// Takes the link between a container and a network down or up.
     SetLink {
         container: ContainerId,
         network: NetworkId,
@@ -162,24 +163,24 @@ impl From<DockerChange> for Command {
 /// Reason why a container's process is started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Start {
-    /// A user requested it; the restart count is reset to zero.
+    /// A user requested the start. The restart count is reset to zero.
     #[default]
     Asked,
-    /// The restart policy requires it.
+    /// The restart policy triggered the start.
     Again,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Driver {
-    /// Switch on this host.
+    /// Network that is local to this host.
     Bridge,
-    /// Loopback only; Docker calls this driver `null`.
+    /// Network with only a loopback interface. Docker calls this driver `null`.
     #[serde(rename = "null")]
     None,
     /// The host's own network namespace.
     Host,
-    /// Switch that spans all nodes of a cluster, over VXLAN.
+    /// Network that spans all nodes of a cluster over VXLAN.
     Overlay,
 }
 
@@ -194,28 +195,28 @@ pub struct CreateNetwork {
     pub ipv6: bool,
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
-    /// Prefixes that the proposer's host already routes to; they are never allocated, and refused if
-    /// requested.
+    /// Prefixes that the proposing host already has routes to. Subnets that overlap with them are never allocated, and are
+    /// rejected if requested.
     pub occupied: Vec<IpNet>,
     /// Whether this is one of the three default networks, which cannot be removed.
     pub builtin: bool,
     pub kind: NetworkKind,
 }
 
-/// Kind of a network of the switch, which says whether its endpoints get addresses, and how it forwards.
+/// Kind of network, which determines whether endpoints get IP addresses and how frames are forwarded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum NetworkKind {
-    /// Endpoints get addresses of its subnets, and there is a gateway.
+    /// Network with a gateway, whose endpoints get IP addresses from its subnets.
     #[default]
     Addressed,
-    /// There is neither: a plain bridge.
+    /// Layer 2 network without IP addresses or a gateway.
     Unaddressed,
-    /// There is neither, and whatever enters one of the two ends leaves the other.
+    /// Point-to-point network without IP addresses or a gateway. Every frame from one end is delivered to the other end.
     Wire,
 }
 
 impl NetworkKind {
-    /// Whether endpoints have IP addresses, and the network subnets.
+    /// Whether networks of this kind have subnets and assign IP addresses to their endpoints.
     pub const fn has_addresses(self) -> bool {
         matches!(self, NetworkKind::Addressed)
     }
@@ -243,17 +244,17 @@ pub struct CreateContainer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "few exist at a time, and none is copied often")]
 pub enum ContainerKind {
-    /// Created and supervised by the lab runner.
+    /// Container that vswitch itself runs and supervises.
     Lab(LabSpec),
     /// Network namespace created by another program.
     Adopted(AdoptSpec),
-    /// Endpoint held for an orchestrator, with the orchestrator's id of the endpoint. A container with
-    /// several endpoints has several of these.
+    /// Endpoint that a container runtime owns, stored under the runtime's endpoint ID. A container with several endpoints has one
+    /// such entry for each.
     Owned(Owner),
 }
 
 impl ContainerKind {
-    /// Name of the kind, and of the program that runs the container: `lab`, `adopted`, `host`, `docker`, `podman` or `cni`.
+    /// Returns the name of the kind: `lab`, `adopted`, `host`, `docker`, `podman` or `cni`.
     pub fn name(&self) -> &'static str {
         match self {
             ContainerKind::Lab(_) => "lab",
@@ -264,12 +265,12 @@ impl ContainerKind {
         }
     }
 
-    /// Whether this is the host itself, which is a member of networks like a container.
+    /// Whether this is the host itself, which can be connected to networks like a container.
     pub fn is_host(&self) -> bool {
         matches!(self, ContainerKind::Adopted(AdoptSpec { source: NetnsSource::Path(path), .. }) if path == HOST_NAMESPACE)
     }
 
-    /// Runtime of an adopted container, if a plugin of it asked for the adoption.
+    /// Returns the container runtime whose plugin adopted this container, if any.
     pub const fn runtime(&self) -> Option<Runtime> {
         match self {
             ContainerKind::Adopted(spec) => spec.runtime,
@@ -277,8 +278,8 @@ impl ContainerKind {
         }
     }
 
-    /// Whether no other container of this kind or of a similar one may have the same name. Other programs choose the names of
-    /// their containers themselves.
+    /// Whether containers of this kind must have unique names. Containers of other runtimes need not, because those runtimes
+    /// choose the names.
     pub const fn has_unique_name(&self) -> bool {
         !matches!(self, ContainerKind::Owned(_)) && self.runtime().is_none()
     }
@@ -291,18 +292,18 @@ pub struct LabSpec {
     pub hostname: Option<String>,
     pub tty: bool,
     pub open_stdin: bool,
-    /// Whether the container is removed as soon as it ends.
+    /// Whether the container is removed as soon as it exits.
     pub auto_remove: bool,
     pub rootfs: Option<String>,
     pub workdir: Option<String>,
     pub labels: BTreeMap<String, String>,
     pub settings: Settings,
-    /// Another lab container whose network namespace, host name and name resolution files are shared.
+    /// Another lab container whose network namespace, hostname and DNS configuration files this container shares.
     pub network_of: Option<ContainerId>,
 }
 
 impl LabSpec {
-    /// Words of the command line: the entrypoint, then the command.
+    /// Returns the full command line: the entrypoint followed by the command.
     pub fn words(&self) -> impl Iterator<Item = &String> {
         self.settings.entrypoint.iter().chain(&self.command)
     }
@@ -311,22 +312,22 @@ impl LabSpec {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdoptSpec {
     pub source: NetnsSource,
-    /// Namespace that was found there.
+    /// Identity of the namespace that `source` referred to at adoption.
     pub namespace: NetnsIdentity,
     pub labels: BTreeMap<String, String>,
-    /// Runtime whose plugin asked for the adoption. Such a container is removed as soon as its namespace is gone.
+    /// Container runtime whose plugin requested the adoption. If set, the container is removed as soon as its namespace no longer
+    /// exists.
     pub runtime: Option<Runtime>,
     /// Ports to publish.
     pub publish: Vec<PortRequest>,
 }
 
-/// Path of vswitchd's own network namespace, that of the host. It stands for the host wherever a container is named.
+/// Path of the host's network namespace, in which vswitchd runs. As a container reference, it means the host itself.
 pub const HOST_NAMESPACE: &str = "/proc/self/ns/net";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum NetnsSource {
-    /// Process id with its start time (field 22 of /proc/PID/stat, clock ticks since boot), which detects a
-    /// reused process id.
+    /// PID and start time of a process. The start time (field 22 of /proc/PID/stat, in clock ticks since boot) detects PID reuse.
     Pid {
         pid: u32,
         start_ticks: u64,
@@ -334,15 +335,15 @@ pub enum NetnsSource {
     Path(String),
 }
 
-/// Identity of a network namespace while the host is running; a path or a process can later refer to another
-/// namespace.
+/// Identity of a network namespace, valid until the host reboots. A path or PID is not enough, because it can later refer to a
+/// different namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetnsIdentity {
-    /// Boot id of the host (/proc/sys/kernel/random/boot_id); the other numbers are valid only within one
+    /// Boot ID of the host (/proc/sys/kernel/random/boot_id); the other numbers are valid only within one
     /// boot.
     pub boot_id: u128,
-    /// Device of the namespace's file. The kernel can reuse device and inode as soon as the namespace is
-    /// gone.
+    /// Device number of the namespace file. The kernel can reuse the device and inode numbers as soon as the namespace is
+    /// destroyed.
     pub device: u64,
     pub inode: u64,
     /// Unique number that the kernel assigns (SO_NETNS_COOKIE); absent before Linux 5.14.
@@ -360,22 +361,22 @@ pub struct Attachment {
     pub aliases: Vec<Name>,
     /// Name of the interface; `ethN` with the first free number if absent.
     pub interface: Option<InterfaceName>,
-    /// Limit on traffic to the container.
+    /// Rate limit for traffic to the container.
     pub ingress: Option<Rate>,
-    /// Limit on traffic from the container.
+    /// Rate limit for traffic from the container.
     pub egress: Option<Rate>,
-    /// Whether the container only has the addresses, for an interface that another program makes.
+    /// Whether vswitch only allocates the addresses and another program creates the interface.
     pub is_bare: bool,
-    /// Name that the program which asked for the connection has for the network; may be empty.
+    /// Name that the requesting program uses for the network. May be empty.
     pub origin: String,
-    /// Impairments of what the container sends there.
+    /// Impairment of the traffic that the container sends into the network.
     pub impairment: Option<Impairment>,
-    /// Whether the link has failed: the interface has no carrier, and no frame passes.
+    /// Whether the link was taken down. The interface then has no carrier and passes no frames.
     pub is_down: bool,
 }
 
 impl Attachment {
-    /// Connection without any wishes.
+    /// Creates an attachment to `network` with default settings.
     pub const fn to(network: NetworkId, scope: Scope) -> Attachment {
         Attachment {
             network,
@@ -394,7 +395,7 @@ impl Attachment {
         }
     }
 
-    /// The part that other nodes need to know.
+    /// Returns a copy with only the fields that other nodes need.
     #[must_use]
     pub fn shared(self) -> Attachment {
         let Attachment { network, scope, ipv4, ipv6, mac, aliases, .. } = self;
@@ -402,27 +403,27 @@ impl Attachment {
     }
 }
 
-/// Owner of a network's state.
+/// Scope of a network, which determines where its state is kept.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Scope {
-    /// This node, which allocates addresses when the endpoint is created.
+    /// The network belongs to this node, which allocates addresses when an endpoint is created.
     #[default]
     Local,
-    /// The cluster, which leases addresses before the endpoint is created.
+    /// The network belongs to the cluster, which leases addresses before an endpoint is created.
     Cluster,
 }
 
 /// Endpoint to be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewEndpoint {
-    /// Id of the endpoint; the same as that of its lease, if there is one.
+    /// ID of the endpoint. If the endpoint has a lease, the lease has the same ID.
     pub id: EndpointId,
     /// Leased addresses in a cluster network; `None` in other networks.
     pub lease: Option<Addresses>,
 }
 
 impl From<EndpointId> for NewEndpoint {
-    /// Endpoint in a network of this node.
+    /// Creates an endpoint for a local network, which needs no lease.
     fn from(id: EndpointId) -> NewEndpoint {
         NewEndpoint { id, lease: None }
     }
@@ -437,7 +438,7 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// IP addresses, IPv4 first.
+    /// Returns the IP addresses, IPv4 first.
     pub fn ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.ipv4.map(IpAddr::V4).into_iter().chain(self.ipv6.map(IpAddr::V6))
     }

@@ -1,4 +1,4 @@
-//! Checked newtypes for everything that has an identity.
+//! Validated newtypes for identifiers, names and MAC addresses.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -9,7 +9,7 @@ use core::str::FromStr;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Error of parsing an identifier.
+/// Reason why an identifier cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseIdError {
     #[error("a MAC address must be six hexadecimal bytes separated by colons, for example 02:42:ac:11:00:02")]
@@ -21,13 +21,13 @@ pub enum ParseIdError {
     #[error("a cluster id must be 32 hexadecimal digits")]
     Cluster,
     #[error(
-        "a name starts with a letter or digit, goes on with letters, digits, '_', '.' or '-', and has at most 63 characters"
+        "a name must start with a letter or digit, contain only letters, digits, '_', '.' and '-', and have at most 63 characters"
     )]
     Name,
     #[error("a VNI must be between 1 and 16777215")]
     Vni,
     #[error(
-        "the name of an interface has 1 to 15 printable characters without '/', ':' and '%', and is not '.' or '..'"
+        "an interface name must have 1 to 15 printable characters other than '/', ':' and '%', and must not be '.' or '..'"
     )]
     Interface,
 }
@@ -40,13 +40,13 @@ impl MacAddr {
     pub const BROADCAST: MacAddr = MacAddr([0xff; 6]);
     pub const ZERO: MacAddr = MacAddr([0; 6]);
 
-    /// Address of an endpoint in Docker's scheme: `02:42` and the four bytes of its IPv4 address.
+    /// Derives a MAC address as Docker does: `02:42` followed by the four bytes of the IPv4 address.
     pub const fn from_ipv4(ip: Ipv4Addr) -> MacAddr {
         let [a, b, c, d] = ip.octets();
         MacAddr([0x02, 0x42, a, b, c, d])
     }
 
-    /// Address of an endpoint without IPv4: `02:42` and the last four bytes of its IPv6 address.
+    /// Derives a MAC address for an endpoint without IPv4: `02:42` followed by the last four bytes of the IPv6 address.
     pub const fn from_ipv6(ip: Ipv6Addr) -> MacAddr {
         let o = ip.octets();
         MacAddr([0x02, 0x42, o[12], o[13], o[14], o[15]])
@@ -79,7 +79,7 @@ impl fmt::Debug for MacAddr {
 impl FromStr for MacAddr {
     type Err = ParseIdError;
 
-    /// Parses six pairs of digits, with colons or hyphens between them, or three groups of four, with dots.
+    /// Parses six pairs of hexadecimal digits separated by colons or hyphens, or three groups of four separated by dots.
     fn from_str(s: &str) -> Result<MacAddr, ParseIdError> {
         if let Some(mac) = three_groups(s) {
             return Ok(mac);
@@ -148,8 +148,7 @@ impl fmt::Display for Vni {
     }
 }
 
-/// Port of this node's switch. Ids are never reused while the state exists, so that a late frame cannot reach
-/// another port.
+/// ID of a port on this node's switch. IDs are never reused, so a delayed frame cannot reach the wrong port.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct PortId(pub u32);
 
@@ -159,7 +158,7 @@ impl fmt::Display for PortId {
     }
 }
 
-/// Host that runs vswitchd; a stand-alone daemon is node 1.
+/// ID of a host that runs vswitchd. A standalone daemon is node 1.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
@@ -226,7 +225,7 @@ macro_rules! hex_id {
         }
 
         impl $name {
-            /// First 12 hexadecimal digits, as shown in tables.
+            /// Returns the first 12 hexadecimal digits, as shown in tables.
             pub fn short(&self) -> String {
                 alloc::format!("{self:?}")
             }
@@ -236,20 +235,20 @@ macro_rules! hex_id {
     };
 }
 
-hex_id!(/// Id of a network, drawn by the proposer; 64 hexadecimal digits as text.
+hex_id!(/// Random ID of a network, written as 64 hexadecimal digits.
     NetworkId, 32, ParseIdError::Id);
-hex_id!(/// Id of a container or an adopted namespace.
+hex_id!(/// ID of a container or an adopted namespace.
     ContainerId, 32, ParseIdError::Id);
-hex_id!(/// Id of the attachment of one container to one network.
+hex_id!(/// ID of an endpoint, which connects one container to one network.
     EndpointId, 32, ParseIdError::Id);
-hex_id!(/// Id of a request, which ensures that a retried command is applied only once.
+hex_id!(/// ID of a request, which ensures that a retried command is applied only once.
     RequestId, 16, ParseIdError::Request);
-hex_id!(/// Id of a cluster, drawn when it is created.
+hex_id!(/// Random ID of a cluster, generated when the cluster is created.
     ClusterId, 16, ParseIdError::Cluster);
 
 serde_as_text!(MacAddr, [u8; 6]);
 
-/// Name of a network, a container or an alias: Docker's character set, with at most 63 bytes as in a DNS
+/// Name of a network, container or alias. It uses the same characters as Docker's names, and has at most 63 bytes like a DNS
 /// label.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize)]
 #[serde(transparent)]
@@ -289,14 +288,14 @@ impl core::borrow::Borrow<str> for Name {
     }
 }
 
-/// Name of a network interface by the kernel's rule (`dev_valid_name` in net/core/dev.c), in ASCII and without `%`, with
-/// which the kernel would take it for a pattern.
+/// Name of a network interface. It must be valid for the kernel (`dev_valid_name` in net/core/dev.c) and be ASCII. It must not
+/// contain `%`, because the kernel would treat the name as a pattern.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize)]
 #[serde(transparent)]
 pub struct InterfaceName(String);
 
 impl InterfaceName {
-    /// Length that the kernel keeps for a name and the zero byte after it (IFNAMSIZ).
+    /// Size of the kernel's buffer for an interface name, including the terminating zero byte (IFNAMSIZ).
     const BYTES: usize = 16;
 
     pub fn as_str(&self) -> &str {

@@ -8,12 +8,12 @@
 //! 1. [`id`]: checked newtypes; no other crate uses raw integers or strings for identifiers.
 //! 2. [`wire`]: views over the bytes of the protocol headers that vswitch handles.
 //! 3. [`command`]: entries of the replicated log.
-//! 4. [`stored`]: versions of the data in logs and between nodes.
+//! 4. [`stored`]: protocol levels, which version the data stored in logs and sent between nodes.
 //! 5. [`peer`]: messages between the nodes of a replicated group, and the entries of its log.
-//! 6. [`docker`]: calls of a Docker engine to its network and address plugin.
-//! 7. [`address`]: addresses of nodes, as users write them.
+//! 6. [`docker`]: calls from Docker Engine to its network and IPAM plugin.
+//! 7. [`address`]: parsing of the addresses that users enter.
 //! 8. [`security`]: port security of a network.
-//! 9. [`text`]: bytes as text, and text files as people save them.
+//! 9. [`text`]: encoding of arbitrary bytes as strings, and decoding of text files.
 //! 10. [`api`]: requests and responses of the daemon's HTTP API, and the framing of attached streams.
 #![no_std]
 #![forbid(unsafe_code)]

@@ -18,13 +18,14 @@ use crate::id::NodeId;
 pub const VERSION: u8 = 1;
 /// Maximum size of an encoded message in bytes; snapshots are the largest messages.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of a command in the log in bytes: twice that of an API request.
+/// Maximum size of a command in the log in bytes, which is twice the limit for an API request.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of voting members of a group.
 pub const VOTERS_MAX: usize = 7;
 /// Maximum number of members of a group.
 pub const MEMBERS_MAX: usize = 1024;
-/// Maximum size of a read context in bytes: node, start of the node, and number.
+/// Maximum size of a read context in bytes. A context consists of the node ID, a seed unique to the node's run and
+/// a sequence number.
 pub const CONTEXT_BYTES_MAX: usize = 24;
 
 /// Message from one node to another.
@@ -39,7 +40,7 @@ pub struct Message {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// Entries that follow the one at `index`, whose term is `log_term`.
+    /// Request to append entries after the entry at `index`, whose term is `log_term`.
     Append {
         index: u64,
         log_term: u64,
@@ -51,7 +52,7 @@ pub enum Body {
         commit: u64,
         rejected: Option<AppendRejected>,
     },
-    /// Request for a vote; `index` and `log_term` are those of the candidate's last entry.
+    /// Request for a vote. `index` and `log_term` describe the candidate's last log entry.
     Vote {
         pre: bool,
         index: u64,
@@ -60,7 +61,7 @@ pub enum Body {
         commit_term: u64,
         transfer: bool,
     },
-    /// Response to a vote request. A refusal contains the committed index and term; otherwise both are 0.
+    /// Response to a vote request. A rejection contains the voter's commit index and term; otherwise both fields are 0.
     VoteAnswer {
         pre: bool,
         rejected: bool,
@@ -95,7 +96,7 @@ pub enum Body {
 pub struct AppendRejected {
     pub hint: u64,
     pub log_term: u64,
-    /// Lowest index of a snapshot that the follower requests instead; 0 if it requests none.
+    /// Minimum index of a snapshot that the follower requests instead of entries, or 0 if it requests no snapshot.
     pub request_snapshot: u64,
 }
 
@@ -109,16 +110,16 @@ pub struct Entry {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
-    /// First entry of a new leader.
+    /// Empty entry that a new leader appends first.
     Empty,
     /// Command for the group's state machine, in the state machine's encoding.
     Command(#[serde(with = "serde_bytes")] Vec<u8>),
     Membership(MembershipChange),
 }
 
-/// Set of changes that are applied together.
+/// Set of membership changes that are applied together.
 ///
-/// Several changes go through a joint configuration, which an empty set of changes ends.
+/// Several changes at once enter a joint configuration (joint consensus). An empty set leaves the joint configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipChange(pub Vec<MemberChange>);
 
@@ -133,19 +134,19 @@ pub enum MemberChange {
     Remove(NodeId),
 }
 
-/// Members of the group. Ids are in ascending order, and no node is in two lists, except that `outgoing` of a
-/// joint configuration contains its former voters.
+/// Members of the Raft group. Each list is sorted by ID. No node is in two lists, except that `outgoing` holds all previous
+/// voters during a joint configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
-    /// Voters of the former configuration; empty if the configuration is not joint.
+    /// Voters of the previous configuration. Empty unless the configuration is joint.
     pub outgoing: Vec<NodeId>,
     /// Members of `outgoing` that will become learners.
     pub learners_next: Vec<NodeId>,
 }
 
-/// Result of applying the log up to `index`.
+/// State that results from applying the log up to `index`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     pub index: u64,
@@ -163,7 +164,7 @@ pub enum DecodeError {
         "the message has version {0}, but this vswitchd uses version {VERSION}: run the same version on both nodes"
     )]
     Version(u8),
-    #[error("the message is damaged or cut short")]
+    #[error("the message is corrupt or truncated")]
     Malformed,
     #[error("the message exceeds a protocol limit")]
     TooLarge,
@@ -217,7 +218,7 @@ impl Payload {
 }
 
 impl Members {
-    /// Voters of the current and, if joint, of the former configuration.
+    /// Returns the current voters and, in a joint configuration, also the previous voters.
     pub fn all_voters(&self) -> impl Iterator<Item = NodeId> + use<'_> {
         let former = self.outgoing.iter().filter(|id| !self.voters.contains(id));
         self.voters.iter().chain(former).copied()
@@ -231,7 +232,8 @@ impl Members {
         !self.outgoing.is_empty()
     }
 
-    /// Whether `is_in` holds for a majority of the voters, in both configurations if there are two.
+    /// Whether `is_in` is true for a majority of the voters. A joint configuration needs a majority of both the old and the new
+    /// voters.
     pub fn is_quorum(&self, is_in: impl Fn(NodeId) -> bool) -> bool {
         let majority = |voters: &[NodeId]| {
             voters.is_empty() || voters.iter().filter(|id| is_in(**id)).count() > voters.len() / 2
@@ -246,7 +248,7 @@ impl Members {
             && self.learners_next.len() <= VOTERS_MAX
     }
 
-    /// Whether this is a valid configuration: at least one voter, ids in ascending order and not 0, and no
+    /// Whether this is a valid configuration: at least one voter, IDs in ascending order and not 0, and no
     /// node with two roles.
     pub fn is_sound(&self) -> bool {
         let ascends = |ids: &[NodeId]| {

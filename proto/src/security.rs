@@ -1,4 +1,4 @@
-//! Port security of a network: which addresses and which servers its containers may use.
+//! Port security settings, which control the addresses that a network's containers may use and the servers that they may run.
 
 use core::fmt;
 use core::str::FromStr;
@@ -45,12 +45,13 @@ impl FromStr for PortSecurity {
     }
 }
 
-/// Servers that configure the other hosts of a network, and that its containers may run; none by default.
+/// Network configuration servers (DHCP servers and IPv6 routers) that containers are allowed to run. By default, none are
+/// allowed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Servers {
-    /// DHCPv4 and DHCPv6 servers.
+    /// Whether containers may run DHCPv4 and DHCPv6 servers.
     pub dhcp: bool,
-    /// IPv6 routers: router advertisements and redirects.
+    /// Whether containers may act as IPv6 routers by sending router advertisements and redirects.
     pub router: bool,
 }
 

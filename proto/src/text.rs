@@ -1,20 +1,21 @@
-//! Text and the bytes that it stands for: files that people save, and arguments, variables and paths, which are any bytes.
+//! Text handling: decoding of text files, and encoding of arbitrary bytes (arguments, environment variables and paths) as
+//! strings.
 //!
-//! # Bytes in texts
-//! Requests and stored types hold arguments and paths as text. A byte that is not UTF-8 is in it as a character of the private
-//! use area: byte 0xE9 as U+EFE9. [`from_bytes`] writes such a text, [`to_bytes`] reads it, [`shown`] is for people. All other
-//! text stands for itself.
+//! # Bytes in strings
+//! Requests and stored types hold arguments and paths as strings. A byte that is not valid UTF-8 is mapped to a character in the
+//! Unicode private use area; for example, 0xE9 becomes U+EFE9. [`from_bytes`] encodes such a string, [`to_bytes`] decodes it, and
+//! [`shown`] converts it for display. All other characters are unchanged.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Longest word for which [`nearest`] looks, characters.
+/// Maximum length in characters of a word for which [`nearest`] suggests a correction.
 const MISSPELT_CHARS_MAX: usize = 64;
 
-/// Character of byte 0, from which those of the bytes 0x80 to 0xFF are counted.
+/// Base code point for escaped bytes. A byte from 0x80 to 0xFF is encoded as this value plus the byte.
 const BYTE_ZERO: u32 = 0xef00;
 
-/// Text that stands for these bytes.
+/// Encodes arbitrary bytes as a string, escaping bytes that are not valid UTF-8.
 pub fn from_bytes(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     let raw = |text: &mut String, bytes: &[u8]| {
@@ -23,7 +24,7 @@ pub fn from_bytes(bytes: &[u8]) -> String {
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match byte_of(c) {
-                // The character itself, which would be taken for a byte.
+                // This character is in the escape range, so escape its own UTF-8 bytes to keep decoding unambiguous.
                 Some(_) => raw(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes()),
                 None => text.push(c),
             }
@@ -33,7 +34,7 @@ pub fn from_bytes(bytes: &[u8]) -> String {
     text
 }
 
-/// Bytes that a text stands for.
+/// Decodes a string created by `from_bytes` back to the original bytes.
 pub fn to_bytes(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     for c in text.chars() {
@@ -45,17 +46,17 @@ pub fn to_bytes(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// A text for people, who see U+FFFD for each byte that is not UTF-8.
+/// Converts an encoded string for display, replacing bytes that are not valid UTF-8 with U+FFFD.
 pub fn shown(text: &str) -> String {
     String::from_utf8_lossy(&to_bytes(text)).into_owned()
 }
 
-/// Byte that a character stands for, if it does not stand for itself.
+/// Returns the byte that `c` encodes, or `None` if `c` is an ordinary character.
 fn byte_of(c: char) -> Option<u8> {
     u32::from(c).checked_sub(BYTE_ZERO).and_then(|byte| u8::try_from(byte).ok()).filter(|byte| *byte >= 0x80)
 }
 
-/// Key for natural order, in which `net-2` comes before `net-10`: runs of digits are compared as numbers.
+/// Returns a key for natural sort order, which compares runs of digits as numbers, so that `net-2` comes before `net-10`.
 pub fn natural_key(text: &str) -> (Vec<u8>, String) {
     let mut key = Vec::with_capacity(text.len());
     for run in text.as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit()) {
@@ -71,8 +72,8 @@ pub fn natural_key(text: &str) -> (Vec<u8>, String) {
     (key, text.into())
 }
 
-/// Finds the candidate that a misspelt word probably stands for: the nearest one, if at most one in three letters of the longer word
-/// is wrong. Two swapped neighbours count as one wrong letter, and another case as none.
+/// Returns the candidate that is closest to a misspelled word, provided that at most a third of the longer word's letters differ.
+/// Swapping two adjacent letters counts as one difference. Case is ignored.
 pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word: Vec<char> = word.chars().take(MISSPELT_CHARS_MAX + 1).collect();
     if word.len() > MISSPELT_CHARS_MAX {
@@ -81,7 +82,7 @@ pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) ->
     let rated = candidates.into_iter().filter_map(|candidate| {
         let letters: Vec<char> = candidate.chars().take(MISSPELT_CHARS_MAX + 1).collect();
         let wrong_max = word.len().max(letters.len()) / 3;
-        // The difference in length is the least number of wrong letters.
+        // The edit distance is at least the difference in length.
         let may_be_near = letters.len().abs_diff(word.len()) <= wrong_max;
         let wrong = may_be_near.then(|| wrong_letters(&word, &letters))?;
         (wrong <= wrong_max).then_some((wrong, candidate))
@@ -89,10 +90,11 @@ pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) ->
     rated.min_by_key(|(wrong, _)| *wrong).map(|(_, candidate)| candidate)
 }
 
-/// Distance by optimal string alignment: the least number of letters to add, remove, replace, or swap with a neighbour.
+/// Returns the optimal string alignment distance: the minimum number of insertions, deletions, substitutions and swaps of
+/// adjacent letters.
 fn wrong_letters(typed: &[char], meant: &[char]) -> usize {
     let is_same = |t: usize, m: usize| typed[t].eq_ignore_ascii_case(&meant[m]);
-    // Rows of the table for one and two letters fewer of what was typed.
+    // The previous two rows of the distance table.
     let (mut last, mut before): (Vec<usize>, Vec<usize>) = ((0..=meant.len()).collect(), Vec::new());
     for t in 0..typed.len() {
         let mut row = Vec::with_capacity(last.len());
@@ -114,15 +116,15 @@ fn wrong_letters(typed: &[char], meant: &[char]) -> usize {
 pub enum NotText {
     #[error("line {0} is not UTF-8; save the file as UTF-8")]
     NotUtf8(usize),
-    #[error("the file is UTF-16 with an error; save it as UTF-8")]
+    #[error("the file contains invalid UTF-16; save it as UTF-8")]
     BadUtf16,
 }
 
-/// Text of a file that a person has saved: UTF-8, with or without a byte-order mark, or UTF-16 with one, as Windows PowerShell
-/// and Notepad write it.
+/// Decodes a text file. Accepts UTF-8 with or without a byte-order mark, and UTF-16 with a byte-order mark, which Windows
+/// PowerShell and Notepad write.
 ///
 /// # Errors
-/// When it is neither.
+/// Fails if the file is not valid in either encoding.
 pub fn decode(file: &[u8]) -> Result<String, NotText> {
     match file {
         [0xef, 0xbb, 0xbf, utf8 @ ..] => decode_utf8(utf8),

@@ -258,10 +258,10 @@ fn errors_name_what_is_wrong() {
     let set = |options: &[&str], code, parts: &[&str]| {
         assert_says(&lab.fails(&[&["impair", "set", "c:eth0"], options].concat(), code), parts);
     };
-    set(&[], 2, &["nothing is impaired"]);
-    set(&["--delay=70s"], 2, &["invalid delay 70s", "up to 60s"]);
+    set(&[], 2, &["no impairment specified"]);
+    set(&["--delay=70s"], 2, &["invalid delay 70s", "the maximum is 60s"]);
     set(&["--delay=50"], 2, &["'50'", "--delay", "such as 50ms"]);
-    set(&["--delay=5ms", "--jitter=6ms"], 2, &["invalid jitter 6ms", "up to 5ms"]);
+    set(&["--delay=5ms", "--jitter=6ms"], 2, &["invalid jitter 6ms", "the maximum is 5ms"]);
     set(&["--loss=101%"], 2, &["'101%'", "from 0% to 100%"]);
     set(&["--rate=100"], 2, &["'100'", "less than 1kbit"]);
     set(&["--loss=1%", "--seed=0"], 2, &["--seed", "1.."]);
@@ -273,7 +273,7 @@ fn errors_name_what_is_wrong() {
     assert_says(&lab.fails(&["link", "down", "x:eth0"], 3), &["x"]);
     assert_says(&lab.fails(&["impair", "rm", "c:eth0"], 3), &["c:eth0 is not impaired"]);
     lab.run_idle("h", &["--net=host"]);
-    assert_says(&lab.fails(&["link", "down", "h:host"], 4), &["vswitch has not made the interface"]);
+    assert_says(&lab.fails(&["link", "down", "h:host"], 4), &["vswitch did not create the interface"]);
 }
 
 #[test]

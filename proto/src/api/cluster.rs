@@ -22,7 +22,7 @@
 //! | `POST /v1/cluster/snapshot/inspect` | the bytes of a snapshot | [`SnapshotSummary`] |
 //! | `POST /v1/cluster/snapshot/restore` | the bytes of a snapshot | [`ClusterFounded`] |
 //!
-//! `{ref}` is the name or the id of a node.
+//! `{ref}` is the name or the ID of a node.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -47,11 +47,11 @@ pub struct ClusterFounded {
     pub node: NodeId,
     /// Address at which other nodes reach this one.
     pub address: SocketAddr,
-    /// Token with which further nodes join as voters.
+    /// Join token that adds other nodes as voters.
     pub token: JoinToken,
 }
 
-/// Text of a join token; debug output hides it.
+/// Token that authorizes a node to join the cluster. It is hidden in debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct JoinToken(pub String);
@@ -65,10 +65,11 @@ impl fmt::Debug for JoinToken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterJoin {
-    /// Nodes of the cluster, tried in this order.
+    /// Addresses of existing cluster nodes, tried in this order.
     pub addresses: Vec<SocketAddr>,
     pub token: JoinToken,
-    /// Confirms that this node's overlay networks are discarded, if it is already in a cluster with only itself.
+    /// Confirms that this node's overlay networks may be discarded. Required if this node is the only member of another cluster
+    /// and has overlay networks.
     #[serde(default)]
     pub discard: bool,
 }
@@ -77,9 +78,9 @@ pub struct ClusterJoin {
 pub struct ClusterJoined {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Role that the node will have.
+    /// Role that the node will have once it has caught up with the leader.
     pub role: Role,
-    /// Faults of this node in the cluster, one line each.
+    /// Warnings about problems that this node has as a cluster member, one line each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -93,7 +94,7 @@ pub struct NodeAddress {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransferLeader {
-    /// Name or id of the next leader; if absent, any other voter.
+    /// Name or ID of the new leader. If absent, any other voter is chosen.
     pub to: Option<String>,
 }
 
@@ -105,29 +106,29 @@ pub struct ClusterToken {
     pub address: SocketAddr,
 }
 
-/// Progress of the replacement of the cluster's certificate authority.
+/// Progress of the rotation of the cluster's certificate authority (CA).
 ///
-/// With `finish`, no replacement is started; instead, the former authority is no longer trusted, and nodes in
-/// `waiting` have to join again.
+/// A request with `finish` does not start a new rotation. It ends trust in the previous CA, and the nodes listed in `waiting`
+/// must then join the cluster again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityRotation {
-    /// Number of the authority; increases with every rotation.
+    /// Generation number of the CA, which increases with every rotation.
     pub generation: u64,
-    /// SHA-256 of the current authority's certificate, 64 hexadecimal digits. Join tokens contain it.
+    /// SHA-256 fingerprint of the current CA certificate, as 64 hexadecimal digits. Join tokens contain this fingerprint.
     pub authority: String,
-    /// Nodes that have no certificate of the current authority yet.
+    /// Nodes that do not yet have a certificate signed by the current CA.
     pub waiting: Vec<Name>,
-    /// Whether the former authority is still trusted: until no node is waiting, but for a week at most.
+    /// Whether the previous CA is still trusted. It is trusted until every node has a new certificate, for at most one week.
     pub former_is_trusted: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Membership {
-    /// Not in a cluster.
+    /// The node is not in a cluster.
     Alone,
     Member,
-    /// Removed by the cluster, or excluded when the cluster was recovered.
+    /// The node was removed from the cluster, or was excluded when the cluster was recovered.
     Fenced,
 }
 
@@ -135,7 +136,7 @@ pub enum Membership {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
     pub membership: Membership,
-    /// Reason why the node is fenced, or why there is no leader.
+    /// Reason why the node is fenced (removed from the cluster), or why there is no leader.
     pub reason: Option<String>,
     pub cluster: Option<ClusterId>,
     pub node: Option<NodeId>,
@@ -149,7 +150,7 @@ pub struct ClusterStatus {
     pub applied: u64,
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
-    /// Whether a majority has just confirmed this state; `None` if it was not asked.
+    /// Whether a majority of voters has just confirmed that this state is current. Null if no confirmation was requested.
     pub confirmed: Option<bool>,
     pub certificate_expires_at_ms: Option<u64>,
 }
@@ -158,9 +159,9 @@ pub struct ClusterStatus {
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
     Ready,
-    /// Not responding.
+    /// The node is not responding.
     Down,
-    /// Not known, because there is no leader.
+    /// The node's state is unknown because the cluster has no leader.
     Unknown,
 }
 
@@ -171,19 +172,20 @@ pub struct Node {
     pub address: SocketAddr,
     pub vtep: IpAddr,
     pub role: Role,
-    /// Role that the node will have once it has caught up and there is room.
+    /// Intended role. A learner is promoted once it has caught up with the leader and the cluster has fewer than the maximum
+    /// number of voters.
     pub wanted: Role,
     pub is_leader: bool,
-    /// Whether this is the node that responds.
+    /// Whether this is the node that handled the request.
     pub is_self: bool,
     pub state: NodeState,
-    /// Time since the leader last received a message from the node.
+    /// Milliseconds since the leader last received a message from the node.
     pub silent_ms: Option<u64>,
     /// Number of log entries by which the node is behind the leader.
     pub lag: Option<u64>,
     pub version: String,
     pub joined_at_ms: u64,
-    /// Number of its endpoints in overlay networks.
+    /// Number of endpoints that the node has in overlay networks.
     pub leases: u64,
     /// Problems that the node reports about itself; empty if it does not respond.
     #[serde(default)]
@@ -195,19 +197,19 @@ pub struct ClusterHealth {
     pub has_quorum: bool,
     pub voters: u64,
     pub reachable_voters: u64,
-    /// Number of further voters that may fail before changes are refused.
+    /// Number of additional voters that can fail before the cluster loses quorum and rejects changes.
     pub failure_tolerance: u64,
     pub nodes: Vec<Node>,
-    /// Median time to make a change durable on this node, over the latest changes.
+    /// Median time in microseconds that this node took to write recent changes to disk.
     pub sync_median_us: Option<u64>,
     pub sync_max_us: Option<u64>,
     pub certificate_expires_at_ms: Option<u64>,
-    /// Number of messages dropped since the daemon's start.
+    /// Number of cluster messages dropped since the daemon started.
     pub messages_dropped: u64,
     pub connections_refused: u64,
-    /// Errors, one line each: what is wrong and what to do. Empty if the cluster is healthy.
+    /// Errors, each a single line that states the problem and how to fix it. Empty if the cluster is healthy.
     pub problems: Vec<String>,
-    /// Limitations that are not errors, one line each.
+    /// Warnings about limitations that are not errors, one line each.
     #[serde(default)]
     pub warnings: Vec<String>,
 }
@@ -220,8 +222,9 @@ pub struct ClusterHash {
 }
 
 impl ClusterHash {
-    /// Advice where the states of nodes differ.
-    pub const UNEQUAL: &str = "the states are not equal; if this persists while nothing changes, save a snapshot of each node and report a bug";
+    /// Message shown when the nodes' states differ.
+    pub const UNEQUAL: &str = "the nodes' states are not equal; if this persists while the cluster is idle, \
+                               save a snapshot of each node and report a bug";
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,24 +250,24 @@ pub struct SnapshotSummary {
     pub leases: u64,
 }
 
-/// Progress of a cluster upgrade. A level identifies a version of all data that nodes write for each other.
+/// Progress of a cluster upgrade. A protocol level is a version of the cluster's disk and network formats.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterLevels {
-    /// Level at which the cluster currently writes.
+    /// Protocol level that the cluster currently uses.
     pub level: u8,
-    /// Latest level that every node can read, to which the cluster can be raised.
+    /// Highest protocol level that every node supports. The cluster can be upgraded to this level.
     pub possible: u8,
-    /// Latest level that any node can read.
+    /// Highest protocol level that at least one node supports.
     pub newest: u8,
     pub nodes: Vec<NodeLevels>,
 }
 
-/// Range of levels that a node can read.
+/// Range of protocol levels that a node supports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLevels {
     pub id: NodeId,
     pub name: Name,
-    /// Version of its vswitchd.
+    /// Version of vswitchd on the node.
     pub version: String,
     pub oldest: u8,
     pub newest: u8,

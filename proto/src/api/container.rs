@@ -1,5 +1,5 @@
-//! API types of containers, both those of the lab runner and adopted namespaces. Responses use the key names
-//! of `docker inspect`.
+//! API types for containers that vswitch runs and for adopted network namespaces. Responses use the same keys as `docker
+//! inspect`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -24,13 +24,13 @@ pub struct Run {
     pub tty: bool,
     pub open_stdin: bool,
     pub auto_remove: bool,
-    /// Root directory of the container, a path on the daemon's host.
+    /// Path on the daemon's host of the directory to use as the container's root file system.
     pub rootfs: Option<String>,
     pub workdir: Option<String>,
     pub labels: BTreeMap<String, String>,
     /// Networks to connect to; `bridge` if empty. The first one becomes eth0.
     pub networks: Vec<RunNetwork>,
-    /// Name or id of a container whose network is shared; `networks` must then be empty.
+    /// Name or ID of another container whose network namespace this container shares. If set, `networks` must be empty.
     pub network_container: Option<String>,
     pub settings: Settings,
     /// Whether to start the container after creating it.
@@ -44,7 +44,7 @@ fn yes() -> bool {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunNetwork {
-    /// Name, id or unique prefix of an id.
+    /// Name, ID or unique ID prefix of the network.
     pub network: String,
     #[serde(flatten)]
     pub endpoint: EndpointConfig,
@@ -54,8 +54,8 @@ pub struct RunNetwork {
 #[serde(deny_unknown_fields)]
 pub struct Adopt {
     pub name: Name,
-    /// Id of a process on the daemon's host whose network namespace is adopted; exactly one of `pid` and
-    /// `netns` is required.
+    /// PID of a process on the daemon's host whose network namespace is to be adopted. Exactly one of `pid` and `netns` is
+    /// required.
     pub pid: Option<u32>,
     /// Path of the network namespace to adopt, for example `/run/netns/NAME`.
     pub netns: Option<String>,
@@ -67,11 +67,11 @@ pub struct Adopt {
     /// Ports to publish.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub publish: Vec<PortRequest>,
-    /// Id of the new container; drawn by the daemon if absent.
+    /// ID of the new container. If absent, the daemon generates a random ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<ContainerId>,
-    /// Runtime that runs the container. Its name may then be that of another container, and it is removed as soon as its
-    /// namespace is gone.
+    /// Container runtime that runs the container. If set, the container's name need not be unique, and the container is removed
+    /// as soon as its network namespace no longer exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runtime: Option<Runtime>,
 }
@@ -88,23 +88,25 @@ pub struct Exec {
     #[serde(default)]
     pub stdin: bool,
     pub workdir: Option<String>,
-    /// User to run as; that of the container if absent.
+    /// User to run the command as. Defaults to the container's user.
     pub user: Option<String>,
 }
 
-/// Changes to a container; absent values remain unchanged, and a limit of 0 is removed.
+/// Changes to a container's settings. Absent fields remain unchanged. Setting a limit to 0 removes the limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Update {
     pub restart: Option<RestartPolicy>,
     pub limits: Limits,
-    /// Limit on the traffic in each direction and network.
+    /// Rate limit that applies separately to each direction in each of the container's networks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate: Option<Rate>,
 }
 
-/// Ports of a container to publish, or to close. To close one, either of its ends is enough: a port without `host_ports` is one of the
-/// container, or else of the host, and `container_port` 0 stands for any.
+/// Container ports to publish or unpublish.
+///
+/// To unpublish a port, specify the container port, the host port, or both. If `host_ports` is absent, `container_port` is
+/// matched against container ports and, if none matches, against host ports. A `container_port` of 0 matches any container port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PortChange {
@@ -116,17 +118,17 @@ pub struct PortChange {
 #[serde(rename_all = "PascalCase")]
 pub struct Top {
     pub titles: Vec<String>,
-    /// One row per process, with a value for each title.
+    /// One row per process, with one value for each column in `Titles`.
     pub processes: Vec<Vec<String>>,
 }
 
-/// Result of a container or of an exec.
+/// Exit status of a container or of a command run with `exec`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
     /// Exit code of the process; 128 + N after signal N, 127 if the command was not found, 126 if it is not
     /// executable.
     pub exit_code: i32,
-    /// Reason why the process did not start; empty if it did.
+    /// Reason why the process failed to start. Empty if the process started.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
 }
@@ -141,19 +143,19 @@ pub struct ContainerSummary {
     pub command: String,
     /// Time of creation (RFC 3339, UTC).
     pub created_at: String,
-    /// One of `created`, `running`, `restarting` and `exited`.
+    /// State of the container: `created`, `running`, `restarting` or `exited`.
     pub state: String,
-    /// Readable status, for example `Up 3 minutes` or `Exited (0) 2 seconds ago`.
+    /// Human-readable status, for example `Up 3 minutes` or `Exited (0) 2 seconds ago`.
     pub status: String,
-    /// One of `lab`, `adopted`, `docker`, `podman` and `cni`.
+    /// Kind of container: `lab` (run by vswitch), `adopted`, `docker`, `podman` or `cni`.
     pub kind: String,
-    /// Names of its networks, in the order of its interfaces.
+    /// Names of the container's networks, in interface order.
     pub networks: Vec<String>,
-    /// Published and exposed ports, while the container runs.
+    /// Published and exposed ports. Empty unless the container is running.
     #[serde(default)]
     pub ports: Vec<ListedPort>,
     pub labels: BTreeMap<String, String>,
-    /// Reasons for which the container waits; empty if there are none.
+    /// Reasons why operations on the container are still pending. Empty if none is pending.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub waits_for: String,
 }
@@ -168,13 +170,13 @@ pub struct Container {
     pub path: String,
     pub args: Vec<String>,
     pub state: ContainerState,
-    /// Root directory given with `--rootfs`, in place of Docker's image; empty if absent.
+    /// Root directory given with `--rootfs`, which takes the place of a Docker image. Empty if none was given.
     #[serde(default)]
     pub image: String,
     /// Operating system, always `linux`.
     #[serde(default)]
     pub platform: String,
-    /// Docker's storage driver; always empty, like the following labels of security modules.
+    /// Always empty, as are `MountLabel`, `ProcessLabel` and `AppArmorProfile`. In Docker, this is the storage driver.
     #[serde(default)]
     pub driver: String,
     #[serde(default)]
@@ -183,24 +185,25 @@ pub struct Container {
     pub process_label: String,
     #[serde(default)]
     pub app_armor_profile: String,
-    /// Always null, since commands of `exec` have no ids.
+    /// Always null, because commands run with `exec` have no IDs.
     #[serde(default, rename = "ExecIDs")]
     pub exec_ids: Option<Vec<String>>,
-    /// One of `lab`, `adopted`, `docker`, `podman` and `cni`.
+    /// Kind of container: `lab` (run by vswitch), `adopted`, `docker`, `podman` or `cni`.
     pub kind: String,
     pub hostname_path: String,
     pub hosts_path: String,
     pub resolv_conf_path: String,
     pub log_path: String,
     pub config: ContainerConfig,
-    /// Number of restarts by the restart policy since the container was last started by a user.
+    /// Number of times the restart policy has restarted the container since a user last started it.
     #[serde(default)]
     pub restart_count: u32,
     #[serde(default)]
     pub mounts: Vec<MountPoint>,
     pub host_config: HostConfig,
     pub network_settings: NetworkSettings,
-    /// Reasons for which the container waits. Each action is tried again until it succeeds or is no longer wanted.
+    /// Reasons why operations on the container are still pending. Each operation is retried until it succeeds or is no longer
+    /// needed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waits_for: Vec<String>,
 }
@@ -208,18 +211,17 @@ pub struct Container {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerState {
-    /// One of `created`, `running`, `restarting` and `exited`.
+    /// State of the container: `created`, `running`, `restarting` or `exited`.
     pub status: String,
     pub running: bool,
-    /// Whether the container has ended and its restart policy is about to start it again.
+    /// Whether the container has exited and its restart policy is about to start it again.
     pub restarting: bool,
-    /// Always false, like `oom_killed` and `dead`: containers cannot be paused, and kills by the kernel for
-    /// lack of memory are not detected.
+    /// Always false, as are `OOMKilled` and `Dead`. Containers cannot be paused, and out-of-memory kills are not detected.
     pub paused: bool,
     #[serde(rename = "OOMKilled")]
     pub oom_killed: bool,
     pub dead: bool,
-    /// Process id; 0 if the container is not running.
+    /// Process ID; 0 if the container is not running.
     pub pid: u32,
     pub exit_code: i32,
     pub error: String,
@@ -233,11 +235,11 @@ pub struct ContainerConfig {
     pub hostname: String,
     pub domainname: String,
     pub user: String,
-    /// Root directory given with `--rootfs`, in place of Docker's image; empty if absent.
+    /// Root directory given with `--rootfs`, which takes the place of a Docker image. Empty if none was given.
     pub image: String,
-    /// Ports that are exposed or published, as `80/tcp`; null if there are none.
+    /// Exposed and published ports, with keys such as `80/tcp`. Null if there are none.
     pub exposed_ports: Option<BTreeMap<String, Empty>>,
-    /// Always null, like `on_build`: there are no images.
+    /// Always null, as is `OnBuild`, because vswitch has no images.
     pub volumes: Option<BTreeMap<String, String>>,
     pub on_build: Option<Vec<String>>,
     pub attach_stdin: bool,
@@ -263,19 +265,20 @@ pub struct HostConfig {
     pub network_mode: String,
     pub auto_remove: bool,
     pub rootfs: String,
-    /// Path of the network namespace of an adopted container, or of its process.
+    /// For an adopted container, the path of its network namespace. If it was adopted by PID, this is the namespace of that
+    /// process.
     pub netns: String,
     #[serde(flatten, default)]
     pub settings: HostSettings,
 }
 
-/// Settings of [`HostConfig`] that the flags of `run` determine.
+/// Settings in `HostConfig` that come from the flags of `run`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HostSettings {
     /// Bind mounts as `HOST:CONTAINER` or `HOST:CONTAINER:ro`.
     pub binds: Vec<String>,
-    /// Mount options by directory.
+    /// Mount options of each tmpfs, keyed by mount point.
     pub tmpfs: BTreeMap<String, String>,
     pub restart_policy: RestartPolicyShown,
     pub cap_add: Vec<String>,
@@ -294,32 +297,32 @@ pub struct HostSettings {
     pub ulimits: Vec<UlimitShown>,
     /// Memory limit in bytes; 0 for no limit.
     pub memory: u64,
-    /// Limit of memory and swap together in bytes.
+    /// Combined memory and swap limit in bytes.
     pub memory_swap: u64,
     pub nano_cpus: u64,
     /// Maximum number of processes; null for no limit.
     pub pids_limit: Option<u32>,
     pub log_config: LogConfig,
-    /// Requested ports, by port of the container.
+    /// Requested port bindings, keyed by container port.
     pub port_bindings: BTreeMap<String, Vec<PortBinding>>,
     pub publish_all_ports: bool,
 }
 
-/// Storage of the container's output.
+/// Logging configuration for the container's output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct LogConfig {
-    /// Name of the log driver, `json-file`.
+    /// Name of the log driver, always `json-file`.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// Options: `max-size` in bytes (-1 for no limit) and `max-file`.
+    /// Log options: `max-size` in bytes (-1 for no limit) and `max-file`.
     pub config: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RestartPolicyShown {
-    /// One of `no`, `always`, `unless-stopped` and `on-failure`.
+    /// Name of the restart policy: `no`, `always`, `unless-stopped` or `on-failure`.
     pub name: String,
     pub maximum_retry_count: u32,
 }
@@ -335,7 +338,7 @@ pub struct UlimitShown {
 /// Bind mount or tmpfs of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountPoint {
-    /// Either `bind` or `tmpfs`.
+    /// Type of the mount: `bind` or `tmpfs`.
     #[serde(rename = "Type")]
     pub kind: String,
     #[serde(rename = "Source")]
@@ -353,10 +356,10 @@ pub struct MountPoint {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NetworkSettings {
-    /// Always empty: the container's interfaces are TAP devices, not ports of a kernel bridge.
+    /// Always empty, because containers are not attached to a Linux bridge.
     #[serde(default)]
     pub bridge: String,
-    /// Exposed and published ports, while the container runs.
+    /// Exposed and published ports. Empty unless the container is running.
     #[serde(default)]
     pub ports: PortMap,
     #[serde(default, rename = "SandboxID")]
@@ -364,8 +367,8 @@ pub struct NetworkSettings {
     /// Path of the network namespace, if the container is running.
     #[serde(default)]
     pub sandbox_key: String,
-    /// Id of the endpoint in the network `bridge`. The following fields describe this endpoint too, up to
-    /// `mac_address`.
+    /// ID of the container's endpoint in the default network `bridge`. The gateway, IP address and MAC address fields of this
+    /// object describe the same endpoint.
     #[serde(default, rename = "EndpointID")]
     pub endpoint_id: String,
     #[serde(default)]
@@ -382,7 +385,7 @@ pub struct NetworkSettings {
     pub ipv6_gateway: String,
     #[serde(default)]
     pub mac_address: String,
-    /// Endpoints by network name.
+    /// Endpoints of the container, keyed by network name.
     pub networks: BTreeMap<String, EndpointSettings>,
 }
 
@@ -400,13 +403,13 @@ pub struct EndpointSettings {
     /// Requested addresses; null if none were requested.
     #[serde(rename = "IPAMConfig", default)]
     pub ipam_config: Option<EndpointIpamConfig>,
-    /// Always null: there are no links.
+    /// Always null, because Docker's container links are not supported.
     #[serde(rename = "Links", default)]
     pub links: Option<Vec<String>>,
-    /// Limit on the traffic as `vswitch.rate`, if there is one: that of the endpoint, or else of the network.
+    /// Rate limit under the key `vswitch.rate`, if one applies. The endpoint's limit takes precedence over the network's.
     #[serde(rename = "DriverOpts", default)]
     pub driver_opts: Option<BTreeMap<String, String>>,
-    /// Always 0: the first network has the default route.
+    /// Always 0, because the container's first network provides the default route.
     #[serde(rename = "GwPriority", default)]
     pub gw_priority: i32,
     #[serde(rename = "NetworkID")]

@@ -1,16 +1,16 @@
-//! Tables of the data plane's counters, one line per counter.
+//! Definitions of the data plane's counters, one line per counter.
 //!
-//! The API types, the workers' cells, their sums and the output of `vswitchctl stats` are all generated from
-//! these tables. Reasons for dropped frames have their own table (`DropReason` of `vswitch-datapath`).
+//! The API types, the per-worker counters, their totals and the output of `vswitchctl stats` are all generated from these tables.
+//! Drop reasons have their own table (`DropReason` in `vswitch-datapath`).
 
 use serde::{Deserialize, Serialize};
 
 /// Description of one counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counter {
-    /// Key in JSON.
+    /// Name of the counter, used as its JSON key.
     pub name: &'static str,
-    /// Row or column in lists; counters with the same label differ in their unit.
+    /// Row or column label in tables. Counters that share a label have different units.
     pub label: &'static str,
     pub unit: Unit,
     pub help: &'static str,
@@ -74,17 +74,17 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Traffic between ports and the switch since the start.
+    /// Traffic between ports and the switch since the daemon started.
     TrafficStats, TrafficCounter {
         /// Frames received from ports.
         RxFrames = rx_frames: Frames "received",
-        /// Bytes of the frames received from ports.
+        /// Bytes in the frames received from ports.
         RxBytes = rx_bytes: Bytes "received",
-        /// Frames written to ports; a flooded frame counts once per port.
+        /// Frames sent to ports. A flooded frame is counted once per port.
         TxFrames = tx_frames: Frames "sent",
-        /// Bytes of the frames written to ports.
+        /// Bytes in the frames sent to ports.
         TxBytes = tx_bytes: Bytes "sent",
-        /// Frames without a single known receiver.
+        /// Broadcast, multicast and unknown unicast frames that were flooded.
         FloodedFrames = flooded_frames: Frames "flooded",
         /// Reads that stalled because all buffers of a worker were in use.
         BufferShortages = buffer_shortages: Events "stalled",
@@ -92,108 +92,109 @@ counters! {
 }
 
 counters! {
-    /// Traffic in tunnels to other hosts since the start. Bytes are those of UDP payloads.
+    /// VXLAN traffic to and from other hosts since the daemon started. Byte counts cover UDP payloads only.
     TunnelStats, TunnelCounter {
-        /// Datagrams received from other hosts.
+        /// VXLAN packets received from other hosts.
         RxDatagrams = rx_datagrams: Datagrams "received",
-        /// Bytes of the datagrams received from other hosts.
+        /// UDP payload bytes in the VXLAN packets received from other hosts.
         RxBytes = rx_bytes: Bytes "received",
-        /// Datagrams sent to other hosts.
+        /// VXLAN packets sent to other hosts.
         TxDatagrams = tx_datagrams: Datagrams "sent",
-        /// Bytes of the datagrams sent to other hosts.
+        /// UDP payload bytes in the VXLAN packets sent to other hosts.
         TxBytes = tx_bytes: Bytes "sent",
-        /// System calls that sent more than one datagram.
-        SegmentedSends = segmented_sends: Events "sends of several datagrams",
-        /// Sends of several datagrams that the kernel refused, so that they were sent one by one.
-        RefusedSends = refused_sends: Events "such sends that the kernel refused",
-        /// Frames merged from more than one TCP segment.
+        /// System calls that sent several VXLAN packets at once with UDP segmentation offload (GSO).
+        SegmentedSends = segmented_sends: Events "GSO sends",
+        /// UDP GSO sends that the kernel rejected. Their packets were then sent one at a time.
+        RefusedSends = refused_sends: Events "GSO sends rejected",
+        /// Frames created by coalescing several TCP segments received over VXLAN.
         CoalescedFrames = coalesced_frames: Frames "frames merged from segments",
-        /// Times that a receiver was deferred because its datagrams had cost more than its share of a worker's time.
+        /// Times that reading from a VXLAN socket was postponed because its packets had used more than their share of a worker's
+        /// time.
         RxDeferred = rx_deferred: Events "reads deferred",
-        /// Datagrams lost because the buffer of the receiving socket was full.
+        /// VXLAN packets that the kernel dropped because the socket's receive buffer was full.
         RxOverflows = rx_overflows: Datagrams "dropped by the kernel",
     }
 }
 
 counters! {
-    /// Flows between containers and the world beyond their networks since the start. Bytes are those of payloads.
+    /// Traffic between containers and hosts outside their networks since the daemon started. Byte counts cover payloads only.
     GatewayStats, GatewayCounter {
-        /// Flows that were opened, by containers and to published ports.
+        /// Flows opened, both outbound from containers and inbound to published ports.
         OpenedFlows = opened_flows: Events "flows opened",
-        /// Flows that were opened, and that the kernel carries without a socket.
-        TranslatedFlows = translated_flows: Events "flows through the kernel alone",
-        /// Flows that are open now.
+        /// Flows opened that were offloaded to the kernel instead of being proxied through a host socket.
+        TranslatedFlows = translated_flows: Events "flows offloaded",
+        /// Flows that are currently open.
         PresentFlows = present_flows: Events "flows open",
-        /// Packets that would have begun a forbidden flow, or one too many.
+        /// Packets dropped because they would have opened a forbidden flow or exceeded the flow limit.
         RefusedFlows = refused_flows: Events "flows refused",
-        /// Connections that the host could not make for a container.
+        /// Outbound connections that the host failed to establish on behalf of a container.
         FailedConnects = failed_connects: Events "connections failed",
-        /// Bytes that containers sent.
+        /// Payload bytes that containers sent through the gateway.
         SentBytes = sent_bytes: Bytes "sent",
-        /// Bytes that containers received.
+        /// Payload bytes that containers received through the gateway.
         ReceivedBytes = received_bytes: Bytes "received",
-        /// Datagrams that containers sent.
+        /// Datagrams that containers sent through the gateway.
         SentDatagrams = sent_datagrams: Datagrams "datagrams sent",
-        /// Datagrams that containers received.
+        /// Datagrams that containers received through the gateway.
         ReceivedDatagrams = received_datagrams: Datagrams "datagrams received",
-        /// Queries for names that were forwarded to the servers of the host.
-        ForwardedQueries = forwarded_queries: Events "name queries forwarded",
-        /// Idle flows that ended early because there were too many.
-        DisplacedFlows = displaced_flows: Events "idle flows displaced",
+        /// DNS queries forwarded to upstream DNS servers.
+        ForwardedQueries = forwarded_queries: Events "DNS queries forwarded",
+        /// Idle flows evicted before their timeout because a flow limit was reached.
+        DisplacedFlows = displaced_flows: Events "idle flows evicted",
     }
 }
 
 counters! {
-    /// Traffic of one port, from the switch's point of view: `rx` is received from the port.
+    /// Traffic counters of one port, from the switch's point of view: `rx` counts what the container sent.
     PortCounters, PortCounter {
         /// Frames received from the port.
         RxFrames = rx_frames: Frames "rx frames",
-        /// Bytes of the frames received from the port.
+        /// Bytes in the frames received from the port.
         RxBytes = rx_bytes: Bytes "rx bytes",
-        /// Frames written to the port.
+        /// Frames sent to the port.
         TxFrames = tx_frames: Frames "tx frames",
-        /// Bytes of the frames written to the port.
+        /// Bytes in the frames sent to the port.
         TxBytes = tx_bytes: Bytes "tx bytes",
-        /// Frames from the port that were dropped, whatever the reason.
+        /// Frames received from the port that were dropped for any reason.
         RxDropped = rx_dropped: Frames "rx dropped",
-        /// Frames for the port that its device did not accept.
+        /// Frames addressed to the port that its interface did not accept.
         TxDropped = tx_dropped: Frames "tx dropped",
-        /// Copies, datagrams for other hosts and answers that frames from the port caused.
+        /// Frames, VXLAN packets and replies that the switch sent as a result of frames from the port.
         RxOutputs = rx_outputs: Frames "outputs",
-        /// Times that the port was deferred because its frames had cost more than its share of a worker's time.
+        /// Times that reading from the port was postponed because its frames had used more than their share of a worker's time.
         RxDeferred = rx_deferred: Events "deferred",
     }
 }
 
 counters! {
-    /// Frames of an impaired interface since it was impaired.
+    /// Counters of an impaired interface since the impairment was set.
     ImpairmentStats, ImpairmentCounter {
-        /// Frames that the interface has sent.
+        /// Frames sent by the interface.
         Frames = frames: Frames "frames",
-        /// Frames that were lost on purpose.
+        /// Frames dropped to simulate packet loss.
         Lost = lost: Frames "lost",
-        /// Frames of which a bit was changed.
+        /// Frames in which a bit was flipped to simulate corruption.
         Corrupted = corrupted: Frames "corrupted",
-        /// Frames that were dropped because too much waited already.
+        /// Frames dropped because the impairment queue was full.
         Overflowed = overflowed: Frames "overflowed",
-        /// Frames that were passed on.
-        Released = released: Frames "passed on",
-        /// Sum of the delays of these frames, without the time that they waited for the rate.
+        /// Frames that left the impairment queue and were forwarded.
+        Released = released: Frames "forwarded",
+        /// Total delay of the forwarded frames in nanoseconds, excluding time spent waiting for the rate limit.
         DelayNs = delay_ns: Nanoseconds "delay",
-        /// Bits of the frames that had to wait for the rate.
+        /// Bits in the frames that had to wait for the rate limit.
         QueuedBits = queued_bits: Bits "queued",
-        /// Time that these frames took.
+        /// Nanoseconds taken to transmit the frames that had to wait for the rate limit.
         QueuedNs = queued_ns: Nanoseconds "queued",
     }
 }
 
 impl ImpairmentStats {
-    /// Mean delay of a frame, if one was passed on.
+    /// Returns the mean delay per frame in microseconds, or `None` if no frame has been forwarded.
     pub fn mean_delay_us(&self) -> Option<u64> {
         Some(self.delay_ns.checked_div(self.released)? / 1_000)
     }
 
-    /// Bits per second while frames had to wait for the rate.
+    /// Returns the throughput in bits per second, measured while frames had to wait for the rate limit.
     pub fn bits_per_s(&self) -> Option<u64> {
         let bits = u128::from(self.queued_bits) * 1_000_000_000;
         u64::try_from(bits.checked_div(self.queued_ns.into())?).ok()

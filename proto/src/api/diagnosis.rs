@@ -1,4 +1,4 @@
-//! Faults that are found by looking for them.
+//! Results of the checks that `verify` and `doctor` run.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,19 +11,19 @@ use crate::id::Name;
 /// Response of `GET /v1/verify` and `GET /v1/doctor`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnosis {
-    /// Nodes that were looked at.
+    /// Nodes that were checked.
     pub nodes: Vec<Name>,
     pub findings: Vec<Finding>,
-    /// Parts that were not looked at, one line each with the reason.
+    /// Parts of the system that could not be checked, one line each with the reason.
     pub unseen: Vec<String>,
 }
 
-/// Something that is wrong.
+/// Problem that a check found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// Node that it was found on; absent if it concerns the cluster as a whole.
+    /// Node on which the problem was found. Absent if the problem concerns the whole cluster.
     pub node: Option<Name>,
     pub severity: Severity,
-    /// One line: what is wrong and what to do.
+    /// Single line that states the problem and how to fix it.
     pub message: String,
 }

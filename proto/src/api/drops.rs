@@ -1,4 +1,4 @@
-//! Dropped frames, one by one.
+//! API types for dropped frames.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -8,33 +8,33 @@ use serde::{Deserialize, Serialize};
 /// Response of `GET /v1/drops`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropList {
-    /// The latest ones, in their order. Not every frame is noted, but some for each reason.
+    /// Recently dropped frames, oldest first. This is a sample for each drop reason, not a complete record.
     pub drops: Vec<DroppedFrame>,
-    /// All reasons, in the order of `docs/drops.md`.
+    /// Totals for all drop reasons, in the order of `docs/drops.md`.
     pub reasons: Vec<DropTotal>,
 }
 
 /// A frame that was dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedFrame {
-    /// Number by which later ones are asked for.
+    /// Sequence number of the drop. Pass it as `after` to list only later drops.
     pub number: u64,
     /// Time in milliseconds since the Unix epoch.
     pub at_ms: u64,
     pub reason: String,
-    /// Where it was dropped, such as `from eth0 of web`.
+    /// Place where the frame was dropped, such as `from eth0 of web`.
     pub place: String,
-    /// Addresses and kind; empty if they are not known.
+    /// Summary of the frame's addresses and protocol. Empty if they are unknown.
     pub frame: String,
 }
 
-/// A reason for drops, with the number of frames since the start.
+/// Drop reason, with the number of frames dropped for it since the daemon started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropTotal {
     pub reason: String,
     pub frames: u64,
-    /// Explanation of which frames these are.
+    /// Explanation of why these frames are dropped.
     pub cause: String,
-    /// Advice for those who miss them.
+    /// Advice on how to prevent these drops.
     pub remedy: String,
 }

@@ -1,4 +1,4 @@
-//! Flows between containers and the world beyond their networks.
+//! API types for flows between containers and hosts outside their networks.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -9,104 +9,107 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ContainerId, Name, NetworkId, PortId};
 
-/// Largest number of flows in one response.
+/// Maximum number of flows in one response.
 pub const FLOWS_LISTED_MAX: usize = 10_000;
 
 /// Response of `GET /v1/flows`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowList {
-    /// In the order of containers, protocols and addresses; at most [`FLOWS_LISTED_MAX`].
+    /// Flows, sorted by container, protocol and address. A response contains at most 10,000.
     pub flows: Vec<Flow>,
-    /// Number of flows that are left out.
+    /// Number of flows omitted from the response because there were too many.
     pub more: u64,
 }
 
-/// Flow between a container and the world beyond its network, by a socket of this host or through the kernel alone.
+/// Flow between a container and a host outside its network. A flow is either proxied through a host socket or offloaded to the
+/// kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
-    /// One of `tcp`, `udp`, `icmp` and `icmpv6`.
+    /// Protocol of the flow: `tcp`, `udp`, `icmp` or `icmpv6`.
     pub protocol: String,
     pub container: Name,
     pub container_id: ContainerId,
     pub network: Name,
     pub network_id: NetworkId,
-    /// Port of the switch behind which the container is.
+    /// Switch port to which the container is connected.
     pub port: PortId,
-    /// Address and port of the container; for echo requests, their identifier is the port.
+    /// IP address and port of the container. For pings, the port is the ICMP echo identifier.
     pub address: SocketAddr,
-    /// Absent if the socket serves all remote addresses.
+    /// IP address and port of the remote end. Absent if one host socket serves all remote addresses.
     pub remote: Option<SocketAddr>,
-    /// Address of the host's socket, which the remote end sees.
+    /// IP address and port on the host, which the remote end sees.
     pub host: Option<SocketAddr>,
     pub state: String,
-    /// Carrier of its packets: `socket`, or `kernel`.
+    /// Path of the flow's packets: `socket` if proxied through a host socket, or `kernel` if offloaded.
     #[serde(default)]
     pub path: String,
-    /// Why sockets carry it, see [`SocketReason`]; empty if the kernel does.
+    /// Reason why the flow is not offloaded to the kernel, such as `firewall rule`. Empty if the flow is offloaded.
     #[serde(default)]
     pub reason: String,
-    /// Payload that the container sent.
+    /// Payload bytes that the container sent.
     pub sent_bytes: u64,
-    /// Payload that the container received.
+    /// Payload bytes that the container received.
     pub received_bytes: u64,
     pub age_s: u64,
     /// Seconds since the last packet.
     pub idle_s: u64,
 }
 
-/// Reason why sockets of the host carry a flow, or new connections of a port, and not the kernel alone.
+/// Reason why a flow, or every new connection of a port, is proxied through host sockets instead of being offloaded to the
+/// kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketReason {
-    /// `vswitchd` runs without root.
+    /// `vswitchd` runs rootless.
     OrdinaryUser,
-    /// This host has no fast path, or its kernel refuses the programs for connections.
+    /// This host has no fast path, or its kernel rejects the eBPF programs for NAT.
     Unavailable,
-    /// The container has a TAP, which is on no fast path.
+    /// The container has a TAP interface, which cannot use the fast path.
     Tap,
-    /// `vswitchd --gateway=sockets`.
+    /// `vswitchd` runs with `--gateway=sockets`.
     DaemonOption,
     /// The network has `vswitch.gateway=sockets`.
     NetworkOption,
     /// The network has `vswitch.big-tcp=on`.
     BigTcp,
-    /// Workers see all frames of the port.
+    /// The port uses the slow path: workers forward all of its frames.
     SlowPath,
     /// The container is on another node.
     OtherNode,
-    /// The remote end is the host, or a container that is the client of a published port.
+    /// The remote end is the host itself, or another container that connects through a published port.
     Host,
-    /// The container has sent from another MAC address than that of its port.
+    /// The container sent from a MAC address that is not assigned to its port.
     Mac,
-    /// The container has sent from another IP address than those of its port.
+    /// The container sent from an IP address that is not assigned to its port.
     Ip,
     Ipsec,
-    /// Packets leave by the interface with this index, which has no use for the programs.
+    /// Packets leave through the host interface with this index, which is unsuitable for the eBPF programs.
     Interface(u32),
-    /// A rule of the host chooses the route by the port.
+    /// A routing rule on the host selects the route by TCP or UDP port.
     PortRule,
-    /// A routing rule of the host selects another table than `main`.
+    /// A routing rule on the host selects a table other than `main`.
     Rule,
-    /// The route has several next hops or another feature that the programs lack, or there is no route.
+    /// There is no route, or the route uses a feature that the eBPF programs do not support, such as multiple next hops.
     Route,
     /// The host's firewall has a rule that needs to see every packet.
     Firewall,
-    /// The host's firewall dropped the first packet, or has not passed a packet in each direction since it changed.
+    /// The host's firewall dropped the first packet, or the flow has not passed the firewall in both directions since the rules
+    /// changed.
     Blocked,
     /// Another program has an ingress tc filter on the interface.
     TcFilter,
-    /// The host translates the addresses of the packets itself.
+    /// The host applies its own NAT to the packets.
     HostNat,
-    /// The first packet of a container had no answer, and the host's socket may have one.
+    /// The container's first packet got no reply, but a connection from a host socket might get one.
     Unanswered,
-    /// The gateway stands in for the client, whose address the container cannot answer.
+    /// The container cannot reply to the client's address, so the gateway's address is substituted for it.
     StandIn,
-    /// The container may not connect to its client.
+    /// The egress rules do not allow the container to connect to the client's address.
     Forbidden,
-    /// The client has come by another interface than that of the route back.
+    /// The client's packets arrive on a different interface than the return route uses.
     ClientInterface,
     FewDatagrams,
     Ping,
-    /// The kernel could not take it at that moment, as while an interface is prepared for its first connection.
+    /// The flow could not be offloaded when it began, for example because the host interface was still being prepared.
     NotReady,
 }
 

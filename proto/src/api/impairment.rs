@@ -11,18 +11,18 @@ use crate::id::{ContainerId, Name, NetworkId};
 /// Interface that is impaired, or whose link is down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Impaired {
-    /// Name that commands take for the container: `host` for the host itself.
+    /// Name of the container as commands accept it, or `host` for the host itself.
     pub container: Name,
     pub container_id: ContainerId,
-    /// Name of the interface inside the container; empty while the container has none.
+    /// Name of the interface inside the container. Empty while the interface does not exist.
     pub interface: String,
     pub network: Name,
     pub network_id: NetworkId,
     /// Whether the link is up.
     pub up: bool,
-    /// Impairment that was asked for, as `delay 50ms, loss 0.5%, seed 42`.
+    /// Requested impairment, for example `delay 50ms, loss 0.5%, seed 42`.
     pub asked: String,
-    /// Impairment that was measured, in the same form.
+    /// Measured impairment, in the same format as `asked`.
     pub achieved: String,
     #[serde(flatten)]
     pub impairment: Impairment,

@@ -16,76 +16,76 @@ pub struct Info {
     #[serde(rename = "APIVersion")]
     pub api_version: String,
     pub kernel_version: String,
-    /// Number of processors that the daemon may use.
+    /// Number of CPUs that the daemon may use.
     #[serde(rename = "NCPU")]
     pub ncpu: u32,
     pub uptime_s: u64,
     pub containers: u32,
     pub containers_running: u32,
-    /// Number of containers that were created and not started yet.
+    /// Number of containers that have been created but not yet started.
     pub containers_created: u32,
     pub containers_stopped: u32,
     pub networks: u32,
-    /// Number of networks by driver.
+    /// Number of networks for each driver.
     pub networks_by_driver: BTreeMap<String, u32>,
     pub ports: u32,
-    /// Number of ports that no worker currently serves.
+    /// Number of switch ports that no worker currently serves.
     pub ports_down: u32,
     pub data_plane: DataPlaneInfo,
     pub cluster: ClusterInfo,
     pub docker: DockerInfo,
     pub limits: LimitsInfo,
-    /// Kernel features by name, and whether the daemon can use them.
+    /// Map from each kernel feature's name to whether the daemon can use the feature.
     pub kernel_features: BTreeMap<String, bool>,
-    /// Either `root` or `user namespace`, if the daemon is root only in a user namespace.
+    /// Privileges of the daemon: `root`, or `user namespace` if the daemon is root only inside a user namespace.
     pub mode: String,
     pub data_dir: String,
     pub socket: String,
-    /// Number of things that are wanted and not possible yet.
+    /// Number of pending operations that cannot be completed yet.
     #[serde(default)]
     pub waiting_count: u32,
-    /// The first of these.
+    /// Details of the first few pending operations.
     #[serde(default)]
     pub waiting: Vec<Waiting>,
-    /// Warnings, one line each: what is wrong and what to do.
+    /// Warnings, each a single line that states the problem and how to fix it.
     pub warnings: Vec<String>,
 }
 
-/// Something that is wanted and not possible yet. It is tried again, with growing pauses, until it succeeds or is no longer
-/// wanted.
+/// Pending operation that cannot be completed yet. It is retried with increasing delays until it succeeds or is no longer needed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Waiting {
-    /// Action that is wanted, for example `start` or `published ports`.
+    /// Description of the operation, for example `start` or `published ports`.
     pub wanted: String,
-    /// Name of the container that it is wanted for; empty if there is none.
+    /// Name of the container that the operation concerns. Empty if it concerns no container.
     pub container: String,
-    /// One line: why it is not possible.
+    /// Single line that explains why the operation cannot be completed.
     pub reason: String,
     pub waited_s: u64,
-    /// Number of attempts that have failed since it waits.
+    /// Number of failed attempts so far.
     pub attempts: u32,
-    /// Time until the next attempt; null while one is under way.
+    /// Seconds until the next attempt. Null while an attempt is in progress.
     pub next_attempt_s: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DataPlaneInfo {
-    /// Engine that moves frames, `epoll` or `uring`.
+    /// I/O engine that reads and writes frames: `epoll` or `uring`.
     pub engine: String,
-    /// Reason why this engine was selected.
+    /// Reason why the I/O engine was selected.
     pub engine_reason: String,
-    /// Kind of the interfaces that containers get, `tap` or `veth`.
+    /// Type of interface that containers get: `tap` or `veth`.
     #[serde(default)]
     pub ports: String,
-    /// Reason why this kind was selected.
+    /// Reason why the interface type was selected.
     #[serde(default)]
     pub ports_reason: String,
-    /// Carrier of connections beyond the networks, `kernel` or `sockets`, unless a network says something else.
+    /// Default path of connections to external hosts: `kernel` (offloaded) or `sockets` (proxied through host sockets). A network
+    /// can override the default.
     #[serde(default)]
     pub gateway: String,
-    /// Reason why this way was selected.
+    /// Reason why the default path in `Gateway` was selected.
     #[serde(default)]
     pub gateway_reason: String,
     pub workers: u32,
@@ -93,62 +93,63 @@ pub struct DataPlaneInfo {
     pub mtu: u32,
     #[serde(rename = "UnderlayMTU")]
     pub underlay_mtu: u32,
-    /// Local address of tunnels to other hosts; empty if the node is not in a cluster.
+    /// Local IP address of the VXLAN tunnels to other hosts. Empty if the node is not in a cluster.
     #[serde(rename = "VTEP")]
     pub vtep: String,
-    /// Receiver of the frames from other hosts, `kernel` or `workers`; empty without tunnels.
+    /// Component that receives VXLAN packets from other hosts: `kernel` or `workers`. Empty if there are no tunnels.
     #[serde(default)]
     pub tunnels: String,
     #[serde(rename = "VXLANPort")]
     pub vxlan_port: u16,
     /// Names of the offloads in use.
     pub offloads: Vec<String>,
-    /// Maximum number of flooded frames per second and port; 0 for no limit.
+    /// Maximum number of flooded frames per second from each port; 0 for no limit.
     pub storm_limit: u32,
     pub forwarding_entries: u64,
     pub forwarding_capacity: u64,
-    /// Number of flows between containers and the world beyond their networks.
+    /// Number of open flows between containers and hosts outside their networks.
     pub flows: u64,
-    /// Addresses of this host that the gateways' own ones stand for.
+    /// Addresses of this host that containers reach when they connect to their gateway's address.
     pub host_addresses: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClusterInfo {
-    /// One of `alone`, `member` and `fenced`.
+    /// Cluster membership of the node: `alone`, `member` or `fenced` (removed from the cluster).
     pub state: String,
     #[serde(rename = "ID")]
     pub id: String,
-    /// Id of this node; empty outside of a cluster.
+    /// ID of this node. Empty if the node is not in a cluster.
     #[serde(rename = "NodeID")]
     pub node_id: String,
-    /// Either `voter` or `learner`; empty outside of a cluster.
+    /// Role of this node: `voter` or `learner`. Empty if the node is not in a cluster.
     pub role: String,
     /// Name of the leader; empty if none is known.
     pub leader: String,
-    /// Whether this node receives messages from a leader, which implies a majority.
+    /// Whether this node is receiving messages from a leader, which implies that the cluster has quorum.
     pub has_quorum: bool,
     pub voters: u32,
     pub learners: u32,
-    /// Reason why the node is fenced, or why there is no leader.
+    /// Reason why the node is fenced (removed from the cluster), or why there is no leader.
     pub reason: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DockerInfo {
-    /// One of `off`, `waiting` (the engine has not been seen yet), `connected` and `away`.
+    /// State of the connection to Docker Engine: `off` (the plugin is disabled), `waiting` (not reached yet), `connected` or
+    /// `away` (no longer reachable).
     pub state: String,
     /// Path of the plugin's socket; empty if the plugin is off.
     pub socket: String,
-    /// API address of the engine.
+    /// Address of the Docker Engine API.
     pub engine: String,
     pub networks: u32,
     pub endpoints: u32,
 }
 
-/// Limits of the daemon, and their current use.
+/// Resource limits of the daemon and current usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LimitsInfo {
@@ -160,11 +161,11 @@ pub struct LimitsInfo {
     /// Number of long-running responses: events, logs, attach, exec and wait.
     pub streams: u32,
     pub streams_max: u32,
-    /// Number of connections and requests refused since the start.
+    /// Number of API connections and requests rejected since the daemon started.
     pub refusals: u64,
-    /// Number of connections without a request that were closed in favour of others since the start.
+    /// Number of idle API connections closed to admit new ones since the daemon started.
     pub evictions: u64,
-    /// Number of changes in the queue.
+    /// Number of queued changes that are waiting to be applied.
     pub changes_waiting: u32,
     pub networks_max: u32,
     pub endpoints_max: u32,

@@ -1,4 +1,4 @@
-//! Interfaces of a container, for the plugins of its runtime.
+//! API types that describe a container's interfaces to container runtime plugins.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -15,9 +15,9 @@ use crate::id::{EndpointId, MacAddr, Name, NetworkId};
 pub struct Interfaces {
     /// Whether the container is running.
     pub running: bool,
-    /// Path of the network namespace; empty after the end of the container.
+    /// Path of the container's network namespace. Empty after the container has exited.
     pub sandbox: String,
-    /// Server that the container asks for names: the gateway of its default route.
+    /// DNS server for the container, which is the gateway of its default route.
     pub name_server: Option<IpAddr>,
     pub interfaces: Vec<Interface>,
 }
@@ -25,28 +25,28 @@ pub struct Interfaces {
 /// Interface of a container in one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interface {
-    /// Name in the container.
+    /// Name of the interface inside the container.
     pub name: String,
-    /// Whether another program makes the interface.
+    /// Whether vswitch only allocates the addresses and another program creates the interface.
     pub is_bare: bool,
-    /// Name of the network for the client that asked for the interface; may be empty.
+    /// Name that the client which requested the interface uses for the network. May be empty.
     pub origin: String,
-    /// `None` if another node made the network, and this one does not know it yet.
+    /// Name of the network. Null if another node created the network and this node has not learned of it yet.
     pub network: Option<Name>,
     pub network_id: NetworkId,
     pub endpoint_id: EndpointId,
     pub mac: MacAddr,
-    /// Size in bytes.
+    /// MTU of the interface in bytes.
     pub mtu: u32,
     pub addresses: Vec<InterfaceAddress>,
     /// Next hops of the default routes through this interface.
     pub gateways: Vec<IpAddr>,
-    /// Routes of the network beside the default routes.
+    /// Static routes of the network, excluding default routes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
-    /// Gateway of this network, which knows the names of all networks of the container.
+    /// Gateway of this network as a DNS server. It resolves names in all of the container's networks.
     pub name_server: Option<IpAddr>,
-    /// Differences between this description and the interface that the container has; only with `check=true`.
+    /// Differences between this description and the container's actual interface. Reported only with `check=true`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
 }

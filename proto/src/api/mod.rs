@@ -9,7 +9,7 @@
 //! | `POST /v1/networks/prune` | [`NetworkPrune`] | [`Pruned`] |
 //! | `GET /v1/networks/{ref}` | | [`Network`] |
 //! | `DELETE /v1/networks/{ref}?force=true` | | |
-//! | `POST /v1/networks/{ref}/compare` | [`NetworkCreate`] | none if the network has all of this |
+//! | `POST /v1/networks/{ref}/compare` | [`NetworkCreate`] | empty if the network has all of these settings |
 //! | `POST /v1/networks/{ref}/connect` | [`Connect`] | [`Warned`] |
 //! | `POST /v1/networks/{ref}/disconnect?unclaimed=true` | [`Disconnect`] | |
 //! | `GET /v1/containers?all=true` | | `[`[`ContainerSummary`]`]` |
@@ -23,19 +23,19 @@
 //! | `POST /v1/containers/{ref}/rename?name=NAME` | | |
 //! | `POST /v1/containers/{ref}/update` | [`Update`] | |
 //! | `POST /v1/containers/{ref}/ports` | [`PortChange`] with the ports to publish | [`Warned`] |
-//! | `DELETE /v1/containers/{ref}/ports` | [`PortChange`] with the ports to close | |
+//! | `DELETE /v1/containers/{ref}/ports` | [`PortChange`] with the ports to unpublish | |
 //! | `GET /v1/containers/{ref}/interfaces?check=true` | | [`Interfaces`] |
 //! | `PUT /v1/containers/{ref}/interfaces/{place}/impairment` | [`Impairment`](crate::command::Impairment) | |
 //! | `DELETE /v1/containers/{ref}/interfaces/{place}/impairment` | | |
 //! | `POST /v1/containers/{ref}/interfaces/{place}/link?up=true` | | |
 //! | `GET /v1/containers/{ref}/top` | | [`Top`] |
 //! | `POST /v1/containers/{ref}/kill?signal=KILL` | | |
-//! | `POST /v1/containers/{ref}/wait` | | [`Exit`], once it has ended |
+//! | `POST /v1/containers/{ref}/wait` | | [`Exit`], once the container has exited |
 //! | `GET /v1/containers/{ref}/logs?follow=true&tail=N&timestamps=true&since_ns=N&until_ns=N` | | a stream of [`stream`] frames |
 //! | `POST /v1/containers/{ref}/attach?foreground=true` | `Upgrade: vswitch-stream` | 101, then [`stream`] frames both ways |
 //! | `POST /v1/containers/{ref}/exec` | [`Exec`], `Upgrade: vswitch-stream` | 101 with [`EXEC_HEADER`], then [`stream`] frames both ways |
 //! | `POST /v1/containers/{ref}/exec/{number}/kill?signal=KILL` | | |
-//! | `POST /v1/containers/{ref}/forward?port=80` | `Upgrade: vswitch-stream` | 101, then the bytes of a connection to this TCP port both ways |
+//! | `POST /v1/containers/{ref}/forward?port=80` | `Upgrade: vswitch-stream` | 101, then a bidirectional byte stream to this TCP port of the container |
 //! | `GET /v1/objects/{ref}` | | [`Object`] |
 //! | `GET /v1/ports` | | `[`[`Port`]`]` |
 //! | `POST /v1/ports/migrate?container={ref}` | | [`Migrated`] |
@@ -44,24 +44,24 @@
 //! | `POST /v1/fdb/flush` | [`FdbFlush`] | [`Flushed`] |
 //! | `GET /v1/flows?container={ref}` | | [`FlowList`] |
 //! | `GET /v1/impairments` | | `[`[`Impaired`]`]` |
-//! | `GET /v1/capture?of={ref}&frame_bytes_max=N&frames_max=N&duration_ms=N` | | a [capture file](crate::wire::pcapng) of a container or network, for as long as it is read; without `of`, the beginnings of dropped frames |
-//! | `DELETE /v1/capture/{number}` | | the capture with this number in its [`CAPTURE_HEADER`] ends, once its client has read the frames up to then |
-//! | `GET /v1/drops?after=N` | | [`DropList`] with the drops whose numbers are larger |
+//! | `GET /v1/capture?of={ref}&frame_bytes_max=N&frames_max=N&duration_ms=N` | | a [capture file](crate::wire::pcapng) of a container or network, streamed until the client disconnects; without `of`, the first bytes of dropped frames |
+//! | `DELETE /v1/capture/{number}` | | empty; stops the capture with this number (see [`CAPTURE_HEADER`]) once its client has read the frames captured so far |
+//! | `GET /v1/drops?after=N` | | [`DropList`] with the drops whose sequence number is greater than N |
 //! | `GET /v1/stats` | | [`Stats`] |
-//! | `GET /v1/topology?local=true` | | [`Topology`]: this host, and those of its cluster unless `local` is true |
-//! | `GET /v1/trace?from={ref}&to={ref}&tcp=80` | | [`Trace`]; `to` is a container, a name or an address; `udp=53`, or neither for a ping; `frame=` with hexadecimal digits stands for all of these |
-//! | `GET /v1/verify` | | [`Diagnosis`]: differences between what all nodes have and what the state says |
+//! | `GET /v1/topology?local=true` | | [`Topology`]: this host, and the other cluster nodes unless `local` is true |
+//! | `GET /v1/trace?from={ref}&to={ref}&tcp=80` | | [`Trace`]; `to` is a container, a DNS name or an IP address; use `udp=53` for UDP, or no port for a ping; alternatively, `frame=` specifies a whole frame in hexadecimal |
+//! | `GET /v1/verify` | | [`Diagnosis`]: differences between the actual and the desired configuration of every node |
 //! | `GET /v1/doctor` | | [`Diagnosis`] of all nodes and the network between them |
 //! | `GET /metrics` | | counters in Prometheus's text format |
 //! | `GET /v1/problems` | | `[`[`Problem`]`]` |
 //! | `/v1/cluster...`, `/v1/nodes...` | see [`ClusterStatus`] and its module | |
 //! | `GET /v1/events?since_ms=N&until_ms=N` | | server-sent events, each with an [`Event`] as its data |
 //!
-//! Times are since the Unix epoch. The daemon keeps the latest 4096 events, which come first with `since_ms`. The stream ends at
+//! Times are relative to the Unix epoch. The daemon keeps the latest 4096 events; `since_ms` replays them. The event stream ends at
 //! `until_ms`.
 //!
-//! With `unclaimed=true`, a container that a runtime such as Podman runs is left to it. A person's client says so, the runtime's
-//! plugin does not.
+//! With `unclaimed=true`, the request is rejected if a container runtime such as Podman still runs the container. `vswitchctl` sets
+//! this parameter, but the runtime's own plugin does not.
 //!
 //! Streams never lose data silently. A client that attaches with `foreground`, or the client of an exec,
 //! blocks the process while it does not read; a container has at most one such client at a time. Any other
@@ -69,10 +69,12 @@
 //! of an exec closes the connection without a [`Detach`](stream::Frame::Detach) frame, the process group
 //! receives SIGHUP.
 //!
-//! `{ref}` is a name, an id or a unique prefix of an id. For containers, `host` stands for the host itself as a member of networks,
-//! unless a container has this name; [`HOST_NAMESPACE`](crate::command::HOST_NAMESPACE) always does. A request may have the header `Idempotency-Key` with
-//! 32 hexadecimal digits: requests with the same key are applied only once. Errors are returned as [`Error`],
-//! with the HTTP status of their [`ErrorKind`]. `{place}` is the name of an interface or of its network.
+//! `{ref}` is a name, an ID or a unique prefix of an ID. As a container reference, `host` means the host itself,
+//! unless a container has this name; [`HOST_NAMESPACE`](crate::command::HOST_NAMESPACE) always means the host.
+//! `{place}` is the name of an interface or of its network.
+//!
+//! A request may have an `Idempotency-Key` header of 32 hexadecimal digits. Requests with the same key are applied only once.
+//! Errors are returned as [`Error`], with the HTTP status of their [`ErrorKind`].
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -116,10 +118,10 @@ pub use problem::*;
 pub use topology::*;
 pub use trace::*;
 
-/// Response header with the number of an exec, which is used to send signals to its process group.
+/// Response header that contains the number of an exec. Clients use the number to send signals to the exec's process group.
 pub const EXEC_HEADER: &str = "vswitch-exec";
 
-/// Response header with the number of a capture, by which it is ended.
+/// Response header that contains the number of a capture. Clients use the number to stop the capture.
 pub const CAPTURE_HEADER: &str = "vswitch-capture";
 
 /// Maximum size of a request body in bytes.
@@ -138,7 +140,7 @@ pub struct Version {
     pub kernel: String,
 }
 
-/// A container, or else a network: the names of both take precedence over prefixes of ids.
+/// Container or network that matches a reference. Containers take precedence over networks, and names over ID prefixes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Object {
@@ -146,16 +148,16 @@ pub enum Object {
     Network(Box<Network>),
 }
 
-/// Response to requests that create something.
+/// Response to a request that creates a network or container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Created {
-    /// Id with 64 hexadecimal digits.
+    /// ID of the new object, as 64 hexadecimal digits.
     pub id: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
-/// Response to a request that was applied, with warnings about what prevents it from taking effect.
+/// Response to a successful request, with warnings about anything that keeps the change from taking effect.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warned {
     pub warnings: Vec<String>,
@@ -164,15 +166,14 @@ pub struct Warned {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error {
     pub kind: ErrorKind,
-    /// One line: what is wrong and what to do.
+    /// Single line that states the problem and how to fix it.
     pub message: String,
-    /// Exit code for a container's process that did not start: 127 if it was not found, 126 if it is not
-    /// executable.
+    /// Exit code if a container's command failed to start: 127 if the command was not found, 126 if it is not executable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<u8>,
 }
 
-/// Kind of an error, which determines the HTTP status and the exit code of the command line.
+/// Kind of error, which determines the HTTP status and the exit code of `vswitchctl`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorKind {
@@ -180,10 +181,11 @@ pub enum ErrorKind {
     /// The request itself is invalid.
     Invalid,
     NotFound,
-    /// In use, already exists, overlaps, or exhausted.
+    /// The request conflicts with the current state: a resource is in use, already exists, overlaps with another, or is
+    /// exhausted.
     Conflict,
     NoQuorum,
-    /// A limit of this client or of all clients is reached; the same request may succeed later.
+    /// A per-client or global limit was reached. The same request may succeed later.
     Busy,
 }
 
@@ -218,7 +220,7 @@ pub struct Port {
     pub network_id: NetworkId,
     pub container: Name,
     pub container_id: ContainerId,
-    /// Program that runs the container: `lab`, `adopted`, `docker`, `podman` or `cni`.
+    /// Kind of container behind the port: `lab` (run by vswitch), `adopted`, `docker`, `podman` or `cni`.
     #[serde(default)]
     pub owner: String,
     pub endpoint_id: EndpointId,
@@ -230,34 +232,38 @@ pub struct Port {
     pub mtu: u32,
     /// Whether the TAP device is open, served by a worker, and in the right namespace.
     pub up: bool,
-    /// Whether its link has no carrier: after `link down`, or in a wire without another end. That is not a fault.
+    /// Whether the link has no carrier, either after `link down` or because the other end of a wire is missing. This is not an
+    /// error.
     #[serde(default)]
     pub link_down: bool,
-    /// Way of frames to other containers of this host: `fast` in the kernel, `slow` through a worker, with the reason, or
-    /// `tap` for a TAP interface, all of whose frames a worker forwards.
+    /// Path of frames to other containers on this host: `fast` (forwarded in the kernel), `slow` followed by the reason
+    /// (forwarded by a worker), or `tap` (a TAP interface, whose frames are always forwarded by a worker).
     #[serde(default)]
     pub path: String,
-    /// Way of new TCP connections beyond the network, those of published ports included: `kernel`, where one fits, or `socket`.
+    /// Path of new TCP connections to and from external hosts, including connections to published ports: `kernel` (offloaded
+    /// where possible) or `socket` (proxied through host sockets).
     #[serde(default)]
     pub gateway: String,
-    /// Why all of these connections use sockets, see [`SocketReason`]; empty where the kernel may carry some, or there are none.
+    /// Reason why none of the port's connections can be offloaded to the kernel. Empty if they can be offloaded, or if the port
+    /// cannot have external connections.
     #[serde(default)]
     pub gateway_reason: String,
-    /// Limit on the traffic in each direction, as `100mbit`, or as `to 10mbit, from 1mbit` if they differ; empty without one.
+    /// Rate limit, such as `100mbit` for both directions or `to 10mbit, from 1mbit` for different limits. Empty if there is no
+    /// limit.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub rate: String,
-    /// Fault of the interface, or of the published ports that lead to it.
+    /// Problem with the interface, or with the published ports that forward to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     pub counters: PortCounters,
 }
 
-/// Containers with interfaces of another kind than those that the daemon makes now.
+/// Result of migrating containers to the type of interface that the daemon currently creates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migrated {
     /// Containers whose interfaces were replaced.
     pub containers: Vec<Name>,
-    /// Containers whose orchestrator has to start them again for that.
+    /// Containers that keep their old interfaces until their container runtime restarts them.
     pub left: Vec<Name>,
 }
 
@@ -265,9 +271,9 @@ pub struct Migrated {
 pub struct FdbEntry {
     pub network: Name,
     pub mac: MacAddr,
-    /// Port of the address; absent if the address is on another host.
+    /// Switch port behind which the MAC address is located. Absent if the address is on another host.
     pub port: Option<PortId>,
-    /// Tunnel endpoint of the other host.
+    /// VXLAN tunnel endpoint of the host that has the MAC address, if that is another host.
     pub vtep: Option<IpAddr>,
     pub container: Option<Name>,
     pub kind: FdbKind,
@@ -278,9 +284,9 @@ pub struct FdbEntry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FdbKind {
-    /// Address of a registered endpoint.
+    /// The entry is the MAC address of a registered endpoint.
     Endpoint,
-    /// Added by a user.
+    /// The entry was added by a user.
     Static,
     Learned,
 }
@@ -289,7 +295,7 @@ pub enum FdbKind {
 pub struct FdbChange {
     pub network: String,
     pub mac: MacAddr,
-    /// Name or id of a container; required to add an entry.
+    /// Name or ID of a container; required to add an entry.
     pub container: Option<String>,
 }
 
@@ -308,7 +314,7 @@ pub struct Flushed {
 pub struct Stats {
     pub uptime_s: u64,
     pub workers: u32,
-    /// Engine that moves frames: `epoll` or `uring`.
+    /// I/O engine that reads and writes frames: `epoll` or `uring`.
     #[serde(default)]
     pub engine: String,
     pub ports: u32,
@@ -316,13 +322,13 @@ pub struct Stats {
     pub containers_running: u32,
     pub fdb_entries: u64,
     pub fdb_capacity: u64,
-    /// Number of addresses learned since the start.
+    /// Number of MAC addresses learned since the daemon started.
     pub fdb_learned: u64,
-    /// Number of learned addresses that moved to another port.
+    /// Number of learned MAC addresses that moved to another port.
     pub fdb_moved: u64,
-    /// Number of addresses not learned because a limit was reached.
+    /// Number of MAC addresses not learned because a limit was reached.
     pub fdb_refused: u64,
-    /// Number of learned addresses removed because they were not seen for too long.
+    /// Number of learned MAC addresses that aged out.
     pub fdb_aged: u64,
     #[serde(flatten)]
     pub traffic: TrafficStats,
@@ -330,13 +336,13 @@ pub struct Stats {
     pub tunnel: TunnelStats,
     #[serde(default)]
     pub gateway: GatewayStats,
-    /// Dropped frames by reason; every reason is present.
+    /// Number of dropped frames for each drop reason. Every reason is listed.
     pub drops: BTreeMap<String, u64>,
     /// Resident memory of the daemon in KiB.
     pub rss_kib: u64,
 }
 
-/// Change, as reported by the event stream.
+/// Event that reports a change to a network, container or node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// Position in the stream, and the `id` of the server-sent event. A client that reconnects with
@@ -345,17 +351,17 @@ pub struct Event {
     pub seq: u64,
     /// Time in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// One of `network`, `container`, `node` and `stream`.
+    /// Type of object that the event concerns: `network`, `container`, `node` or `stream`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// One of `create`, `destroy`, `connect`, `disconnect`, `start`, `die`, `rename` and `update`; for nodes
-    /// `create`, `update` or `remove`; for the stream itself `resync`, or `drop` as the last event for a
-    /// client that reads too slowly.
+    /// Action that occurred. For networks and containers, it is `create`, `destroy`, `connect`, `disconnect`, `start`, `die`,
+    /// `rename` or `update`. For nodes, it is `create`, `update` or `remove`. For the stream itself, it is `resync`, or `drop` as
+    /// the last event sent to a client that reads too slowly.
     pub action: String,
     pub id: String,
     pub name: String,
-    /// Further details, such as `container` for a network's `connect` or `exitCode` for `die`, and the labels of a container if
-    /// they are short.
+    /// Additional details, such as `container` for a network's `connect` event or `exitCode` for a `die` event. A container's
+    /// labels are included if they are short.
     #[serde(default)]
     pub attributes: BTreeMap<String, String>,
 }

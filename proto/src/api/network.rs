@@ -29,28 +29,29 @@ pub struct NetworkCreate {
     pub options: BTreeMap<String, String>,
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Stored and shown, but without effect: containers can be connected to any network.
+    /// Accepted for compatibility with Docker. It has no effect, because containers can be connected to any network.
     #[serde(default, skip_serializing_if = "is_false")]
     pub attachable: bool,
-    /// Creates only a configuration, which other networks can use through `config_from`.
+    /// Whether to create a configuration-only network, which other networks can use as a template through `config_from`.
     #[serde(default, skip_serializing_if = "is_false")]
     pub config_only: bool,
-    /// Name of the configuration that provides the pools, options and labels, which must then be absent here.
+    /// Name of a configuration-only network to copy the pools, options and labels from. If set, those fields must be omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_from: Option<String>,
-    /// Name of the driver of another program that assigns the addresses; `null` for a network without addresses.
+    /// Name of a third-party IPAM driver that assigns the addresses. The name `null` creates a network without IP addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipam_driver: Option<String>,
-    /// Options for that driver.
+    /// Options for the IPAM driver.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ipam_options: BTreeMap<String, String>,
-    /// Makes a link between two containers, without addresses: whatever enters one end leaves the other.
+    /// Whether to create a wire: a point-to-point network without IP addresses that passes every frame from one container to the
+    /// other.
     #[serde(default, skip_serializing_if = "is_false")]
     pub wire: bool,
 }
 
 impl NetworkCreate {
-    /// Request for a network with this name and default settings.
+    /// Returns a request for a network with this name and default settings.
     pub fn named(name: Name) -> NetworkCreate {
         NetworkCreate {
             name,
@@ -74,27 +75,27 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-/// Filter for the unused networks to remove; all of them by default.
+/// Filter that selects the unused networks to remove. By default, all unused networks are removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NetworkPrune {
-    /// Only networks created before this time, in milliseconds since the Unix epoch.
+    /// Removes only networks created before this time, in milliseconds since the Unix epoch.
     pub until_ms: Option<u64>,
-    /// Only networks that have all of these labels, given as `KEY` or `KEY=VALUE`.
+    /// Removes only networks that have all of these labels, given as `KEY` or `KEY=VALUE`.
     pub labels: Vec<String>,
-    /// Only networks that have none of these labels.
+    /// Removes only networks that have none of these labels.
     pub labels_absent: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connect {
-    /// Name, id or unique prefix of an id.
+    /// Name, ID or unique ID prefix of the container.
     pub container: String,
     #[serde(flatten)]
     pub endpoint: EndpointConfig,
 }
 
-/// Settings that a user requests for one attachment.
+/// Requested settings for a container's connection to one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -108,19 +109,19 @@ pub struct EndpointConfig {
     /// Name of the interface; `ethN` with the first free number if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<InterfaceName>,
-    /// Limit on traffic to the container.
+    /// Rate limit for traffic to the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Rate>,
-    /// Limit on traffic from the container.
+    /// Rate limit for traffic from the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Rate>,
-    /// Whether to allocate only addresses, for an interface that another program makes.
+    /// Whether to allocate only the addresses, because another program creates the interface.
     #[serde(default, skip_serializing_if = "is_false")]
     pub is_bare: bool,
-    /// Name that the client has for the network, if it is another one. At most 255 bytes.
+    /// Name that the client uses for the network, if it differs from the network's name in vswitch. At most 255 bytes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub origin: String,
-    /// Routes beside the default route, for adopted containers. They need the name of the interface.
+    /// Static routes to add in an adopted container, in addition to the default route. Requires `interface` to be set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
 }
@@ -167,23 +168,23 @@ pub struct Network {
     pub internal: bool,
     #[serde(default)]
     pub attachable: bool,
-    /// Always false: there is no routing mesh.
+    /// Always false, because vswitch has no equivalent of Docker Swarm's ingress network.
     #[serde(default)]
     pub ingress: bool,
     #[serde(default)]
     pub config_from: ConfigFrom,
     #[serde(default)]
     pub config_only: bool,
-    /// Whether it is a link between two containers.
+    /// Whether the network is a wire, a point-to-point network between two containers.
     #[serde(default, skip_serializing_if = "is_false")]
     pub wire: bool,
-    /// Running containers by id.
+    /// Running containers in the network, keyed by container ID.
     pub containers: BTreeMap<String, NetworkContainer>,
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
 }
 
-/// Configuration from which a network was created; the name is empty if there is none.
+/// Configuration-only network from which a network was created. The name is empty if there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ConfigFrom {
@@ -223,7 +224,7 @@ pub struct NetworkContainer {
     pub ipv4_address: String,
     #[serde(rename = "IPv6Address")]
     pub ipv6_address: String,
-    /// Program that runs the container, if that is not vswitch: `adopted`, `docker`, `podman` or `cni`. `host` for the host itself.
+    /// Kind of container, if vswitch does not run it: `adopted`, `docker`, `podman` or `cni`, or `host` for the host itself.
     #[serde(rename = "Owner", default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
 }

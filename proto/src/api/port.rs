@@ -1,4 +1,4 @@
-//! API types of published ports, in the shapes of `docker inspect` and of Docker's list of containers.
+//! API types for published ports, in the formats of `docker inspect` and of Docker's container list.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -6,20 +6,21 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-/// Ports of a container as `80/tcp`, each with its places on the host; null for a port that is only exposed.
+/// Map from container ports, such as `80/tcp`, to their bindings on the host. The value is null for a port that is exposed but
+/// not published.
 pub type PortMap = BTreeMap<String, Option<Vec<PortBinding>>>;
 
-/// Place on the host that leads to a port of a container.
+/// Host address and port that forward to a container port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PortBinding {
-    /// Address of the host; empty in a request for all of them.
+    /// IP address on the host. In a requested binding, an empty string means all addresses.
     pub host_ip: String,
-    /// Port or range of ports of the host; empty in a request for any free one.
+    /// Port or port range on the host. In a requested binding, an empty string means any free port.
     pub host_port: String,
 }
 
-/// Value without content: Docker writes sets as objects with such values.
+/// Empty object. Docker encodes a set as a JSON object whose values are empty objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Empty {}
 
@@ -27,13 +28,13 @@ pub struct Empty {}
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListedPort {
-    /// Address of the host; absent for a port that is only exposed.
+    /// IP address on the host. Absent for a port that is exposed but not published.
     #[serde(default, rename = "IP", skip_serializing_if = "Option::is_none")]
     pub ip: Option<String>,
     pub private_port: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_port: Option<u16>,
-    /// Either `tcp` or `udp`.
+    /// Protocol of the port: `tcp` or `udp`.
     #[serde(rename = "Type")]
     pub protocol: String,
 }

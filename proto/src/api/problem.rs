@@ -1,4 +1,4 @@
-//! Persistent faults of a node that no request would report; each is listed until it is resolved.
+//! Persistent problems of a node that are not the result of any one request. Each problem is listed until it is resolved.
 //!
 //! | method and path | response |
 //! | --- | --- |
@@ -12,34 +12,34 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of problems that one node reports to others.
 pub const PROBLEMS_MAX: usize = 16;
-/// Maximum length of a message that one node accepts from another, in characters.
+/// Maximum length in characters of a problem message that a node accepts from another node.
 pub const PROBLEM_CHARS_MAX: usize = 512;
 
-/// Part of the node that does not work, or works with reduced capability.
+/// Report that a component of the node has failed or is degraded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Problem {
     pub area: ProblemArea,
     pub severity: Severity,
-    /// One line: what is wrong and what to do.
+    /// Single line that states the problem and how to fix it.
     pub message: String,
 }
 
-/// Part of the node; at most one problem is reported for each.
+/// Component of the node that a problem concerns. At most one problem is reported per component.
 ///
-/// Problems are sent to other nodes, so a new part needs a level (see [`stored`](crate::stored)).
+/// Problems are sent to other nodes, so adding a component requires a new protocol level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemArea {
-    /// UDP sockets of tunnels to other hosts.
+    /// UDP sockets of the VXLAN tunnels to other hosts.
     Tunnels,
-    /// Network between the hosts: address and MTU of tunnels.
+    /// Underlay network between the hosts, including the tunnel address and MTU.
     Underlay,
-    /// Segmentation and receive offload of tunnels.
+    /// Segmentation and receive offloads of the VXLAN tunnels.
     Offloads,
-    /// Engine that moves frames: io_uring or epoll.
+    /// I/O engine that reads and writes frames: io_uring or epoll.
     Engine,
-    /// Threads that move frames.
+    /// Worker threads that forward frames.
     Workers,
     /// TAP devices.
     Devices,
@@ -47,15 +47,15 @@ pub enum ProblemArea {
     Cluster,
     /// Published ports of containers.
     Ports,
-    /// Subnets of networks that the host needs for itself.
+    /// Network subnets that overlap with addresses or routes that the host needs.
     Subnets,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// Everything works, but slower, with smaller packets, or without a part of the host's VPN.
+    /// The node works with a limitation, such as lower speed, a smaller MTU, or an unreachable part of the host's VPN.
     Warning,
-    /// Something does not work.
+    /// A component does not work.
     Error,
 }

@@ -1,23 +1,22 @@
-//! Framing of attached streams: the data of `attach`, `exec` and `logs` after their HTTP header, and of a
-//! container's shim on its socket.
+//! Framing of attached streams. `attach`, `exec` and `logs` use it after the HTTP header, and a container's shim uses it on its
+//! socket.
 //!
-//! A frame consists of a type byte, a big-endian 32-bit payload length, and the payload. A reader passes
-//! received bytes to [`Decoder::push`] and takes frames with [`Decoder::next_frame`] until there are none
-//! left. A payload larger than [`PAYLOAD_BYTES_MAX`] or an unknown type is an error, after which the
-//! connection must be closed.
+//! A frame consists of a type byte, a big-endian 32-bit payload length, and the payload. A reader passes received bytes to
+//! [`Decoder::push`] and calls [`Decoder::next_frame`] until no frames are left. A payload larger than [`PAYLOAD_BYTES_MAX`] or
+//! an unknown type is an error, after which the connection must be closed.
 
 use alloc::vec::Vec;
 
 /// Maximum payload of one frame in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum payload of a request to a container's shim: the arguments and variables of a command, which have come in a
-/// request of the API.
+/// Maximum payload in bytes of a request to a container's shim. The payload holds a command's arguments and environment
+/// variables, which come from an API request.
 pub const REQUEST_BYTES_MAX: usize = 2 * super::BODY_BYTES_MAX;
 
 const HEADER_BYTES: usize = 5;
 
-/// Highest type byte.
+/// Highest valid frame type.
 const TYPE_MAX: u8 = 9;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,18 +33,17 @@ pub enum Frame {
         rows: u16,
         columns: u16,
     },
-    /// Exit code of the process, as in [`super::Exit`]; the last frame. If the command could not be run, the
-    /// code is 126 or 127, preceded by the reason as `Stderr`.
+    /// Exit code of the process, as in [`super::Exit`]. This is the last frame. If the command could not be run, the code is 126
+    /// or 127, and a preceding `Stderr` frame gives the reason.
     Exit(i32),
-    /// One line with the reason why the stream ends although the process may continue: the client was too
-    /// slow or violated the protocol. The last frame.
+    /// One-line reason why the stream ends while the process may still be running: the client was too slow or violated the
+    /// protocol. This is the last frame.
     Error(Vec<u8>),
-    /// Request to a container's shim, as JSON; the first frame of such a connection.
+    /// JSON request to a container's shim. This is the first frame on a connection to the shim.
     Request(Vec<u8>),
     /// Response of the shim, as JSON.
     Answer(Vec<u8>),
-    /// Sent by the client of an exec before it closes the connection, so that the process continues without
-    /// it.
+    /// Notice from an exec client that it is about to disconnect and that the process should keep running.
     Detach,
 }
 
@@ -107,7 +105,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Decoder of a shim, for a connection whose first frame is a request.
+    /// Creates a decoder for a shim's connection, whose first frame is a request.
     pub fn of_requests() -> Decoder {
         Decoder { awaits_request: true, ..Decoder::default() }
     }

@@ -1,4 +1,4 @@
-//! Hosts with their networks and containers, for pictures of them.
+//! API types that describe hosts, networks and containers for topology diagrams.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,9 +13,9 @@ use crate::id::{Name, NetworkId};
 /// Response of `GET /v1/topology`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
-    /// Networks of the cluster.
+    /// Cluster-wide (overlay) networks.
     pub networks: Vec<TopologyNetwork>,
-    /// Hosts by name.
+    /// Hosts, sorted by name.
     pub hosts: Vec<TopologyHost>,
 }
 
@@ -25,7 +25,7 @@ pub struct TopologyNetwork {
     pub name: Name,
     pub driver: String,
     pub subnets: Vec<IpNet>,
-    /// Tunnel endpoints outside of the cluster.
+    /// VXLAN tunnel endpoints outside the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remotes: Vec<IpAddr>,
 }
@@ -33,16 +33,16 @@ pub struct TopologyNetwork {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopologyHost {
     pub name: Name,
-    /// Address of its tunnels; absent outside of a cluster.
+    /// IP address of the host's VXLAN tunnel endpoint. Absent if the host is not in a cluster.
     pub vtep: Option<IpAddr>,
-    /// Networks that only this host has.
+    /// Networks that are local to this host.
     pub networks: Vec<TopologyNetwork>,
     /// Running containers.
     pub containers: Vec<TopologyContainer>,
-    /// Number of further containers, for which there was no room.
+    /// Number of containers omitted because of the response size limit.
     #[serde(default)]
     pub unlisted: usize,
-    /// Reason why only its containers in networks of the cluster are known.
+    /// Reason why the host could not be queried. If set, only the host's containers in overlay networks are listed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -50,10 +50,10 @@ pub struct TopologyHost {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopologyContainer {
     pub name: Name,
-    /// Whether this is the host itself as a member of networks.
+    /// Whether this entry represents the host itself, connected to networks like a container.
     #[serde(default)]
     pub is_host: bool,
-    /// Container whose interfaces it uses in place of its own.
+    /// Name of another container whose network namespace this container shares.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_of: Option<Name>,
     pub interfaces: Vec<TopologyInterface>,
@@ -65,7 +65,7 @@ pub struct TopologyContainer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopologyInterface {
     pub network: NetworkId,
-    /// Name in the container; empty if it is not known.
+    /// Name of the interface inside the container. Empty if unknown.
     pub name: String,
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,

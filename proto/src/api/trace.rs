@@ -1,4 +1,4 @@
-//! The way of a single packet through the switch.
+//! API types for tracing the path of a single packet through the switch.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -10,28 +10,29 @@ use crate::id::Name;
 /// Response of `GET /v1/trace`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// Steps of the packet, in their order.
+    /// Steps on the packet's path, in order.
     pub steps: Vec<TraceStep>,
-    /// Why the packet is not delivered; absent if it is.
+    /// Reason why the packet would be dropped. Absent if it would be delivered.
     pub drop: Option<TraceDrop>,
-    /// Reasons for which it may be dropped all the same, by limits, full queues and what is beyond this switch.
+    /// Drop reasons that could still apply to a deliverable packet, such as rate limits, full queues or failures outside the
+    /// switch.
     pub may_drop: Vec<String>,
 }
 
-/// One step of a packet's way.
+/// One step on a packet's path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceStep {
-    /// Node on which it happens.
+    /// Node on which the step takes place.
     pub node: Name,
     /// Name of the step, such as `destination`.
     pub step: String,
     pub result: String,
 }
 
-/// End of a packet that is not delivered.
+/// Explanation of why a traced packet would be dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceDrop {
-    /// Name in statistics, if the switch counts it.
+    /// Name of the drop reason. If the switch counts such drops, this is the name used in statistics.
     pub reason: String,
     pub cause: String,
     pub remedy: String,

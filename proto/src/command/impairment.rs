@@ -1,4 +1,4 @@
-//! Impairments of what an interface sends, as on a bad network.
+//! Link impairment: simulated delay, jitter, loss, corruption and limited bandwidth.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -10,55 +10,58 @@ use serde::{Deserialize, Serialize};
 use super::Rate;
 use super::rate::scaled;
 
-/// Impairment of the frames that an interface sends. A part that is 0 does nothing.
+/// Impairment of the frames that an interface sends. A value of 0 disables that kind of impairment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Impairment {
-    /// Time that each frame takes, microseconds.
+    /// Delay added to each frame, in microseconds.
     pub delay_us: u64,
-    /// Largest difference from that time, in both directions, microseconds.
+    /// Maximum random deviation above or below the delay, in microseconds.
     pub jitter_us: u64,
-    /// Frames that are lost, of a million.
+    /// Fraction of frames to drop, in parts per million.
     pub loss_ppm: u32,
-    /// Frames of which a bit is changed, of a million.
+    /// Fraction of frames in which to flip one bit, in parts per million.
     pub corruption_ppm: u32,
-    /// Bits that leave in a second.
+    /// Bandwidth limit in bits per second.
     pub bits_per_s: u64,
-    /// Number that all random choices follow from. 0 in a request has one drawn.
+    /// Seed for the random number generator. If a request specifies 0, a random seed is chosen.
     pub seed: u64,
-    /// Time of the request in milliseconds since the Unix epoch. Random choices and counters begin anew with it.
+    /// Time at which the impairment was set, in milliseconds since the Unix epoch. Setting an impairment resets the random number
+    /// generator and the counters.
     pub set_at_ms: u64,
 }
 
-/// Range of [`Impairment::delay_us`].
+/// Maximum value of [`Impairment::delay_us`].
 const DELAY_US_MAX: u64 = 60_000_000;
 
-/// Range of [`Impairment::bits_per_s`]: a frame of the usual length takes 12 seconds at the lowest rate.
+/// Valid range of [`Impairment::bits_per_s`]. At the lowest rate, a 1500-byte frame takes 12 seconds.
 const BITS_PER_S: core::ops::RangeInclusive<u64> = 1_000..=1_000_000_000_000;
 
 const MILLION: u32 = 1_000_000;
 
-/// Units of time with their microseconds, the largest first.
+/// Time units and their lengths in microseconds, largest first.
 const UNITS: [(&str, u64); 3] = [("s", 1_000_000), ("ms", 1_000), ("us", 1)];
 
-/// Why an impairment is not possible.
+/// Reason why an impairment is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImpairmentError {
-    #[error("nothing is impaired: give a delay, loss, corruption or rate")]
+    #[error("no impairment specified: give a delay, loss, corruption or rate")]
     Nothing,
-    #[error("invalid delay {}: it can be up to {}", Time(*.0), Time(DELAY_US_MAX))]
+    #[error("invalid delay {}: the maximum is {}", Time(*.0), Time(DELAY_US_MAX))]
     Delay(u64),
-    #[error("invalid jitter {}: with a delay of {} it can be up to {}", Time(*.jitter_us), Time(*.delay_us), Time(*.delay_us))]
+    #[error("invalid jitter {}: with a delay of {}, the maximum is {}", Time(*.jitter_us), Time(*.delay_us), Time(*.delay_us))]
     Jitter { jitter_us: u64, delay_us: u64 },
-    #[error("invalid {what} {}: it can be from 0% to 100%", Percent(*.ppm))]
+    #[error("invalid {what} {}: it must be between 0% and 100%", Percent(*.ppm))]
     Share { what: &'static str, ppm: u32 },
-    #[error("invalid rate of {0} bit/s: it can be from 1kbit to 1tbit")]
+    #[error("invalid rate of {0} bit/s: it must be between 1kbit and 1tbit")]
     Rate(u64),
 }
 
 impl Impairment {
+    /// Validates the impairment.
+    ///
     /// # Errors
-    /// When a part is out of its range, or there is none.
+    /// Fails if a value is out of range, or if nothing is impaired.
     pub fn check(&self) -> Result<(), ImpairmentError> {
         let Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, .. } = *self;
         if delay_us > DELAY_US_MAX {
@@ -79,7 +82,7 @@ impl Impairment {
         }
     }
 
-    /// Whether each frame has to be a single packet: a frame that stands for many would be lost as one.
+    /// Whether GSO frames must be split into single packets first. Otherwise, all packets in a frame would be lost together.
     pub const fn needs_packets(&self) -> bool {
         self.loss_ppm > 0 || self.corruption_ppm > 0 || self.bits_per_s > 0
     }
@@ -102,7 +105,7 @@ impl fmt::Display for Impairment {
     }
 }
 
-/// A time in microseconds, shown as `1.5ms`.
+/// Duration in microseconds, displayed like `1.5ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Time(pub u64);
 
@@ -114,7 +117,7 @@ impl fmt::Display for Time {
     }
 }
 
-/// A number of a million, shown as `0.5%`.
+/// Fraction in parts per million, displayed like `0.5%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Percent(pub u32);
 
@@ -124,7 +127,7 @@ impl fmt::Display for Percent {
     }
 }
 
-/// Formats `number / unit`, where the unit is a power of ten, without needless zeros.
+/// Formats `number / unit` without trailing zeros. `unit` must be a power of ten.
 pub fn decimal(number: u64, unit: u64) -> String {
     let digits = unit.ilog10() as usize;
     if digits == 0 {
@@ -134,10 +137,10 @@ pub fn decimal(number: u64, unit: u64) -> String {
     text.trim_end_matches('0').trim_end_matches('.').into()
 }
 
-/// Parses a time such as `50ms` to microseconds.
+/// Parses a duration such as `50ms` into microseconds.
 ///
 /// # Errors
-/// When it has another form.
+/// Fails if the text is not a number with a known unit.
 pub fn time_us(text: &str) -> Result<u64, &'static str> {
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = UNITS.iter().find(|(unit, _)| *unit == &text[number.len()..]);
@@ -145,13 +148,13 @@ pub fn time_us(text: &str) -> Result<u64, &'static str> {
         Some((_, factor)) => scaled(number, *factor),
         None => scaled(number, 1).filter(|number| *number == 0 && number.to_string() == text),
     };
-    time.ok_or("give a number with us, ms or s, such as 50ms")
+    time.ok_or("give a number with the unit us, ms or s, such as 50ms")
 }
 
-/// Parses a share such as `0.5%` to parts of a million. The sign may be missing.
+/// Parses a percentage such as `0.5%` into parts per million. The percent sign is optional.
 ///
 /// # Errors
-/// When it has another form, or is more than 100%.
+/// Fails if the text is not a percentage, or exceeds 100%.
 pub fn share_ppm(text: &str) -> Result<u32, &'static str> {
     let ppm = scaled(text.strip_suffix('%').unwrap_or(text), u64::from(MILLION) / 100);
     let ppm = ppm.and_then(|ppm| u32::try_from(ppm).ok()).filter(|ppm| *ppm <= MILLION);
@@ -194,15 +197,18 @@ mod tests {
         assert_eq!(all.to_string(), "delay 50ms ±5ms, loss 0.5%, corruption 0.001%, rate 10mbit, seed 42");
         assert_eq!(all.check(), Ok(()));
         let wrong = |impairment: Impairment| impairment.check().unwrap_err().to_string();
-        assert!(wrong(Impairment::default()).starts_with("nothing is impaired"));
+        assert!(wrong(Impairment::default()).starts_with("no impairment specified"));
         for (impairment, message) in [
-            (Impairment { delay_us: 70_000_000, ..all }, "invalid delay 70s: it can be up to 60s"),
+            (Impairment { delay_us: 70_000_000, ..all }, "invalid delay 70s: the maximum is 60s"),
             (
                 Impairment { jitter_us: 51_000, ..all },
-                "invalid jitter 51ms: with a delay of 50ms it can be up to 50ms",
+                "invalid jitter 51ms: with a delay of 50ms, the maximum is 50ms",
             ),
-            (Impairment { loss_ppm: 1_010_000, ..all }, "invalid loss 101%: it can be from 0% to 100%"),
-            (Impairment { bits_per_s: 9, ..all }, "invalid rate of 9 bit/s: it can be from 1kbit to 1tbit"),
+            (Impairment { loss_ppm: 1_010_000, ..all }, "invalid loss 101%: it must be between 0% and 100%"),
+            (
+                Impairment { bits_per_s: 9, ..all },
+                "invalid rate of 9 bit/s: it must be between 1kbit and 1tbit",
+            ),
         ] {
             assert_eq!(wrong(impairment), message);
         }

@@ -1,4 +1,4 @@
-//! Limits for the stored output of a container.
+//! Size limits for container logs.
 
 use core::num::{NonZeroU32, NonZeroU64};
 
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct LogLimits {
-    /// Maximum size of a file in bytes; 0 for no limit, [`LogLimits::BYTES`] if absent.
+    /// Maximum size of a log file in bytes, or 0 for no limit. The default is 20 MB.
     pub max_bytes: Option<u64>,
-    /// Maximum number of files; [`LogLimits::FILES`] if absent.
+    /// Maximum number of log files. The default is 5.
     pub max_files: Option<u32>,
 }
 
 impl LogLimits {
-    /// Default size of a file, the same as of Docker's `local` driver.
+    /// Default maximum size of a log file, as in Docker's `local` log driver.
     pub const BYTES: u64 = 20_000_000;
-    /// Default number of files, the same as of Docker's `local` driver.
+    /// Default maximum number of log files, as in Docker's `local` log driver.
     pub const FILES: u32 = 5;
-    /// Largest permitted number of files.
+    /// Highest allowed value of `max_files`.
     pub const FILES_MAX: u32 = 100;
 
-    /// Maximum size of a file in bytes; `None` if there is no limit.
+    /// Returns the maximum size of a log file in bytes, or `None` if there is no limit.
     pub fn bytes_max(&self) -> Option<NonZeroU64> {
         NonZeroU64::new(self.max_bytes.unwrap_or(LogLimits::BYTES))
     }

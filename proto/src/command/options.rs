@@ -1,26 +1,28 @@
-//! Options of networks that earlier builds refuse. Options are texts, so their names tell the [level](crate::stored) of a command.
+//! Network options that older versions reject. Options are strings, so the [protocol level](crate::stored) that a command needs
+//! is derived from its option names.
 
 use crate::stored::OLDEST;
 
-/// Option: `on` gives all frames to containers complete checksums, for programs that read them raw.
+/// Network option: `on` completes the checksums of all frames delivered to containers, for programs that read raw frames.
 pub const CHECKSUMS_OPTION: &str = "vswitch.checksums";
-/// Option: limit on the traffic of each container, a [`Rate`](super::Rate) for each direction.
+/// Network option: the [`Rate`](super::Rate) limit for each container, applied to each direction separately.
 pub const RATE_OPTION: &str = "vswitch.rate";
-/// Option: routes of the containers, `PREFIX=GATEWAY` with commas between.
+/// Network option: static routes for the containers, as a comma-separated list of `PREFIX=GATEWAY`.
 pub const ROUTE_OPTION: &str = "vswitch.route";
-/// Option: `on` separates the containers from each other.
+/// Network option: `on` isolates the containers from each other.
 pub const ISOLATE_OPTION: &str = "vswitch.isolate";
-/// Docker's option for its own bridge with the opposite meaning.
+/// Docker's bridge option for inter-container communication. `false` is equivalent to `vswitch.isolate=on`.
 pub const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
 
-/// Option: `sockets` has all connections beyond the network carried by sockets of the host; `auto` has the kernel do it where it can.
+/// Network option: `sockets` proxies all external connections through host sockets, and `auto` offloads them to the kernel where
+/// possible.
 pub const GATEWAY_OPTION: &str = "vswitch.gateway";
 
-/// Label of a network: `off` turns off checksum offload on its interfaces, as containerlab does on links. It is a label and not an
-/// option because older versions may ignore it.
+/// Network label: `off` disables checksum offload on the network's interfaces, as containerlab does on links. It is a label
+/// rather than an option so that older versions can ignore it.
 pub const CHECKSUM_OFFLOAD_LABEL: &str = "vswitch.checksum-offload";
 
-/// First level whose builds know an option of a network.
+/// Returns the lowest protocol level that supports a network option.
 pub fn option_level(option: &str) -> u8 {
     match option {
         CHECKSUMS_OPTION => 8,

@@ -1,5 +1,5 @@
-//! Endpoints held for an orchestrator: an external program that runs containers and leaves the creation of
-//! their interfaces to this daemon.
+//! Endpoints owned by a container runtime (`Orchestrator`): an external program that runs containers and lets this daemon create
+//! their interfaces.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -10,30 +10,30 @@ use serde::{Deserialize, Serialize};
 use super::{CreateContainer, PublishedPort};
 use crate::id::{ContainerId, Name, NetworkId};
 
-/// Owner of an endpoint: the orchestrator, and the endpoint's place in it.
+/// Container runtime that owns an endpoint, and how the runtime uses the endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     pub orchestrator: Orchestrator,
-    /// The orchestrator's id of the container, once it is known.
+    /// The runtime's ID for the container, once it is known.
     pub workload: Option<ContainerId>,
-    /// Path of the network namespace that contains the interface, between join and leave.
+    /// Path of the network namespace that contains the interface. It is set on join and cleared on leave.
     pub sandbox: Option<String>,
-    /// Name with which the interface is created. Without a sandbox it is created in the host's namespace; the
-    /// orchestrator then moves it and may rename it.
+    /// Initial name of the interface. If `sandbox` is not set, the interface is created in the host's namespace; the runtime then
+    /// moves it and may rename it.
     pub interface: String,
 }
 
-/// Kind of orchestrator, with its specific data.
+/// Container runtime that can own endpoints, with its runtime-specific data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Orchestrator {
     Docker {
-        /// Docker's id of the endpoint's network.
+        /// Docker's ID for the endpoint's network.
         network: NetworkId,
     },
 }
 
 impl Orchestrator {
-    /// Name of the orchestrator's command, which is also shown as the kind of its containers.
+    /// Returns the name of the runtime's command-line tool, which is also shown as the kind of its containers.
     pub const fn command(&self) -> &'static str {
         match self {
             Orchestrator::Docker { .. } => "docker",
@@ -49,17 +49,17 @@ impl fmt::Display for Orchestrator {
     }
 }
 
-/// Program that runs a container in a network namespace which its plugin has adopted.
+/// Container runtime whose plugin connects containers by having vswitch adopt their network namespaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Runtime {
-    /// A program that uses the Container Network Interface.
+    /// Any runtime that uses the Container Network Interface (CNI).
     Cni,
     Podman,
 }
 
 impl Runtime {
-    /// Name that is shown as the kind of its containers.
+    /// Returns the runtime's name, which is shown as the kind of its containers.
     pub const fn name(self) -> &'static str {
         match self {
             Runtime::Cni => "cni",
@@ -68,7 +68,7 @@ impl Runtime {
     }
 }
 
-/// Change that an orchestrator makes to one of its endpoints.
+/// Change that a container runtime makes to one of its endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "few exist at a time, and none is copied often")]
 pub enum OwnedChange {
@@ -82,6 +82,6 @@ pub enum OwnedChange {
     Leave { endpoint: ContainerId },
     /// Records which container the endpoint belongs to, once that is known.
     Describe { endpoint: ContainerId, workload: ContainerId, name: Name, aliases: Vec<Name> },
-    /// Replaces the ports of the host that lead to the endpoint.
+    /// Replaces the published ports that forward to the endpoint.
     Publish { endpoint: ContainerId, ports: Vec<PublishedPort> },
 }

@@ -1,7 +1,7 @@
-//! Published ports: ports of a host that lead to a port of a container.
+//! Published ports: host ports that forward to a container port.
 //!
-//! A [`PortRequest`] is what a user asks for; it belongs to the container. A [`PublishedPort`] is what the container has
-//! while it runs: one address and port of the host, on which a socket listens.
+//! A [`PortRequest`] is what the user requested, and is stored with the container. A [`PublishedPort`] exists only while the
+//! container runs. It is one host address and port on which a socket listens.
 
 use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +18,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Name of the protocol as Docker writes it.
+    /// Returns the name of the protocol as Docker writes it.
     pub const fn name(self) -> &'static str {
         match self {
             Protocol::Tcp => "tcp",
@@ -37,14 +37,14 @@ impl fmt::Display for Protocol {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PublishMode {
-    /// Host of the container.
+    /// Only the container's host listens on the port.
     #[default]
     Host,
-    /// All nodes of the cluster.
+    /// All nodes of the cluster listen on the port.
     Cluster,
 }
 
-/// Port on which a container serves.
+/// Port on which a container listens.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct ContainerPort {
@@ -67,10 +67,10 @@ pub struct PortRequest {
     pub container_port: u16,
     #[serde(default)]
     pub protocol: Protocol,
-    /// Address of the host; all of its addresses if absent.
+    /// Host address to listen on. If absent, the port is published on all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<IpAddr>,
-    /// Ports of the host, of which the first free one is used; any free port if absent.
+    /// Range of host ports, of which the first free port is used. If absent, any free port is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ports: Option<PortRange>,
     #[serde(default)]
@@ -78,13 +78,13 @@ pub struct PortRequest {
 }
 
 impl PortRequest {
-    /// Port on which the container serves.
+    /// Returns the container port and protocol.
     pub const fn container(&self) -> ContainerPort {
         ContainerPort { port: self.container_port, protocol: self.protocol }
     }
 }
 
-/// Range of ports, both ends included.
+/// Inclusive range of ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct PortRange {
@@ -93,7 +93,7 @@ pub struct PortRange {
 }
 
 impl PortRange {
-    /// Range of a single port.
+    /// Creates a range that contains a single port.
     pub const fn one(port: u16) -> PortRange {
         PortRange { first: port, last: port }
     }
@@ -109,11 +109,12 @@ impl fmt::Display for PortRange {
     }
 }
 
-/// Published port of a running container. There is a socket for each.
+/// Published port of a running container. Each published port has one listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PublishedPort {
     pub protocol: Protocol,
-    /// Address of the socket. A port for all addresses has two sockets: at `0.0.0.0` and, if the host has IPv6, at `::`.
+    /// Address that the socket is bound to. Publishing on all addresses creates two sockets: one on `0.0.0.0` and, if the host
+    /// has IPv6, one on `::`.
     pub host_ip: IpAddr,
     pub host_port: u16,
     pub container_port: u16,
@@ -121,17 +122,17 @@ pub struct PublishedPort {
 }
 
 impl PublishedPort {
-    /// Port on which the container serves.
+    /// Returns the container port and protocol.
     pub const fn container(&self) -> ContainerPort {
         ContainerPort { port: self.container_port, protocol: self.protocol }
     }
 
-    /// Address and port of the socket.
+    /// Returns the host address and port that the socket is bound to.
     pub const fn host(&self) -> SocketAddr {
         SocketAddr::new(self.host_ip, self.host_port)
     }
 
-    /// Whether both need the same port of the same address of the host.
+    /// Whether the two published ports conflict, because they need the same port on the same host address.
     pub fn overlaps(&self, other: &PublishedPort) -> bool {
         let is_any = |ip: IpAddr| ip == Ipv4Addr::UNSPECIFIED || ip == Ipv6Addr::UNSPECIFIED;
         let one = self.host_ip;

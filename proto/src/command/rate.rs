@@ -1,37 +1,39 @@
-//! Limits on the traffic of an interface, in the notation of tc(8).
+//! Rate limits for interfaces, in the notation of tc(8).
 
 use core::fmt;
 use core::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Limit on the traffic of an interface in one direction.
+/// Rate limit for one direction of an interface's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rate {
-    /// 0 for no limit, also where the network has one.
+    /// Rate in bits per second. 0 means no limit, and overrides the network's limit.
     pub bits_per_s: u64,
-    /// Bits that may come at once after a silence.
+    /// Maximum burst size in bits.
     pub burst_bits: u64,
 }
 
-/// Units with their bits per second, the largest first.
+/// Rate units and their values in bits per second, largest first.
 const UNITS: [(&str, u64); 5] =
     [("tbit", 1_000_000_000_000), ("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000), ("bit", 1)];
 
-/// Lowest limit: a frame of the usual length takes 12 seconds. A lower one is a forgotten unit.
+/// Minimum rate, at which a 1500-byte frame takes 12 seconds. A lower value most likely means that the unit was omitted.
 const BITS_PER_S_MIN: u64 = 1_000;
 
-/// Largest number of decimal places.
+/// Maximum number of decimal places.
 const DIGITS_MAX: usize = 9;
 
-/// Mistake in the text of a rate.
+/// Reason why a rate cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RateError {
-    #[error("give a number with kbit, mbit or gbit, such as 100mbit")]
+    #[error("give a number with the unit kbit, mbit or gbit, such as 100mbit")]
     NotARate,
-    #[error("units that end in bps are bytes to tc and bits to others; use kbit, mbit or gbit")]
+    #[error(
+        "units that end in bps are ambiguous (tc reads them as bytes, other tools as bits); use kbit, mbit or gbit"
+    )]
     Ambiguous,
-    #[error("it is less than 1kbit; a number without a unit is in bit/s, so use a unit, such as 100mbit")]
+    #[error("the rate is less than 1kbit; a plain number means bit/s, so add a unit, as in 100mbit")]
     TooLow,
 }
 
@@ -42,7 +44,7 @@ impl Rate {
 impl FromStr for Rate {
     type Err = RateError;
 
-    /// Parses `100mbit`, `1.5gbit`, or a number of bits per second. 0 stands for no limit.
+    /// Parses `100mbit`, `1.5gbit`, or a number of bits per second. 0 means no limit.
     fn from_str(text: &str) -> Result<Rate, RateError> {
         let digits = text.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b'.').count();
         let (number, unit) = text.split_at(digits);
@@ -76,7 +78,7 @@ pub(super) fn scaled(number: &str, factor: u64) -> Option<u64> {
 }
 
 impl fmt::Display for Rate {
-    /// Formats as `100mbit`, in the largest unit without a fraction.
+    /// Formats the rate like `100mbit`, in the largest unit that gives a whole number.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fits =
             |(_, factor): &&(&str, u64)| self.bits_per_s > 0 && self.bits_per_s.is_multiple_of(*factor);

@@ -1,5 +1,4 @@
-//! Settings of a lab container besides its command, which `docker run` stores in `HostConfig` and partly in
-//! `Config`.
+//! Settings of a lab container other than its command. Docker stores most of them in `HostConfig` and the rest in `Config`.
 //!
 //! These types are used in API requests and stored with the container.
 
@@ -12,30 +11,29 @@ use serde::{Deserialize, Serialize};
 
 use super::{ContainerPort, LogLimits, PortRequest};
 
-/// Settings of a lab container that have defaults.
+/// Optional settings of a container that vswitch runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Settings {
-    /// Words before the command; may be empty.
+    /// Entrypoint: the program and arguments that are placed before the command. May be empty.
     pub entrypoint: Vec<String>,
     pub domainname: Option<String>,
     /// User as `NAME|UID[:GROUP|GID]`; names are resolved in the container's own root file system.
     pub user: Option<String>,
     /// Additional groups, by name or number.
     pub groups: Vec<String>,
-    /// Whether PID 1 is an init process that reaps orphans and forwards signals, with the command as its
-    /// child.
+    /// Whether to run the command as the child of an init process (PID 1) that reaps orphans and forwards signals.
     pub init: bool,
     pub read_only: bool,
     pub no_new_privileges: bool,
     pub binds: Vec<Bind>,
     pub tmpfs: Vec<TmpfsMount>,
-    /// Size of /dev/shm in bytes; if absent, the kernel's default of half the memory.
+    /// Size of /dev/shm in bytes. If absent, the kernel's default of half the memory applies.
     pub shm_bytes: Option<u64>,
     /// Kernel parameters of the container's network namespace.
     pub sysctls: BTreeMap<String, String>,
     pub ulimits: Vec<Ulimit>,
-    /// Capabilities to add, in capitals and without `CAP_`, or `ALL`.
+    /// Capabilities to add, in uppercase without the `CAP_` prefix, or `ALL`.
     pub cap_add: Vec<String>,
     pub cap_drop: Vec<String>,
     pub extra_hosts: Vec<ExtraHost>,
@@ -43,21 +41,21 @@ pub struct Settings {
     pub restart: RestartPolicy,
     /// Signal that stops the container; SIGTERM if absent.
     pub stop_signal: Option<i32>,
-    /// Seconds until SIGKILL; 10 if absent.
+    /// Seconds to wait after the stop signal before sending SIGKILL. The default is 10.
     pub stop_timeout_s: Option<u32>,
     pub limits: Limits,
-    /// Limits for the stored output.
+    /// Size limits for the container's log.
     pub log: LogLimits,
     /// Ports to publish.
     pub publish: Vec<PortRequest>,
-    /// Ports on which the container serves, in addition to those in `publish`.
+    /// Ports to expose, in addition to those in `publish`.
     pub expose: Vec<ContainerPort>,
-    /// Whether exposed ports that `publish` does not name are published, each on any free port of the host.
+    /// Whether to publish every exposed port that is not listed in `publish` on a free host port.
     pub publish_all: bool,
 }
 
 impl Settings {
-    /// Ports to publish, with the exposed ones if all are published; each once.
+    /// Returns the ports to publish, without duplicates. With `publish_all`, the exposed ports are included.
     pub fn port_requests(&self) -> Vec<PortRequest> {
         let mut requests: Vec<PortRequest> = Vec::with_capacity(self.publish.len());
         for request in &self.publish {
@@ -90,7 +88,7 @@ pub struct Bind {
     pub create_source: bool,
 }
 
-/// Empty file system in memory inside the container.
+/// In-memory file system (tmpfs) mounted in the container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct TmpfsMount {
@@ -100,32 +98,32 @@ pub struct TmpfsMount {
     pub options: String,
 }
 
-/// Resource limit of every process, see `setrlimit(2)`.
+/// Resource limit that applies to each process in the container; see `setrlimit(2)`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Ulimit {
     /// Name of the resource, for example `nofile`.
     pub name: String,
-    /// Soft limit; -1 for none.
+    /// Soft limit, or -1 for unlimited.
     pub soft: i64,
     pub hard: i64,
 }
 
-/// Line of /etc/hosts.
+/// Additional entry in the container's /etc/hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct ExtraHost {
     pub name: String,
-    /// `None` for the gateway of the container's network, which leads to the host.
+    /// IP address of the entry. If absent, the address of the network's gateway is used, which reaches the host.
     pub address: Option<IpAddr>,
 }
 
-/// Contents of /etc/resolv.conf.
+/// DNS settings for the container's /etc/resolv.conf.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Dns {
     pub servers: Vec<IpAddr>,
-    /// Search domains; a single `.` stands for none.
+    /// Search domains. A single `.` means no search domains.
     pub search: Vec<String>,
     pub options: Vec<String>,
 }
@@ -136,17 +134,17 @@ impl Dns {
     }
 }
 
-/// Policy for a container whose process ends without being stopped.
+/// Policy that decides whether a container is restarted after its process exits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
     #[default]
     No,
-    /// Always restarts; also when vswitchd starts, even if a user stopped the container.
+    /// Always restarts the container. It is also started when vswitchd starts, even if a user had stopped it.
     Always,
-    /// Always restarts; also when vswitchd starts, unless a user stopped the container.
+    /// Always restarts the container. It is also started when vswitchd starts, unless a user had stopped it.
     UnlessStopped,
-    /// Restarts after an exit code other than 0.
+    /// Restarts the container if it exits with a nonzero code.
     OnFailure {
         /// Maximum number of restarts; 0 for no limit.
         retries_max: u32,
@@ -154,7 +152,7 @@ pub enum RestartPolicy {
 }
 
 impl RestartPolicy {
-    /// Docker's name of the policy.
+    /// Returns Docker's name for the policy.
     pub const fn name(self) -> &'static str {
         match self {
             RestartPolicy::No => "no",
@@ -171,7 +169,7 @@ impl RestartPolicy {
         }
     }
 
-    /// Whether to restart a process that ended with `exit_code` after `restarts` earlier restarts.
+    /// Whether to restart a process that exited with `exit_code` after `restarts` earlier restarts.
     pub const fn wants(self, exit_code: i32, restarts: u32, stopped_by_hand: bool) -> bool {
         match self {
             RestartPolicy::No => false,
@@ -184,12 +182,12 @@ impl RestartPolicy {
     }
 }
 
-/// Control group limits for all processes of a container together.
+/// Resource limits (cgroup) that apply to all of a container's processes together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Limits {
     pub memory_bytes: Option<u64>,
-    /// Processor time in billionths of a processor.
+    /// CPU limit in billionths of a CPU.
     pub nano_cpus: Option<u64>,
     pub pids: Option<u32>,
 }

@@ -14,20 +14,19 @@ use crate::stored::Levels;
 /// Change to the shared state, with the node that requests it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedCommand {
-    /// Node that requests the change. The node that forwards a command sets this to the peer that sent it, as
-    /// named in the peer's certificate. Only members may request changes; as long as there are none, any node
-    /// may add the first one.
+    /// Node that requests the change. A node that forwards a command sets this field from the sending peer's certificate. Only
+    /// members may request changes, except that any node may add the first member.
     pub from: NodeId,
-    /// Lower bound for the number of requests that the state had answered when this one was first made, so
-    /// that it cannot have been applied earlier. The request is refused if the state no longer remembers
-    /// requests from that time.
+    /// Lower bound on the number of requests that the state had processed when this request was first sent. The request cannot
+    /// have been applied before that point. If the state has already discarded the results from that point, it cannot detect a
+    /// duplicate and rejects the request.
     pub asked_at: u64,
     pub change: SharedChange,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SharedChange {
-    /// Adds a node. Its id is allocated when this is applied, and is never reused.
+    /// Adds a node. Its ID is allocated when this is applied, and is never reused.
     AddNode {
         info: NodeInfo,
         /// Intended role. The first node becomes a voter immediately, any other starts as a learner.
@@ -42,7 +41,7 @@ pub enum SharedChange {
         node: NodeId,
         role: Role,
     },
-    /// Removes a node: releases its leases, and refuses its id from then on.
+    /// Removes a node and releases its leases. Later requests with its ID are rejected.
     RemoveNode {
         node: NodeId,
     },
@@ -52,60 +51,60 @@ pub enum SharedChange {
     },
     /// Leases addresses to a container of the requesting node.
     Reserve(Reserve),
-    /// Releases leases of the requesting node; ignores those that no longer exist.
+    /// Releases leases of the requesting node. Leases that no longer exist are ignored.
     Release {
         endpoints: Vec<EndpointId>,
     },
-    /// Invalidates the tokens with which nodes join in this role, and requires a new one.
+    /// Invalidates the join token for this role and replaces it with a new token.
     RotateToken {
         role: Role,
     },
-    /// Names the container of a lease of the requesting node, if it was not known when the lease was made.
+    /// Updates the container ID, name and aliases in one of the requesting node's leases. They may have been unknown when the
+    /// lease was created.
     Describe {
         endpoint: EndpointId,
         container: ContainerId,
         container_name: Name,
         aliases: Vec<Name>,
     },
-    /// Replaces the authority that signs certificates; the former one is trusted until it is dropped.
+    /// Replaces the certificate authority (CA). The previous CA remains trusted until `DropAuthority` is applied.
     RotateAuthority {
         /// Self-signed X.509 certificate in DER.
         certificate: Vec<u8>,
-        /// Certificate for the same key, signed by the former authority; empty if there was none.
+        /// Cross-signed certificate: the new CA's key, signed by the previous CA. Empty if there is no previous CA.
         cross: Vec<u8>,
     },
-    /// Records that the requesting node has a certificate of the authority of this generation.
+    /// Records that the requesting node has a certificate signed by the CA of this generation.
     TakeAuthority {
         generation: u64,
     },
-    /// Ends the trust in certificates of authorities before this generation.
+    /// Stops trusting certificates signed by CAs older than this generation.
     DropAuthority {
         generation: u64,
     },
-    /// Records that a Docker engine on the requesting node uses an overlay network, which cannot be removed
-    /// meanwhile.
+    /// Records that Docker Engine on the requesting node uses an overlay network. The network cannot be removed while it is
+    /// bound.
     Bind {
         network: NetworkId,
-        /// The engine's id of the network.
+        /// Docker's ID for the network.
         docker: NetworkId,
-        /// The engine's name of the network, if known.
+        /// Docker's name for the network, if known.
         name: Option<Name>,
     },
-    /// Records that Docker networks on the requesting node no longer exist; ignores those that are not bound.
+    /// Records that Docker networks on the requesting node no longer exist. Networks that are not bound are ignored.
     Unbind {
         docker: Vec<NetworkId>,
     },
-    /// Raises the level of the cluster (see [`stored`](crate::stored)), which every node must be able to
-    /// read.
+    /// Raises the cluster's protocol level (see [`stored`](crate::stored)). Every node must support the new level.
     RaiseLevel {
         level: u8,
     },
-    /// Replaces the ports of all nodes that lead to the container of a lease of the requesting node.
+    /// Replaces the cluster-wide published ports of one of the requesting node's leases.
     Publish {
         endpoint: EndpointId,
         ports: Vec<PublishedPort>,
     },
-    /// Tells the other end of a wire whether the link of the requesting node's end has failed.
+    /// Records whether the requesting node's end of a wire is down, so that the other end can follow.
     SetLink {
         endpoint: EndpointId,
         is_down: bool,
@@ -116,36 +115,36 @@ pub enum SharedChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
     pub name: Name,
-    /// Address at which other nodes reach it.
+    /// Address at which other nodes reach the node.
     pub address: SocketAddr,
-    /// Address from which it sends and at which it receives VXLAN packets.
+    /// Address that the node uses to send and receive VXLAN packets.
     pub vtep: IpAddr,
-    /// Version of its vswitchd.
+    /// Version of vswitchd on the node.
     pub version: String,
-    /// SHA-256 of its certificate.
+    /// SHA-256 fingerprint of the node's certificate.
     pub certificate: Option<[u8; 32]>,
-    /// Levels that its vswitchd can read.
+    /// Protocol levels that the node supports.
     pub levels: Levels,
-    /// Its present start, by which a copy of its data directory is recognized.
+    /// Identity of the node's current run, used to detect a second node running on a copy of its data directory.
     pub start: NodeStart,
-    /// Prefixes within [`OVERLAY_POOL`] that its host has addresses in or routes to, the default route aside.
-    /// Overlay networks that ask for no subnet get another one.
+    /// Prefixes within [`OVERLAY_POOL`] that the node's host uses for its own addresses or routes, excluding the default route.
+    /// Automatically chosen overlay subnets avoid these prefixes.
     pub prefixes: Vec<IpNet>,
 }
 
-/// Range from which overlay networks get their IPv4 subnets if they ask for none: 10.0.0.0/8.
+/// Range from which an overlay network gets its IPv4 subnet if none is requested: 10.0.0.0/8.
 pub const OVERLAY_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
-/// Length of the subnets that are taken from [`OVERLAY_POOL`].
+/// Prefix length of the subnets allocated from [`OVERLAY_POOL`].
 pub const OVERLAY_PREFIX_LEN: u8 = 24;
 /// Maximum number of prefixes that a node reports.
 pub const NODE_PREFIXES_MAX: usize = 32;
 
-/// Identifies one start of a node.
+/// Identifies one run of a node's daemon.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStart {
-    /// Number of starts of its data directory, this one included. 0 before the first.
+    /// Number of times a daemon has started with this data directory, including this run. It is 0 before the first start.
     pub count: u64,
-    /// Random number of this start.
+    /// Random value generated for this run.
     pub nonce: [u8; 16],
 }
 

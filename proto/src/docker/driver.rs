@@ -39,7 +39,7 @@ pub struct NetworkOptions {
     pub internal: bool,
 }
 
-/// Subnet of a network, as assigned by the address driver.
+/// Subnet of a network, as assigned by the IPAM driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct IpamData {
@@ -69,12 +69,12 @@ pub struct CreateEndpoint {
     pub endpoint: EndpointId,
     #[serde(rename = "Interface", default, deserialize_with = "null")]
     pub interface: Interface,
-    /// Options of the user's (`--driver-opt`) beside those of the engine. Only texts are kept.
+    /// Endpoint options, set by the user (`--driver-opt`) or by Docker Engine. Only options with string values are kept.
     #[serde(rename = "Options", default, deserialize_with = "texts", skip_serializing)]
     pub options: BTreeMap<String, String>,
 }
 
-/// Decodes an object, of whose values only the texts are kept.
+/// Deserializes a JSON object, keeping only the entries with string values.
 fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
@@ -91,8 +91,8 @@ fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, 
     Ok(all.into_iter().filter_map(text).collect())
 }
 
-/// Addresses of an interface: in a request those that the engine has assigned, in a response the remaining
-/// ones.
+/// Addresses of an interface. A request contains the addresses that Docker Engine has assigned, and the response supplies the
+/// missing ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Interface {
@@ -119,14 +119,14 @@ pub struct Endpoint {
     pub endpoint: EndpointId,
 }
 
-/// Response with operational data of an endpoint. No engine up to version 29 can decode its ports.
+/// Response with an endpoint's operational data. Docker Engine up to version 29 cannot decode the ports in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct OperInfo {
     pub value: Connectivity,
 }
 
-/// Request that makes an endpoint the gateway of its container, which the published ports lead to.
+/// Request to use an endpoint for its container's external connectivity, including published ports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramConnectivity {
     #[serde(rename = "NetworkID")]
@@ -147,7 +147,8 @@ pub struct Connectivity {
         skip_serializing_if = "Vec::is_empty"
     )]
     pub ports: Vec<PortBinding>,
-    /// Whether the host's IPv6 addresses belong to another endpoint of the container. Sent since engine 28.
+    /// Whether another endpoint of the container handles the ports published on the host's IPv6 addresses. Sent by Docker Engine
+    /// 28 and later.
     #[serde(
         rename = "com.docker.network.driver.private.no_proxy_6to4",
         default,
@@ -157,14 +158,14 @@ pub struct Connectivity {
     pub is_ipv4_only: bool,
 }
 
-/// Port of a container, with the ports of the host that may lead to it.
+/// Container port and the range of host ports on which it may be published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PortBinding {
-    /// IANA's protocol number.
+    /// IP protocol number, as assigned by IANA.
     pub proto: u8,
     pub port: u16,
-    /// Address of the host; all addresses if absent.
+    /// Host address to listen on. If absent, the port is published on all addresses.
     #[serde(
         rename = "HostIP",
         default,
@@ -172,10 +173,10 @@ pub struct PortBinding {
         skip_serializing_if = "Option::is_none"
     )]
     pub host_ip: Option<IpAddr>,
-    /// First port of the host that may be used; 0 for any free one.
+    /// First host port of the range, or 0 for any free port.
     #[serde(default, deserialize_with = "null")]
     pub host_port: u16,
-    /// Last port of the host that may be used.
+    /// Last host port of the range.
     #[serde(default, deserialize_with = "null")]
     pub host_port_end: u16,
 }
@@ -204,20 +205,20 @@ pub struct Joined {
     pub disable_gateway_service: bool,
 }
 
-/// Route that the engine adds in a container.
+/// Route that Docker Engine adds in a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct StaticRoute {
     pub destination: IpNet,
-    /// Always [`NEXT_HOP`].
+    /// Route type, always [`NEXT_HOP`].
     pub route_type: u8,
     pub next_hop: IpAddr,
 }
 
-/// Type of a [`StaticRoute`] through a router (`NEXTHOP` of libnetwork).
+/// Route type of a [`StaticRoute`] that has a next hop (`NEXTHOP` in libnetwork).
 pub const NEXT_HOP: u8 = 0;
 
-/// Interface on the host that the engine moves into the container, where its name is the prefix and a number.
+/// Host interface that Docker Engine moves into the container. There it is renamed to `dst_prefix` followed by a number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InterfaceName {

@@ -1,4 +1,4 @@
-//! Requests of a Docker engine to its network and address plugin, and the plugin's responses.
+//! Requests that Docker Engine sends to its network and IPAM plugin, and the plugin's responses.
 //!
 //! The protocol is that of libnetwork (see its `docs/remote.md` and `docs/ipam.md`): HTTP POST over a unix
 //! socket, JSON with Go's field names, and a separate path for every call.
@@ -23,7 +23,7 @@
 //! | `/IpamDriver.RequestAddress` | [`RequestAddress`] | [`Address`] |
 //! | `/IpamDriver.ReleaseAddress` | [`ReleaseAddress`] | [`Nothing`] |
 //!
-//! For absent values, engines omit the field or send `null` or an empty string. All three are parsed as
+//! For an absent value, Docker Engine omits the field or sends `null` or an empty string. All three are parsed as
 //! absent; values that are present are checked against their type.
 
 use alloc::string::String;
@@ -46,13 +46,13 @@ pub const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 /// Option for `-o` and `--ipam-opt` that names the cluster network behind a Docker network.
 pub const NETWORK_OPTION: &str = "vswitch.network";
 
-/// Option for `-o` that makes a network without addresses a wire.
+/// Option for `-o` that turns a network without IP addresses into a wire.
 pub const WIRE_OPTION: &str = "vswitch.wire";
 
 /// Address space of pools that this plugin allocates.
 pub const ADDRESS_SPACE: &str = "vswitch";
 
-/// Address space of the engine's own driver `null`, whose networks have no addresses.
+/// Address space of Docker's built-in `null` IPAM driver, whose networks have no IP addresses.
 pub const NO_ADDRESS_SPACE: &str = "null";
 
 /// Interfaces that the plugin implements.
@@ -66,7 +66,7 @@ pub struct Manifest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Nothing {}
 
-/// Call that changes something or depends on earlier changes.
+/// Plugin call that changes state or depends on earlier changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Call {
     CreateNetwork(CreateNetwork),
@@ -99,7 +99,7 @@ impl Answer {
     pub const NOTHING: Answer = Answer::Nothing(Nothing {});
 }
 
-/// Parses a value; `None` if it is missing, `null` or empty.
+/// Parses a string field. Returns `None` if the field is missing, `null` or empty.
 fn absent<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(d: D) -> Result<Option<T>, D::Error> {
     match Option::<String>::deserialize(d)? {
         Some(text) if !text.is_empty() => text.parse().map(Some).map_err(D::Error::custom),
@@ -107,7 +107,7 @@ fn absent<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(d: D) -> Result<O
     }
 }
 
-/// Parses a value; the default if it is missing or `null`.
+/// Deserializes a field. Returns the default value if the field is missing or `null`.
 fn null<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(d: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(d)?.unwrap_or_default())
 }

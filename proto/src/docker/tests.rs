@@ -1,4 +1,4 @@
-//! Tests with requests that a real engine sent.
+//! Tests with requests captured from a real Docker Engine.
 
 use super::*;
 use alloc::string::ToString;

@@ -1,5 +1,5 @@
-//! Encoding of commands and of reports between nodes: their records, with the fields in the order of their
-//! bytes, and the levels of enum variants.
+//! Encoding of commands and of the reports that nodes exchange. Each `record!` lists a struct's fields in encoding order, and
+//! each `Leveled` implementation gives the protocol levels of an enum's variants.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -67,7 +67,7 @@ record!(json PortRange { first, last });
 record!(PublishedPort { protocol, host_ip, host_port, container_port, mode });
 
 impl Leveled for CreateNetwork {
-    /// Options are texts, which a build refuses if it does not know them.
+    /// Includes the levels of the options, because a version rejects options that it does not know.
     fn level(&self) -> u8 {
         let levels = self.options.keys().map(|option| option_level(option));
         levels.fold(self.pools.level().max(self.last_level()), u8::max)
@@ -75,7 +75,7 @@ impl Leveled for CreateNetwork {
 }
 
 impl Leveled for NewEndpoint {
-    /// Networks without addresses are those of level 11.
+    /// A lease without IP addresses needs protocol level 11, which introduced networks without addresses.
     fn level(&self) -> u8 {
         let is_plain = self.lease.is_some_and(|lease| lease.ips().next().is_none());
         if is_plain { 11 } else { OLDEST }
@@ -196,7 +196,7 @@ impl Leveled for ProblemArea {
     }
 }
 
-/// Implements [`Leveled`] for types that are the same at every level.
+/// Implements [`Leveled`] for types whose encoding is the same at every protocol level.
 macro_rules! plain {
     ($($type:ty),+ $(,)?) => {
         $(impl Leveled for $type {})+

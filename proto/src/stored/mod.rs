@@ -1,27 +1,25 @@
-//! Versions of all data that is stored in logs and snapshots or sent between nodes.
+//! Versioning of all data that is stored in logs and snapshots or sent between nodes.
 //!
-//! # Levels
-//! A *level* is a version number for the whole set of stored types, commands and messages between nodes. Each
-//! build can read a range of levels, [`Levels::own`]. A cluster has one level, which is part of its
-//! replicated state. It is raised only by an operator, and only to a level that every node can read. **Until
-//! then no node writes data of a later level**, so that any node can return to its previous version.
+//! # Protocol levels
+//! A *protocol level* is one version number for all stored types, commands and messages between nodes. Each build can read a
+//! range of levels, [`Levels::own`]. A cluster has one level, which is part of its replicated state. Only an operator raises it,
+//! and only to a level that every node can read. **Until then, no node writes data of a higher level**, so any node can be
+//! downgraded to its previous version.
 //!
 //! # How to extend a type
-//! - A **struct** is a [record](crate::record). The records of commands are in `commands.rs`, all others beside
-//!   their structs. Since postcard stores no field names, a record declares the level that introduced each
-//!   later field. New fields are added at the end of the record's list, with their level. Older data remains
-//!   readable: the missing field gets its default. A value whose new fields have their defaults is written as
-//!   before.
-//! - An **enum** gets new variants at its end. [`Leveled`] returns the level that introduced them; its
-//!   `match` has no wildcard, so that the compiler reports a missing variant.
-//! - The result of [applying a command](crate::command) may depend on the level of the state, but on nothing
-//!   else that differs between nodes: every node that can read a command must compute the same result.
+//! - A **struct** is encoded as a [record](crate::record). The records of commands are in `commands.rs`; all others are next to
+//!   their structs. Postcard stores no field names, so a record declares the level that introduced each added field. Add new
+//!   fields at the end of the record's list, with their level. Older data remains readable, because a missing field gets its
+//!   default. If all new fields have their defaults, the encoding is unchanged.
+//! - Add new variants of an **enum** at the end. [`Leveled`] returns the level that introduced each variant. Its `match` has no
+//!   wildcard, so the compiler reports a missing variant.
+//! - The result of [applying a command](crate::command) may depend on the level of the state, but not on anything that differs
+//!   between nodes. Every node that can read a command must compute the same result.
 //!
-//! Before a group proposes an entry, its level is compared with that of the group
-//! (`vswitch_consensus::Group::propose`). Sample data of each level is kept in `switch/consensus/golden` and
-//! must always remain readable.
+//! Before a Raft group proposes an entry, it compares the entry's level with its own (`vswitch_consensus::Group::propose`).
+//! Sample data for each level is kept in `switch/consensus/golden` and must always remain readable.
 //!
-//! Data of a level below [`OLDEST`] is refused.
+//! Data of a level below [`OLDEST`] is rejected.
 
 use core::fmt;
 
@@ -34,45 +32,45 @@ mod record;
 #[doc(hidden)]
 pub use record::{is_set, next_field};
 
-/// First level, which is also the oldest that this build can read.
+/// Oldest protocol level that this build can read.
 pub const OLDEST: u8 = 6;
-/// Latest level of this build.
+/// Newest protocol level that this build can read and write.
 pub const NEWEST: u8 = 11;
 
-/// Level after [`NEWEST`], used to rehearse an upgrade; see [`pretend`].
+/// Simulated protocol level after [`NEWEST`], used to test upgrades; see [`pretend`].
 #[cfg(debug_assertions)]
 pub const REHEARSED: u8 = NEWEST + 1;
 
 #[cfg(debug_assertions)]
 static PRETENDED: AtomicU8 = AtomicU8::new(NEWEST);
 
-/// Makes this process behave like a build of the next version: it can read [`REHEARSED`], and writes it once
-/// the cluster has that level.
+/// Makes this process behave like the next version: it can read level [`REHEARSED`], and writes that level once the cluster is
+/// upgraded to it.
 ///
-/// Tests use it to rehearse an upgrade; it exists only in builds with debug assertions.
+/// Tests use this function to simulate an upgrade. It exists only in builds with debug assertions.
 #[cfg(debug_assertions)]
 pub fn pretend() {
     PRETENDED.store(REHEARSED, Ordering::Relaxed);
 }
 
-/// Latest level that this process can read.
+/// Returns the newest protocol level that this process can read.
 #[cfg(debug_assertions)]
 pub fn newest() -> u8 {
     PRETENDED.load(Ordering::Relaxed)
 }
 
-/// Latest level that this process can read.
+/// Returns the newest protocol level that this process can read.
 #[cfg(not(debug_assertions))]
 pub const fn newest() -> u8 {
     NEWEST
 }
 
-/// Range of levels that a build can read.
+/// Range of protocol levels that a build can read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Levels {
     pub oldest: u8,
     pub newest: u8,
-    /// Field of the next level, for rehearsals; 0 at earlier levels.
+    /// Dummy field that exists only at the simulated next level, for upgrade tests. It is 0 at lower levels.
     #[cfg(debug_assertions)]
     pub rehearsal: u64,
 }
@@ -92,13 +90,13 @@ impl Levels {
         }
     }
 
-    /// Range of levels that this process can read.
+    /// Returns the range of protocol levels that this process can read.
     pub fn own() -> Levels {
         Levels::new(OLDEST, newest())
     }
 
-    /// Range that a node reports about itself to a cluster of the given level, including the fields that only
-    /// the next level has.
+    /// Returns the range that this node reports to a cluster at protocol level `level`. At the simulated next level, the
+    /// `rehearsal` field is also set.
     pub fn reported(level: u8) -> Levels {
         let levels = Levels::own();
         #[cfg(debug_assertions)]
@@ -113,7 +111,7 @@ impl Levels {
         self.oldest <= level && level <= self.newest
     }
 
-    /// Whether there is a level that both can read.
+    /// Whether the two ranges have a protocol level in common.
     pub const fn overlap(self, other: Levels) -> bool {
         self.oldest <= other.newest && other.oldest <= self.newest
     }
@@ -129,7 +127,7 @@ impl fmt::Display for Levels {
     }
 }
 
-/// Part of a command, with the first level that can represent it.
+/// Part of a command that can report the lowest protocol level able to encode it.
 pub trait Leveled {
     fn level(&self) -> u8 {
         OLDEST
@@ -158,7 +156,7 @@ mod tests {
     }
 
     crate::record!(Before { name, port });
-    // These levels can be read by this process, so that it can act as both builds.
+    // This process can read these levels, so the test can act as both the old and the new build.
     crate::record!(After { name, port } 4 { zone } 5 { weight });
 
     fn bytes(value: &impl serde::Serialize) -> Vec<u8> {
@@ -172,7 +170,7 @@ mod tests {
         assert_eq!(bytes(&before), [0, 1, b'a', 7]);
         assert_eq!(bytes(&after), bytes(&before), "nothing of a later level is in it");
         assert_eq!(postcard::from_bytes::<After>(&bytes(&before)), Ok(after.clone()));
-        // Each later field is in its place, regardless of which others are present.
+        // Each added field is decoded correctly, regardless of which other fields are set.
         for (zone, weight) in [(Some("z".to_string()), 0), (None, 3), (Some("z".to_string()), 3)] {
             let after = After { zone, weight, ..after.clone() };
             assert_eq!(postcard::from_bytes::<After>(&bytes(&after)), Ok(after.clone()));

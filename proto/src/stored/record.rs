@@ -1,22 +1,23 @@
 //! Encoding of structs to which fields can be added later.
 
-/// Implements `Serialize` and `Deserialize` for a struct as a record, and [`Leveled`](crate::stored::Leveled).
+/// Implements `Serialize`, `Deserialize` and [`Leveled`](crate::stored::Leveled) for a struct, using an extensible encoding
+/// called a record.
 ///
 /// ```text
-/// record!(Node { id, name });                         // as it was at first
+/// record!(Node { id, name });                         // original fields
 /// record!(Node { id, name } 7 { zone } 9 { weight }); // `zone` since level 7, `weight` since level 9
 /// ```
 ///
-/// A record starts with a byte: 0, or the highest level from which it contains fields. All fields up to that
-/// level follow. Fields of a later level are written only if one of them is not its default, so that equal
-/// values have equal bytes in every build. Levels must be in ascending order. Fields are never removed,
-/// reordered or given another type.
+/// The first byte of a record is the highest protocol level whose fields it contains, or 0 if it has only the original fields.
+/// All fields up to that level follow. The fields of a higher level are written only if one of them differs from its default, so
+/// equal values have the same encoding in every build. Levels must be listed in ascending order. Never remove or reorder fields,
+/// or change their types.
 ///
-/// `record!(json Node ...)` is for structs that also have a JSON form with field names. They derive both
-/// traits with `#[serde(remote = "Self")]`.
+/// `record!(json Node ...)` is for structs that also have a JSON form with field names. Such structs derive both serde traits
+/// with `#[serde(remote = "Self")]`.
 ///
-/// `record!(unleveled Node ...)` leaves `Leveled` out. It is for structs that implement it themselves, and for
-/// those that are in no command, such as the parts of a snapshot.
+/// `record!(unleveled Node ...)` omits `Leveled`. It is for structs that implement the trait by hand, and for structs that appear
+/// in no command, such as the parts of a snapshot.
 #[macro_export]
 macro_rules! record {
     (json $type:ident { $($fields:tt)* } $($later:tt)*) => {
@@ -35,7 +36,7 @@ macro_rules! record {
         { $($field:ident),+ $(,)? } $($since:tt { $($new:ident),+ $(,)? })*
     ) => {
         impl $type {
-            /// First byte of the record.
+            /// Returns the first byte of the record: the highest protocol level with a non-default field, or 0.
             fn last_level(&self) -> u8 {
                 #[allow(unused_mut, reason = "there may be no later levels")]
                 let mut last = 0;
@@ -79,7 +80,7 @@ macro_rules! record {
                     fn visit_seq<A: serde::de::SeqAccess<'de>>(self, mut seq: A) -> Result<$type, A::Error> {
                         let last: u8 = $crate::stored::next_field(&mut seq)?;
                         if ![0, $($since),*].contains(&last) || last > $crate::stored::newest() {
-                            return Err(serde::de::Error::custom("the record has a later level"));
+                            return Err(serde::de::Error::custom("the record has a newer protocol level"));
                         }
                         Ok($type {
                             $($field: $crate::stored::next_field(&mut seq)?,)+
@@ -115,7 +116,7 @@ macro_rules! record {
         }
     };
 
-    // Number of tuple elements: the fields, and the byte before them.
+    // Counts the tuple elements: the fields plus the leading level byte.
     (@count $($field:ident)+) => { 1 + [$(stringify!($field)),+].len() };
 }
 

@@ -33,14 +33,14 @@ impl Sum {
         Sum(sum + u64::from(u32::from_le_bytes(word)))
     }
 
-    /// Adds a number in the byte order of headers.
+    /// Adds a 16-bit number as it would appear in a header, in network byte order.
     #[must_use]
     pub fn number(self, value: u16) -> Sum {
         Sum(self.0 + u64::from(value.swap_bytes()))
     }
 
-    /// Sum of the pseudo-header: source and destination address (adjacent in every header), protocol, and
-    /// length of the transport header with its payload.
+    /// Returns the sum of the pseudo-header. `addresses` holds the source and destination addresses, which are adjacent in the IP
+    /// header. `bytes` is the length of the transport header and payload.
     pub fn pseudo_header(addresses: &[u8], protocol: u8, bytes: usize) -> Sum {
         // The upper half of IPv6's 32-bit length is non-zero only for data larger than a packet.
         let high = (bytes >> 16) as u16;
@@ -48,7 +48,7 @@ impl Sum {
         Sum::default().bytes(addresses).number(protocol.into()).number(high).number(low)
     }
 
-    /// The folded sum, which is also the value of a partial checksum.
+    /// Returns the sum folded to 16 bits, which is also the value of a partial checksum.
     pub fn folded(self) -> u16 {
         let mut sum = self.0;
         while sum > 0xffff {
@@ -57,12 +57,12 @@ impl Sum {
         (sum as u16).swap_bytes()
     }
 
-    /// Value for the checksum field, which must be zero in the summed data or not part of it.
+    /// Returns the value for the checksum field. The field must have been zero or excluded when the data was summed.
     pub fn checksum(self) -> u16 {
         !self.folded()
     }
 
-    /// Value for a checksum field in which zero means that there is no checksum (RFC 768).
+    /// Returns the checksum with 0 replaced by 0xffff, because 0 means "no checksum" in UDP (RFC 768).
     pub fn checksum_not_zero(self) -> u16 {
         match self.checksum() {
             0 => 0xffff,

@@ -11,7 +11,7 @@ pub const ETHERTYPE_VLAN: u16 = 0x8100;
 pub const ETHERTYPE_QINQ: u16 = 0x88a8;
 pub const ETHERTYPE_IPV6: u16 = 0x86dd;
 
-/// Frame with a complete header.
+/// Ethernet frame that is long enough to have a complete header.
 #[derive(Debug, Clone, Copy)]
 pub struct Ethernet<'a> {
     bytes: &'a [u8],
@@ -36,7 +36,7 @@ impl<'a> Ethernet<'a> {
         MacAddr([a, b, c, d, e, f])
     }
 
-    /// Outermost EtherType; values below 1536 are 802.3 lengths.
+    /// Returns the outermost EtherType. Values below 1536 are IEEE 802.3 lengths.
     #[inline]
     pub fn ethertype(&self) -> u16 {
         u16::from_be_bytes([self.header[12], self.header[13]])

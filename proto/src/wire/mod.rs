@@ -1,5 +1,4 @@
-//! Protocol headers that vswitch itself reads and writes, each as a checked view over bytes, with tests on
-//! literal bytes.
+//! Protocol headers that vswitch reads and writes. Each header is a validated view over bytes, tested against literal packets.
 
 pub mod checksum;
 pub mod ethernet;

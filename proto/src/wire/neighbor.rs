@@ -1,8 +1,7 @@
-//! Neighbour discovery: ARP requests (RFC 826) and ICMPv6 neighbour solicitations (RFC 4861 section 4.3),
-//! which a switch can answer itself or forward to the owner of the address; and unsolicited announcements.
+//! Neighbor discovery: replies to ARP requests (RFC 826) and ICMPv6 neighbor solicitations (RFC 4861 section 4.3), and
+//! unsolicited announcements. The switch can reply to a request itself or forward it to the owner of the address.
 //!
-//! [`solicited`] returns only the requested address. [`answer`] validates the whole request (addresses,
-//! checksum, hop limit).
+//! [`solicited`] only extracts the target address. [`answer`] validates the whole request (addresses, checksum, hop limit).
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -18,7 +17,7 @@ const ARP_REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
 const ARP_REPLY: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 2];
 
 const IPV6_HEADER_BYTES: usize = 40;
-/// Length of type, code, checksum, reserved field and target.
+/// Length of a neighbor solicitation: type, code, checksum, reserved field and target address.
 const SOLICITATION_BYTES: usize = 24;
 const NEXT_HEADER_ICMPV6: u8 = 58;
 const TYPE_NEIGHBOR_SOLICITATION: u8 = 135;
@@ -37,10 +36,10 @@ pub const ICMPV6_CHECKSUM_AT: usize = 2;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: MacAddr = MacAddr([0x33, 0x33, 0, 0, 0, 1]);
 
-/// Maximum length of an answer.
+/// Maximum length of a reply in bytes.
 pub const ANSWER_BYTES_MAX: usize = ethernet::HEADER_BYTES + IPV6_HEADER_BYTES + ADVERTISEMENT_BYTES;
 
-/// Address that an untagged frame requests; `None` if it is not a request.
+/// Returns the target address of an untagged ARP request or neighbor solicitation, or `None` for any other frame.
 pub fn solicited(frame: &Ethernet<'_>) -> Option<IpAddr> {
     match frame.ethertype() {
         ETHERTYPE_ARP => arp_target(frame.payload()).map(IpAddr::V4),
@@ -68,10 +67,10 @@ fn solicitation_target(payload: &[u8]) -> Option<Ipv6Addr> {
     Some(Ipv6Addr::from(*target))
 }
 
-/// Answers an untagged frame that requests an address with "`mac` has it"; returns the length of the answer.
+/// Writes a reply to an untagged ARP request or neighbor solicitation, stating that the target address is at `mac`.
 ///
-/// Returns `None` if the frame is not a valid request. `verify` must be false for a frame that was never on a
-/// wire, since its checksum is incomplete.
+/// Returns the length of the reply, or `None` if the frame is not a valid request. Set `verify` to false if the frame uses
+/// checksum offload, because its checksum is then incomplete.
 pub fn answer(
     frame: &Ethernet<'_>,
     mac: MacAddr,
@@ -85,8 +84,7 @@ pub fn answer(
     }
 }
 
-/// Answers an ARP request. A probe, which has no sender address (RFC 5227 section 2.1), is answered like any
-/// other request.
+/// Writes an ARP reply. A probe, which has no sender address (RFC 5227 section 2.1), gets the same reply as any other request.
 fn answer_arp(frame: &Ethernet<'_>, mac: MacAddr, answer: &mut [u8; ANSWER_BYTES_MAX]) -> Option<usize> {
     let target = arp_target(frame.payload())?;
     let request = frame.payload().first_chunk::<ARP_BYTES>()?;
@@ -101,8 +99,8 @@ fn answer_arp(frame: &Ethernet<'_>, mac: MacAddr, answer: &mut [u8; ANSWER_BYTES
     Some(ethernet::HEADER_BYTES + ARP_BYTES)
 }
 
-/// Answers a neighbour solicitation (RFC 4861 section 7.2.4); a probe for duplicates has no source address
-/// and is answered to all nodes.
+/// Writes the reply to a neighbor solicitation (RFC 4861 section 7.2.4). A duplicate address detection probe has no source
+/// address, so its reply goes to the all-nodes address.
 fn answer_solicitation(
     frame: &Ethernet<'_>,
     mac: MacAddr,
@@ -122,7 +120,7 @@ fn answer_solicitation(
     Some(advertise(target, mac, asker, answer))
 }
 
-/// Writes a neighbour advertisement (RFC 4861 section 4.4), addressed to `asker` or otherwise to all nodes.
+/// Writes a neighbor advertisement (RFC 4861 section 4.4) addressed to `asker`, or to all nodes if `asker` is `None`.
 fn advertise(
     target: Ipv6Addr,
     mac: MacAddr,
@@ -147,11 +145,9 @@ fn advertise(
     ANSWER_BYTES_MAX
 }
 
-/// Writes an announcement that `mac` now has `ip`, which replaces older neighbour entries; returns its
-/// length.
+/// Writes an announcement that `ip` is at `mac`, and returns its length. Receivers update their neighbor caches.
 ///
-/// This is an ARP announcement (RFC 5227 section 3) or an unsolicited neighbour advertisement (RFC 4861
-/// section 7.2.6).
+/// This is an ARP announcement (RFC 5227 section 3) or an unsolicited neighbor advertisement (RFC 4861 section 7.2.6).
 pub fn announcement(ip: IpAddr, mac: MacAddr, out: &mut [u8; ANSWER_BYTES_MAX]) -> usize {
     match ip {
         IpAddr::V4(ip) => {
@@ -164,7 +160,7 @@ pub fn announcement(ip: IpAddr, mac: MacAddr, out: &mut [u8; ANSWER_BYTES_MAX]) 
     }
 }
 
-/// Writes `parts` to the start of `rest` and advances it; their fixed lengths always fit.
+/// Writes `parts` to the start of `rest` and advances `rest`. Callers pass only fixed-size parts that fit.
 fn put(rest: &mut &mut [u8], parts: &[&[u8]]) {
     for part in parts {
         let (head, tail) = core::mem::take(rest).split_at_mut(part.len());
@@ -250,8 +246,7 @@ mod tests {
         Some(bytes[..length].to_vec())
     }
 
-    /// Solicitation with a valid checksum, from the address that ends in `from`, or from the unspecified
-    /// address if it is 0.
+    /// Builds a solicitation with a valid checksum. The source address ends in `from`, or is unspecified if `from` is 0.
     fn solicitation(from: u8) -> [u8; 78] {
         let mut bytes = SOLICITATION;
         bytes[22..38].fill(0);
@@ -300,7 +295,7 @@ mod tests {
         let good = solicitation(2);
         assert!(answered(&good, true).is_some());
         assert!(answered(&SOLICITATION, true).is_none() && answered(&SOLICITATION, false).is_some());
-        // Length beyond the end, length too short, hop limit, multicast source, code, multicast target.
+        // Invalid cases: length too long, length too short, wrong hop limit, multicast source, wrong code, multicast target.
         for (at, value) in [(19, 25), (19, 23), (21, 254), (22, 0xff), (55, 1), (62, 0xff)] {
             let mut bytes = good;
             bytes[at] = value;

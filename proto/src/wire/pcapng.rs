@@ -1,9 +1,9 @@
-//! Blocks of a capture file, as wireshark and tcpdump read them (draft-ietf-opsawg-pcapng). All numbers are little-endian, and times are
-//! in nanoseconds.
+//! Blocks of a pcapng capture file (draft-ietf-opsawg-pcapng), which Wireshark and tcpdump can read. All numbers are
+//! little-endian, and timestamps are in nanoseconds.
 
 use alloc::vec::Vec;
 
-/// Type of a block with a frame.
+/// Block type of an Enhanced Packet Block, which contains one frame.
 pub const FRAME_BLOCK: u32 = 6;
 
 const SECTION_BLOCK: u32 = 0x0a0d_0d0a;
@@ -19,7 +19,7 @@ const INTERFACE_NAME: u16 = 2;
 const INTERFACE_RESOLUTION: u16 = 9;
 const FRAME_FLAGS: u16 = 2;
 const STATISTICS_DROPPED: u16 = 5;
-/// Exponent of the unit of time, 10^-9 s.
+/// Timestamp resolution as a negative power of ten: 10^-9 s.
 const NANOSECONDS: u8 = 9;
 
 /// Direction of a frame, from the interface's point of view.
@@ -32,19 +32,19 @@ pub enum Direction {
 /// A captured frame.
 #[derive(Debug, Clone, Copy)]
 pub struct Captured<'a> {
-    /// Number of its interface, in the order of their blocks.
+    /// Index of the frame's interface, in the order of the interface description blocks.
     pub interface: u32,
     /// Nanoseconds since the Unix epoch.
     pub at_ns: u64,
-    /// The frame, or its beginning.
+    /// Captured bytes of the frame, which may be truncated.
     pub bytes: &'a [u8],
-    /// Length of the whole frame.
+    /// Original length of the frame in bytes.
     pub frame_bytes: u32,
     pub direction: Option<Direction>,
     pub comment: &'a str,
 }
 
-/// Appends the block that a file begins with.
+/// Appends the section header block that starts a file.
 pub fn section(out: &mut Vec<u8>) {
     block(out, SECTION_BLOCK, |body| {
         body.extend(BYTE_ORDER.to_le_bytes());
@@ -85,7 +85,7 @@ pub fn frame(out: &mut Vec<u8>, captured: &Captured<'_>) {
     });
 }
 
-/// Appends how many frames of an interface the capture has lost.
+/// Appends a statistics block with the number of frames that the capture missed on an interface.
 pub fn statistics(out: &mut Vec<u8>, interface: u32, at_ns: u64, lost_frames: u64) {
     block(out, STATISTICS_BLOCK, |body| {
         body.extend(interface.to_le_bytes());
@@ -95,7 +95,7 @@ pub fn statistics(out: &mut Vec<u8>, interface: u32, at_ns: u64, lost_frames: u6
     });
 }
 
-/// Length of the first block of a file's rest, and its type. `None` if the rest is too short to say so, or no such block.
+/// Returns the length and type of the block at the start of `rest`, or `None` if the block header is incomplete or invalid.
 pub fn next_block(rest: &[u8]) -> Option<(usize, u32)> {
     let word = |at: usize| Some(u32::from_le_bytes(*rest.get(at..)?.first_chunk()?));
     let kind = word(0)?;
@@ -103,9 +103,9 @@ pub fn next_block(rest: &[u8]) -> Option<(usize, u32)> {
     (length >= 12).then_some((length, kind))
 }
 
-/// Number of an interface, and how many of its frames the capture has lost up to then, from a block that says so.
+/// Returns the interface index and the number of frames missed so far from a statistics block, or `None` for any other block.
 pub fn lost_frames(block: &[u8]) -> Option<(u32, u64)> {
-    /// Positions of the interface, and of the first option with its code and length.
+    /// Offsets of the interface index and of the first option.
     const INTERFACE_AT: usize = 8;
     const OPTION_AT: usize = INTERFACE_AT + 12;
     let dropped = [STATISTICS_DROPPED.to_le_bytes(), 8u16.to_le_bytes()].concat();
@@ -126,7 +126,7 @@ fn block(out: &mut Vec<u8>, kind: u32, write: impl FnOnce(&mut Vec<u8>)) {
     out[begin + 4..begin + 8].copy_from_slice(&length);
 }
 
-/// The upper half comes first.
+/// Appends a timestamp, upper 32 bits first.
 fn time(body: &mut Vec<u8>, at_ns: u64) {
     body.extend(((at_ns >> 32) as u32).to_le_bytes());
     body.extend((at_ns as u32).to_le_bytes());
@@ -139,7 +139,7 @@ fn option(body: &mut Vec<u8>, code: u16, value: &[u8]) {
     padded(body, value);
 }
 
-/// Appends bytes and zeros up to a multiple of four.
+/// Appends `bytes`, padded with zeros to a multiple of four bytes.
 fn padded(body: &mut Vec<u8>, bytes: &[u8]) {
     body.extend(bytes);
     body.extend(core::iter::repeat_n(0, bytes.len().wrapping_neg() % 4));

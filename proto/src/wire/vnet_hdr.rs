@@ -1,6 +1,6 @@
-//! The header `struct virtio_net_hdr_v1` (include/uapi/linux/virtio_net.h): 12 bytes before every frame of a
-//! TAP device with IFF_VNET_HDR and a header size of 12. All fields are little-endian on every machine, due
-//! to TUNSETVNETLE (include/uapi/linux/if_tun.h).
+//! The 12-byte `struct virtio_net_hdr_v1` (include/uapi/linux/virtio_net.h). It precedes every frame on a TAP device that has
+//! IFF_VNET_HDR and a header size of 12. TUNSETVNETLE (include/uapi/linux/if_tun.h) makes all fields little-endian on every
+//! architecture.
 
 /// Size of the header in bytes.
 pub const HEADER_BYTES: usize = 12;
@@ -15,18 +15,18 @@ pub const GSO_TCPV6: u8 = 4;
 pub const GSO_UDP_L4: u8 = 5;
 pub const GSO_ECN: u8 = 0x80;
 
-/// Header whose fields are consistent with the frame that follows.
+/// Virtio-net header that has been validated against the frame that follows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VnetHdr {
     pub flags: u8,
-    /// One of `GSO_*`, without `GSO_ECN`.
+    /// Segmentation type: one of the `GSO_*` constants, without the `GSO_ECN` bit.
     pub gso_type: u8,
     pub ecn: bool,
     /// Length of the headers. The kernel documents it only as a hint; parse the headers instead.
     pub hdr_len: u16,
     /// Payload bytes per segment.
     pub gso_size: u16,
-    /// Start of the summed data, in bytes from the start of the Ethernet header.
+    /// Offset at which checksumming starts, in bytes from the start of the Ethernet header.
     pub csum_start: u16,
     /// Offset of the checksum field, in bytes from `csum_start`.
     pub csum_offset: u16,
@@ -34,7 +34,7 @@ pub struct VnetHdr {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum VnetError {
-    #[error("the data is shorter than the header of 12 bytes")]
+    #[error("the data is shorter than the 12-byte header")]
     Short,
     #[error("unknown segmentation type {0}")]
     GsoType(u8),
@@ -89,7 +89,7 @@ impl VnetHdr {
         self.flags & F_NEEDS_CSUM != 0
     }
 
-    /// Whether the frame represents several segments.
+    /// Whether this is a segmentation offload (GSO) frame, which represents several packets.
     pub fn is_gso(&self) -> bool {
         self.gso_type != GSO_NONE
     }

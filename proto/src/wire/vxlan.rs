@@ -15,9 +15,8 @@ pub const HEADER_BYTES: usize = 8;
 /// Destination port assigned by IANA.
 pub const PORT: u16 = 4789;
 
-/// Number of bytes that a tunnel to `vtep` adds to an inner IP packet: outer IP and UDP headers, the VXLAN
-/// header and the inner Ethernet header. The MTU of a container is smaller than that of the underlay by this
-/// amount.
+/// Returns the number of bytes that a tunnel to `vtep` adds to an inner IP packet: the outer IP and UDP headers, the VXLAN header
+/// and the inner Ethernet header. A container's MTU is the underlay MTU minus this overhead.
 pub const fn overhead_bytes(vtep: IpAddr) -> u32 {
     let ip = if vtep.is_ipv6() { 40 } else { 20 };
     ip + 8 + HEADER_BYTES as u32 + 14
@@ -33,7 +32,7 @@ pub enum VxlanError {
     NoVni,
 }
 
-/// Packet with a valid header.
+/// VXLAN packet with a valid header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vxlan<'a> {
     /// Network identifier; `None` for 0, which no vswitch network uses.
@@ -53,7 +52,7 @@ impl<'a> Vxlan<'a> {
     }
 }
 
-/// Header for a network, with all reserved bits set to zero.
+/// Builds the VXLAN header for a network, with all reserved bits set to zero.
 pub fn header(vni: Vni) -> [u8; HEADER_BYTES] {
     let [_, a, b, c] = vni.get().to_be_bytes();
     [FLAG_VNI, 0, 0, 0, a, b, c, 0]

@@ -686,7 +686,7 @@ pub(super) mod tests {
             (&["--pin-cpus", "0,1"], None, "pin-cpus has 2 processors for 1 workers"),
             (&["--poll-us", "2000000"], None, "poll-us is 2000000"),
             (&["--engine", "uring", "--no-uring"], None, "engine is uring and no-uring is set"),
-            (&["--node-name", "host 1"], None, "node-name is \"host 1\": a name starts with"),
+            (&["--node-name", "host 1"], None, "node-name is \"host 1\": a name must start with"),
             (&[], Some("mut = 1500"), "line 1, mut: unknown field `mut`"),
             (&[], Some("# size\r\n\r\nmtu = \"1400\"\r\n"), "line 3, mtu: invalid type: string \"1400\""),
             (&[], Some("workers = 2\negress-deny = [\n  \"x\"]"), "line 2, egress-deny: \"x\" is neither"),

@@ -425,7 +425,7 @@ mod tests {
             ("subnet", json!("ten"), 7, "subnet is \"ten\""),
             ("gateway", json!("10.0.0.1"), 7, "subnet is missing"),
             ("create", json!("yes"), 7, "create is \"yes\""),
-            ("network", json!("a b"), 7, "network is \"a b\": a name starts with"),
+            ("network", json!("a b"), 7, "network is \"a b\": a name must start with"),
             ("ipam", json!({ "subnet": "10.0.0.0/8" }), 2, "unknown key ipam.subnet"),
             ("runtimeConfig", json!({ "ips": ["x"] }), 7, "runtimeConfig.ips has \"x\""),
             ("runtimeConfig", json!({ "ips": ["10.0.0.1", "10.0.0.2"] }), 7, "a second address"),
