@@ -159,7 +159,7 @@ fn a_removed_node_that_still_sends_is_told() {
     one.ok_again(&["node", "rm", "--force", "host2"]);
     let pings = Process::spawn(three, &["vswitchctl", "exec", "gone", "busybox", "ping", "-c", "120", &to]);
     let told = format!("node host0: unknown_vtep from the remote {}: ", address(2));
-    wait_for(one, "doctor", &[&told, "end vswitchd on a host that was removed"]);
+    wait_for(one, "doctor", &[&told, "removed from the cluster, stop its vswitchd"]);
     drop(pings);
     three.assert_cannot_reach("gone", &to);
 
@@ -188,7 +188,7 @@ fn strangers_on_the_network_between_hosts_are_told() {
         // Any host can cause it, while nothing is wrong here.
         let warnings = shown.stdout.split_once("Warnings:\n").map_or("", |(_, warnings)| warnings);
         ensure!(warnings.contains(&told), "{shown:?}");
-        ensure!(warnings.contains("end vswitchd on a host that was removed"), "{shown:?}");
+        ensure!(warnings.contains("removed from the cluster, stop its vswitchd"), "{shown:?}");
         Ok(())
     });
 

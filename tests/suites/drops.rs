@@ -24,7 +24,9 @@ fn a_dropped_frame_is_told_with_its_reason() {
     lab.assert_cannot_reach("a", &to);
     let line = format!("egress_isolated from eth0 of a ping from {} to {to}\n", lab.address("a", "bridge"));
     follower.wait_for(&line);
-    follower.wait_for("Connect the container to that network, or publish a port.");
+    follower.wait_for(
+        "Connect both containers to the same network, or publish a port of the destination container.",
+    );
     reasons.wait_for("egress_isolated");
     assert_eq!(reasons.output().matches("REASON").count(), 1, "{}", reasons.output());
     for mut process in [follower, reasons] {

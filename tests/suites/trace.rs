@@ -90,7 +90,7 @@ fn a_dropped_packet_ends_with_what_helps() {
     let shown = lab.ctl(&["trace", "a", "b"]);
     assert_says(
         &shown.stdout,
-        &["dropped: egress_isolated\n", "\n\nA packet to a container of another network"],
+        &["dropped: egress_isolated\n", "\n\nThe packet was sent through the gateway to a container"],
     );
 }
 
