@@ -135,12 +135,12 @@ fn settings_of_a_network_that_exists_are_compared() {
     Pod::new(&lab, "plain").does(&lab, "ADD");
     let other = Pod { config: pod.config.clone(), ..Pod::new(&lab, "other") };
     for (key, value, told) in [
-        ("options", json!({ "vswitch.egress": "on" }), "was made without vswitch.egress=on"),
+        ("options", json!({ "vswitch.egress": "on" }), "was created without vswitch.egress=on"),
         ("subnet", json!("10.9.0.0/24"), "has 10.5.0.0/24, not 10.9.0.0/24"),
         ("gateway", json!("10.5.0.9"), "has the gateway 10.5.0.1, not 10.5.0.9"),
         ("mtu", json!(1300), "com.docker.network.driver.mtu=1300"),
-        ("driver", json!("overlay"), "does not have the driver overlay"),
-        ("internal", json!(true), "made without --internal"),
+        ("driver", json!("overlay"), "does not use the driver overlay"),
+        ("internal", json!(true), "created without --internal"),
     ] {
         assert_says(&other.with(key, value).fails(&lab, "ADD", 7), &[told]);
     }

@@ -49,7 +49,7 @@ fn routes_that_lead_nowhere_are_refused() {
     let lab = Lab::new();
     let create = ["network", "create", "--subnet=10.1.0.0/16", "net"];
     for (route, told) in [
-        ("10.9.0.0/16=10.2.0.7", "the gateway 10.2.0.7 is in no subnet of the network"),
+        ("10.9.0.0/16=10.2.0.7", "the gateway 10.2.0.7 is not in a subnet of the network"),
         ("0.0.0.0/0=10.1.0.7", "0.0.0.0/0 is the default route"),
         ("10.1.2.0/24=10.1.0.7", "overlaps with the network's own subnet"),
     ] {

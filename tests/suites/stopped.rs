@@ -84,10 +84,7 @@ fn a_container_whose_overlay_network_was_removed_elsewhere_does_not_start() {
         there.ok(command);
         wait_until_gone(here, name);
         let refused = here.fails(&["start", "c"], 3);
-        assert!(
-            refused.contains(&format!("network {name} that container c was connected to is gone")),
-            "{refused}"
-        );
+        assert!(refused.contains(&format!("network {name} of container c no longer exists")), "{refused}");
         assert!(!here.inspect("c").state.running);
         // Another network of the same name does not replace it.
         here.ok(&["network", "create", name]);
@@ -106,7 +103,7 @@ fn a_container_whose_network_is_gone_is_disconnected_by_name() {
     lab.run_idle("c", &["--net=net"]);
     lab.ok(&["stop", "--time=0", "c"]);
     lab.ok(&["network", "rm", "net"]);
-    assert_says(&lab.fails(&["start", "c"], 3), &["network net that container c was connected to is gone"]);
+    assert_says(&lab.fails(&["start", "c"], 3), &["network net of container c no longer exists"]);
     // The name is still known after a restart.
     lab.kill9();
     lab.start();

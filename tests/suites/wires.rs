@@ -159,7 +159,10 @@ fn every_frame_passes_a_wire_between_hosts(ports: &str) {
 
     one.run_idle("r3", &[]);
     let refused = one.fails(&["network", "connect", "r1-r2", "r3"], 4);
-    assert_says(&refused, &["r1-r2 is a wire, whose two ends are r1 on node host0, r2 on node host1"]);
+    assert_says(
+        &refused,
+        &["r1-r2 is a wire, and both of its ends are in use (r1 on node host0, r2 on node host1)"],
+    );
     one.ok(&["link", "down", "r1:eth1"]);
     wait_for_carrier(two, "r2", "eth1", false);
     one.ok(&["link", "up", "r1:eth1"]);
@@ -396,7 +399,7 @@ fn interfaces_have_the_names_that_are_asked_for() {
     let links = lab.exec_ok("r1", &["ls", "/sys/class/net"]);
     assert_eq!(links, "core0\nlo\nup0\n");
     let refused = lab.fails(&["network", "connect", "--interface=up0", "c", "r1"], 4);
-    assert_says(&refused, &["container r1 has an interface up0 already"]);
+    assert_says(&refused, &["container r1 already has an interface up0"]);
     for bad in ["a/b", "", "sixteen-letters-"] {
         let refused = lab.ctl(&["network", "connect", "--interface", bad, "c", "r1"]);
         assert!(refused.code == 2 && refused.stderr.contains("--interface"), "{bad:?}: {refused:?}");
@@ -435,7 +438,7 @@ fn networks_without_addresses_say_so() {
     let refused = lab.fails(&["run", "-d", "--net=r1-r2", "--", "sleep", "1"], 4);
     assert_says(
         &refused,
-        &["network r1-r2 is a wire, whose two ends are r1, r2: disconnect one of them first"],
+        &["network r1-r2 is a wire, and both of its ends are in use (r1, r2): disconnect one of them first"],
     );
     let refused = lab.fails(&["fdb", "add", "r1-r2", "02:00:00:00:00:99", "r1"], 2);
     assert_says(&refused, &["r1-r2 is a wire"]);

@@ -1,8 +1,8 @@
-//! Claims of a node: the changes by which its cluster learns what the node has.
+//! Claims: the changes that a node proposes to keep the cluster's state in sync with its own.
 //!
-//! For each node the cluster has leases of addresses, with the names of their containers and the ports of all nodes that lead to
-//! these, and bindings of the networks that a Docker engine has. What they should be follows from the node's own state: [`claims`]
-//! compares the two, as [`plan::diff`](crate::plan::diff) does for the host.
+//! For each node, the cluster stores address leases (with container names and cluster-wide published ports) and bindings of
+//! Docker networks. The node's local state determines what they should be. [`claims`] compares the two states, much as
+//! [`plan::diff`](crate::plan::diff) does for the host.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -15,11 +15,11 @@ use super::ports::of_cluster;
 use super::shared::{Binding, Lease};
 use super::{Endpoint, View};
 
-/// Largest number of leases or bindings that one change gives up.
+/// Maximum number of leases or bindings that one change releases.
 const GIVEN_UP_AT_ONCE: usize = 1024;
 
-/// Changes that this node has to propose, in this order: addresses that it gives up are free for what it reserves. Leases that are
-/// `held` stay as they are, since their endpoints are being made.
+/// Returns the changes that this node must propose, in order. Releases come first, so that their addresses can be reserved again.
+/// Leases in `held` are left unchanged, because their endpoints are still being created.
 pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     let is_free = |lease: &&Lease| !held.contains(&lease.endpoint);
     let stale: Vec<EndpointId> = view.stale_leases().filter(is_free).map(|lease| lease.endpoint).collect();
@@ -44,8 +44,8 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     claims
 }
 
-/// Claim that repeats a refused one, adapted to `view`; `None` if it is no longer necessary. Only reservations and bindings are
-/// repeated by themselves.
+/// Returns an up-to-date retry of a rejected claim, or `None` if the claim is no longer needed. Only reservations and bindings
+/// are retried.
 pub fn again(view: View<'_>, refused: &SharedChange) -> Option<SharedChange> {
     match refused {
         SharedChange::Reserve(request) => {
@@ -76,8 +76,8 @@ fn reservation(view: View<'_>, endpoint: &Endpoint) -> Option<SharedChange> {
     }))
 }
 
-/// Corrects the names in a lease: those of a renamed container, of one with a host name, and of an orchestrator's, which is not
-/// known when its address is leased.
+/// Returns a change that updates the names in a lease, if they are out of date. This happens when a container is renamed, has a
+/// hostname, or belongs to a runtime that names it only after the address is leased.
 fn description(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     let endpoint = view.local.endpoint(&lease.endpoint)?;
     let container = view.local.container(&endpoint.container)?;
@@ -92,7 +92,7 @@ fn description(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     })
 }
 
-/// Has the other nodes publish the ports that the container of a lease has there, and no others.
+/// Returns a change that updates a lease's cluster-wide published ports, if they differ from the container's.
 fn publication(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     let endpoint = view.local.endpoint(&lease.endpoint)?;
     let container = view.local.container(&endpoint.container)?;
@@ -102,7 +102,7 @@ fn publication(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     (ports != known).then_some(SharedChange::Publish { endpoint: lease.endpoint, ports })
 }
 
-/// Tells the other end of a wire when this one's link has failed or its interface is down, and when it works again.
+/// Returns a change that reports this end of a wire as down or up, if its link or interface has changed state.
 fn link(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     view.shared.network(&lease.network).filter(|network| network.kind == NetworkKind::Wire)?;
     let endpoint = view.local.endpoint(&lease.endpoint)?;
@@ -111,7 +111,8 @@ fn link(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     (is_down != lease.is_down).then_some(SharedChange::SetLink { endpoint: lease.endpoint, is_down })
 }
 
-/// Tells the cluster that a Docker engine has one of its networks, so that no node removes it.
+/// Returns a change that binds a Docker network to its cluster network, if it is not bound yet. A bound network cannot be
+/// removed.
 fn binding(view: View<'_>, docker: &DockerNetwork) -> Option<SharedChange> {
     view.shared.network(&docker.network).filter(|_| docker.scope == Scope::Cluster)?;
     let known = view.shared.binding(docker.id, view.me);

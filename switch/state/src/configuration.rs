@@ -1,5 +1,5 @@
-//! Networks that are only a configuration, and networks made from one: what a record keeps of docker's
-//! `--config-only`, `--config-from` and `--attachable`, as options that cannot be set in another way.
+//! Configuration-only networks and networks created from them. Docker's `--config-only`, `--config-from` and `--attachable` are
+//! stored as reserved options, which users cannot set directly.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,19 @@ use vswitch_proto::api::NetworkCreate;
 
 use super::Network;
 
-/// The configuration as JSON: a network that has this option is only that, and no container can be connected to it.
+/// Reserved option that marks a configuration-only network and holds its configuration as JSON. Containers cannot be connected to
+/// such a network.
 pub const CONFIG_ONLY_OPTION: &str = "vswitch.config-only";
 pub const CONFIG_FROM_OPTION: &str = "vswitch.config-from";
 pub const ATTACHABLE_OPTION: &str = "vswitch.attachable";
 
-/// Name of the driver of another program that makes the network's interfaces.
+/// Reserved option: name of the third-party network driver that creates the network's interfaces.
 pub const EXTERNAL_DRIVER_OPTION: &str = "vswitch.external-driver";
 
-/// Driver of another program that assigns the network's addresses, with what it has given, as JSON.
+/// Reserved option: the third-party IPAM driver that assigns the network's addresses, and the pools that it returned, as JSON.
 pub const EXTERNAL_IPAM_OPTION: &str = "vswitch.external-ipam";
 
-/// Whether an option is one that a record keeps beside those of the user.
+/// Whether an option is reserved for internal use rather than set by the user.
 pub fn is_reserved(option: &str) -> bool {
     const EXTERNAL: [&str; 2] = [EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION];
     matches!(option, CONFIG_ONLY_OPTION | CONFIG_FROM_OPTION | ATTACHABLE_OPTION)
@@ -30,7 +31,7 @@ impl Network {
         self.options.contains_key(CONFIG_ONLY_OPTION)
     }
 
-    /// Template for networks that are made from this one, if this one is only a configuration.
+    /// Returns the stored template if this is a configuration-only network.
     pub fn configuration(&self) -> Option<NetworkCreate> {
         serde_json::from_str(self.options.get(CONFIG_ONLY_OPTION)?).ok()
     }
@@ -39,7 +40,7 @@ impl Network {
         self.options.get(CONFIG_FROM_OPTION).map(String::as_str)
     }
 
-    /// Driver of another program that makes the network's interfaces.
+    /// Returns the name of the third-party driver that creates the network's interfaces, if any.
     pub fn external_driver(&self) -> Option<&str> {
         self.options.get(EXTERNAL_DRIVER_OPTION).map(String::as_str)
     }

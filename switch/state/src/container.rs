@@ -1,7 +1,7 @@
-//! Containers: their life from created through running to exited, and their attachments to networks.
+//! Container lifecycle (created, running, exited) and attachments to networks.
 //!
-//! An attachment is what was asked for and lives as long as the container; an endpoint is what was allocated for
-//! it and lives while the container is created or running.
+//! An attachment is a requested connection to a network, and is kept when the container exits. An endpoint holds the addresses
+//! and port allocated for an attachment, and exists only while the container is created or running.
 
 use std::collections::BTreeMap;
 
@@ -28,11 +28,11 @@ pub struct Container {
     pub created_at_ms: u64,
     pub started_at_ms: Option<u64>,
     pub finished_at_ms: Option<u64>,
-    /// Number of restarts by its restart policy since a user started it.
+    /// Number of times the restart policy has restarted the container since a user last started it.
     pub restarts: u32,
-    /// Whether a user has stopped it and not started it since.
+    /// Whether a user has stopped the container and has not started it since.
     pub stopped_by_hand: bool,
-    /// Ports of the host that lead to it; none after its end.
+    /// Published ports of the container. Empty after the container exits.
     pub ports: Vec<PublishedPort>,
 }
 
@@ -40,7 +40,7 @@ vswitch_proto::record!(unleveled Container { id, name, kind, phase, attachments,
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Endpoints are allocated, the process has not begun.
+    /// Endpoints are allocated, but the process has not started.
     Created,
     Running,
     Exited {
@@ -50,7 +50,7 @@ pub enum Phase {
 }
 
 impl Container {
-    /// Whether it is created or running. Then its attachments have endpoints.
+    /// Whether the container is created or running. Only then do its attachments have endpoints.
     pub fn is_live(&self) -> bool {
         !matches!(self.phase, Phase::Exited { .. })
     }
@@ -62,7 +62,7 @@ impl Container {
         }
     }
 
-    /// The id that people know it by: the workload's, for an owned endpoint where that is known.
+    /// Returns the ID that is shown to users. For an endpoint owned by a runtime, this is the runtime's container ID, if known.
     pub fn shown_id(&self) -> &ContainerId {
         self.owner().and_then(|owner| owner.workload.as_ref()).unwrap_or(&self.id)
     }
@@ -78,7 +78,7 @@ impl Container {
         }
     }
 
-    /// Labels that it was given. The orchestrators of owned endpoints keep theirs to themselves.
+    /// Returns the container's labels. Endpoints owned by a runtime have none, because the runtime does not pass them on.
     pub fn labels(&self) -> &BTreeMap<String, String> {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
         match &self.kind {
@@ -88,7 +88,7 @@ impl Container {
         }
     }
 
-    /// Ports that it asks for. Those of owned endpoints are requested by their orchestrator.
+    /// Returns the container's port requests. Endpoints owned by a runtime have none, because the runtime publishes their ports.
     pub fn port_requests(&self) -> Vec<PortRequest> {
         match &self.kind {
             ContainerKind::Lab(spec) => spec.settings.port_requests(),
@@ -101,12 +101,12 @@ impl Container {
         self.lab().is_some_and(|spec| spec.auto_remove) || self.kind.runtime().is_some()
     }
 
-    /// Whether its restart policy starts it again, since its process has ended by itself.
+    /// Whether the restart policy restarts the container after its process has exited.
     pub fn wants_restart(&self) -> bool {
         self.wants_restart_after(self.restarts)
     }
 
-    /// Whether its restart policy starts it again, since its process has ended with the host.
+    /// Whether the restart policy restarts the container after a host reboot.
     pub fn wants_restart_after_boot(&self) -> bool {
         self.wants_restart_after(0)
     }
@@ -114,16 +114,16 @@ impl Container {
     fn wants_restart_after(&self, restarts: u32) -> bool {
         let Phase::Exited { code, .. } = &self.phase else { return false };
         if self.kind.is_host() {
-            // Its namespace is gone with the boot, and there is another one.
+            // The host is always reconnected, because a reboot replaces its network namespace.
             return true;
         }
         let policy = self.lab().map_or(RestartPolicy::No, |spec| spec.settings.restart);
-        // A stop by hand is not a failure.
+        // A manual stop does not count as a failure.
         let code = if self.stopped_by_hand { 0 } else { *code };
         policy.wants(code, restarts, self.stopped_by_hand)
     }
 
-    /// Its host name: the requested one, or its short id.
+    /// Returns the container's hostname, which defaults to its short ID.
     pub fn hostname(&self) -> String {
         match &self.kind {
             ContainerKind::Lab(lab) => lab.hostname.clone().unwrap_or_else(|| self.id.short()),
@@ -131,24 +131,26 @@ impl Container {
         }
     }
 
-    /// The host name that was requested, by which others find it as in Docker.
+    /// Returns the explicitly requested hostname. As in Docker, other containers can resolve this name.
     pub fn given_hostname(&self) -> Option<&str> {
         self.lab()?.hostname.as_deref()
     }
 
-    /// Whether it was connected by a CNI runtime such as Kubernetes. Any tenant can choose a pod's name, so a dotted one must not
-    /// shadow a real DNS name.
+    /// Whether a CNI runtime such as Kubernetes connected the container. Any tenant can choose a pod's name, so a dotted pod name
+    /// must not shadow a real DNS name.
     pub fn is_pod(&self) -> bool {
         self.kind.runtime() == Some(Runtime::Cni)
     }
 
-    /// Names that resolve like aliases in all of its networks: its own name if that has dots, and its host name.
+    /// Returns the names that act as aliases in all of the container's networks: its hostname, and its own name if that contains
+    /// dots and the container is not a pod.
     pub fn implicit_aliases(&self) -> impl Iterator<Item = Name> {
         let dotted = Some(&self.name).filter(|name| name.as_str().contains('.') && !self.is_pod());
         dotted.cloned().into_iter().chain(self.given_hostname().and_then(|name| name.parse().ok()))
     }
 
-    /// Aliases in its lease for a network. A lease does not say whether it belongs to a pod, so the implicit aliases are included.
+    /// Returns the aliases to store in the container's lease for a network. They include the implicit aliases, because a lease
+    /// does not record whether its container is a pod.
     pub fn shared_aliases(&self, network: &NetworkId) -> Vec<Name> {
         let mut aliases = self.attachment(network).map_or_else(Vec::new, |a| a.aliases.clone());
         for name in self.implicit_aliases() {
@@ -278,7 +280,7 @@ impl State {
         Ok(Applied::ContainerChanged { container: *id })
     }
 
-    /// Notes the new namespace of an adopted container that has ended. A running container keeps its namespace.
+    /// Records the new namespace of an adopted container that has exited. The namespace of a running container cannot change.
     pub(super) fn note_namespace(
         &mut self,
         id: &ContainerId,
@@ -347,7 +349,7 @@ impl State {
         Ok(Applied::ContainerChanged { container: *id })
     }
 
-    /// Changes the link between a container, also one of an orchestrator, and a network.
+    /// Changes the link between a container and a network. This also works for endpoints owned by a runtime.
     pub(super) fn change_link(
         &mut self,
         id: &ContainerId,
@@ -369,12 +371,13 @@ impl State {
         Ok(Applied::ContainerChanged { container: *id })
     }
 
-    /// The container that has a name, among those whose names are unique.
+    /// Returns the container with this name, considering only containers whose names must be unique.
     pub(super) fn namesake(&self, name: &Name) -> Option<&Container> {
         self.containers.candidates(name).find(|c| c.kind.has_unique_name() && c.name == *name)
     }
 
-    /// Checks that a container in the network of another one has no network of its own, and that the other one is a lab container.
+    /// Validates a request to share another container's network namespace. The new container must have no attachments, and the
+    /// other container must be a lab container with its own namespace.
     fn check_shared_network(&self, container: &Container, request: &CreateContainer) -> Result<(), Rejected> {
         let ContainerKind::Lab(spec) = &container.kind else { return Ok(()) };
         let Some(owner) = spec.network_of else { return Ok(()) };
@@ -442,7 +445,7 @@ impl State {
         Ok(Applied::Disconnected { container: *id, network: *network, endpoint })
     }
 
-    /// Reason why a container cannot start when its network is gone.
+    /// Returns the error for a container that cannot start because its network was removed.
     pub fn network_gone(&self, container: &Name, network: &NetworkId) -> Rejected {
         let container = container.clone();
         match self.remembered_name(network) {
@@ -451,7 +454,7 @@ impl State {
         }
     }
 
-    /// A container whose life no orchestrator decides.
+    /// Returns the container with this ID. Fails if it does not exist or if a container runtime owns it.
     pub(super) fn own_container(&self, id: &ContainerId) -> Result<&Container, Rejected> {
         match self.container(id) {
             None => Err(Rejected::UnknownContainer(*id)),
@@ -464,7 +467,7 @@ impl State {
         }
     }
 
-    /// Inserts a container, or replaces it, with the endpoints that were allocated for it.
+    /// Inserts or replaces a container, together with the endpoints allocated for it.
     pub(super) fn insert_container(&mut self, container: Container, allocation: Allocation) {
         self.containers.insert(container);
         self.insert(allocation);
@@ -481,7 +484,8 @@ impl State {
         }
     }
 
-    /// Checks that no other live container has this namespace: two would make the same interfaces in it.
+    /// Checks that no other created or running container has adopted this namespace. Two containers would create conflicting
+    /// interfaces in it.
     fn check_adopted_once(&self, kind: &ContainerKind, except: Option<&ContainerId>) -> Result<(), Rejected> {
         let ContainerKind::Adopted(wanted) = kind else { return Ok(()) };
         let same = |c: &&Container| {
@@ -493,9 +497,10 @@ impl State {
         holder.map_or(Ok(()), |holder| Err(Rejected::AlreadyAdopted(holder.name.clone())))
     }
 
-    /// Whether the container, with the attachments it has so far, may get this one too. Addresses are checked
-    /// against the network's subnets here, against other endpoints when they are allocated. A network of the cluster
-    /// is not known here: that it exists, and has such addresses, is checked when they are leased.
+    /// Checks that an attachment can be added to the container's existing attachments.
+    ///
+    /// Requested addresses are checked against the network's subnets here, and against other endpoints during allocation. Cluster
+    /// networks are not part of this state, so their existence and addresses are checked when the lease is requested.
     fn check_attachment(&self, container: &Container, wanted: &Attachment) -> Result<(), Rejected> {
         let network = match wanted.scope {
             Scope::Local => {
@@ -539,7 +544,7 @@ impl State {
         network.check_wanted(wanted)
     }
 
-    /// Checks that another container can be attached to a network. One that is stopped keeps its end of a wire.
+    /// Checks that a wire has a free end. A stopped container still occupies its end. Other kinds of network always pass.
     fn check_wire(&self, network: &Network) -> Result<(), Rejected> {
         if network.kind != NetworkKind::Wire {
             return Ok(());
@@ -551,7 +556,7 @@ impl State {
     }
 }
 
-/// Whether a text is a host name (RFC 1123 section 2.1) that is not longer than a DNS label, 63 bytes.
+/// Whether `text` is a valid hostname (RFC 1123 section 2.1) of at most 63 bytes, the length of a DNS label.
 fn is_hostname(text: &str) -> bool {
     let edge = |b: Option<&u8>| b.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();

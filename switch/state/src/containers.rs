@@ -1,7 +1,7 @@
-//! The containers of a node: by id, and by what no two of them may share.
+//! The containers of a node, indexed by ID, name and adopted namespace.
 //!
-//! A command asks whether a name or a namespace is taken. A search through all containers would make a thousand commands cost a
-//! million steps, so both are found by their hashes. These follow from the containers and are not stored.
+//! Commands must check whether a name or namespace is in use. With a linear search, a thousand commands would take a million
+//! steps, so names and namespaces are indexed by hash. The index is derived from the containers and is not stored.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Deref;
@@ -13,7 +13,7 @@ use vswitch_proto::id::ContainerId;
 use super::Container;
 use super::sharded::{ShardKey, Sharded};
 
-/// Hash of a name or a namespace, and a container that has it.
+/// Index key: the hash of a name or namespace, and the ID of the container that has it.
 type HashKey = (u64, ContainerId);
 
 impl ShardKey for HashKey {
@@ -24,7 +24,7 @@ impl ShardKey for HashKey {
     }
 }
 
-/// Containers, read as a map by their ids.
+/// Indexed set of containers. It dereferences to a map keyed by container ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Containers {
     by_id: Sharded<ContainerId, Arc<Container>>,
@@ -40,7 +40,7 @@ impl Deref for Containers {
 }
 
 impl Containers {
-    /// Inserts a container, and returns the one that had its id.
+    /// Inserts a container, and returns the previous container with the same ID, if any.
     pub(super) fn insert(&mut self, container: Container) -> Option<Arc<Container>> {
         let id = container.id;
         let new = hashes(&container);
@@ -63,8 +63,8 @@ impl Containers {
         hashes.into_iter().flatten().for_each(|hash| _ = self.by_hash.remove(&(hash, id)));
     }
 
-    /// Containers that may have a unique name or an adopted namespace, in the order of their ids: all that have it, and perhaps others
-    /// with the same hash.
+    /// Returns the containers whose unique name or adopted namespace has the same hash as `wanted`, sorted by ID. The caller must
+    /// filter out hash collisions.
     pub(super) fn candidates(&self, wanted: &impl Hash) -> impl Iterator<Item = &Container> {
         let hash = hash_of(wanted);
         let from = self.by_hash.range_from((hash, ContainerId([0; 32])));
@@ -73,7 +73,7 @@ impl Containers {
     }
 }
 
-/// Hashes by which a container is found: of its name, if that is unique, and of the namespace that it adopted.
+/// Returns the hashes under which a container is indexed: its name if that must be unique, and its adopted namespace if any.
 fn hashes(container: &Container) -> [Option<u64>; 2] {
     let name = container.kind.has_unique_name().then(|| hash_of(&container.name));
     let namespace = match &container.kind {
@@ -83,7 +83,7 @@ fn hashes(container: &Container) -> [Option<u64>; 2] {
     [name, namespace]
 }
 
-/// Hash by a fixed key, so that equal values have equal ones.
+/// Hashes a value with a fixed key, so that equal values always have equal hashes.
 fn hash_of(value: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);

@@ -1,8 +1,9 @@
-//! Subnets for networks that ask for none: the first free one of the default address pools.
+//! Automatic subnet selection: a network that requests no subnet gets the first free subnet from the default address pools.
 //!
-//! A subnet of ours is in no routing table of the host, so a route that overlaps with it is only advice, not an obstacle. A
-//! subnet that overlaps with no route is preferred; then one that lies within a route, which a VPN makes for half of
-//! all addresses or for all private ones; then any. Another network of ours is an obstacle in any case.
+//! vswitch does not add its subnets to the host's routing tables, so overlap with a host route is undesirable but allowed. The
+//! first choice is a subnet that overlaps with no route. The second is a subnet inside a larger route, such as a VPN's route for
+//! half of the address space or for all private addresses. The last is any subnet. A subnet never overlaps with another vswitch
+//! network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,24 +13,24 @@ use vswitch_proto::id::NetworkId;
 
 use super::ipam::{self, default_ipv4, number, overlap, v4};
 
-/// A prefix, and the length of the prefixes that it is cut into.
+/// Address pool: a base prefix and the prefix length of the subnets that it is divided into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DefaultPool {
     pub base: IpNet,
     pub prefix_len: u8,
 }
 
-/// A subnet that was chosen, with the route that it overlaps with, if it does.
+/// Selected subnet, and the host route that it overlaps with, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Choice {
     pub subnet: IpNet,
     pub route: Option<IpNet>,
 }
 
-/// The pools that are used unless others are configured: 10.112.0.0/16 to 10.126.0.0/16, then 10.127.0.0/16 in /20s.
+/// Returns the pools that are used unless others are configured: 10.112.0.0/16 to 10.126.0.0/16, then 10.127.0.0/16 in /20s.
 ///
-/// Docker avoids only subnets that the host has routes to, so it would not notice ours. Its own pools are therefore the last
-/// resort, for hosts that route all of 10.0.0.0/8 elsewhere, and are used from the end that Docker reaches last.
+/// Docker avoids only subnets that the host has routes to, so it would not notice vswitch's subnets. Docker's own pools are
+/// therefore a last resort for hosts that route all of 10.0.0.0/8 elsewhere, and are used in reverse order.
 pub fn standard_pools() -> Vec<DefaultPool> {
     let large = (112..=126).map(|second| (v4([10, second, 0, 0], 16), 16));
     let own = large.chain([(v4([10, 127, 0, 0], 16), 20)]);
@@ -37,12 +38,12 @@ pub fn standard_pools() -> Vec<DefaultPool> {
     own.chain(docker_pools().into_iter().rev()).collect()
 }
 
-/// Docker's pools: 172.17.0.0/16 to 172.31.0.0/16, then 192.168.0.0/20 to 192.168.240.0/20.
+/// Returns Docker's default pools: 172.17.0.0/16 to 172.31.0.0/16, then 192.168.0.0/20 to 192.168.240.0/20.
 fn docker_pools() -> Vec<DefaultPool> {
     default_ipv4().map(|base| DefaultPool { base, prefix_len: base.prefix_len() }).collect()
 }
 
-/// Chooses a subnet of one family. `taken` are the subnets of other networks; `routes` are those of the host.
+/// Chooses an IPv4 or IPv6 subnet. `taken` lists the subnets of other networks, and `routes` lists the host's routes.
 pub fn choose(pools: &[DefaultPool], ipv6: bool, taken: &[IpNet], routes: &[IpNet]) -> Option<Choice> {
     let free = |advice: &dyn Fn(&DefaultPool, &IpNet) -> bool| {
         let pools = pools.iter().filter(|pool| is_ipv6(pool.base) == ipv6);
@@ -57,18 +58,18 @@ pub fn choose(pools: &[DefaultPool], ipv6: bool, taken: &[IpNet], routes: &[IpNe
     Some(Choice { subnet, route: overlapping(&[subnet], routes).map(|(_, route)| route) })
 }
 
-/// The unique local IPv6 subnet of a network that asks for none. Each lies in `fd00::/8`, so a route to all of it, or to
-/// all IPv6 addresses, is not a reason to look further; one to a subnet is.
+/// Chooses a unique local IPv6 subnet for a network that requests none. Every candidate is in `fd00::/8`, so broad routes such as
+/// the default route are ignored. Only routes longer than /48 are avoided.
 pub fn unique_local(network: &NetworkId, taken: &[IpNet], routes: &[IpNet]) -> Option<IpNet> {
     let avoided = routes.iter().filter(|route| route.prefix_len() > ULA_PREFIX_LEN);
     let unavailable: Vec<IpNet> = taken.iter().chain(avoided).copied().collect();
     ipam::unique_local(network).find(|subnet| overlapping(&[*subnet], &unavailable).is_none())
 }
 
-/// Length of the prefix that a site has for its unique local subnets (RFC 4193 section 3.1).
+/// Length of a site's unique local prefix (RFC 4193 section 3.1).
 const ULA_PREFIX_LEN: u8 = 48;
 
-/// The first of these subnets that overlaps with one of the prefixes, and the longest of those.
+/// Returns the first subnet that overlaps with any of `prefixes`, together with the longest prefix that it overlaps with.
 pub fn overlapping(subnets: &[IpNet], prefixes: &[IpNet]) -> Option<(IpNet, IpNet)> {
     subnets.iter().find_map(|subnet| {
         let others = prefixes.iter().filter(|other| overlap(**other, *subnet));
@@ -80,7 +81,7 @@ fn is_ipv6(prefix: IpNet) -> bool {
     matches!(prefix, IpNet::V6(_))
 }
 
-/// The first subnet of a pool that overlaps with nothing: what is in the way is passed over, in order.
+/// Returns the first subnet of `pool` that overlaps with none of the `unavailable` prefixes.
 fn first_free(pool: DefaultPool, unavailable: impl Iterator<Item = IpNet>) -> Option<IpNet> {
     let DefaultPool { base, prefix_len } = pool;
     let bits = u32::from(base.max_prefix_len() - prefix_len);
@@ -90,7 +91,7 @@ fn first_free(pool: DefaultPool, unavailable: impl Iterator<Item = IpNet>) -> Op
     let mut ranges: Vec<(u128, u128)> =
         same_family.map(|other| (number(other.network()), number(other.broadcast()))).collect();
     ranges.sort_unstable();
-    // In units of the subnets' size, which cannot overflow at the end of the address space.
+    // Count in whole subnets rather than addresses, to avoid overflow at the end of the address space.
     let mut unit = first >> bits;
     for (start, end) in ranges {
         if start >> bits > unit {
@@ -133,12 +134,12 @@ mod tests {
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(chosen(&[], &[]), ("172.17.0.0/16".into(), None));
         assert_eq!(chosen(&["172.17.0.0/16"], &["172.18.4.0/24"]), ("172.19.0.0/16".into(), None));
-        // A VPN for all addresses, beside a network of the host's own.
+        // A VPN that routes all addresses, plus a local network of the host.
         let vpn = ["0.0.0.0/1", "128.0.0.0/1", "172.17.9.0/24"];
         assert_eq!(chosen(&[], &vpn), ("172.18.0.0/16".into(), some("128.0.0.0/1")));
         let private = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"];
         assert_eq!(chosen(&[], &private), ("172.17.0.0/16".into(), some("172.16.0.0/12")));
-        // Nothing but routes to each of them.
+        // Every pool is covered by a route.
         let all: Vec<String> = docker_pools().iter().map(|pool| pool.base.to_string()).collect();
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         assert_eq!(chosen(&["172.17.0.0/16"], &all), ("172.18.0.0/16".into(), some("172.18.0.0/16")));

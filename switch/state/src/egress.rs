@@ -1,4 +1,4 @@
-//! Driver options about the way out of a network.
+//! Network options that restrict outbound traffic (egress).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,39 +11,39 @@ use vswitch_proto::command::ROUTE_OPTION;
 
 use super::{Network, Rejected, VXLAN_REMOTE_OPTION};
 
-/// Driver option: `off` for a network without a way out.
+/// Network option: `off` blocks all outbound traffic.
 pub const EGRESS_OPTION: &str = "vswitch.egress";
-/// Driver option: the only destinations that containers may reach, with commas between.
+/// Network option: comma-separated list of the only destinations that containers may reach.
 pub const EGRESS_ALLOW_OPTION: &str = "vswitch.egress.allow";
-/// Driver option: destinations that containers may not reach, with commas between.
+/// Network option: comma-separated list of destinations that containers may not reach.
 pub const EGRESS_DENY_OPTION: &str = "vswitch.egress.deny";
-/// Driver option: `on` if the gateway's address is to lead to services on the host's loopback interface.
+/// Network option: `on` lets containers reach services on the host's loopback interface through the gateway's address.
 pub const EGRESS_LOOPBACK_OPTION: &str = "vswitch.egress.loopback";
 
-/// Largest number of prefixes in a list.
+/// Maximum number of prefixes in an allow or deny list.
 pub const PREFIXES_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Mistake {
     #[error("give on or off")]
     NotASwitch,
-    #[error("{0:?} is neither an address nor a prefix, as 192.0.2.1 or 10.0.0.0/8")]
+    #[error("{0:?} is neither an address nor a prefix, such as 192.0.2.1 or 10.0.0.0/8")]
     NotAPrefix(String),
     #[error("{prefix} has host bits set, did you mean {meant}?")]
     HostBits { prefix: IpNet, meant: IpNet },
     #[error("give at most {PREFIXES_MAX} prefixes")]
     TooMany,
     #[error(
-        "no network reaches {0}; if you want services on the host's loopback interface, give {EGRESS_LOOPBACK_OPTION}=on"
+        "containers can never reach {0}; to reach services on the host's loopback interface, set {EGRESS_LOOPBACK_OPTION}=on"
     )]
     Unreachable(IpNet),
 }
 
 impl Network {
-    /// Rules on what the network's containers may reach beyond it.
+    /// Returns the network's rules for outbound traffic.
     pub fn egress(&self) -> Egress {
         let is = |option, value| self.options.get(option).is_some_and(|given| given == value);
-        // The options of a network may not have passed `spell_alike`.
+        // Stored options may not have been normalized by `spell_alike`.
         let list = |option| {
             let list = self.options.get(option).and_then(|value| prefixes(value).ok());
             list.map(|list| list.into_iter().map(address::canonical).collect::<Vec<_>>())
@@ -57,8 +57,8 @@ impl Network {
     }
 }
 
-/// Rewrites IPv4 addresses in the options of a new network that are spelled as IPv6 ones, as `::ffff:192.0.2.1`. To be called
-/// before the options get into a log, whose readers must agree on them.
+/// Rewrites IPv4-mapped IPv6 addresses, such as `::ffff:192.0.2.1`, to plain IPv4 in the options of a new network. Call this
+/// before the options are written to a log, so that all nodes interpret them the same way.
 pub fn spell_alike(options: &mut BTreeMap<String, String>) {
     for option in [EGRESS_ALLOW_OPTION, EGRESS_DENY_OPTION, VXLAN_REMOTE_OPTION] {
         let Some(list) = options.get_mut(option) else { continue };
@@ -79,7 +79,7 @@ pub fn check_prefix_options(options: &BTreeMap<String, String>) -> Result<(), St
     Ok(())
 }
 
-/// Checks that a text is not a prefix with leading zeros. Other mistakes are left to [`prefix`].
+/// Checks that `text` is not a prefix with leading zeros. Other errors are left to [`prefix`].
 pub fn check_no_leading_zeros(text: &str) -> Result<(), ParsePrefixError> {
     match text.trim().parse::<Prefix>() {
         Err(error @ ParsePrefixError::LeadingZeros(_)) => Err(error),
@@ -87,7 +87,7 @@ pub fn check_no_leading_zeros(text: &str) -> Result<(), ParsePrefixError> {
     }
 }
 
-/// The IPv4 address or prefix that a text in IPv6 notation stands for.
+/// Converts an IPv4-mapped IPv6 address or prefix to IPv4 notation. Returns `None` for any other text.
 fn plain(text: &str) -> Option<String> {
     let text = text.trim();
     match text.parse::<IpNet>() {
@@ -120,7 +120,7 @@ pub(super) fn check(option: &str, value: &str) -> Result<(), Rejected> {
     checked.map_err(refused)
 }
 
-/// Reads a list of addresses and prefixes with commas between.
+/// Parses a comma-separated list of addresses and prefixes.
 pub fn prefixes(list: &str) -> Result<Vec<IpNet>, Mistake> {
     let prefixes: Vec<IpNet> = list.split(',').map(|text| prefix(text.trim())).collect::<Result<_, _>>()?;
     if prefixes.len() > PREFIXES_MAX { Err(Mistake::TooMany) } else { Ok(prefixes) }
@@ -198,7 +198,7 @@ mod tests {
             (EGRESS_ALLOW_OPTION, "", "\"\" is neither an address nor a prefix"),
             (EGRESS_DENY_OPTION, "10.0.0.0/8,x", "\"x\" is neither an address nor a prefix"),
             (EGRESS_DENY_OPTION, "10.1.0.0/8", "did you mean 10.0.0.0/8?"),
-            (EGRESS_ALLOW_OPTION, "127.0.0.0/8", "no network reaches 127.0.0.0/8"),
+            (EGRESS_ALLOW_OPTION, "127.0.0.0/8", "containers can never reach 127.0.0.0/8"),
             (EGRESS_ALLOW_OPTION, &many, "at most 256 prefixes"),
         ] {
             let refused = create(&mut lab, false, &[(option, value)]).unwrap_err();

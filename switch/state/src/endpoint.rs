@@ -1,8 +1,9 @@
-//! Endpoints: what an attachment has while its container lives, and how it is allocated and released.
+//! Allocation and release of endpoints. An endpoint holds the port and addresses of an attachment while its container is created
+//! or running.
 //!
-//! Allocation is in two steps, so that a command is all or nothing: [`State::allocate`] looks and decides,
-//! [`State::insert`] puts in place and cannot fail. In a network of the cluster the addresses were leased there
-//! before; what is allocated here is the port and the interface.
+//! Allocation has two steps, so that commands are atomic: [`State::allocate`] validates and chooses without changing the state,
+//! and [`State::insert`] stores the result and cannot fail. In a cluster network the addresses are leased beforehand, so only the
+//! port and interface are allocated here.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,7 +22,7 @@ pub struct Endpoint {
     pub id: EndpointId,
     pub network: NetworkId,
     pub container: ContainerId,
-    /// Interface with its port and addresses. `None` in the networks none and host.
+    /// Interface with its port and addresses. `None` in the `none` and `host` networks.
     pub interface: Option<Interface>,
 }
 
@@ -33,10 +34,10 @@ pub struct Interface {
     pub mac: MacAddr,
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
-    /// Number of the interface in its container, and N of `ethN`.
+    /// Number of the interface within its container, which is the N in its default name `ethN`.
     pub number: u8,
     pub asked_name: Option<InterfaceName>,
-    /// Whether another program makes the interface: then only the addresses are kept here.
+    /// Whether another program creates the interface, in which case vswitch only holds the addresses.
     pub is_bare: bool,
 }
 
@@ -47,7 +48,7 @@ impl Interface {
         self.asked_name.as_ref().map_or_else(|| default_name(self.number), ToString::to_string)
     }
 
-    /// IP addresses, IPv4 first.
+    /// Returns the IP addresses, IPv4 first.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.granted().ips()
     }
@@ -66,7 +67,7 @@ fn default_name(interface: u8) -> String {
 struct Interfaces {
     numbers: BTreeSet<u8>,
     names: BTreeSet<String>,
-    /// Names that attachments ask for, whose interfaces may come later.
+    /// Interface names that attachments have requested. Their interfaces may not exist yet.
     asked: BTreeSet<String>,
 }
 
@@ -84,7 +85,7 @@ impl Interfaces {
         }
     }
 
-    /// Number for a new interface: the first one that is free, also as a name if none was asked for.
+    /// Returns the lowest free number for a new interface. Unless a name was requested, the name `ethN` must be free too.
     fn number(&self, container: &Name, wanted: &Attachment) -> Result<u8, Rejected> {
         let asked = wanted.interface.as_ref().filter(|_| !wanted.is_bare);
         if let Some(interface) = asked.filter(|name| self.names.contains(name.as_str())) {
@@ -111,12 +112,12 @@ impl Member for Endpoint {
     }
 }
 
-/// Endpoints that can be inserted, with the addresses that they were granted.
+/// Allocated endpoints and their addresses, ready to be inserted into the state.
 #[derive(Debug, Default)]
 pub(super) struct Allocation(Vec<(Endpoint, Option<Grant>)>);
 
 impl State {
-    /// Endpoints for `attachments`, which belong to `container` and have none yet.
+    /// Allocates an endpoint for each of the container's `attachments`, without changing the state.
     pub(super) fn allocate(
         &self,
         container: &Container,
@@ -162,7 +163,7 @@ impl State {
         Ok(Allocation(allocated))
     }
 
-    /// The addresses of a new endpoint; none on a network without interfaces.
+    /// Chooses the addresses of a new endpoint. Returns `None` in a network without interfaces.
     fn grant(
         &self,
         container: &Container,
@@ -192,7 +193,7 @@ impl State {
         let kept = self.kept_in(&id);
         let is_kept = |ip: IpAddr| kept.has(ip);
         let search = if self.belongs_to_docker(&id) {
-            // An engine's own address driver does not tell what it hands out next.
+            // Docker's built-in IPAM driver allocates upward without informing vswitch, so search downward to avoid it.
             Search { downwards: pools.is_empty(), is_reserved: &is_reserved, is_kept: &is_kept }
         } else {
             Search { is_kept: &is_kept, ..Search::ALONE }
@@ -216,7 +217,7 @@ impl State {
         }
     }
 
-    /// Ledger of a network. That of a network of the cluster is made with its first endpoint.
+    /// Returns a network's ledger. The ledger of a cluster network is created with its first endpoint.
     fn ledger_mut(&mut self, network: &NetworkId) -> &mut Ledger<Endpoint> {
         if !self.ledgers.contains_key(network) {
             self.ledgers.insert(*network, Arc::default());
@@ -244,7 +245,7 @@ impl State {
     }
 }
 
-/// Name that stands for a network of the cluster, whose own name is not known here.
+/// Returns a cluster network's short ID as a placeholder name, because the local state does not know the real name.
 pub(super) fn short_name(network: &NetworkId) -> Name {
     network.short().parse().expect("hexadecimal digits make a name")
 }

@@ -1,25 +1,25 @@
-//! Subnets, and the order in which their addresses are handed out. `ledger.rs` knows which addresses are in use, and
-//! chooses that of an endpoint.
+//! Subnets and the order in which their addresses are allocated. `ledger.rs` tracks which addresses are in use and chooses each
+//! endpoint's addresses.
 //!
 //! # Subnets
-//! Subnets are IPv4 prefixes from /8 to /30 (a /31 has no room for a gateway beside the network and broadcast addresses)
-//! and IPv6 prefixes from /16 to /126. Loopback, link-local, multicast and reserved ranges are refused. No two networks
-//! overlap, but for those that Docker chose, and none overlaps with a prefix that its command lists as `occupied`.
+//! Subnets are IPv4 prefixes from /8 to /30 and IPv6 prefixes from /16 to /126. (A /31 has no address left for a gateway.)
+//! Loopback, link-local, multicast and reserved ranges are rejected. Networks do not overlap, unless Docker chose their subnets.
+//! No subnet overlaps with a prefix that its command lists as `occupied`.
 //!
-//! Without an IPv4 subnet a network gets the first free one of Docker's default pools: 172.17.0.0/16 to 172.31.0.0/16, then
-//! 192.168.0.0/20 to 192.168.240.0/20; for overlay networks the /24s of 10.0.0.0/8. With `--ipv6` and no IPv6 subnet it
-//! gets a /64 of the unique local range (RFC 4193): `fd`, then the first seven bytes of the network's id as global id and
-//! subnet id. The daemon's commands for bridge networks always have a subnet, chosen by
-//! [`default_pools`](super::default_pools) if the user names none.
+//! A network that requests no IPv4 subnet gets the first free subnet from Docker's default pools: 172.17.0.0/16 to 172.31.0.0/16,
+//! then 192.168.0.0/20 to 192.168.240.0/20. An overlay network gets a /24 from 10.0.0.0/8 instead. With `--ipv6` and no IPv6
+//! subnet, a network gets a unique local /64 (RFC 4193): `fd` followed by the first seven bytes of the network's ID. The daemon
+//! always includes a subnet in commands for bridge networks; if the user specifies none, [`default_pools`](super::default_pools)
+//! chooses it.
 //!
 //! # Addresses
-//! Addresses are handed out in ascending order, starting again at the lowest when the end is reached (next fit), so that an
-//! address just released is not given to another container while others still have its old MAC in their ARP caches. The
-//! network, broadcast and subnet-router anycast addresses, the gateway and the auxiliary addresses are never handed out. An
-//! ip-range restricts what is handed out, not what may be asked for.
+//! Addresses are allocated in ascending order and wrap around at the end (next fit). This keeps a released address from being
+//! reused while other containers still have its old MAC address in their ARP caches. The network, broadcast, subnet-router
+//! anycast, gateway and auxiliary addresses are never allocated. An IP range restricts automatic allocation, but not explicit
+//! requests.
 //!
-//! In networks whose addresses a Docker engine hands out by itself, which it does in ascending order, the others get theirs
-//! in descending order from the end.
+//! In a network where Docker Engine allocates addresses itself, in ascending order, vswitch allocates in descending order from
+//! the end of the range.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -42,7 +42,7 @@ pub struct Pool {
 
 vswitch_proto::record!(unleveled Pool { subnet, gateway, ip_range, aux_addresses });
 
-/// Ranges that hold no subnet, with the reason.
+/// Reserved address ranges that cannot contain a subnet, each with its purpose.
 const RESERVED: [(IpNet, ReservedRange); 8] = [
     (v4([0, 0, 0, 0], 8), ReservedRange::Unspecified),
     (v4([127, 0, 0, 0], 8), ReservedRange::Loopback),
@@ -63,11 +63,11 @@ const fn v6(first: u16, prefix: u8) -> IpNet {
     IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0), prefix))
 }
 
-/// Candidates for a unique local prefix that are tried before giving up.
+/// Maximum number of unique local prefixes to try.
 const ULA_TRIES: u64 = 256;
 
-/// The pools of a new bridge or overlay network, IPv4 first; none without addresses. `taken` are the subnets of the other networks; `routed` are
-/// prefixes that nodes of the cluster need for themselves.
+/// Returns the address pools of a new bridge or overlay network, IPv4 first. A network without addresses has none. `taken` lists
+/// the subnets of the other networks, and `routed` lists the prefixes that cluster nodes use themselves.
 pub(super) fn pools(
     request: &CreateNetwork,
     taken: &[(IpNet, Name)],
@@ -120,7 +120,7 @@ pub(super) fn default_ipv4() -> impl Iterator<Item = IpNet> {
     large.chain((0..=15).map(|third| v4([192, 168, third * 16, 0], 20)))
 }
 
-/// A subnet for an overlay network that asks for none; `routed` as for [`pools`].
+/// Chooses a subnet for an overlay network that requests none. See [`pools`] for `routed`.
 pub(super) fn free_overlay(
     ipv6: bool,
     network: &NetworkId,
@@ -149,7 +149,7 @@ fn plain_pool(subnet: IpNet) -> Pool {
     Pool { subnet, gateway: default_gateway(subnet), ip_range: None, aux_addresses: BTreeMap::new() }
 }
 
-/// Gateway of a subnet that names none: its first address.
+/// Returns the default gateway address of a subnet, which is its first host address.
 pub fn default_gateway(subnet: IpNet) -> IpAddr {
     address(subnet, number(subnet.network()) + 1)
 }
@@ -171,7 +171,7 @@ pub(super) fn check_subnet(subnet: IpNet) -> Result<(), Rejected> {
     }
 }
 
-/// Range without hosts that a prefix overlaps with.
+/// Returns the reserved range that a prefix overlaps with, if any.
 pub(super) fn reserved(prefix: IpNet) -> Option<(IpNet, ReservedRange)> {
     RESERVED.iter().find(|(range, _)| overlap(*range, prefix)).copied()
 }
@@ -212,7 +212,8 @@ impl Pool {
         matches!(self.subnet, IpNet::V6(_))
     }
 
-    /// Whether `address` could be an interface's: inside the subnet and none of its special addresses.
+    /// Checks that an interface can use `address`: it must be inside the subnet, and not be the network, broadcast or anycast
+    /// address.
     pub(super) fn check_host(&self, role: &str, address: IpAddr) -> Result<(), Rejected> {
         if !self.subnet.contains(&address) {
             return Err(Rejected::OutsideSubnet { role: role.into(), address, subnet: self.subnet });
@@ -226,7 +227,7 @@ impl Pool {
         Err(Rejected::NotAHost { role: role.into(), address, what, subnet: self.subnet })
     }
 
-    /// Whether the subnet and what is set aside in it could have been asked for.
+    /// Whether the subnet is valid and contains its gateway, auxiliary addresses and IP range.
     pub(super) fn is_sound(&self) -> bool {
         let within = |ip: &IpAddr| self.subnet.contains(ip);
         check_subnet(self.subnet).is_ok()
@@ -247,7 +248,7 @@ impl Pool {
         self.ip_range.unwrap_or(self.subnet)
     }
 
-    /// The next address for which `is_taken` is false, searching from `cursor` on and around.
+    /// Returns the next address for which `is_taken` is false. The search starts at `cursor` and wraps around.
     pub(super) fn next_free(
         &self,
         cursor: Option<IpAddr>,
@@ -258,7 +259,7 @@ impl Pool {
         self.first_free((start..=last).chain(first..start), is_taken)
     }
 
-    /// Next free address in descending order, from the end of the range if there is no `cursor`.
+    /// Returns the next free address in descending order. The search starts at `cursor`, or at the end of the range.
     pub(super) fn previous_free(
         &self,
         cursor: Option<IpAddr>,
@@ -269,7 +270,7 @@ impl Pool {
         self.first_free((first..=start).rev().chain((start + 1..=last).rev()), is_taken)
     }
 
-    /// The first and the last address that may be handed out. There may be none: then the last is before the first.
+    /// Returns the first and last addresses that may be allocated. If the range is empty, the last is less than the first.
     fn hosts(&self) -> (u128, u128) {
         let range = self.range();
         let first = number(range.network()).max(number(self.subnet.network()) + 1);
@@ -295,7 +296,7 @@ impl Pool {
     }
 }
 
-/// The address after this one; the last one of all has no successor.
+/// Returns the next higher address, or `None` at the end of the address space.
 pub(super) fn successor(ip: IpAddr) -> Option<IpAddr> {
     match ip {
         IpAddr::V4(ip) => u32::from(ip).checked_add(1).map(|n| IpAddr::V4(n.into())),
@@ -303,7 +304,7 @@ pub(super) fn successor(ip: IpAddr) -> Option<IpAddr> {
     }
 }
 
-/// The address before this one; the first one of all has no predecessor.
+/// Returns the next lower address, or `None` at the start of the address space.
 pub(super) fn predecessor(ip: IpAddr) -> Option<IpAddr> {
     match ip {
         IpAddr::V4(ip) => u32::from(ip).checked_sub(1).map(|n| IpAddr::V4(n.into())),
@@ -322,7 +323,7 @@ pub(super) fn number(ip: IpAddr) -> u128 {
     }
 }
 
-/// Address with a [`number`], of the family of `subnet`.
+/// Converts a [`number`] back to an address of the same family as `subnet`.
 fn address(subnet: IpNet, number: u128) -> IpAddr {
     match subnet {
         IpNet::V4(_) => {

@@ -1,5 +1,5 @@
-//! Addresses in use in one network, and the choice of free ones ([`Ledger::grant`]): for endpoints in a node's own networks, and
-//! for leases in those of the cluster.
+//! A ledger tracks the addresses in use in one network and chooses free ones ([`Ledger::grant`]). Its members are endpoints in a
+//! local network, or leases in a cluster network.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,18 +22,18 @@ pub(super) fn wire_taken(network: &Network, ends: impl Iterator<Item = Holder>) 
     Rejected::WireTaken { network: network.name.clone(), ends }
 }
 
-/// Holder of addresses in a network.
+/// Endpoint or lease that holds addresses in a network.
 pub(super) trait Member: PartialEq {
-    /// Property that no two members of a network have in common.
+    /// Key that uniquely identifies a member within its network.
     type Key: ShardKey;
 
     fn key(&self) -> Self::Key;
 
-    /// Addresses of the member; `None` without an interface.
+    /// Returns the member's addresses, or `None` if it has no interface.
     fn addresses(&self) -> Option<Addresses>;
 }
 
-/// The members of one network. Everything but the cursors follows from them.
+/// Index of the members of one network. Everything except the cursors is derived from the members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Ledger<M: Member> {
     by_key: Sharded<M::Key, Arc<M>>,
@@ -53,7 +53,7 @@ impl<M: Member> Default for Ledger<M> {
     }
 }
 
-/// Where the search for a free address goes on.
+/// Positions at which the next search for a free IPv4 or IPv6 address starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cursors {
     ipv4: Option<IpAddr>,
@@ -68,15 +68,15 @@ impl Cursors {
 
 #[derive(Clone, Copy)]
 pub(super) struct Search<'a> {
-    /// Whether the search begins at the end of the range, since another program hands out addresses from its beginning.
+    /// Whether to search from the end of the range, because another program allocates addresses from its start.
     pub(super) downwards: bool,
     pub(super) is_reserved: &'a dyn Fn(IpAddr) -> bool,
-    /// Whether an address is given out only when all others are in use.
+    /// Predicate for addresses that are allocated only when no other address is free.
     pub(super) is_kept: &'a dyn Fn(IpAddr) -> bool,
 }
 
 impl Search<'_> {
-    /// Search in a network where no other program hands out addresses.
+    /// Search settings for a network in which no other program allocates addresses.
     pub(super) const ALONE: Search<'static> =
         Search { downwards: false, is_reserved: &|_| false, is_kept: &|_| false };
 }
@@ -89,7 +89,7 @@ pub(super) struct Grant {
 }
 
 impl Grant {
-    /// Grant of addresses that were chosen elsewhere.
+    /// Creates a grant for addresses that were chosen elsewhere.
     pub(super) fn given(addresses: Addresses) -> Grant {
         Grant { addresses, next: Cursors::default() }
     }
@@ -104,7 +104,7 @@ impl<M: Member> Ledger<M> {
         self.by_key.get(key).map(Arc::as_ref)
     }
 
-    /// First member from this key on, as by [`Sharded::first_from`].
+    /// Returns the first member at or after `key`; see [`Sharded::first_from`].
     pub(super) fn first_from(&self, key: &M::Key) -> Option<&M> {
         self.by_key.first_from(key).map(Arc::as_ref)
     }
@@ -121,7 +121,8 @@ impl<M: Member> Ledger<M> {
         self.by_key.is_empty()
     }
 
-    /// Chooses the addresses of an attachment of `container` in `network`, whose ledger this is. `who` names a member.
+    /// Chooses the addresses for an attachment of `container` to `network`, which must be this ledger's network. `who` describes
+    /// a conflicting member for error messages.
     pub(super) fn grant(
         &self,
         network: &Network,
@@ -165,7 +166,7 @@ impl<M: Member> Ledger<M> {
         Ok(Grant { addresses, next })
     }
 
-    /// Next free address; with `avoid_mac` one whose derived MAC address no member has.
+    /// Returns the next free address. With `avoid_mac`, it skips addresses whose derived MAC address is in use.
     fn choose(
         &self,
         network: &Network,
@@ -193,8 +194,8 @@ impl<M: Member> Ledger<M> {
         free.or_else(|| find(&is_taken)).ok_or_else(exhausted)
     }
 
-    /// MAC address for a container that has no IP address to derive it from: it follows from the ids of both, so it is the same at each
-    /// start.
+    /// Chooses a MAC address for an endpoint without an IP address. It is derived from the network and container IDs, so it stays
+    /// the same across restarts.
     fn plain_mac(&self, network: &Network, container: &ContainerId) -> MacAddr {
         let [a, b, c, d, e, f] = std::array::from_fn(|at| network.id.0[at] ^ container.0[at]);
         let first = u32::from_be_bytes([c, d, e, f]);
@@ -236,7 +237,7 @@ impl<M: Member> Ledger<M> {
         }
     }
 
-    /// Inserts a member with the addresses that were chosen for it: the next search goes on after them.
+    /// Inserts a member with the addresses chosen for it, and advances the cursors past those addresses.
     pub(super) fn insert_granted(&mut self, member: &Arc<M>, grant: &Grant) {
         let Cursors { ipv4, ipv6 } = grant.next;
         self.cursors.ipv4 = ipv4.or(self.cursors.ipv4);
@@ -244,7 +245,7 @@ impl<M: Member> Ledger<M> {
         self.insert(member);
     }
 
-    /// Inserts a member, whose addresses are free.
+    /// Inserts a member. The caller must ensure that its addresses are free.
     pub(super) fn insert(&mut self, member: &Arc<M>) {
         self.by_key.insert(member.key(), Arc::clone(member));
         let Some(addresses) = member.addresses() else { return };
@@ -263,16 +264,16 @@ impl<M: Member> Ledger<M> {
         }
     }
 
-    /// Names the entry that [`Ledger::insert`] would overwrite.
+    /// Returns a description of the conflict if [`Ledger::insert`] would overwrite an existing entry.
     pub(super) fn contradiction(&self, member: &M) -> Option<&'static str> {
         if self.by_key.contains_key(&member.key()) {
-            return Some("a container twice in a network");
+            return Some("a container is in the same network twice");
         }
         let addresses = member.addresses()?;
         if self.by_mac.contains_key(&addresses.mac) {
-            return Some("a MAC address twice in a network");
+            return Some("duplicate MAC address in a network");
         }
         let twice = addresses.ips().any(|ip| self.by_address.contains_key(&ip));
-        twice.then_some("an address twice in a network")
+        twice.then_some("duplicate IP address in a network")
     }
 }

@@ -1,37 +1,39 @@
 //! State of a node: networks, containers and endpoints, changed only by [`State::apply`].
 //!
-//! There are two such machines. [`State`] is what a node has for itself, and what this page is about. [`Shared`] is what
-//! the nodes of a cluster have together: the nodes, overlay networks, and leases of addresses in them. It follows the
-//! same rules with commands of its own. A [`View`] is both as one node sees them.
+//! There are two state machines. [`State`], described here, is a node's local state. [`Shared`] is the state that all nodes of a
+//! cluster replicate: the nodes, the overlay networks and the address leases. It follows the same rules but has its own commands.
+//! A [`View`] combines both states from one node's perspective.
 //!
 //! # Theory of operation
-//! The state is a deterministic machine. Its input is a sequence of [`Envelope`]s; everything random or read from
-//! the host travels in them. Two machines that applied the same sequence are equal, and so are their
-//! [`State::digest`]s, which is what a replicated log needs. Addresses, MACs, VNIs, port and interface numbers are
-//! allocated inside `apply`, never looked up before and asked for after.
+//! The state is a deterministic state machine. Its input is a sequence of [`Envelope`]s, which contain all random values and
+//! everything read from the host. Two machines that applied the same sequence are equal, and so are their [`State::digest`]s, as
+//! a replicated log requires. IP addresses, MAC addresses, VNIs, port numbers and interface numbers are allocated inside `apply`,
+//! never by the caller in advance.
 //!
-//! A command either applies as a whole or is [`Rejected`] and changes nothing but the memory of requests: each
-//! handler first decides with `&self` and then changes with steps that cannot fail. The memory of requests
-//! belongs to the state, rejections included, so a command that is proposed twice is answered the same twice.
+//! Commands are atomic. Each handler first validates with `&self`, and then makes changes that cannot fail. A [`Rejected`]
+//! command changes only the request history. This history is part of the state and includes rejections, so a command that is
+//! proposed twice gets the same result both times.
 //!
-//! Values are behind [`Arc`] in maps whose parts are shared between copies, so that a copy of the state costs next to
-//! nothing, and a comparison of two states skips what they share.
+//! Values are stored behind [`Arc`] in maps that share structure between copies. Copying the state is therefore cheap, and
+//! comparing two states skips the shared parts.
 //!
-//! An attachment to a network of the cluster ([`Scope::Cluster`](vswitch_proto::command::Scope)) is kept here without
-//! the network: its addresses come with the command, from the lease. What the network is called and which subnets it
-//! has is known to [`Shared`] only.
+//! For an attachment to a cluster network ([`Scope::Cluster`](vswitch_proto::command::Scope)), this state stores the attachment
+//! but not the network. The command supplies the addresses from the lease. Only [`Shared`] knows the network's name and subnets.
 //!
 //! # Invariants
-//! 1. Names of networks are unique, so are names of containers that are not owned (`owned`), VNIs, port numbers and all ids.
-//! 2. In one network no two endpoints share an address or a MAC, and none has the gateway's or an auxiliary address.
-//! 3. A container has an endpoint for each of its attachments exactly while it is created or running, save where
-//!    the attachment's network is gone, which only happens while it is exited. An endpoint in a network of the cluster
-//!    has the id and the addresses of a lease; a [`View`] says whether that lease is still in effect.
-//! 4. An endpoint held for an orchestrator has one attachment and is never exited.
-//! 5. Subnets of networks do not overlap, but for those that Docker chose (see [`docker`]). Port numbers are never used twice; VNIs not at once.
-//! 6. No two containers have the same port of the same address of the host, save those that serve it together for the whole
-//!    cluster.
-//! 7. Every collection has a bound, named below; reaching it is a rejection that says so.
+//! 1. Network names, VNIs, port numbers and all IDs are unique. So are container names, except for containers of other runtimes
+//!    (see `owned`).
+//! 2. Within a network, no two endpoints share an IP or MAC address, and no endpoint has the gateway's address or an auxiliary
+//!    address.
+//! 3. A container has one endpoint per attachment if and only if it is created or running. An attachment's network can be removed
+//!    only while the container is exited. An endpoint in a cluster network has the ID and addresses of a lease; a [`View`]
+//!    determines whether that lease is still valid.
+//! 4. An endpoint owned by a container runtime has one attachment and is never in the exited phase.
+//! 5. Subnets do not overlap, unless Docker chose them (see [`docker`]). Port numbers are never reused, and VNIs are not reused
+//!    immediately.
+//! 6. No two containers publish the same port on the same host address, unless they share a cluster-wide published port.
+//! 7. Every collection has a size limit, defined below. A command that would exceed a limit is rejected with an error that names
+//!    it.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -99,45 +101,46 @@ use memory::Memory;
 use requests::Requests;
 use sharded::Sharded;
 
-/// Largest number of networks of this node, and as many of the cluster.
+/// Maximum number of local networks on a node. The same limit applies separately to the cluster's networks.
 pub const NETWORKS_MAX: usize = 1024;
 pub const CONTAINERS_MAX: usize = 8192;
-/// Largest number of endpoints over all networks.
+/// Maximum number of endpoints across all networks.
 pub const ENDPOINTS_MAX: usize = 16384;
-/// Largest number of interfaces of one container.
+/// Maximum number of interfaces per container.
 pub const INTERFACES_MAX: usize = 64;
 pub const ALIASES_MAX: usize = 64;
-/// Largest number of ports of the host that lead to one container: each is a socket.
+/// Maximum number of published ports per container. Each published port uses one socket.
 pub const PUBLISHED_MAX: usize = vswitch_proto::api::PUBLISHED_MAX;
 pub const AUX_ADDRESSES_MAX: usize = 256;
 
-/// Requests in one generation; 4,096 to 4,608 are remembered in all. Only this node makes requests, one at a time.
+/// Number of requests per generation of the request history, which holds 4,096 to 4,608 requests in total. That is enough because
+/// only this node sends requests, one at a time.
 const GENERATION: usize = 512;
 
-/// Largest number of static tunnel endpoints of one overlay network.
+/// Maximum number of static tunnel endpoints per overlay network.
 pub const REMOTES_MAX: usize = 64;
 
-/// Driver option: bytes of the largest IP packet.
+/// Network option: the MTU in bytes.
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-/// Driver option of overlay networks: the VNI.
+/// Overlay network option: the VNI.
 pub const VXLAN_ID_OPTION: &str = "vxlan.id";
-/// Driver option of overlay networks: tunnel endpoints that are not of the cluster, with commas between.
+/// Overlay network option: comma-separated list of static VXLAN tunnel endpoints outside the cluster.
 pub const VXLAN_REMOTE_OPTION: &str = "vxlan.remote";
-/// Driver option of overlay networks: whether these tunnel endpoints exchange frames with VLAN tags.
+/// Overlay network option: whether VLAN-tagged frames are exchanged with the static tunnel endpoints.
 pub const VXLAN_INNER_VLAN_OPTION: &str = "vxlan.inner-vlan";
-/// Driver option: how far the addresses in containers' frames are believed, a
-/// [`PortSecurity`](vswitch_proto::security::PortSecurity).
+/// Network option: the [`PortSecurity`](vswitch_proto::security::PortSecurity) mode, which restricts the source addresses that
+/// containers may use.
 pub const PORT_SECURITY_OPTION: &str = "vswitch.port-security";
-/// Driver option: the [`Servers`](vswitch_proto::security::Servers) that containers may run.
+/// Network option: the [`Servers`](vswitch_proto::security::Servers) that containers may run.
 pub const SERVERS_OPTION: &str = "vswitch.servers";
-/// Driver option: `off` has workers forward all frames, also where the kernel could.
+/// Network option: `off` disables the kernel fast path, so that workers forward all frames.
 pub const FASTPATH_OPTION: &str = "vswitch.fastpath";
-/// Driver option of bridge networks: `on` lets containers send TCP in frames of more than 64 KiB, which only the kernel forwards
-/// as a whole.
+/// Bridge network option: `on` enables BIG TCP, which lets containers send TCP frames larger than 64 KiB. Only the kernel fast
+/// path forwards such frames without splitting them.
 pub const BIG_TCP_OPTION: &str = "vswitch.big-tcp";
-/// RFC 791 section 3.2.
+/// Minimum MTU for IPv4 (RFC 791 section 3.2).
 pub const MTU_MIN: u32 = 68;
-/// RFC 8200 section 5.
+/// Minimum MTU for IPv6 (RFC 8200 section 5).
 pub const IPV6_MTU_MIN: u32 = 1280;
 
 /// State of a node. See the module's documentation.
@@ -146,7 +149,7 @@ pub struct State {
     networks: Sharded<NetworkId, Arc<Network>>,
     containers: Containers,
     endpoints: Sharded<EndpointId, Arc<Endpoint>>,
-    /// One per network, and one per network of the cluster that has endpoints here.
+    /// Address ledgers: one for each local network, and one for each cluster network that has endpoints on this node.
     ledgers: Sharded<NetworkId, Arc<Ledger<Endpoint>>>,
     docker: Arc<Docker>,
     memory: Arc<Memory>,
@@ -193,7 +196,7 @@ pub enum Applied {
     ContainerRemoved {
         container: ContainerId,
     },
-    /// Without an endpoint while the container does not live.
+    /// A container was connected to a network. `endpoint` is `None` if the container has exited.
     Connected {
         container: ContainerId,
         network: NetworkId,
@@ -210,9 +213,9 @@ pub enum Applied {
     AddressGiven {
         address: IpAddr,
     },
-    /// A Docker engine's names and pools.
+    /// Docker's network names, address pools or reservations changed.
     DockerChanged,
-    /// Its name, its restart policy or the like.
+    /// A container's name, restart policy or other setting changed.
     ContainerChanged {
         container: ContainerId,
     },
@@ -222,12 +225,12 @@ pub enum Applied {
 }
 
 impl State {
-    /// Empty state, without the default networks.
+    /// Creates an empty state, without the default networks.
     pub fn new() -> State {
         State::default()
     }
 
-    /// Applies one entry of the log. A request id seen before is answered as then and changes nothing.
+    /// Applies one log entry. A duplicate request ID returns the original result and changes nothing.
     pub fn apply(&mut self, envelope: &Envelope) -> Result<Applied, Rejected> {
         if let Some(outcome) = self.requests.get(&envelope.request_id) {
             return outcome.cloned().map_err(Clone::clone);
@@ -238,7 +241,8 @@ impl State {
         outcome
     }
 
-    /// First [level](vswitch_proto::stored) whose builds read this state: the highest of all commands in it.
+    /// Returns the [protocol level](vswitch_proto::stored) needed to read this state, which is the highest level of any applied
+    /// command.
     pub fn level(&self) -> u8 {
         self.level
     }
@@ -287,7 +291,7 @@ impl State {
         }
     }
 
-    /// Networks in the order of their ids.
+    /// Returns the networks, sorted by ID.
     pub fn networks(&self) -> impl Iterator<Item = &Network> + Clone {
         self.networks.values().map(Arc::as_ref)
     }
@@ -296,7 +300,7 @@ impl State {
         self.networks.get(id).map(Arc::as_ref)
     }
 
-    /// Containers in the order of their ids.
+    /// Returns the containers, sorted by ID.
     pub fn containers(&self) -> impl Iterator<Item = &Container> + Clone {
         self.containers.values().map(Arc::as_ref)
     }
@@ -305,7 +309,7 @@ impl State {
         self.containers.get(id).map(Arc::as_ref)
     }
 
-    /// Endpoints in the order of their ids.
+    /// Returns the endpoints, sorted by ID.
     pub fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.values().map(Arc::as_ref)
     }
@@ -318,7 +322,7 @@ impl State {
         self.ledgers.get(network)?.at(container)
     }
 
-    /// Endpoints of a container in the order of their interfaces; those without one come first.
+    /// Returns a container's endpoints, sorted by interface number. Endpoints without an interface come first.
     pub fn endpoints_of(&self, container: &ContainerId) -> impl Iterator<Item = &Endpoint> + use<'_> {
         let attachments = self.containers.get(container).map_or(&[][..], |c| &c.attachments);
         let mut endpoints: Vec<&Endpoint> =
@@ -327,12 +331,12 @@ impl State {
         endpoints.into_iter()
     }
 
-    /// Endpoints in a network, in the order of the containers' ids.
+    /// Returns the endpoints in a network, sorted by container ID.
     pub fn endpoints_in(&self, network: &NetworkId) -> impl Iterator<Item = &Endpoint> + use<'_> {
         self.ledgers.get(network).into_iter().flat_map(|ledger| ledger.members())
     }
 
-    /// Networks of the cluster that have endpoints here, in the order of their ids.
+    /// Returns the sorted IDs of the cluster networks that have endpoints on this node.
     pub fn overlays(&self) -> impl Iterator<Item = &NetworkId> {
         self.ledgers.keys().filter(|id| !self.networks.contains_key(id))
     }
@@ -345,18 +349,18 @@ impl State {
         self.endpoints.changes(&old.endpoints)
     }
 
-    /// Whether both states share their networks. `false` also if these are equal but not shared.
+    /// Whether both states share the same network map in memory. Maps that are equal but not shared give `false`.
     pub fn shares_networks(&self, other: &State) -> bool {
         self.networks.is_same(&other.networks)
     }
 
-    /// Networks that may differ from `old`, in themselves or in their endpoints on this node. An id may occur twice.
+    /// Returns the networks whose settings or local endpoints may differ from `old`. An ID may appear twice.
     pub(crate) fn changed_networks(&self, old: &State) -> Vec<NetworkId> {
         [self.networks.unshared_keys(&old.networks), self.ledgers.unshared_keys(&old.ledgers)].concat()
     }
 }
 
-/// Whether both are the same one, or neither is.
+/// Whether both point to the same allocation, or both are `None`.
 fn same<T>(a: Option<&Arc<T>>, b: Option<&Arc<T>>) -> bool {
     match (a, b) {
         (Some(a), Some(b)) => Arc::ptr_eq(a, b),

@@ -1,5 +1,5 @@
-//! Finds the object that a user means by a full id, a name, or a unique prefix of an id, in this order, so that a name wins over a
-//! prefix that looks the same.
+//! Resolves a user's reference to a network or container. A reference is tried as a full ID, then as a name, and then as a unique
+//! ID prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
@@ -11,10 +11,10 @@ use vswitch_proto::text::nearest;
 
 use super::{Container, Network, Shared, State, View};
 
-/// Name of the host itself in commands, unless a container has it.
+/// Name that refers to the host itself in commands, unless a container has this name.
 const HOST: &str = "host";
 
-/// Reason why a reference does not mean exactly one object.
+/// Reason why a reference does not identify exactly one object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
     #[error("network {0} not found: see `vswitchctl network ls`")]
@@ -29,15 +29,15 @@ pub enum LookupError {
     OnOtherNode { container: Name, node: Name },
     #[error("the host is not connected to a network: see `vswitchctl network connect --help`")]
     NoHostPort,
-    #[error("network {reference} is ambiguous: {matches} ids begin with it, give more digits")]
+    #[error("network {reference} is ambiguous: {matches} ids begin with it; give a longer prefix")]
     AmbiguousNetwork { reference: String, matches: usize },
     #[error(
-        "{reference} is a network of this host, {here}, and one of the cluster, {shared}: give an id instead of the name"
+        "the name {reference} matches both a local network ({here}) and a cluster network ({shared}): use an id instead"
     )]
     TwoNetworks { reference: String, here: String, shared: String },
     #[error("{matches} containers have the name {reference}: give an id, see `vswitchctl ps -a`")]
     SharedName { reference: String, matches: usize },
-    #[error("container {reference} is ambiguous: {matches} ids begin with it, give more digits")]
+    #[error("container {reference} is ambiguous: {matches} ids begin with it; give a longer prefix")]
     AmbiguousContainer { reference: String, matches: usize },
 }
 
@@ -48,7 +48,7 @@ pub enum Object<'a> {
     Network(&'a Network),
 }
 
-/// A word that names nothing, with the name that was probably meant.
+/// Reference that matches nothing, with a suggestion for the name that was probably meant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unknown {
     reference: String,
@@ -91,12 +91,12 @@ impl State {
         by_id.map_or_else(|| find_network(self.networks(), reference), Ok)
     }
 
-    /// A container; its name may have a leading slash, as `inspect` shows it.
+    /// Finds a container by reference. A name may have a leading slash, as in the output of `inspect`.
     pub fn find_container(&self, reference: &str) -> Result<&Container, LookupError> {
         self.find_named(reference).unwrap_or_else(|| self.find_by_prefix(reference))
     }
 
-    /// The container with this full id or name. `None` if there is none.
+    /// Finds a container by full ID or name. Returns `None` if nothing matches.
     fn find_named(&self, reference: &str) -> Option<Result<&Container, LookupError>> {
         if reference == HOST_NAMESPACE {
             return Some(self.host_port().ok_or(LookupError::NoHostPort));
@@ -107,7 +107,7 @@ impl State {
         if let Some(found) = by_id.or_else(|| self.namesake(&name.parse().ok()?)) {
             return Some(Ok(found));
         }
-        // Other programs name their containers without regard to these.
+        // Containers of other runtimes need not have unique names, so there may be several matches.
         let named = || self.containers().filter(|c| c.name.as_str() == name);
         let ids: BTreeSet<&ContainerId> = named().map(Container::shown_id).collect();
         named().next().map(|found| match ids.len() {
@@ -117,7 +117,7 @@ impl State {
     }
 
     fn find_by_prefix(&self, reference: &str) -> Result<&Container, LookupError> {
-        // Owned endpoints of one workload count once.
+        // All endpoints of the same Docker container count as one match.
         let shown: BTreeMap<_, _> = self.containers().map(|c| (c.shown_id(), c)).collect();
         match by_prefix(shown.into_values(), |container| &container.shown_id().0, reference) {
             Matches::One(found) => Ok(found),
@@ -133,7 +133,7 @@ impl State {
         }
     }
 
-    /// Whether a reference to a container means the host itself, which may be in no network yet.
+    /// Whether a container reference refers to the host itself, even if the host is not connected to any network yet.
     pub fn means_host(&self, reference: &str) -> bool {
         match self.find_container(reference) {
             Ok(found) => found.kind.is_host(),
@@ -141,7 +141,7 @@ impl State {
         }
     }
 
-    /// Name that commands take for a container: `host` for the host itself, unless a container has that name.
+    /// Returns the name to use for a container in commands. The host itself is called `host`, unless a container has that name.
     pub fn name_in_commands(&self, container: &Container) -> Name {
         match HOST.parse::<Name>() {
             Ok(host) if container.kind.is_host() && self.means_host(HOST) => host,
@@ -153,9 +153,8 @@ impl State {
         self.containers().find(|container| container.kind.is_host())
     }
 
-    /// The network that a container is to be disconnected from. A network that was removed under a stopped
-    /// container is found by the name that it had, its id or a prefix of that, so that the leftover attachment can be
-    /// taken away.
+    /// Finds the network from which to disconnect a container. A network that was removed while the container was stopped can
+    /// still be found by its former name, ID or ID prefix, so that the orphaned attachment can be removed.
     pub fn find_attached(&self, container: &ContainerId, reference: &str) -> Result<NetworkId, LookupError> {
         View::alone(self).find_attached(container, reference)
     }
@@ -169,11 +168,11 @@ impl Shared {
 }
 
 impl<'a> View<'a> {
-    /// A container of this node, as [`State::find_container`] finds it. The name of a container on another node is not taken for the
-    /// prefix of an id.
+    /// Finds a container on this node, like [`State::find_container`]. A reference that names a container on another node is not
+    /// treated as an ID prefix.
     ///
     /// # Errors
-    /// When there is none, or several. If another node has it, the error says which.
+    /// Fails unless exactly one container matches. If the container is on another node, the error names that node.
     pub fn find_container(&self, reference: &str) -> Result<&'a Container, LookupError> {
         if let Some(named) = self.local.find_named(reference) {
             return named;
@@ -184,10 +183,10 @@ impl<'a> View<'a> {
         }
     }
 
-    /// A container, or else a network. The names of both take precedence over prefixes of ids.
+    /// Finds a container or, failing that, a network. Names of either kind take precedence over ID prefixes.
     ///
     /// # Errors
-    /// When there is neither, or several. If another node has a container of this name, the error says which.
+    /// Fails if nothing matches or the reference is ambiguous. If the container is on another node, the error names that node.
     pub fn find_object(&self, reference: &str) -> Result<Object<'a>, LookupError> {
         let container = self.find_container(reference);
         let is_named = self.local.find_named(reference).is_some() || reference == HOST && container.is_ok();
@@ -214,10 +213,11 @@ impl<'a> View<'a> {
         Some(LookupError::OnOtherNode { container: lease.container_name.clone(), node })
     }
 
-    /// A network of this node or of the cluster.
+    /// Finds a local or cluster network.
     ///
     /// # Errors
-    /// When there is none, or each has one of this name, except for the three that every node has.
+    /// Fails if no network matches, or if a local and a cluster network both have the name. The three default networks are
+    /// exempt: their names always refer to the local network.
     pub fn find_network(&self, reference: &str) -> Result<&'a Network, LookupError> {
         let found = self.find_network_here_first(reference)?;
         let shared = self.shared.networks().find(|network| network.name.as_str() == reference);
@@ -231,14 +231,14 @@ impl<'a> View<'a> {
         }
     }
 
-    /// A network of this node or of the cluster. A name that both have means this node's, as for plugins, whose runtimes do not
-    /// know of the cluster.
+    /// Finds a local or cluster network, preferring the local network if both have the name. Plugins need this, because their
+    /// container runtimes do not know about the cluster.
     pub fn find_network_here_first(&self, reference: &str) -> Result<&'a Network, LookupError> {
         let by_id = reference.parse().ok().and_then(|id: NetworkId| self.network(&id));
         by_id.map_or_else(|| find_network(self.networks(), reference), Ok)
     }
 
-    /// Finds an attached network as [`State::find_attached`] does, among all networks.
+    /// Finds an attached network like [`State::find_attached`], but also searches the cluster's networks.
     pub fn find_attached(&self, container: &ContainerId, reference: &str) -> Result<NetworkId, LookupError> {
         let attachments = self.local.container(container).map_or(&[][..], |c| &c.attachments);
         let found = match self.find_network(reference) {
@@ -253,7 +253,7 @@ impl<'a> View<'a> {
             found => found,
         };
         let is_attached = |network: &Network| attachments.iter().any(|a| a.network == network.id);
-        // Another network may have the name by now, which the container is not in.
+        // A removed network's name may have been reused by a network that the container is not attached to.
         let mut gone = attachments.iter().map(|a| a.network).filter(|id| self.network(id).is_none());
         let is_called =
             |id: &NetworkId| self.local.remembered_name(id).is_some_and(|name| name.as_str() == reference);
@@ -307,7 +307,7 @@ fn by_prefix<'a, T>(
     }
 }
 
-/// Whether the id's 64 hexadecimal digits begin with `prefix`, of which there is at least one.
+/// Whether `prefix` is a non-empty prefix of the ID's 64 hexadecimal digits.
 fn has_prefix(id: &[u8; 32], prefix: &str) -> bool {
     let digits = prefix.as_bytes();
     let matches = |(i, digit): (usize, &u8)| {
@@ -317,7 +317,7 @@ fn has_prefix(id: &[u8; 32], prefix: &str) -> bool {
     !digits.is_empty() && digits.len() <= 64 && digits.iter().enumerate().all(matches)
 }
 
-/// A reference as one line of bounded length, whatever it has in it.
+/// Escapes and truncates a reference so that it is safe to print on one line.
 fn printable(reference: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 80;
     let mut text: String = reference.chars().take(SHOWN_CHARS_MAX).flat_map(char::escape_debug).collect();

@@ -1,11 +1,10 @@
-//! Names of removed networks that containers are still attached to, and addresses of containers that have ended.
+//! Remembers the addresses of exited containers, and the names of removed networks that containers are still attached to.
 //!
-//! A container that is stopped and started keeps its addresses of both families and its MAC address, unless another one needs
-//! them: others are given addresses that no ended container had, as long as there are any, but a request for a certain address is
-//! fulfilled.
+//! A container that is stopped and started again keeps its IPv4, IPv6 and MAC addresses if possible. Another container gets one
+//! of these addresses only if it requests that address explicitly, or if no other address is free.
 //!
-//! # Bounds
-//! There is at most one entry for each attachment of a container.
+//! # Limits
+//! There is at most one entry per attachment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,15 +17,15 @@ use super::{Applied, Container, ENDPOINTS_MAX, Rejected, State};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Memory {
-    /// Names of networks of the cluster that containers are attached to, and of networks of this node that were removed
-    /// while ended containers were attached to them.
+    /// Names of the cluster networks that containers are attached to, and of local networks that were removed while exited
+    /// containers were attached to them.
     names: BTreeMap<NetworkId, Name>,
     kept: BTreeMap<(NetworkId, ContainerId), Addresses>,
 }
 
 vswitch_proto::record!(unleveled Memory { names, kept });
 
-/// Addresses of a network that are left to those who had them, as long as others are free.
+/// Addresses of exited containers in one network. They are not reallocated while other addresses are free.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
     ips: BTreeSet<IpAddr>,
@@ -44,7 +43,7 @@ impl Kept {
 }
 
 impl State {
-    /// Name of a network that a container is attached to, also after the network was removed.
+    /// Returns the remembered name of a network that a container is attached to, even if the network was removed.
     pub fn remembered_name(&self, network: &NetworkId) -> Option<&Name> {
         self.memory.names.get(network)
     }
@@ -61,7 +60,7 @@ impl State {
         Arc::make_mut(&mut self.memory)
     }
 
-    /// Remembers the name of a network of the cluster. To be called before a container is attached to it.
+    /// Remembers the name of a cluster network. Call this before attaching a container to the network.
     pub(super) fn note_network(&mut self, network: &NetworkId, name: &Name) -> Result<Applied, Rejected> {
         let used = self.attached_networks();
         let names = &mut self.memory_mut().names;
@@ -70,7 +69,7 @@ impl State {
         Ok(Applied::NetworkNoted { network: *network })
     }
 
-    /// Remembers the name of a network of this node that is removed, if containers that have ended are attached to it.
+    /// Remembers the name of a local network that is being removed, if exited containers are still attached to it.
     pub(super) fn remember_network(&mut self, network: &NetworkId) {
         let name = self.network(network).map(|network| network.name.clone());
         if let Some(name) = name.filter(|_| self.is_attached_to(network)) {
@@ -98,7 +97,7 @@ impl State {
         self.forget_names();
     }
 
-    /// An attachment that asks for what the container had, if that is still free.
+    /// Returns a copy of `wanted` that requests the container's previous addresses, if they are still free.
     pub(super) fn as_before(&self, container: &ContainerId, wanted: &Attachment) -> Attachment {
         let mut again = wanted.clone();
         let Some(had) = self.remembered_addresses(container, &wanted.network) else { return again };
@@ -153,7 +152,8 @@ impl Memory {
             let container = state.container(container).filter(|container| !container.is_live());
             container.is_some_and(|container: &Container| container.attachment(network).is_some())
         };
-        (!self.kept.keys().all(has_ended)).then_some("addresses kept for a container that lives")
+        (!self.kept.keys().all(has_ended))
+            .then_some("addresses are remembered for a container that has not exited")
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
         };
         lab.exit(a).unwrap();
         lab.exit(b).unwrap();
-        // Others come and go around them, more often than there are addresses.
+        // Start and remove more containers than the subnet has addresses.
         for n in 0..12 {
             let other = lab.run(&format!("o{n}"), vec![to(net)]).unwrap();
             let given = lab.interface(other, net);
@@ -221,7 +221,7 @@ mod tests {
             "10.0.0.3",
             "another one, which is kept for a container that does not need it now"
         );
-        // Asked for.
+        // An explicit request can take a remembered address.
         lab.exit(a).unwrap();
         let wanted = Attachment { ipv4: Some([10, 0, 0, 3].into()), ..to(net) };
         let asking = lab.run("asking", vec![wanted]).unwrap();
@@ -254,14 +254,14 @@ mod tests {
         lab.exit(a).unwrap();
         lab.apply(Command::RemoveNetwork { network: net }).unwrap();
         let refused = lab.start(a).unwrap_err().to_string();
-        assert!(refused.starts_with("network net that container a was connected to is gone"), "{refused}");
+        assert!(refused.starts_with("network net of container a no longer exists"), "{refused}");
         assert_eq!(lab.state.find_attached(&a, "net"), Ok(net));
-        // Another one that has the name now is not meant, as long as the container is not in it.
+        // The name does not refer to a new network of the same name, unless the container is attached to that network.
         let second = lab.create("net", |_| ()).unwrap();
         assert_eq!(lab.state.find_attached(&a, "net"), Ok(net));
         lab.disconnect(a, net).unwrap();
         assert_eq!(lab.state.find_attached(&a, "net"), Ok(second));
-        // One of the cluster is told by name before.
+        // The name of a cluster network is recorded in advance.
         let elsewhere = NetworkId([9; 32]);
         let note = Command::NoteNetwork { network: elsewhere, name: "blue".parse().unwrap() };
         lab.apply(note).unwrap();

@@ -1,6 +1,5 @@
-//! The machine against a naive model: lists, linear searches, and no allocation of its own. The model says of
-//! every command whether it must be taken, and takes from the machine which address was chosen, after checking
-//! that it could be.
+//! Tests the state machine against a naive model that uses lists and linear searches. The model predicts whether each command is
+//! accepted. It does not allocate addresses itself; it checks and adopts the addresses that the state machine chose.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,7 +13,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId, Req
 use super::State;
 use super::testing::{Lab, bridge, id32, pool, to};
 
-/// A random step. Small numbers name things, so that steps meet.
+/// Random test step. Objects are identified by small numbers, so that steps often refer to the same object.
 #[derive(Debug, Clone)]
 enum Step {
     CreateNetwork { name: u8, subnet: u8, ipv6: bool },
@@ -76,7 +75,7 @@ struct ModelContainer {
     on: Vec<Attachment>,
 }
 
-/// Place of a container in a network.
+/// Endpoint of a container in the model.
 #[derive(Debug, Clone)]
 struct ModelEndpoint {
     network: NetworkId,
@@ -91,7 +90,7 @@ struct Model {
     networks: Vec<ModelNetwork>,
     containers: Vec<ModelContainer>,
     endpoints: Vec<ModelEndpoint>,
-    /// Endpoints that ended containers had, until they have new ones or are removed.
+    /// Former endpoints of exited containers, kept until the containers restart or are removed.
     kept: Vec<ModelEndpoint>,
     ports: BTreeSet<PortId>,
     sent: Vec<Envelope>,
@@ -158,7 +157,7 @@ impl Model {
         }
     }
 
-    /// Whether there is a place in the network for a container that asks for this.
+    /// Whether the network has free addresses that satisfy this request.
     fn has_room(&self, wanted: &Attachment) -> bool {
         let Some(network) = self.networks.iter().find(|n| n.id == wanted.network) else { return false };
         let inside = |ip: Ipv4Addr| (2..=6).contains(&ip.octets()[3]);
@@ -173,7 +172,7 @@ impl Model {
         }
     }
 
-    /// Whether it asks for an address inside the subnet that is not set aside, whichever others are in use.
+    /// Whether the network exists and the requested address is a valid host address, regardless of whether it is in use.
     fn sensible(&self, wanted: &Attachment) -> bool {
         let exists = self.networks.iter().any(|n| n.id == wanted.network);
         exists && wanted.ipv4.is_none_or(|ip| (2..=6).contains(&ip.octets()[3]))
@@ -222,7 +221,7 @@ impl Model {
         }
     }
 
-    /// Takes over what an accepted command brought about, addresses as the machine chose them.
+    /// Applies an accepted command to the model, using the addresses that the state machine chose.
     fn follow(&mut self, command: &Command, state: &State) {
         match command {
             Command::CreateNetwork(request) => self.networks.push(ModelNetwork {
@@ -285,7 +284,7 @@ impl Model {
         change(self.containers.iter_mut().find(|c| c.id == *id).unwrap());
     }
 
-    /// Checks that a container that starts again has what it had, if that is free.
+    /// Checks that a restarted container got its previous addresses, if they were free.
     fn check_kept(&self, container: ContainerId, network: NetworkId, (ipv4, mac): (Ipv4Addr, MacAddr)) {
         let in_use: Vec<&ModelEndpoint> = self.endpoints.iter().filter(|p| p.network == network).collect();
         let is_free = |kept: &&ModelEndpoint| in_use.iter().all(|p| p.ipv4 != kept.ipv4 && p.mac != kept.mac);
@@ -295,7 +294,7 @@ impl Model {
         }
     }
 
-    /// A place just given: allowed, free, and as it was asked for.
+    /// Checks that a new endpoint's addresses are valid, free and as requested.
     fn check_new(&mut self, endpoint: &super::Endpoint) {
         let network = self.networks.iter().find(|n| n.id == endpoint.network).unwrap();
         let container = self.containers.iter().find(|c| c.id == endpoint.container).unwrap();
@@ -325,7 +324,7 @@ impl Model {
         });
     }
 
-    /// The machine holds what the model holds and nothing else.
+    /// Checks that the state machine contains exactly what the model contains.
     fn check_all(&self, state: &State) {
         assert_eq!(state.networks().count(), self.networks.len());
         assert_eq!(state.containers().count(), self.containers.len());
@@ -358,7 +357,7 @@ impl Model {
     }
 }
 
-/// Everything but the memory of requests.
+/// Returns a copy of the state without the request history.
 fn content(state: &State) -> State {
     State { requests: Default::default(), ..state.clone() }
 }
@@ -415,7 +414,7 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
         }
-        // Never a panic, and what is read can be written, read and used.
+        // Decoding must never panic, and a decoded state must be usable and survive a round trip.
         if let Ok(mut state) = State::from_bytes(&bytes) {
             prop_assert_eq!(State::from_bytes(&state.to_bytes()), Ok(state.clone()));
             let request_id = RequestId([0xff; 16]);

@@ -1,12 +1,13 @@
-//! Names: the content of a container's `/etc/hosts`.
+//! Container names and the contents of each container's `/etc/hosts`.
 //!
-//! The format is Docker's: the container's own address and hostname, the standard lines of localhost, then for
-//! each of its networks in the order they were connected, and in it for each running container in the order of
-//! the addresses, its name, its name with the network's, and its aliases likewise; after these, likewise ordered, the
-//! short id of each, and the host name that it was given. Fields are separated by a tab. In a network of the cluster it is for each container that has a lease, on whichever node.
+//! The file uses Docker's format, with tab-separated fields. It starts with the container's own address and hostname and the
+//! standard localhost lines. One section follows for each network, in the order of connection. A section lists each running
+//! container's name and aliases, with and without the network's name appended, sorted by address. It then lists each container's
+//! short ID and explicit hostname in the same order. For a cluster network, the section lists every container that has a lease,
+//! on any node.
 //!
-//! A pod's dotted name could shadow a real DNS name, so it is listed only with the network's name appended. All other names
-//! were chosen by someone who controls the daemon.
+//! A pod's dotted name could shadow a real DNS name, so it is listed only with the network's name appended. All other names were
+//! chosen by someone who controls the daemon.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,11 +28,11 @@ ff02::1\tip6-allnodes
 ff02::2\tip6-allrouters
 ";
 
-/// A container without an address of its own is known to itself by Debian's address for that purpose.
+/// Address to which the hostname of a container without an IP address resolves, following Debian's convention.
 const OWN_ADDRESS_WITHOUT_NETWORK: &str = "127.0.1.1";
 
-/// Largest network whose members are listed in each other's hosts files. Every start and stop rewrites the files of all members, so
-/// filling a network takes cubic time. In larger networks, containers resolve each other through the gateway.
+/// Maximum number of members for a network to be listed in hosts files. Every start and stop rewrites the files of all members,
+/// so filling a network takes cubic time. In larger networks, containers resolve each other through the gateway's DNS server.
 pub const LISTED_MAX: usize = 100;
 
 /// Whether a network is too large to be listed in hosts files, and has a gateway that resolves its names instead.
@@ -43,12 +44,12 @@ pub(crate) fn is_unlisted(view: View<'_>, id: &NetworkId) -> bool {
             || view.shared.leases_in(id).nth(LISTED_MAX).is_some())
 }
 
-/// Content of a container's hosts file. Without such a container it has the lines of localhost only.
+/// Returns the contents of a container's hosts file, or only the localhost lines if the container does not exist.
 pub fn hosts_file(view: View<'_>, container: &ContainerId) -> String {
     HostsFiles::new(view).file(container)
 }
 
-/// Hosts files of many containers. The lines of a network are formatted once for all of them.
+/// Generates the hosts files of many containers, formatting each network's lines only once.
 pub struct HostsFiles<'a> {
     view: View<'a>,
     lines: BTreeMap<NetworkId, String>,
@@ -59,19 +60,20 @@ impl<'a> HostsFiles<'a> {
         HostsFiles { view, lines: BTreeMap::new() }
     }
 
-    /// Lines of /etc/hosts for all running containers of a network.
+    /// Returns the /etc/hosts lines for all running containers in a network.
     pub(crate) fn lines(&mut self, network: &NetworkId) -> &str {
         let view = self.view;
         self.lines.entry(*network).or_insert_with(|| network_lines(view, network, None, None))
     }
 
-    /// The whole file of a container.
+    /// Returns the complete hosts file of a container.
     pub fn file(&mut self, container: &ContainerId) -> String {
         let Some(container) = self.view.local.container(container) else { return LOCALHOST.into() };
         let mut text = own_lines(self.view, container);
         text.push_str(LOCALHOST);
         for extra in container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts) {
-            // Without a network the host is not reached.
+            // An entry without an address refers to the host. It is skipped if the container has no network that reaches the
+            // host.
             let loopback =
                 self.view.local.is_on_host_network(container).then_some(Ipv4Addr::LOCALHOST.into());
             let Some(address) = extra.address.or(loopback).or_else(|| name_server(self.view, &container.id))
@@ -97,8 +99,8 @@ impl<'a> HostsFiles<'a> {
     }
 }
 
-/// Hosts file of a container in the host's network: the host's own file, as in Docker, followed by the lines of `own` that were
-/// given with `--add-host` or whose name the host lacks.
+/// Returns the hosts file of a container in the `host` network. As in Docker, it starts with the host's own file. Lines from
+/// `own` follow if they were given with `--add-host` or if the host's file lacks their name.
 pub fn after_host_file(host: &str, own: &str, container: &Container) -> String {
     let entries = host.lines().map(|line| line.split('#').next().unwrap_or(line));
     let known: BTreeSet<&str> = entries.flat_map(|entry| entry.split_whitespace().skip(1)).collect();
@@ -108,28 +110,29 @@ pub fn after_host_file(host: &str, own: &str, container: &Container) -> String {
     host.lines().chain(added).flat_map(|line| [line, "\n"]).collect()
 }
 
-/// The gateway that a container asks for names: that of its default route, or else of its first network. Each of them knows
-/// the names of all networks of the container.
+/// Returns a container's DNS server: the gateway of its default route, or otherwise of its first network. Any of these gateways
+/// resolves names in all of the container's networks.
 pub fn name_server(view: View<'_>, container: &ContainerId) -> Option<IpAddr> {
     let networks =
         || view.interfaces_of(container).filter_map(|(endpoint, _)| view.network(&endpoint.network));
     networks().filter(|network| !network.internal).chain(networks()).find_map(name_server_of)
 }
 
-/// The gateway that containers of a network can ask for names.
+/// Returns the gateway address that containers in a network can use as their DNS server.
 pub fn name_server_of(network: &Network) -> Option<IpAddr> {
     network.ipv4_gateway().map(IpAddr::V4).or_else(|| network.ipv6_gateway().map(IpAddr::V6))
 }
 
-/// Whether a container has interfaces of other drivers only, which lead to no gateway of the switch.
+/// Whether all of a container's networks use third-party drivers, so that it cannot reach a vswitch gateway.
 pub fn is_elsewhere(view: View<'_>, container: &Container) -> bool {
     let is_external = |id| view.network(id).is_some_and(|network| network.external_driver().is_some());
     let mut networks = container.attachments.iter().map(|attachment| &attachment.network).peekable();
     networks.peek().is_some() && networks.all(is_external)
 }
 
-/// Whether a container asks the name servers that it was given itself, instead of a gateway that asks them. As in Docker,
-/// it does so in default networks; and always for a server in one of its own networks, which this host does not reach.
+/// Whether a container queries its configured DNS servers directly instead of through the gateway. As in Docker, this applies to
+/// containers that are only in default networks. It also applies if a server is inside one of the container's networks, because
+/// the host cannot reach that server.
 pub fn asks_directly(view: View<'_>, container: &Container) -> bool {
     let servers = container.lab().map_or(&[][..], |spec| &spec.settings.dns.servers);
     if servers.is_empty() {
@@ -156,7 +159,7 @@ fn own_lines(view: View<'_>, container: &Container) -> String {
     }
 }
 
-/// The host name, after its fully qualified form if the container has a domain.
+/// Returns the container's hostname, preceded by its fully qualified name if the container has a domain.
 fn own_names(container: &Container) -> String {
     let hostname = container.hostname();
     match container.lab().and_then(|spec| spec.settings.domainname.as_ref()) {
@@ -174,22 +177,23 @@ fn network_lines(
     view.network(id).map_or_else(String::new, |network| write_lines(network, members(view, id, viewer, only)))
 }
 
-/// A container in a network, as others of the network find it.
+/// Names and addresses under which a container can be resolved in a network.
 pub struct Resolvable<'a> {
     pub name: &'a Name,
-    /// Its name, aliases, short id and host name.
+    /// The container's name, aliases, short ID and hostname.
     pub names: BTreeSet<String>,
     /// Dotted names that also resolve without the network's name.
     pub full_aliases: BTreeSet<String>,
     pub addresses: Addresses,
 }
 
-/// The containers that are found in a network: those that run, and in a network of the cluster those that have a lease.
+/// Returns the containers that can be resolved in a network: the running containers or, in a cluster network, the containers with
+/// a lease.
 pub fn resolvable<'a>(view: View<'a>, id: &NetworkId) -> Vec<Resolvable<'a>> {
     members(view, id, None, None).into_iter().map(NetworkMember::resolvable).collect()
 }
 
-/// The entry of one container in [`resolvable`], if it has one.
+/// Returns one container's entry from [`resolvable`], if it has one.
 pub(crate) fn resolvable_one<'a>(
     view: View<'a>,
     id: &NetworkId,
@@ -204,13 +208,13 @@ struct NetworkMember<'a> {
     /// Whether `name` resolves without the network's name.
     has_bare_name: bool,
     aliases: &'a [Name],
-    /// The host name, if it was given one. Leases have it among the aliases.
+    /// Explicitly requested hostname, if any. A lease stores the hostname among its aliases instead.
     hostname: Option<&'a str>,
     addresses: Addresses,
 }
 
 impl<'a> NetworkMember<'a> {
-    /// Whether this is its name or one of its aliases.
+    /// Whether `name` is the container's name or one of its aliases.
     fn has(&self, name: &str) -> bool {
         [self.name].into_iter().chain(self.aliases).any(|own| own.as_str() == name)
     }
@@ -227,8 +231,8 @@ impl<'a> NetworkMember<'a> {
     }
 }
 
-/// Members of a network: in one of this node's networks the running containers, and `viewer` itself, which is to find its own name
-/// before it runs; in a network of the cluster the containers that have a lease.
+/// Returns the members of a network. In a local network, these are the running containers plus `viewer`, which must resolve its
+/// own name before it starts. In a cluster network, they are the containers with a lease.
 fn members<'a>(
     view: View<'a>,
     id: &NetworkId,
@@ -309,7 +313,7 @@ mod tests {
     use super::super::testing::{Lab, adopted, bridge, id32, pool, to};
     use super::*;
 
-    /// As a terminal shows a tab after less than sixteen characters at the left edge.
+    /// Expands the first tab of each line to spaces, with tab stops every eight columns as in a terminal.
     fn expand_tabs(text: &str) -> String {
         let line = |line: &str| match line.split_once('\t') {
             Some((left, right)) => format!("{left:0$}{right}\n", left.len() / 8 * 8 + 8),
@@ -374,7 +378,7 @@ ff02::2 ip6-allrouters
                 .starts_with("172.17.0.2\tf2870c98fd50\n127.0.0.1\tlocalhost\n")
         );
 
-        // In the guide the gateway of a user's network is outside the addresses given first.
+        // In Docker's networking guide, the user-defined network has its gateway at the end of the subnet.
         let mut request = bridge(lab.network_id(), "isolated_nw");
         request.pools = vec![pool("172.20.0.0/16")];
         request.pools[0].gateway = Some("172.20.255.254".parse().unwrap());

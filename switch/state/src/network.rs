@@ -1,4 +1,4 @@
-//! Networks: creation and removal, and what may be asked of one.
+//! Creation and removal of local networks, and validation of network options.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -29,7 +29,7 @@ pub struct Network {
     pub name: Name,
     pub driver: Driver,
     pub vni: Vni,
-    /// Subnets, at most one of each family, IPv4 first. A bridge or overlay network with addresses always has an IPv4 one.
+    /// Address pools, at most one per IP version, IPv4 first. A bridge or overlay network with addresses always has an IPv4 pool.
     pub pools: Vec<Pool>,
     pub internal: bool,
     pub ipv6: bool,
@@ -50,7 +50,7 @@ impl Network {
             driver: request.driver,
             vni,
             pools,
-            // No way leads out of a network without a gateway.
+            // A network without addresses has no gateway, so it is always internal.
             internal: request.internal || !request.kind.has_addresses(),
             ipv6: request.ipv6,
             options: request.options.clone(),
@@ -73,7 +73,7 @@ impl Network {
         self.pools.iter().find_map(|pool| if let IpAddr::V6(ip) = pool.gateway { Some(ip) } else { None })
     }
 
-    /// The MTU that was asked for, bytes; otherwise the daemon's default holds.
+    /// Returns the requested MTU in bytes, or `None` if the daemon's default applies.
     pub fn mtu(&self) -> Option<u32> {
         self.options.get(MTU_OPTION).and_then(|value| value.parse().ok())
     }
@@ -82,7 +82,7 @@ impl Network {
         self.options.get(PORT_SECURITY_OPTION).and_then(|value| value.parse().ok()).unwrap_or_default()
     }
 
-    /// Servers that containers may run. Where the switch assigns no addresses, they may do that by themselves.
+    /// Returns the servers that containers may run. In a network without addresses, DHCP servers and routers are always allowed.
     pub fn servers(&self) -> Servers {
         if !self.kind.has_addresses() {
             return Servers { dhcp: true, router: true };
@@ -90,13 +90,14 @@ impl Network {
         self.options.get(SERVERS_OPTION).and_then(|value| value.parse().ok()).unwrap_or_default()
     }
 
-    /// Whether workers forward all frames. In an isolated network they drop all that the kernel would forward.
+    /// Whether the kernel fast path is disabled, so that workers handle all frames. This includes isolated networks, where
+    /// workers must drop frames that the fast path would forward.
     pub fn is_slow(&self) -> bool {
         let is_asked = self.options.get(FASTPATH_OPTION).is_some_and(|value| value == "off");
         is_asked || self.has_checksums() || self.is_isolated() || self.kind == NetworkKind::Unaddressed
     }
 
-    /// Whether containers reach the gateway only, and not each other.
+    /// Whether containers are isolated from each other and can reach only the gateway.
     pub fn is_isolated(&self) -> bool {
         let is_open = self.options.get(ICC_OPTION).and_then(|value| docker_boolean(value));
         is_open == Some(false) || self.options.get(ISOLATE_OPTION).is_some_and(|value| value == "on")
@@ -106,44 +107,44 @@ impl Network {
         matches!(self.driver, Driver::Bridge | Driver::Overlay) && self.external_driver().is_none()
     }
 
-    /// Limit on the traffic of each container, in each direction. An attachment may have another one.
+    /// Returns the default rate limit for each container, per direction. An attachment can override it.
     pub fn rate(&self) -> Option<Rate> {
         self.options.get(RATE_OPTION).and_then(|value| value.parse().ok())
     }
 
-    /// Whether frames to containers have complete checksums, which only workers give them.
+    /// Whether frames delivered to containers must have complete checksums. Only workers can complete them.
     pub fn has_checksums(&self) -> bool {
         self.options.get(CHECKSUMS_OPTION).is_some_and(|value| value == "on")
     }
 
-    /// Whether containers may leave checksums and segmentation to their interfaces.
+    /// Whether checksum and segmentation offload are enabled on the containers' interfaces.
     pub fn has_checksum_offload(&self) -> bool {
         self.labels.get(CHECKSUM_OFFLOAD_LABEL).is_none_or(|value| value != "off")
     }
 
-    /// Whether the kernel may carry connections beyond the network; `None`: as the daemon does by default.
+    /// Whether external connections may be offloaded to the kernel. `None` means that the daemon's default applies.
     pub fn is_translated(&self) -> Option<bool> {
         let asked = self.options.get(GATEWAY_OPTION).map(|value| value == "auto");
-        // The kernel would have to cut these frames.
+        // Kernel NAT would have to segment BIG TCP frames, so it is disabled.
         if self.has_big_tcp() { Some(false) } else { asked }
     }
 
-    /// Whether containers may send TCP in frames of more than 64 KiB.
+    /// Whether BIG TCP is enabled, which lets containers send TCP frames larger than 64 KiB.
     pub fn has_big_tcp(&self) -> bool {
         self.options.get(BIG_TCP_OPTION).is_some_and(|value| value == "on")
     }
 
-    /// Tunnel endpoints that are not of the cluster, ascending, each once.
+    /// Returns the static tunnel endpoints outside the cluster, sorted and without duplicates.
     pub fn static_vteps(&self) -> Vec<IpAddr> {
         self.options.get(VXLAN_REMOTE_OPTION).and_then(|value| remotes(value)).unwrap_or_default()
     }
 
-    /// Whether frames with VLAN tags pass to and from tunnel endpoints that are not of the cluster.
+    /// Whether VLAN-tagged frames are exchanged with the static tunnel endpoints outside the cluster.
     pub fn inner_vlan(&self) -> bool {
         self.options.get(VXLAN_INNER_VLAN_OPTION).is_some_and(|value| value == "true")
     }
 
-    /// Checks requested addresses against the network itself, not against those in use.
+    /// Checks that the requested addresses are valid for this network. It does not check whether they are in use.
     pub(super) fn check_wanted(&self, wanted: &Attachment) -> Result<(), Rejected> {
         let asked = [wanted.ipv4.map(IpAddr::V4), wanted.ipv6.map(IpAddr::V6)];
         for address in asked.into_iter().flatten() {
@@ -171,7 +172,7 @@ impl Network {
         addresses.all(in_pool) && ipv4 == self.kind.has_addresses()
     }
 
-    /// Whether its subnets could have been asked for.
+    /// Whether the network's subnets are valid for its driver and kind.
     pub(super) fn is_sound(&self) -> bool {
         let has_interfaces = matches!(self.driver, Driver::Bridge | Driver::Overlay);
         if !self.kind.has_addresses() {
@@ -183,12 +184,12 @@ impl Network {
     }
 }
 
-/// The MAC that the switch answers with at the network's gateway address.
+/// Returns the MAC address of the network's gateway.
 pub fn gateway_mac(network: &Network) -> Option<MacAddr> {
     network.ipv4_gateway().map(MacAddr::from_ipv4).or_else(|| network.ipv6_gateway().map(MacAddr::from_ipv6))
 }
 
-/// Containers that an error names; it counts the rest.
+/// Maximum number of containers that an error message lists by name. The rest are only counted.
 const NAMED_MAX: usize = 10;
 
 pub(super) fn in_use(network: &Network, mut holders: Vec<Holder>) -> Rejected {
@@ -212,7 +213,7 @@ impl State {
         }
     }
 
-    /// Gives the default network another subnet. It keeps its id, so stopped containers stay attached to it.
+    /// Moves the default network to another subnet. The network keeps its ID, so stopped containers stay attached to it.
     fn move_bridge(&mut self, request: &CreateNetwork) -> Result<Applied, Rejected> {
         let id = request.id;
         let old = self.network(&id).ok_or(Rejected::UnknownNetwork(id))?;
@@ -234,7 +235,7 @@ impl State {
         Ok(Applied::NetworkCreated { network: id })
     }
 
-    /// Makes a network. `matters` says which other networks it may not overlap with.
+    /// Creates a network. `matters` selects the existing networks that it must not overlap with.
     pub(super) fn make_network(
         &mut self,
         request: &CreateNetwork,
@@ -293,8 +294,8 @@ impl State {
         Ok(Applied::NetworkRemoved { network: *id })
     }
 
-    /// Checks a request for the null or the host network: there is one of each, without settings. Configurations have the driver
-    /// null too, and their number is not limited to one.
+    /// Validates a request for a `null` or `host` network. Only one of each may exist, and it has no settings. Configuration-only
+    /// networks also use the `null` driver, but any number of them may exist.
     fn check_single(&self, request: &CreateNetwork) -> Result<(), Rejected> {
         let is_config = request.options.contains_key(CONFIG_ONLY_OPTION);
         let is_single = |n: &&Network| n.driver == request.driver && !n.is_config_only();
@@ -309,7 +310,7 @@ impl State {
         if plain { Ok(()) } else { Err(Rejected::DriverTakesNothing(request.driver)) }
     }
 
-    /// The next VNI for a local network, going around, so that one just released is not used again at once.
+    /// Returns the next free VNI for a local network. The search wraps around, so that a released VNI is not reused immediately.
     fn next_vni(&self) -> Vni {
         let start = self.next_vni.clamp(1, Vni::FIRST_OVERLAY);
         let taken: BTreeSet<Vni> = self.networks().map(|n| n.vni).collect();
@@ -320,15 +321,15 @@ impl State {
 
 const _: () = assert!(NETWORKS_MAX < Vni::FIRST_OVERLAY as usize, "each network has a VNI of its own");
 
-/// Every subnet in use, with its network's name.
+/// Returns every subnet of these networks, each with its network's name.
 pub(super) fn subnets<'a>(networks: impl Iterator<Item = &'a Network>) -> Vec<(IpNet, Name)> {
     networks.flat_map(|n| n.pools.iter().map(|pool| (pool.subnet, n.name.clone()))).collect()
 }
 
-/// Whether the driver has these options, and the values make sense by themselves.
+/// Checks that the driver supports the requested options and that each value is valid on its own.
 pub(super) fn check_options(request: &CreateNetwork) -> Result<(), Rejected> {
     if request.options.contains_key(EXTERNAL_DRIVER_OPTION) {
-        // The others are for that driver.
+        // The third-party driver validates its own options.
         return Ok(());
     }
     for (key, value) in &request.options {
@@ -386,7 +387,7 @@ pub(super) fn check_options(request: &CreateNetwork) -> Result<(), Rejected> {
     }
 }
 
-/// Whether an option has an effect in networks of a kind. Those of the gateway have none without one.
+/// Whether an option has any effect in this kind of network. Gateway options have no effect in a network without a gateway.
 fn has_effect(option: &str, kind: NetworkKind) -> bool {
     let of_kind: &[&str] = match kind {
         NetworkKind::Addressed => return true,
@@ -407,20 +408,20 @@ fn check_mtu(value: &str, ipv6: bool) -> Result<(), Rejected> {
     }
 }
 
-/// The VNI that an option asks for.
+/// Parses the value of the `vxlan.id` option.
 pub(super) fn overlay_vni(value: &str) -> Option<Vni> {
     let vni = if is_digits(value) { value.parse().ok().and_then(Vni::new) } else { None };
     vni.filter(|vni| vni.get() >= Vni::FIRST_OVERLAY)
 }
 
-/// The tunnel endpoints that an option names: at most [`REMOTES_MAX`], ascending, each once.
+/// Parses the value of the `vxlan.remote` option into at most [`REMOTES_MAX`] addresses, sorted and without duplicates.
 fn remotes(value: &str) -> Option<Vec<IpAddr>> {
     let found: Option<BTreeSet<IpAddr>> =
         value.split(',').map(|ip| ip.trim().parse().ok().filter(is_vtep)).collect();
     found.filter(|found| found.len() <= REMOTES_MAX).map(|found| found.into_iter().collect())
 }
 
-/// Whether a tunnel can end at this address: one host's, of either family, written without a zone.
+/// Whether an address can be a tunnel endpoint: a unicast IPv4 or IPv6 address that is neither IPv4-mapped nor IPv6 link-local.
 pub(super) fn is_vtep(ip: &IpAddr) -> bool {
     let single = !ip.is_unspecified() && !ip.is_multicast() && ip.to_canonical() == *ip;
     single
@@ -430,7 +431,7 @@ pub(super) fn is_vtep(ip: &IpAddr) -> bool {
         }
 }
 
-/// Reads a boolean as Docker does (strconv.ParseBool of Go).
+/// Parses a boolean as Docker does (Go's `strconv.ParseBool`).
 fn docker_boolean(value: &str) -> Option<bool> {
     match value {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),

@@ -1,9 +1,9 @@
-//! Endpoints held for an orchestrator, such as a Docker engine.
+//! Endpoints owned by a container runtime, such as Docker Engine.
 //!
-//! An orchestrator may make an endpoint before it says, or knows, which container it is for. So each endpoint is a
-//! [`Container`] of its own, of kind [`ContainerKind::Owned`], with one attachment and the orchestrator's id of the
-//! endpoint. Its [`Owner`] says which orchestrator that is, and which container, once it is known. The name is the
-//! orchestrator's and no key: other containers may have the same one.
+//! A runtime may create an endpoint before it identifies the container. Each endpoint is therefore stored as a separate
+//! [`Container`] of kind [`ContainerKind::Owned`], with one attachment and the runtime's endpoint ID as its ID. Its [`Owner`]
+//! records the runtime and, once known, the real container (the *workload*). The runtime chooses the name, which need not be
+//! unique.
 
 use vswitch_proto::command::{ContainerKind, CreateContainer, Orchestrator, OwnedChange, Owner};
 use vswitch_proto::id::{ContainerId, Name};
@@ -11,12 +11,13 @@ use vswitch_proto::id::{ContainerId, Name};
 use super::{ALIASES_MAX, Applied, Container, Phase, Rejected, State};
 
 impl State {
-    /// Endpoints held for orchestrators, each with its owner, in the order of their ids.
+    /// Returns the endpoints that container runtimes own, each with its owner, sorted by ID.
     pub fn owned_endpoints(&self) -> impl Iterator<Item = (&Container, &Owner)> {
         self.containers().filter_map(|container| Some((container, container.owner()?)))
     }
 
-    /// Endpoints of the same workload as `container`, itself included; none while its workload is not known.
+    /// Returns all endpoints of the same runtime container as `container`, including `container` itself. The result is empty
+    /// until the runtime has identified the container.
     pub fn endpoints_of_workload<'a>(
         &'a self,
         container: &Container,
@@ -108,5 +109,5 @@ pub(super) fn contradiction(state: &State) -> Option<&'static str> {
     let sound =
         |(container, _): (&Container, &Owner)| container.attachments.len() == 1 && container.is_live();
     (!state.owned_endpoints().all(sound))
-        .then_some("an endpoint of an orchestrator with more than one network")
+        .then_some("an endpoint of a container runtime has exited or does not have exactly one network")
 }

@@ -1,34 +1,34 @@
 //! Plans the actions that bring a host to the desired state.
 //!
-//! [`diff`] compares two views of the state. It returns the actions that change a host from the old view to
-//! the new one, and the new tables of the data plane. With an empty old view, it plans a host from scratch.
+//! [`diff`] compares two views of the state. It returns the actions that take a host from the old view to the new one, and the
+//! new tables of the data plane. With an empty old view, it plans a host from scratch.
 //!
 //! # Order
-//! Interfaces are detached first, then attached; routes and hosts files follow. A name or an address
-//! therefore never moves to a new owner before the old one has released it.
+//! Interfaces are detached first, then attached; routes and hosts files follow. A name or an address therefore never moves to a
+//! new owner before the old owner has released it.
 //!
 //! # Cluster networks
-//! An endpoint in a cluster network has an interface while its lease is in effect (see [`View`]). A new lease
-//! attaches the interface and a lost one detaches it, without a change in this node's own state.
+//! An endpoint in a cluster network has an interface only while its lease is valid (see [`View`]). Gaining a lease attaches the
+//! interface and losing it detaches the interface, without any change to the node's local state.
 //!
 //! # Default routes
-//! For each IP version, a container's default route uses its first interface (the lowest `ethN`) on a network
-//! that is not internal. A container without interfaces gets its routes with [`Attach`]; when they change
-//! later, [`Action::SetRoutes`] contains the complete new set.
+//! For each IP version, a container's default route uses its first interface (the lowest `ethN`) on a network that is not
+//! internal. A container without interfaces gets its routes with [`Attach`]. When they change later, [`Action::SetRoutes`]
+//! contains the complete new set.
 //!
 //! # Published ports
-//! The ports of a container lead to the interface with its default route. They are released before and opened after
-//! everything else, so that a port never leads to an interface that does not exist.
+//! A container's published ports forward to the interface that has its default route. They are closed before and opened after all
+//! other actions, so a port never forwards to an interface that does not exist.
 //!
 //! # Hosts files
-//! Only containers of the lab runner have a hosts file. It is written when its content or the container's name
-//! server changes, and when the container starts. The lines of a network are the same for all of its members (see
-//! [`names`]), so they are formatted and compared once per network instead of once per
-//! container. The members of a [large network](names::LISTED_MAX) are not listed, so a change there writes no other files.
+//! Only lab containers have a hosts file. It is written when the container starts, and when its contents or the container's DNS
+//! server change. A network's lines are the same for all of its members (see [`names`]), so they are formatted and compared once
+//! per network instead of once per container. The members of a [large network](names::LISTED_MAX) are not listed, so a change in
+//! such a network does not rewrite the files of other members.
 //!
 //! # Cost
-//! Parts that both views share are skipped: the cost of a change is proportional to the tables and names of
-//! the affected networks.
+//! Parts that both views share are skipped. The cost of a change is proportional to the tables and names of the affected
+//! networks.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -62,17 +62,17 @@ pub use tables::tables;
 pub struct Settings {
     /// Default MTU of bridge networks in bytes.
     pub mtu: u32,
-    /// MTU in bytes of the network that carries the tunnels.
+    /// MTU in bytes of the underlay network that carries the VXLAN tunnels.
     pub underlay_mtu: u32,
 }
 
 impl Settings {
-    /// MTU in bytes of a network's interfaces on this node.
+    /// Returns the MTU in bytes of a network's interfaces on this node.
     pub fn mtu_of(&self, view: View<'_>, network: &Network) -> u32 {
         network.mtu().unwrap_or_else(|| self.default_mtu(view, network.driver))
     }
 
-    /// MTU in bytes of networks of a driver that ask for none.
+    /// Returns the default MTU in bytes for networks with this driver.
     pub fn default_mtu(&self, view: View<'_>, driver: Driver) -> u32 {
         match driver {
             Driver::Overlay => {
@@ -87,17 +87,17 @@ impl Settings {
 
 /// Overhead of a tunnel over IPv4 in bytes: inner Ethernet header (14), VXLAN (8), UDP (8), IPv4 (20).
 const VXLAN_IPV4: u32 = 50;
-/// Overhead of a tunnel over IPv6 in bytes; its header has 40 bytes.
+/// Overhead of a tunnel over IPv6 in bytes. The IPv6 header is 40 bytes long instead of 20.
 const VXLAN_IPV6: u32 = 70;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Actions in the order in which they must be executed.
     pub actions: Vec<Action>,
-    /// Tables to publish before the actions are executed, so that a removed port gets no more frames, and a
-    /// new one is known when it sends its first.
+    /// Tables to publish before the actions are executed, so that a removed port gets no more frames and a new port is known
+    /// before it sends its first frame.
     pub tables: Tables,
-    /// Changed address owners, to announce to existing containers after the actions.
+    /// IP addresses that were added or removed. After the actions, changed MAC addresses are announced to existing containers.
     pub moves: Moves,
 }
 
@@ -114,7 +114,7 @@ pub enum Action {
         container: ContainerId,
         routes: Vec<DefaultRoute>,
     },
-    /// Replaces the content of the container's hosts file in place, and the name server in its resolver's file.
+    /// Rewrites the container's hosts file in place, and sets the DNS server in its resolv.conf.
     WriteHosts {
         container: ContainerId,
         content: String,
@@ -125,19 +125,19 @@ pub enum Action {
         port: PortId,
         link: LinkSettings,
     },
-    /// Replaces the published ports of the container: opens the missing sockets, closes the others, and has connections
-    /// carried to one of its interfaces.
+    /// Replaces the container's published ports: opens the missing sockets, closes the obsolete ones, and forwards connections to
+    /// the given endpoint.
     Publish {
         container: ContainerId,
         endpoint: EndpointId,
         port: PortId,
         ports: Vec<PublishedPort>,
     },
-    /// Has the driver of another program make an interface for the container.
+    /// Asks a third-party driver to create an interface for the container.
     Join(External),
-    /// Takes such an interface away.
+    /// Removes an interface that a third-party driver created.
     Leave(External),
-    /// Gives addresses back to the driver of another program that has assigned them.
+    /// Returns addresses to the third-party IPAM driver that assigned them.
     Release {
         container: ContainerId,
         network: Box<Network>,
@@ -159,7 +159,7 @@ pub struct Attach {
     pub mac: MacAddr,
     pub mtu: u32,
     pub is_overlay: bool,
-    /// Whether it may send TCP in frames of more than 64 KiB.
+    /// Whether the interface may send TCP frames larger than 64 KiB (BIG TCP).
     pub has_big_tcp: bool,
     pub has_checksums: bool,
     pub has_checksum_offload: bool,
@@ -167,7 +167,7 @@ pub struct Attach {
     /// Default gateways reached through this interface. Empty on an internal network, if another interface
     /// has the default route, or if a [`Action::SetRoutes`] follows.
     pub gateways: Vec<IpAddr>,
-    /// Routes beside the default routes.
+    /// Static routes, excluding default routes.
     pub routes: Vec<Route>,
     pub link: LinkSettings,
 }
@@ -222,7 +222,7 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
     actions
 }
 
-/// Action that repeats a failed one, adapted to `view`; `None` if it is no longer necessary.
+/// Returns an up-to-date retry of a failed action, or `None` if the action is no longer needed.
 pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Action> {
     match failed {
         Action::Attach(attach) => {
@@ -259,7 +259,7 @@ pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Act
     }
 }
 
-/// Interface of an endpoint with its default routes, if the endpoint still has this port.
+/// Returns the action that recreates an endpoint's interface and default routes, if the endpoint still has this port.
 pub fn attach_again(
     view: View<'_>,
     endpoint: &EndpointId,
@@ -277,7 +277,7 @@ pub fn attach_again(
 
 type Connected<'a> = (&'a Endpoint, &'a Interface);
 
-/// Interfaces that are added, removed or replaced, in the order of the endpoints' ids.
+/// Returns the interfaces that were added, removed or replaced, sorted by endpoint ID.
 fn changed_interfaces<'a>(
     old: View<'a>,
     new: View<'a>,
@@ -334,10 +334,11 @@ fn attach(
     }
 }
 
-/// Metric of a network's routes, higher than that of a subnet that the container is in. Those of the first interface win.
+/// Base metric of a network's static routes, higher than that of a directly connected subnet. The interface number is added, so
+/// the first interface's routes take precedence.
 const ROUTE_METRIC: u32 = 512;
 
-/// Routes that a network gives to a container beside the default routes. None leads to the container itself.
+/// Returns the static routes that a network gives to an interface. Routes whose gateway is the interface itself are omitted.
 pub fn static_routes(network: &Network, interface: &Interface) -> Vec<Route> {
     let metric = Some(ROUTE_METRIC + u32::from(interface.number));
     let has = |ipv6: bool| interface.addresses().any(|own| own.is_ipv6() == ipv6);
@@ -352,7 +353,7 @@ fn with_prefix(network: &Network, address: IpAddr) -> IpNet {
     IpNet::new(address, pool.subnet.prefix_len()).expect("a subnet's prefix length fits its family")
 }
 
-/// Default routes of a container, IPv4 first. The host itself gets none: they would lead back to it.
+/// Returns a container's default routes, IPv4 first. The host itself gets none, because they would loop back to it.
 pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
     if is_host(view, container) {
         return Vec::new();
@@ -372,8 +373,8 @@ fn is_host(view: View<'_>, container: &ContainerId) -> bool {
     view.local.container(container).is_some_and(|container| container.kind.is_host())
 }
 
-/// Action that sets the routes of a container that keeps at least one interface, if attaching and detaching
-/// alone would leave them wrong.
+/// Returns an action that corrects a container's default routes, if attaching and detaching interfaces would leave them wrong.
+/// This applies only to a container that has interfaces both before and after the change.
 fn set_routes(old: View<'_>, new: View<'_>, container: ContainerId) -> Option<Action> {
     let has_interface = |view: View<'_>| view.interfaces_of(&container).next().is_some();
     if !has_interface(old) || !has_interface(new) || is_host(new, &container) {
@@ -384,7 +385,7 @@ fn set_routes(old: View<'_>, new: View<'_>, container: ContainerId) -> Option<Ac
     differs.then_some(Action::SetRoutes { container, routes: routes_now })
 }
 
-/// Whether an interface was replaced by another one of the same name, which removed its routes.
+/// Whether an interface was replaced by a new interface with the same name, which removes its routes.
 fn replaced(old: View<'_>, new: View<'_>, container: &ContainerId) -> bool {
     let before: BTreeMap<String, EndpointId> =
         old.interfaces_of(container).map(|(endpoint, interface)| (interface.name(), endpoint.id)).collect();
@@ -392,10 +393,10 @@ fn replaced(old: View<'_>, new: View<'_>, container: &ContainerId) -> bool {
         .any(|(endpoint, interface)| before.get(&interface.name()).is_some_and(|id| *id != endpoint.id))
 }
 
-/// Actions that write the hosts files that changed.
+/// Returns the actions that rewrite changed hosts files.
 ///
-/// The files of `touched` (containers whose interfaces changed) and of containers that changed themselves are
-/// compared. Those of other containers change only if the lines of their networks do.
+/// Whole files are compared for the containers in `touched` (whose interfaces changed) and for containers whose own state
+/// changed. The files of other containers change only if the lines of one of their networks do.
 fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>) -> Vec<Action> {
     let mut networks: BTreeSet<NetworkId> = BTreeSet::new();
     let endpoints = new.local.changed_endpoints(old.local);

@@ -1,8 +1,8 @@
-//! Ports of the host that lead to containers.
+//! Published ports: host ports that forward to containers.
 //!
-//! The sockets are bound before a command names them, so the host decides who gets a port. The state refuses a port all the
-//! same if another container has it: that one's socket may be missing for the moment, because another program took the port
-//! while no daemon ran.
+//! Sockets are bound before a command records them, so the host's kernel decides who gets a port. The state still rejects a port
+//! that another container has published. That container's socket may be temporarily missing, because another program took the
+//! port while the daemon was down.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ pub fn of_cluster(ports: &[PublishedPort]) -> Vec<PublishedPort> {
     ports.iter().filter(|port| port.mode == PublishMode::Cluster).copied().collect()
 }
 
-/// A container's ports after some of them were named for removal.
+/// Port requests and published ports that remain after some ports are unpublished.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unpublished {
     pub requests: Vec<PortRequest>,
@@ -28,7 +28,8 @@ pub enum NotUnpublished {
     #[error("no public port '{port}' published for {container}")]
     NotPublished { port: String, container: Name },
     #[error(
-        "{port} is a port of the container and another one of the host: name both, such as {host}:{container_port}"
+        "port {port} is ambiguous, because it matches a container port and the host port of another mapping: give both \
+         ports, such as {host}:{container_port}"
     )]
     Ambiguous { port: u16, host: PortRange, container_port: u16 },
 }
@@ -37,7 +38,7 @@ fn one_address(request: &PortRequest) -> Option<IpAddr> {
     request.host_ip.filter(|ip| !ip.is_unspecified())
 }
 
-/// The request that a published port belongs to: the most precise one.
+/// Returns the index of the most specific request that matches a published port.
 fn request_of(port: &PublishedPort, requests: &[PortRequest]) -> Option<usize> {
     let width = |request: &PortRequest| request.host_ports.map_or(u16::MAX, |range| range.last - range.first);
     let fits = |request: &PortRequest| {
@@ -50,8 +51,8 @@ fn request_of(port: &PublishedPort, requests: &[PortRequest]) -> Option<usize> {
 }
 
 impl Container {
-    /// Takes ports away. One that is named without a port of the host is a port of the container, or else one of the host. Port 0
-    /// of the container stands for any.
+    /// Returns the container's ports without the ports in `named`. An entry without host ports is matched against container ports
+    /// and, if none matches, against host ports. Container port 0 matches any container port.
     pub fn without_ports(&self, named: &[PortRequest]) -> Result<Unpublished, NotUnpublished> {
         let requests = self.port_requests();
         let mut gone = vec![false; requests.len()];
@@ -64,7 +65,7 @@ impl Container {
         Ok(Unpublished { requests: left.map(|(request, _)| request.clone()).collect(), ports })
     }
 
-    /// Positions of the requests that a name means.
+    /// Returns the indexes of the requests that `named` refers to.
     fn find_named(
         &self,
         named: &PortRequest,
@@ -138,7 +139,7 @@ impl State {
         Ok(())
     }
 
-    /// Replaces the ports that a container asks for. While it runs, it has `ports`.
+    /// Replaces a container's port requests. If the container is running, its published ports are replaced with `ports`.
     pub(super) fn change_ports(
         &mut self,
         id: &ContainerId,
@@ -154,7 +155,7 @@ impl State {
         }
         self.check_ports(&container, ports)?;
         match &mut container.kind {
-            // The requests have those for the exposed ports among them.
+            // `requests` already includes the exposed ports, so `publish_all` is turned off.
             ContainerKind::Lab(spec) => {
                 (spec.settings.publish, spec.settings.publish_all) = (requests.to_vec(), false);
             }
@@ -166,7 +167,7 @@ impl State {
         Ok(Applied::ContainerChanged { container: *id })
     }
 
-    /// Replaces the ports of a running container without an owner.
+    /// Replaces the published ports of a running container that no container runtime owns.
     pub(super) fn publish(&mut self, id: &ContainerId, ports: &[PublishedPort]) -> Result<Applied, Rejected> {
         let container = self.own_container(id)?;
         if container.phase != Phase::Running {
@@ -251,7 +252,7 @@ mod tests {
         assert_eq!(left(&lab, &[udp]), Err("no public port '80/udp' published for web".into()));
         assert!(left(&lab, &[request(443, Some(8080))]).unwrap_err().contains("'8080:443/tcp'"));
 
-        // They are stored, and the container asks for them at its next start.
+        // The requests are stored and apply at the container's next start.
         let (requests, ports) = (publish[..1].to_vec(), ports[..1].to_vec());
         let change = Command::ChangePorts { container: web, requests, ports };
         lab.apply(change.clone()).unwrap();

@@ -1,7 +1,7 @@
-//! Reasons why commands are refused.
+//! Reasons why commands are rejected.
 //!
-//! One variant per reason, one line per message: what was wrong and what to do. The variants are part of the
-//! replicated state (a retried request is answered as the first time), so new ones go to the end.
+//! Each reason has one variant and a one-line message that states the problem and how to fix it. The variants are stored in the
+//! replicated state, so that a retried request gets its original result. Add new variants at the end.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -24,12 +24,12 @@ use super::{
     REMOTES_MAX, SERVERS_OPTION, VXLAN_ID_OPTION, VXLAN_INNER_VLAN_OPTION, VXLAN_REMOTE_OPTION, egress,
 };
 
-/// Reason why a command is refused and changes nothing.
+/// Reason why a command was rejected. A rejected command has no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Rejected {
-    #[error("network {} not found: it may have been removed just now, see `vswitchctl network ls`", .0.short())]
+    #[error("network {} not found: it may have just been removed; see `vswitchctl network ls`", .0.short())]
     UnknownNetwork(NetworkId),
-    #[error("no such container: {}: it may have been removed just now, see `vswitchctl ps -a`", .0.short())]
+    #[error("no such container: {}: it may have just been removed; see `vswitchctl ps -a`", .0.short())]
     UnknownContainer(ContainerId),
     #[error("network with name {0} already exists: choose another name or remove it first")]
     NetworkNameTaken(Name),
@@ -38,16 +38,18 @@ pub enum Rejected {
          another name", holder.short()
     )]
     ContainerNameTaken { name: Name, holder: ContainerId },
-    #[error("the id {0} is taken already: draw another one")]
+    #[error("the id {0} already exists: use a different id")]
     IdTaken(String),
-    #[error("{given} endpoint ids for {needed} attachments of container {container}: give one for each")]
+    #[error(
+        "{given} endpoint ids for {needed} attachments of container {container}: give one id per attachment"
+    )]
     EndpointIds { container: Name, needed: usize, given: usize },
 
-    #[error("only one network of driver {} is allowed, and {existing} is one: use that", driver_name(*.driver))]
+    #[error("only one network of driver {} is allowed: use the existing network {existing}", driver_name(*.driver))]
     OneInstance { driver: Driver, existing: Name },
-    #[error("driver {} takes no subnets, options, --internal or --ipv6: leave them out", driver_name(*.0))]
+    #[error("driver {} does not support subnets, options, --internal or --ipv6: omit them", driver_name(*.0))]
     DriverTakesNothing(Driver),
-    #[error("unknown driver option {option:?}: {}; use --label for notes of your own", options(*.driver))]
+    #[error("unknown driver option {option:?}: {}; use --label for custom metadata", options(*.driver))]
     UnknownOption { option: String, driver: Driver },
     #[error(
         "invalid {MTU_OPTION} {0:?}: give a number of bytes from {MTU_MIN} to 65535, at least {IPV6_MTU_MIN} with --ipv6"
@@ -57,10 +59,10 @@ pub enum Rejected {
     #[error("invalid subnet {subnet}: it has host bits set, did you mean {meant}?")]
     SubnetHostBits { subnet: IpNet, meant: IpNet },
     #[error(
-        "invalid subnet {0}: an IPv4 prefix length lies between 8 and 30, an IPv6 one between 16 and 126"
+        "invalid subnet {0}: the prefix length must be between 8 and 30 for IPv4, or between 16 and 126 for IPv6"
     )]
     SubnetLength(IpNet),
-    #[error("invalid subnet {subnet}: {reserved} is {what}, choose another one")]
+    #[error("invalid subnet {subnet}: {reserved} is {what}; choose another subnet")]
     SubnetReserved { subnet: IpNet, reserved: IpNet, what: ReservedRange },
     #[error("subnet {subnet} overlaps with {other} of network {network}: choose another subnet")]
     SubnetOverlap { subnet: IpNet, other: IpNet, network: Name },
@@ -75,16 +77,16 @@ pub enum Rejected {
 
     #[error("invalid {role} {address}: it is not in the subnet {subnet}")]
     OutsideSubnet { role: String, address: IpAddr, subnet: IpNet },
-    #[error("invalid {role} {address}: it is the {what} address of {subnet}, choose another one")]
+    #[error("invalid {role} {address}: it is the {what} address of {subnet}; choose another address")]
     NotAHost { role: String, address: IpAddr, what: NotAHost, subnet: IpNet },
-    #[error("invalid {role} {address}: it is the {other} already, choose another one")]
+    #[error("invalid {role} {address}: it is already used as the {other}; choose another address")]
     ReservedTwice { role: String, address: IpAddr, other: String },
     #[error("invalid ip-range {range}: it has host bits set, did you mean {meant}?")]
     RangeHostBits { range: IpNet, meant: IpNet },
     #[error("invalid ip-range {range}: it is not within the subnet {subnet}")]
     RangeOutside { range: IpNet, subnet: IpNet },
 
-    #[error("network {network} has no {} subnet: leave the address out", family(*.ipv6))]
+    #[error("network {network} has no {} subnet: omit the address", family(*.ipv6))]
     NoSubnetFor { network: Name, ipv6: bool },
     #[error(
         "address {address} is already in use in network {network} by container {holder}: choose another one"
@@ -97,7 +99,7 @@ pub enum Rejected {
         family(matches!(.range, IpNet::V6(_)))
     )]
     PoolExhausted { range: IpNet, network: Name },
-    #[error("invalid MAC address {0}: an interface's address is neither multicast nor all zeros")]
+    #[error("invalid MAC address {0}: it must not be multicast or all zeros")]
     MacNotUnicast(MacAddr),
     #[error("MAC address {mac} is already in use in network {network} by {holder}: choose another one")]
     MacInUse { mac: MacAddr, network: Name, holder: String },
@@ -109,17 +111,19 @@ pub enum Rejected {
     )]
     NotConnected { container: Name, network: String },
     #[error(
-        "container {container} cannot be connected to other networks beside {network}: a container on the {} network \
-         is on no other one", driver_name(*.driver)
+        "container {container} cannot be connected to both {network} and another network: the {} driver cannot be combined \
+         with other networks", driver_name(*.driver)
     )]
     Exclusive { container: Name, network: Name, driver: Driver },
     #[error(
-        "container {0} cannot be connected to or disconnected from the host network while it exists: create it anew"
+        "container {0} cannot be connected to or disconnected from the host network after it is created: recreate the container"
     )]
     HostMode(Name),
-    #[error("container {0} is an adopted namespace, which cannot be on the host network: choose another one")]
+    #[error(
+        "container {0} is an adopted namespace, which cannot be on the host network: choose another network"
+    )]
     AdoptedOnHost(Name),
-    #[error("namespace is adopted already as container {0}: remove that one first")]
+    #[error("the namespace is already adopted as container {0}: remove that container first")]
     AlreadyAdopted(Name),
     #[error(
         "invalid hostname {0:?}: use at most 63 letters, digits, '-' and '.', not beginning or ending with '-' or '.'"
@@ -133,22 +137,26 @@ pub enum Rejected {
     )]
     NetworkInUse { network: Name, holders: Vec<Holder>, more: usize },
     #[error(
-        "network {} that container {container} was connected to is gone: disconnect it from that id, or remove the \
-         container and create it again", network.short()
+        "network {} of container {container} no longer exists: disconnect the container from that network id, or recreate \
+         the container", network.short()
     )]
     NetworkGone { container: Name, network: NetworkId },
     #[error("container {0} is running: stop it first, or use rm -f")]
     ContainerRunning(Name),
-    #[error("container {0} is running already")]
+    #[error("container {0} is already running")]
     AlreadyRunning(Name),
     #[error("container {0} is not running")]
     NotRunning(Name),
 
-    #[error("there are {NETWORKS_MAX} networks already: remove one first, see `vswitchctl network prune`")]
+    #[error(
+        "the limit of {NETWORKS_MAX} networks is reached: remove a network first; see `vswitchctl network prune`"
+    )]
     TooManyNetworks,
-    #[error("there are {CONTAINERS_MAX} containers already: remove one first, see `vswitchctl ps -a`")]
+    #[error(
+        "the limit of {CONTAINERS_MAX} containers is reached: remove a container first; see `vswitchctl ps -a`"
+    )]
     TooManyContainers,
-    #[error("there are {ENDPOINTS_MAX} endpoints already: disconnect or remove containers first")]
+    #[error("the limit of {ENDPOINTS_MAX} endpoints is reached: disconnect or remove containers first")]
     TooManyEndpoints,
     #[error("container {0} would be on more than {INTERFACES_MAX} networks: disconnect it from one first")]
     TooManyInterfaces(Name),
@@ -156,24 +164,24 @@ pub enum Rejected {
     TooManyAliases(Name),
     #[error("more than {AUX_ADDRESSES_MAX} auxiliary addresses in {0}: give an ip-range instead")]
     TooManyAuxAddresses(IpNet),
-    #[error("every port number of this switch was used once: start with a new data directory")]
+    #[error("this switch has run out of port ids, which are never reused: start with a new data directory")]
     PortsExhausted,
 
-    #[error("networks of driver {} are not kept in this log: the command was sent to the wrong one", driver_name(*.0))]
+    #[error("the command was sent to the wrong log (local or cluster) for a network with the driver {}", driver_name(*.0))]
     DriverElsewhere(Driver),
     #[error("invalid {VXLAN_ID_OPTION} {0:?}: give a number from {first} to {last}", first = Vni::FIRST_OVERLAY, last = Vni::MAX)]
     InvalidVni(String),
     #[error(
-        "{VXLAN_ID_OPTION} {vni} is already in use by network {network}: choose another one or leave it out"
+        "{VXLAN_ID_OPTION} {vni} is already in use by network {network}: choose another VNI or omit the option"
     )]
     VniInUse { vni: Vni, network: Name },
     #[error(
-        "invalid {VXLAN_REMOTE_OPTION} {0:?}: give up to {REMOTES_MAX} IP addresses of tunnel endpoints with commas between"
+        "invalid {VXLAN_REMOTE_OPTION} {0:?}: give up to {REMOTES_MAX} IP addresses of tunnel endpoints, separated by commas"
     )]
     InvalidRemotes(String),
-    #[error("container {container} needs a lease of the cluster for its network {}: reserve one first", network.short())]
+    #[error("container {container} has no address lease for the cluster network {}: reserve a lease first", network.short())]
     LeaseMissing { container: Name, network: NetworkId },
-    #[error("network {network} of this node takes no lease of the cluster: leave it out")]
+    #[error("network {network} is local and does not use address leases: omit the lease")]
     LeaseUnwanted { network: Name },
 
     #[error("node {} was removed from this cluster: join it again, which gives it a new id", .0.0)]
@@ -183,55 +191,57 @@ pub enum Rejected {
     #[error("the node name {name} is already in use by node {}: choose another one, or remove that node first", holder.0)]
     NodeNameTaken { name: Name, holder: NodeId },
     #[error(
-        "the address {address} is already that of node {holder}: give another one, or remove that node first"
+        "the address {address} is already used by node {holder}: choose another address, or remove that node first"
     )]
     NodeAddressTaken { address: SocketAddr, holder: Name },
     #[error(
-        "the tunnel endpoint {vtep} is already that of node {holder}: give another one, or remove that node first"
+        "the tunnel endpoint {vtep} is already used by node {holder}: choose another address, or remove that node first"
     )]
     VtepTaken { vtep: IpAddr, holder: Name },
-    #[error("invalid node address {0}: give the address of one host, and a port that is not 0")]
+    #[error("invalid node address {0}: give a unicast address and a port other than 0")]
     InvalidNodeAddress(SocketAddr),
-    #[error(
-        "invalid tunnel endpoint {0}: give the address of one host, not link-local and not an IPv4 one in IPv6"
-    )]
+    #[error("invalid tunnel endpoint {0}: give a unicast address that is not link-local or IPv4-mapped")]
     InvalidVtep(IpAddr),
-    #[error("the tunnel endpoint {vtep} is {}, the cluster's are {}: give one of that family", family(vtep.is_ipv6()), family(vtep.is_ipv4()))]
+    #[error(
+        "the tunnel endpoint {vtep} is {}, but the cluster uses {}: all tunnel endpoints must use the \
+         same IP version", family(vtep.is_ipv6()), family(vtep.is_ipv4())
+    )]
     VtepFamily { vtep: IpAddr },
-    #[error("the version {0:?} of vswitchd is longer than {VERSION_BYTES_MAX} bytes: it cannot be one")]
+    #[error("invalid vswitchd version {0:?}: it is longer than {VERSION_BYTES_MAX} bytes")]
     InvalidVersion(String),
     #[error("node {0} is the last voter: promote another node first")]
     LastVoter(Name),
-    #[error("there are {VOTERS_MAX} voters already: demote one first")]
+    #[error("the limit of {VOTERS_MAX} voters is reached: demote a voter first")]
     TooManyVoters,
-    #[error("there are {NODES_MAX} nodes already: remove one first")]
+    #[error("the limit of {NODES_MAX} nodes is reached: remove a node first")]
     TooManyNodes,
-    #[error("every node id of this cluster was used once: start a new cluster")]
+    #[error("this cluster has run out of node ids, which are never reused: create a new cluster")]
     NodeIdsExhausted,
     #[error(
-        "there are {LEASES_MAX} endpoints in overlay networks already: disconnect or remove containers first"
+        "the limit of {LEASES_MAX} endpoints in overlay networks is reached: disconnect or remove containers first"
     )]
     TooManyLeases,
     #[error(
-        "container {holder} is connected to network {network} already: disconnect or remove it there first"
+        "container {holder} is already connected to network {network}: disconnect or remove it on that node first"
     )]
     AlreadyLeased { holder: Holder, network: Name },
     #[error("the lease belongs to container {0}: only its own node can release it")]
     LeaseOfAnother(Holder),
     #[error(
-        "the request is so late that it may have been carried out before: look whether it was, and ask anew if not"
+        "the request is too old to tell whether it was already applied: check whether it took effect, and retry if it did not"
     )]
     TooLate,
 
     #[error(
-        "network {0} belongs to Docker: use docker network rm; rm -f is for what an engine that is gone has left"
+        "network {0} belongs to Docker: use docker network rm, or rm -f if the Docker Engine that created it no longer exists"
     )]
     NetworkOfDocker(Name),
     #[error(
-        "container {container} belongs to {by}: use {}, or rm -f for what a lost engine has left", .by.command()
+        "container {container} belongs to {by}: use {} to manage it, or rm -f if the engine that created it no \
+         longer exists", .by.command()
     )]
     Owned { container: Name, by: Orchestrator },
-    #[error("the network has an endpoint of container {0}: stop or disconnect it first")]
+    #[error("container {0} is still connected to the network: stop or disconnect the container first")]
     DockerNetworkInUse(Name),
     #[error("there is no address pool {0}: create the network again")]
     UnknownPool(IpNet),
@@ -241,79 +251,87 @@ pub enum Rejected {
     PoolAddressInUse { address: IpAddr, subnet: IpNet },
     #[error("no available addresses in {0}: remove containers or create a larger network")]
     AddressesExhausted(IpNet),
-    #[error("there are {POOLS_MAX} address pools already: remove a network first")]
+    #[error("the limit of {POOLS_MAX} address pools is reached: remove a network first")]
     TooManyPools,
     #[error("the cluster has no lease for endpoint {}: it was released", .0.short())]
     UnknownLease(EndpointId),
 
     #[error(
-        "the cluster's authority is being rotated already: `vswitchctl cluster health` says which nodes are waited for"
+        "the cluster's certificate authority is already being rotated: `vswitchctl cluster health` shows which nodes still \
+         need a new certificate"
     )]
     AuthorityRotates,
-    #[error("the certificate of the authority is empty, too large, or the present one")]
+    #[error("the new CA certificate is empty, too large, or identical to the current one")]
     InvalidAuthority,
-    #[error("there is no former authority that is trusted still")]
+    #[error("no certificate authority rotation is in progress")]
     NoFormerAuthority,
 
-    #[error("MAC address {mac} has {address} of the pool {subnet} already: choose another MAC address")]
+    #[error(
+        "MAC address {mac} already has the address {address} from the pool {subnet}: choose another MAC address"
+    )]
     PoolMacInUse { mac: MacAddr, address: IpAddr, subnet: IpNet },
     #[error(
-        "network {network} is the Docker network {docker} of node {node}{}: `docker network rm {docker}` there first, or \
-         `vswitchctl network rm -f {network}` there if that engine is gone", and_more(*.more)
+        "network {network} is used by the Docker network {docker} on node {node}{}: run `docker network rm {docker}` on \
+         that node first, or `vswitchctl network rm -f {network}` if its Docker Engine no longer exists", and_more(*.more)
     )]
     NetworkBound { network: Name, docker: String, node: Name, more: usize },
     #[error(
-        "there are {BINDINGS_MAX} networks of Docker engines in this cluster already: remove some with docker network rm"
+        "the limit of {BINDINGS_MAX} Docker networks in this cluster is reached: remove some with `docker network rm`"
     )]
     TooManyBindings,
     #[error(
-        "the address pool {subnet} hands out addresses of {range}: give that --ip-range, or another subnet"
+        "the address pool {subnet} already exists with the range {range}: use the same --ip-range, or choose another subnet"
     )]
     PoolRange { subnet: IpNet, range: IpNet },
     #[error("invalid {PORT_SECURITY_OPTION} {0:?}: give registered (the default), strict or off")]
     InvalidPortSecurity(String),
-    #[error("invalid {SERVERS_OPTION} {0:?}: give dhcp, router, or both with a comma between them")]
+    #[error("invalid {SERVERS_OPTION} {0:?}: give dhcp, router, or both separated by a comma")]
     InvalidServers(String),
     #[error("invalid {VXLAN_INNER_VLAN_OPTION} {0:?}: give true or false")]
     InvalidInnerVlan(String),
 
-    #[error("container {0} has that name already: choose another one")]
+    #[error("container {0} already has that name: choose a different name")]
     SameName(Name),
-    #[error("{0} is not a container of the lab runner: only those have a restart policy and limits")]
+    #[error(
+        "container {0} is not run by vswitch, so its restart policy and resource limits cannot be changed"
+    )]
     NotOurs(Name),
-    #[error("container {0} was not adopted: its network namespace is its own")]
+    #[error("container {0} was not adopted, so its network namespace cannot be replaced")]
     NotAdopted(Name),
-    #[error("container {0} is removed when it ends (--rm), so it cannot have a restart policy")]
+    #[error("container {0} is removed when it exits (--rm), so it cannot have a restart policy")]
     RestartOfAutoRemoved(Name),
     #[error(
-        "the network of {0} cannot be shared: name a container that `vswitchctl run` made with a network of its own"
+        "the network of {0} cannot be shared: choose a container that was created by `vswitchctl run` and has its own \
+         network namespace"
     )]
     NetworkNotShared(Name),
-    #[error("container {0} shares the network of another one: connect that one instead")]
+    #[error("container {0} shares the network of another container: connect that container instead")]
     SharesNetwork(Name),
 
     #[error(
-        "network {network} that container {container} was connected to is gone: `vswitchctl network disconnect \
-         {network} {container}`, or remove the container and create it again"
+        "network {network} of container {container} no longer exists: run `vswitchctl network disconnect {network} \
+         {container}`, or recreate the container"
     )]
     NetworkLost { container: Name, network: Name },
 
     #[error(
-        "the cluster cannot be raised to level {level}, which is not read by {}: update vswitchd there, or remove the node", unread(.nodes, *.more)
+        "the cluster cannot be upgraded to protocol level {level}, which is not supported by {}: upgrade vswitchd there, or \
+         remove the node", unread(.nodes, *.more)
     )]
     LevelUnread { level: u8, nodes: Vec<Unread>, more: usize },
     #[error(
-        "node {name} runs vswitchd {version}, which does not read level {level} of the cluster: run a newer vswitchd there"
+        "node {name} runs vswitchd {version}, which does not support the cluster's protocol level {level}: upgrade vswitchd \
+         on that node"
     )]
     NodeOfOtherLevel { name: Name, version: String, level: u8 },
 
-    #[error("port {port} is published by container {holder}: choose another one, or stop that container")]
+    #[error("port {port} is published by container {holder}: choose another port, or stop that container")]
     PortPublished { port: u16, holder: Holder },
     #[error("container {0} would have more than {PUBLISHED_MAX} published ports: publish fewer")]
     TooManyPorts(Name),
     #[error("invalid {option} {value:?}: {mistake}")]
     InvalidEgress { option: String, value: String, mistake: egress::Mistake },
-    #[error("container {container} has an interface {interface} already: choose another name")]
+    #[error("container {container} already has an interface {interface}: choose another name")]
     InterfaceNameTaken { container: Name, interface: InterfaceName },
     #[error("invalid {FASTPATH_OPTION} {0:?}: give on (the default) or off")]
     InvalidFastPath(String),
@@ -331,21 +349,21 @@ pub enum Rejected {
     InvalidIsolate(String),
     #[error("invalid {ICC_OPTION} {0:?}: give true (the default) or false")]
     InvalidIcc(String),
-    #[error("container {0} has no interface of vswitch, so its traffic cannot be limited")]
+    #[error("container {0} has no vswitch interface, so its traffic cannot be limited")]
     NothingToLimit(Name),
     #[error(
-        "vswitch has not made the interface of container {container} in network {network}, so it cannot change its link"
+        "vswitch did not create the interface of container {container} in network {network}, so it cannot change that link"
     )]
     NoOwnInterface { container: Name, network: String },
-    #[error("a network without addresses has no subnets: leave out --subnet and --ipv6")]
+    #[error("a network without addresses has no subnets: omit --subnet and --ipv6")]
     WithoutAddresses,
     #[error(
-        "the option {0} has no effect in a network of this kind, which has no addresses and no gateway: leave it out"
+        "the option {0} has no effect in this kind of network, which has no addresses and no gateway: omit the option"
     )]
     NeedsAddresses(String),
     #[error(
-        "network {network} is a wire, whose two ends are {}: disconnect one of them first, or make a network for more with \
-         --ipam-driver null", list(.ends, 0)
+        "network {network} is a wire, and both of its ends are in use ({}): disconnect one of them first, or create a \
+         network with --ipam-driver null to connect more containers", list(.ends, 0)
     )]
     WireTaken { network: Name, ends: Vec<Holder> },
 }
@@ -357,11 +375,11 @@ pub struct Unread {
     pub newest: u8,
 }
 
-/// Container that has what a command asks for.
+/// Container that holds a resource which a command needs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Holder {
     pub container: Name,
-    /// Name of its node, in networks of a cluster.
+    /// Name of the container's node. Set only for cluster networks.
     pub node: Option<Name>,
 }
 
@@ -376,33 +394,33 @@ impl std::fmt::Display for Holder {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReservedRange {
-    /// RFC 1122 section 3.2.1.3, RFC 4291 section 2.5: "this network", unspecified, mapped addresses.
+    /// "This network", unspecified and IPv4-mapped addresses (RFC 1122 section 3.2.1.3, RFC 4291 section 2.5).
     Unspecified,
     Loopback,
     LinkLocal,
     Multicast,
-    /// 240.0.0.0/4, RFC 1112 section 4.
+    /// Addresses reserved for future use, 240.0.0.0/4 (RFC 1112 section 4).
     Future,
 }
 
 impl std::fmt::Display for ReservedRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            ReservedRange::Unspecified => "not for hosts",
-            ReservedRange::Loopback => "for loopback",
-            ReservedRange::LinkLocal => "for link-local addresses",
-            ReservedRange::Multicast => "for multicast",
+            ReservedRange::Unspecified => "not usable for hosts",
+            ReservedRange::Loopback => "reserved for loopback",
+            ReservedRange::LinkLocal => "reserved for link-local addresses",
+            ReservedRange::Multicast => "reserved for multicast",
             ReservedRange::Future => "reserved",
         })
     }
 }
 
-/// An address inside a subnet that no interface may have.
+/// Special address inside a subnet that cannot be assigned to an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotAHost {
     Network,
     Broadcast,
-    /// RFC 4291 section 2.6.1.
+    /// Subnet-router anycast address (RFC 4291 section 2.6.1).
     RouterAnycast,
 }
 
@@ -417,7 +435,7 @@ impl std::fmt::Display for NotAHost {
 }
 
 impl Rejected {
-    /// Kind of the error. All that is neither a missing object nor an invalid request is a conflict.
+    /// Returns the kind of error. Anything other than a missing object or an invalid request is a conflict.
     pub fn kind(&self) -> ErrorKind {
         use Rejected::*;
         match self {
@@ -480,7 +498,7 @@ impl Rejected {
     }
 }
 
-/// Name of a driver, as Docker writes it.
+/// Returns the name of a driver as Docker writes it.
 fn driver_name(driver: Driver) -> &'static str {
     match driver {
         Driver::Bridge => "bridge",
@@ -492,7 +510,7 @@ fn driver_name(driver: Driver) -> &'static str {
 
 fn options(driver: Driver) -> String {
     let all = format!(
-        "there are {MTU_OPTION}, {PORT_SECURITY_OPTION}, {SERVERS_OPTION}, {EGRESS_OPTION}, {EGRESS_ALLOW_OPTION}, \
+        "valid options are {MTU_OPTION}, {PORT_SECURITY_OPTION}, {SERVERS_OPTION}, {EGRESS_OPTION}, {EGRESS_ALLOW_OPTION}, \
          {EGRESS_DENY_OPTION}, {EGRESS_LOOPBACK_OPTION}, {FASTPATH_OPTION}, {CHECKSUMS_OPTION}, {RATE_OPTION}, \
          {ROUTE_OPTION}, {ISOLATE_OPTION}, {GATEWAY_OPTION}"
     );

@@ -1,18 +1,18 @@
-//! Outcomes of the last requests: a retried request is applied once, and answered the same.
+//! Request history: the results of recent requests, so that a retried request is applied only once and gets its original result.
 //!
-//! # How many
-//! At least the last [`FULL_MAX`] times `GENERATION` requests are remembered, and at most one generation more. When there is one
-//! generation too many, the oldest is forgotten as a whole.
+//! # Size
+//! The history holds at least the last [`FULL_MAX`] times `GENERATION` requests, and at most one generation more. When there is
+//! one generation too many, the whole oldest generation is evicted.
 //!
-//! # Why a late retry is not carried out twice
-//! A request may come again when its first attempt is forgotten. So in a state that many nodes write, a request names the
-//! state's [`Requests::count`] from before its first attempt. If it was carried out, that was later. So a request that is not
-//! remembered was not carried out if its first attempt was within the last [`Requests::REMEMBERED_MIN`] requests. For an older one
-//! this is not known, and it is refused.
+//! # Late retries
+//! A retry may arrive after its first attempt has been evicted. Each request to the cluster's state therefore carries the value
+//! that [`Requests::count`] had before its first attempt; the request can only have been applied after that point. If that point
+//! is within the last [`Requests::REMEMBERED_MIN`] requests and the request is not in the history, it was never applied. An older
+//! request might have been applied, so it is rejected.
 //!
-//! # What it costs
-//! A request takes its id and its outcome, in a sorted array once its generation is full. Full generations are shared between
-//! copies of the state, the one being filled is shared in parts.
+//! # Memory use
+//! Each request stores its ID and result. A full generation is a sorted array that is shared between copies of the state. The
+//! current generation is shared in parts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,10 +27,11 @@ const FULL_MAX: usize = 8;
 
 type Outcome<A> = Result<A, Box<Rejected>>;
 
-/// Outcomes of a full generation, in the order of the ids.
+/// Results of the requests in a full generation, sorted by request ID.
 type Generation<A> = [(RequestId, Outcome<A>)];
 
-/// Outcomes of the last requests. `A` is the answer to an accepted command, `GENERATION` a number of requests.
+/// History of recent requests and their results. `A` is the result of an accepted command, and `GENERATION` is the number of
+/// requests per generation.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(bound = "A: Clone + Deserialize<'de>", try_from = "ReadRequests<A>")]
 pub(super) struct Requests<A, const GENERATION: usize> {
@@ -52,12 +53,12 @@ impl<A, const GENERATION: usize> Requests<A, GENERATION> {
         Requests { current: Sharded::new(), full: VecDeque::new(), count: 0 }
     }
 
-    /// Number of all requests so far, forgotten ones included.
+    /// Returns the total number of requests so far, including evicted ones.
     pub(super) fn count(&self) -> u64 {
         self.count
     }
 
-    /// Whether a request that was first asked at this count may have been carried out and forgotten.
+    /// Whether a request first sent when the count was `asked_at` may have been applied and since evicted from the history.
     pub(super) fn may_be_forgotten(&self, asked_at: u64) -> bool {
         self.count.saturating_sub(asked_at) > Self::REMEMBERED_MIN
     }
@@ -65,7 +66,7 @@ impl<A, const GENERATION: usize> Requests<A, GENERATION> {
 
 impl<A: Clone, const GENERATION: usize> Requests<A, GENERATION> {
     pub(super) fn get(&self, id: &RequestId) -> Option<Result<&A, &Rejected>> {
-        // Most requests that are repeated are repeated soon.
+        // Search the newest generation first, because most retries come soon after the first attempt.
         let full = || {
             self.full.iter().rev().find_map(|generation| {
                 let at = generation.binary_search_by_key(id, |(id, _)| *id).ok()?;
@@ -101,7 +102,7 @@ impl<A: Clone + Serialize, const GENERATION: usize> Serialize for Requests<A, GE
     }
 }
 
-/// Requests as they are written, not yet checked.
+/// Serialized form of the request history, before validation.
 #[derive(Deserialize)]
 struct ReadRequests<A> {
     current: Vec<(RequestId, Outcome<A>)>,
@@ -121,11 +122,11 @@ impl<A: Clone, const GENERATION: usize> TryFrom<ReadRequests<A>> for Requests<A,
             || full.len() > FULL_MAX
             || !full.iter().all(is_full)
         {
-            return Err("requests that no state remembers");
+            return Err("invalid request history");
         }
         let remembered = current.len() + full.len() * GENERATION;
         if count < remembered as u64 {
-            return Err("more requests than there were");
+            return Err("the request history has more entries than its request count");
         }
         let mut requests = Requests { count, ..Requests::new() };
         for (id, outcome) in current {

@@ -1,4 +1,4 @@
-//! Routes of a network's containers, beside the default route: a driver option.
+//! The `vswitch.route` network option, which gives containers static routes in addition to the default route.
 
 use std::net::IpAddr;
 
@@ -16,12 +16,12 @@ pub const ROUTES_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RouteMistake {
-    #[error("{0:?} is not a route, such as 10.9.0.0/16=10.1.0.7")]
+    #[error("{0:?} is not a route; expected PREFIX=GATEWAY, such as 10.9.0.0/16=10.1.0.7")]
     NotARoute(String),
     #[error("{prefix} has host bits set, did you mean {meant}?")]
     HostBits { prefix: IpNet, meant: IpNet },
     #[error(
-        "{0} is the default route, which leads to the network's gateway: give the prefixes behind the router"
+        "{0} is the default route, which always uses the network's gateway: list the specific prefixes instead"
     )]
     Default(IpNet),
     #[error("{prefix} contains {reserved}, which is {what}")]
@@ -32,16 +32,16 @@ pub enum RouteMistake {
         "{prefix} overlaps with the network's own subnet {subnet}, whose addresses are reached without a router"
     )]
     OwnSubnet { prefix: IpNet, subnet: IpNet },
-    #[error("the gateway {0} is in no subnet of the network, so containers do not reach it")]
+    #[error("the gateway {0} is not in a subnet of the network, so containers cannot reach it")]
     Gateway(IpAddr),
-    #[error("containers reach no router in a network with vswitch.isolate=on")]
+    #[error("containers cannot reach a router in a network with vswitch.isolate=on")]
     Isolated,
     #[error("give at most {ROUTES_MAX} routes")]
     TooMany,
 }
 
 impl Network {
-    /// Routes that its containers get beside the default route.
+    /// Returns the static routes that the network's containers get in addition to the default route.
     pub fn routes(&self) -> Vec<Route> {
         self.options.get(ROUTE_OPTION).and_then(|value| parse(value).ok()).unwrap_or_default()
     }
@@ -69,13 +69,13 @@ impl Network {
     }
 }
 
-/// Checks the option by itself. What it has to do with the subnets is checked as soon as these are known.
+/// Validates the option on its own. It is checked against the network's subnets later, once they are known.
 pub(super) fn check(value: &str) -> Result<(), Rejected> {
     let refused = |mistake| Rejected::InvalidRoute { value: value.into(), mistake };
     parse(value).map(drop).map_err(refused)
 }
 
-/// Reads routes with commas between, each as `PREFIX=GATEWAY`.
+/// Parses a comma-separated list of routes, each in the form `PREFIX=GATEWAY`.
 fn parse(value: &str) -> Result<Vec<Route>, RouteMistake> {
     let mut routes: Vec<Route> = Vec::new();
     for text in value.split(',').map(str::trim) {
@@ -128,20 +128,20 @@ mod tests {
         assert_eq!(create("10.9.0.0/16=10.1.0.1", |_| ()), Ok(1), "through this network's gateway");
         let many: Vec<String> = (0..=ROUTES_MAX).map(|n| format!("10.{}.0.0/16=10.1.0.7", n + 2)).collect();
         for (value, told) in [
-            ("", "\"\" is not a route, such as 10.9.0.0/16=10.1.0.7"),
+            ("", "\"\" is not a route; expected PREFIX=GATEWAY, such as 10.9.0.0/16=10.1.0.7"),
             ("10.9.0.0/16", "is not a route"),
             ("10.9.0.0=10.1.0.7", "is not a route"),
             ("10.9.0.0/16=router", "is not a route"),
             ("10.9.0.1/16=10.1.0.7", "did you mean 10.9.0.0/16?"),
             ("0.0.0.0/0=10.1.0.7", "0.0.0.0/0 is the default route"),
             ("::/0=fd01::7", "::/0 is the default route"),
-            ("224.0.0.0/4=10.1.0.7", "224.0.0.0/4, which is for multicast"),
+            ("224.0.0.0/4=10.1.0.7", "224.0.0.0/4, which is reserved for multicast"),
             ("10.9.0.0/16=10.1.0.7,10.9.0.0/16=10.1.0.8", "two routes to 10.9.0.0/16"),
             ("10.1.5.0/24=10.1.0.7", "overlaps with the network's own subnet 10.1.0.0/16"),
             ("10.0.0.0/8=10.1.0.7", "overlaps with the network's own subnet 10.1.0.0/16"),
-            ("10.9.0.0/16=10.2.0.7", "the gateway 10.2.0.7 is in no subnet"),
-            ("10.9.0.0/16=10.1.0.0", "the gateway 10.1.0.0 is in no subnet"),
-            ("10.9.0.0/16=fd01::7", "the gateway fd01::7 is in no subnet"),
+            ("10.9.0.0/16=10.2.0.7", "the gateway 10.2.0.7 is not in a subnet"),
+            ("10.9.0.0/16=10.1.0.0", "the gateway 10.1.0.0 is not in a subnet"),
+            ("10.9.0.0/16=fd01::7", "the gateway fd01::7 is not in a subnet"),
             (&many.join(","), "at most 64 routes"),
         ] {
             let refused = create(value, |_| ()).unwrap_err();
@@ -151,6 +151,8 @@ mod tests {
         let isolate = |request: &mut vswitch_proto::command::CreateNetwork| {
             request.options.insert("vswitch.isolate".into(), "on".into());
         };
-        assert!(create("10.9.0.0/16=10.1.0.7", isolate).unwrap_err().contains("containers reach no router"));
+        assert!(
+            create("10.9.0.0/16=10.1.0.7", isolate).unwrap_err().contains("containers cannot reach a router")
+        );
     }
 }

@@ -1,9 +1,9 @@
-//! An ordered map whose copies share what they have in common.
+//! A copy-on-write ordered map whose copies share their unchanged parts.
 //!
-//! Keys that lie close together are kept in one part behind an [`Arc`], and up to 16 neighbouring parts in one group behind another.
-//! A copy costs one reference per group, a change after a copy costs one group and one part, and a comparison of two maps skips the
-//! groups and parts that they share. With N keys in 256 parts, as ids have, all three stay cheap up to the bounds of the states. Keys
-//! that were chosen to lie far apart make small parts, and the map is as costly as a plain one.
+//! Nearby keys are stored in one *part* behind an [`Arc`], and up to 16 adjacent parts form a *group* behind another `Arc`.
+//! Copying the map clones one reference per group. The first change after a copy clones one group and one part. Comparing two
+//! maps skips the groups and parts that they share. IDs are spread over 256 parts, so all three operations stay cheap up to the
+//! state's size limits. If keys are deliberately far apart, the parts are small and the map costs as much as a plain map.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -15,12 +15,13 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, NodeId, Req
 pub(super) trait ShardKey: Ord + Copy + Debug {
     type Part: Part;
 
-    /// Part that the key is in. It does not fall as the key rises, so that the order of the parts continues the order within them.
+    /// Returns the part that contains this key. The function must be monotonic, so that iterating over the parts yields the keys
+    /// in order.
     fn part(&self) -> Self::Part;
 }
 
 pub(super) trait Part: Ord + Copy + Debug {
-    /// Group that the part is in. It does not fall as the part rises.
+    /// Returns the group that contains this part. The function must be monotonic.
     fn group(self) -> Self;
 }
 
@@ -58,8 +59,8 @@ macro_rules! key_by_first_byte {
 
 key_by_first_byte!(NetworkId, ContainerId, EndpointId, RequestId);
 
-/// Node ids, addresses and the MACs that follow from them are handed out one after the other: keys that differ in this
-/// many low bits are in a part.
+/// Number of low key bits that vary within one part. This suits node IDs, IP addresses and derived MAC addresses, which are
+/// allocated sequentially.
 const PART_BITS: u32 = 6;
 
 impl ShardKey for NodeId {
@@ -70,7 +71,7 @@ impl ShardKey for NodeId {
     }
 }
 
-/// Key of objects whose ids other nodes may use, too. Those of one id are in one part.
+/// Key for objects whose ID may also be used on other nodes. All keys with the same ID are in the same part.
 impl<K: ShardKey> ShardKey for (K, NodeId) {
     type Part = K::Part;
 
@@ -99,10 +100,10 @@ impl ShardKey for MacAddr {
     }
 }
 
-/// Maps that are shared between copies, by the number of their part or group.
+/// Shared maps, keyed by part or group number.
 type Shards<K, T> = BTreeMap<<K as ShardKey>::Part, Arc<T>>;
 
-/// Ordered map in groups of parts, none of which is empty. See the module's documentation.
+/// Ordered map divided into groups of parts. No group or part is empty. See the module's documentation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Sharded<K: ShardKey, V> {
     groups: Shards<K, Shards<K, BTreeMap<K, V>>>,
@@ -128,7 +129,7 @@ impl<K: ShardKey, V> Sharded<K, V> {
         self.len == 0
     }
 
-    /// Whether both are copies of one map and unchanged since. `false` also if they are equal but not shared.
+    /// Whether both maps are unchanged copies of the same map. Maps that are equal but not shared give `false`.
     pub(super) fn is_same(&self, other: &Sharded<K, V>) -> bool {
         let pairs = self.groups.values().zip(other.groups.values());
         self.groups.len() == other.groups.len() && pairs.into_iter().all(|(a, b)| Arc::ptr_eq(a, b))
@@ -143,12 +144,12 @@ impl<K: ShardKey, V> Sharded<K, V> {
         self.part_of(key)?.get(key)
     }
 
-    /// The entries from this key on, as far as its part goes.
+    /// Returns the entries at or after `key`, up to the end of the key's part.
     pub(super) fn range_from(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
         self.part_of(&key).into_iter().flat_map(move |part| part.range(key..))
     }
 
-    /// The first value from this key on, as far as its part goes.
+    /// Returns the first value at or after `key` within the key's part.
     pub(super) fn first_from(&self, key: &K) -> Option<&V> {
         self.range_from(*key).next().map(|(_, value)| value)
     }
@@ -171,7 +172,7 @@ impl<K: ShardKey, V> Sharded<K, V> {
 }
 
 impl<K: ShardKey, V: Clone> Sharded<K, V> {
-    /// The part of a key, which is created or copied as needed.
+    /// Returns the part that contains `key` for modification, creating or cloning it as needed.
     fn part_mut(&mut self, key: &K) -> &mut BTreeMap<K, V> {
         let part = key.part();
         let group = Arc::make_mut(self.groups.entry(part.group()).or_default());
@@ -205,7 +206,7 @@ impl<K: ShardKey, V: Clone> Sharded<K, V> {
     }
 }
 
-/// A value that differs between two maps: one that was added has none before, one that was removed none after.
+/// Value that differs between two maps. `before` is `None` if the value was added, and `after` is `None` if it was removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change<'a, T> {
     pub before: Option<&'a T>,
@@ -213,14 +214,14 @@ pub struct Change<'a, T> {
 }
 
 impl<K: ShardKey, T> Sharded<K, Arc<T>> {
-    /// The entries that the maps do not share, in the order of the keys. Some of them may be equal.
+    /// Returns the entries that the maps do not share in memory, sorted by key. Some of them may still be equal.
     fn unshared<'a>(&'a self, old: &'a Sharded<K, Arc<T>>) -> Vec<(&'a K, Change<'a, T>)> {
         let groups = unshared(Some(&old.groups), Some(&self.groups));
         let parts = groups.into_iter().flat_map(|(_, group)| unshared(group.before, group.after));
         parts.flat_map(|(_, part)| unshared(part.before, part.after)).collect()
     }
 
-    /// Keys whose values the maps do not share. Some of these values may be equal.
+    /// Returns the keys whose values the maps do not share in memory. Some of these values may still be equal.
     pub(super) fn unshared_keys(&self, old: &Sharded<K, Arc<T>>) -> Vec<K> {
         self.unshared(old).into_iter().map(|(key, _)| *key).collect()
     }
@@ -234,7 +235,7 @@ impl<K: ShardKey, T> Sharded<K, Arc<T>> {
     }
 }
 
-/// The entries that two maps do not share, in the order of the keys. A missing map counts as empty.
+/// Returns the entries that two maps do not share in memory, sorted by key. A missing map counts as empty.
 fn unshared<'a, K: Ord, T>(
     old: Option<&'a BTreeMap<K, Arc<T>>>,
     new: Option<&'a BTreeMap<K, Arc<T>>>,

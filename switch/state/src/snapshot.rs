@@ -1,11 +1,12 @@
-//! The states as bytes: what it is, a [level](vswitch_proto::stored), then sections in postcard.
+//! Snapshot encoding: four magic bytes that identify the kind of state, a [protocol level](vswitch_proto::stored), and then
+//! sections encoded with postcard.
 //!
-//! The structs in the sections are [records](vswitch_proto::record), which get new fields by themselves. A section that a
-//! later level adds is written and read after the others where the level says so.
+//! The structs in the sections are [records](vswitch_proto::record), so they can gain fields without a change here. A section
+//! added by a later level goes after the others, and is present only in snapshots of that level or higher.
 //!
-//! The encoding is canonical: maps are ordered and nothing that follows from something else is written, so equal
-//! states have equal bytes, and [`State::digest`] is a hash over them. What does follow, the ledgers, is rebuilt
-//! on reading, and a snapshot that breaks an invariant while doing so is refused.
+//! The encoding is canonical: maps are ordered and derived data is omitted. Equal states therefore have equal bytes, which
+//! [`State::digest`] hashes. The derived data (the ledgers) is rebuilt during decoding, and a snapshot that violates an invariant
+//! is rejected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use super::requests::Requests;
 use super::sharded::Sharded;
 use super::{Applied, Container, GENERATION, NETWORKS_MAX, Network, State, owned};
 
-/// State that a snapshot is of, by its first four bytes.
+/// Kind of state in a snapshot, identified by the snapshot's first four bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Local,
@@ -41,22 +42,28 @@ impl Kind {
     }
 }
 
-/// Reason why bytes are not read as a snapshot.
+/// Reason why a snapshot cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("the snapshot has level {0}, this vswitchd reads {own}: use the newer one that wrote it", own = Levels::own())]
+    #[error(
+        "the snapshot has protocol level {0}, but this vswitchd supports {own}: use the newer vswitchd \
+         that wrote it", own = Levels::own()
+    )]
     Newer(u8),
-    #[error("the snapshot has format {0}, this vswitchd reads {own}: use the earlier one that wrote it", own = Levels::own())]
+    #[error(
+        "the snapshot has protocol level {0}, but this vswitchd supports {own}: use the older vswitchd \
+         that wrote it", own = Levels::own()
+    )]
     Older(u8),
-    #[error("this is not a snapshot of the kind that is wanted: check which file it came from")]
+    #[error("the data is not a snapshot of the expected kind: check that you are using the right file")]
     Foreign,
     #[error("the snapshot is damaged: restore the state from a backup")]
     Malformed,
-    #[error("the snapshot contradicts itself ({0}): restore the state from a backup")]
+    #[error("the snapshot is inconsistent ({0}): restore the state from a backup")]
     Inconsistent(&'static str),
 }
 
-/// Writes a snapshot. `sections` is a tuple of them.
+/// Encodes a snapshot. `sections` is a tuple with one element per section.
 pub(super) fn write(kind: Kind, level: u8, sections: &impl Serialize) -> Vec<u8> {
     let snapshot = (kind.magic(), level, sections);
     postcard::to_allocvec(&snapshot).expect("plain data into memory can always be encoded")
@@ -97,7 +104,7 @@ pub(super) fn digest(snapshot: &[u8]) -> [u8; 32] {
     Sha256::digest(snapshot).into()
 }
 
-/// The first section, whose fields are written as a tuple.
+/// Decoded first section of a snapshot. Its fields are encoded as a tuple.
 #[derive(Deserialize)]
 struct ReadState {
     networks: Vec<(Network, Cursors)>,
@@ -127,7 +134,7 @@ impl State {
         Ok(State { level, ..rebuild(read, docker, memory)? })
     }
 
-    /// SHA-256 over the snapshot: equal on every node that applied the same entries.
+    /// Returns the SHA-256 hash of the snapshot, which is equal on all nodes that applied the same entries.
     pub fn digest(&self) -> [u8; 32] {
         digest(&self.to_bytes())
     }
@@ -151,7 +158,7 @@ fn rebuild(read: ReadState, docker: Docker, memory: Memory) -> Result<State, Sna
     };
     for container in read.containers {
         if state.containers.insert(container).is_some() {
-            return Err(SnapshotError::Inconsistent("a container twice"));
+            return Err(SnapshotError::Inconsistent("duplicate container"));
         }
     }
     for endpoint in read.endpoints {
@@ -161,7 +168,7 @@ fn rebuild(read: ReadState, docker: Docker, memory: Memory) -> Result<State, Sna
         let endpoint = Arc::new(endpoint);
         enter(&mut ledgers, &endpoint.network, &endpoint)?;
         if state.endpoints.insert(endpoint.id, endpoint).is_some() {
-            return Err(SnapshotError::Inconsistent("an endpoint twice"));
+            return Err(SnapshotError::Inconsistent("duplicate endpoint"));
         }
     }
     state.ledgers = ledgers;
@@ -189,17 +196,17 @@ pub(super) fn rebuild_networks<M: Member>(
     let mut ledgers = Sharded::new();
     for (network, cursors) in read {
         if !cursors.is_sound() {
-            return Err(SnapshotError::Inconsistent("a cursor of the wrong family"));
+            return Err(SnapshotError::Inconsistent("an allocation cursor has the wrong IP version"));
         }
         ledgers.insert(network.id, Arc::new(Ledger::with_cursors(cursors)));
         if networks.insert(network.id, Arc::new(network)).is_some() {
-            return Err(SnapshotError::Inconsistent("a network twice"));
+            return Err(SnapshotError::Inconsistent("duplicate network"));
         }
     }
     Ok((networks, ledgers))
 }
 
-/// Enters a member into the ledger of its network, unless it contradicts another one.
+/// Inserts a member into its network's ledger. Fails if the member conflicts with an existing member.
 pub(super) fn enter<M: Member>(
     ledgers: &mut Ledgers<M>,
     network: &NetworkId,
@@ -209,7 +216,8 @@ where
     Ledger<M>: Clone,
 {
     let ledger = ledgers.get_mut(network);
-    let ledger = Arc::make_mut(ledger.ok_or(SnapshotError::Inconsistent("an endpoint without its network"))?);
+    let ledger =
+        Arc::make_mut(ledger.ok_or(SnapshotError::Inconsistent("an endpoint refers to a missing network"))?);
     match ledger.contradiction(member) {
         Some(what) => Err(SnapshotError::Inconsistent(what)),
         None => {
@@ -227,14 +235,14 @@ pub(super) fn check_networks<'a>(
     let mut vnis = BTreeSet::new();
     for network in networks {
         if !network.is_sound() || !belongs(network.driver) {
-            return Err(SnapshotError::Inconsistent("a network with impossible subnets or driver"));
+            return Err(SnapshotError::Inconsistent("a network has invalid subnets or an invalid driver"));
         }
         let overlay = network.driver == Driver::Overlay;
         if overlay != (network.vni.get() >= vswitch_proto::id::Vni::FIRST_OVERLAY) {
-            return Err(SnapshotError::Inconsistent("a VNI of the other kind of network"));
+            return Err(SnapshotError::Inconsistent("a VNI is outside the range for its kind of network"));
         }
         if !names.insert(&network.name) || !vnis.insert(network.vni) {
-            return Err(SnapshotError::Inconsistent("two networks of one name or VNI"));
+            return Err(SnapshotError::Inconsistent("two networks have the same name or VNI"));
         }
     }
     if names.len() > NETWORKS_MAX {
@@ -262,16 +270,16 @@ fn check_endpoints(state: &State) -> Result<(), SnapshotError> {
         let bridge = network.is_none_or(|network| network.driver == Driver::Bridge);
         let Some(interface) = &endpoint.interface else {
             if bridge {
-                return Err(SnapshotError::Inconsistent("an endpoint without an interface"));
+                return Err(SnapshotError::Inconsistent("an endpoint has no interface"));
             }
             continue;
         };
         if !ports.insert(interface.port) || interface.port.0 >= state.next_port {
-            return Err(SnapshotError::Inconsistent("a port number twice"));
+            return Err(SnapshotError::Inconsistent("duplicate or unallocated port id"));
         }
         let fits = network.is_none_or(|network| network.fits(interface.addresses()));
         if !bridge || !fits {
-            return Err(SnapshotError::Inconsistent("an endpoint that does not fit its network"));
+            return Err(SnapshotError::Inconsistent("an endpoint does not match its network"));
         }
     }
     Ok(())
@@ -282,34 +290,32 @@ fn check_containers(state: &State) -> Result<(), SnapshotError> {
     let mut endpoints = 0;
     for container in state.containers() {
         if container.kind.has_unique_name() && !names.insert(&container.name) {
-            return Err(SnapshotError::Inconsistent("two containers of one name"));
+            return Err(SnapshotError::Inconsistent("two containers have the same name"));
         }
         let networks: BTreeSet<NetworkId> = container.attachments.iter().map(|a| a.network).collect();
         if networks.len() != container.attachments.len() {
-            return Err(SnapshotError::Inconsistent("a container twice in a network"));
+            return Err(SnapshotError::Inconsistent("a container is in the same network twice"));
         }
         if !container.ports.is_empty() && !container.is_live() {
-            return Err(SnapshotError::Inconsistent("published ports of a container that has ended"));
+            return Err(SnapshotError::Inconsistent("an exited container has published ports"));
         }
         let of_cluster = |a: &&Attachment| a.scope == Scope::Cluster;
         if container.attachments.iter().filter(of_cluster).any(|a| state.network(&a.network).is_some()) {
-            return Err(SnapshotError::Inconsistent("a network of this node and of the cluster"));
+            return Err(SnapshotError::Inconsistent("a network is both local and cluster-wide"));
         }
         let held = state.endpoints_of(&container.id).count();
         if held != if container.is_live() { networks.len() } else { 0 } {
-            return Err(SnapshotError::Inconsistent(
-                "a container whose endpoints are not those of its attachments",
-            ));
+            return Err(SnapshotError::Inconsistent("a container's endpoints do not match its attachments"));
         }
         let interfaces = || state.endpoints_of(&container.id).filter_map(|e| e.interface.as_ref());
         let numbers: BTreeSet<u8> = interfaces().map(|interface| interface.number).collect();
         if numbers.len() != interfaces().count() {
-            return Err(SnapshotError::Inconsistent("an interface number twice in a container"));
+            return Err(SnapshotError::Inconsistent("duplicate interface number in a container"));
         }
         endpoints += held;
     }
     if endpoints != state.endpoints.len() {
-        return Err(SnapshotError::Inconsistent("an endpoint without its container"));
+        return Err(SnapshotError::Inconsistent("an endpoint refers to a missing container"));
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use super::{Applied, Interface, Rejected, State};
 #[cfg(test)]
 pub(crate) mod cluster_node;
 
-/// A state and what is drawn for it: ids count up, so every run is the same.
+/// Local state for tests, with an ID generator. IDs come from a counter, so every run is the same.
 #[derive(Debug, Clone, Default)]
 pub struct Lab {
     pub state: State,
@@ -20,7 +20,7 @@ pub struct Lab {
 
 pub fn id32(n: u64) -> [u8; 32] {
     let mut id = [0; 32];
-    // Spread, so that neither order nor prefixes follow from the order of creation.
+    // Scramble the first bytes, so that the order and prefixes of IDs do not depend on the order of creation.
     id[..8].copy_from_slice(&n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
     id[24..].copy_from_slice(&n.to_be_bytes());
     id
@@ -63,21 +63,21 @@ pub fn adopted(pid: u32) -> ContainerKind {
     })
 }
 
-/// The host itself, as a member of networks.
+/// Returns the container kind that represents the host itself.
 pub fn host() -> ContainerKind {
     let ContainerKind::Adopted(spec) = adopted(1) else { unreachable!("it is adopted") };
     ContainerKind::Adopted(AdoptSpec { source: NetnsSource::Path(HOST_NAMESPACE.into()), ..spec })
 }
 
 impl Lab {
-    /// State with the default networks.
+    /// Creates a state with the default networks.
     pub fn new() -> Lab {
         let mut lab = Lab::default();
         lab.builtin().iter().for_each(|envelope| _ = lab.state.apply(envelope).unwrap());
         lab
     }
 
-    /// Commands that make the default networks.
+    /// Returns the commands that create the default networks.
     pub fn builtin(&mut self) -> [Envelope; 3] {
         [("bridge", Driver::Bridge), ("host", Driver::Host), ("none", Driver::None)].map(|(name, driver)| {
             let request = CreateNetwork { driver, builtin: true, ..bridge(self.network_id(), name) };

@@ -12,7 +12,7 @@ use super::*;
 
 mod unaddressed;
 
-/// The rejection's only line, as a person sees it.
+/// Returns the error message of a rejection, and checks that it is a single line.
 fn line<T: std::fmt::Debug>(result: Result<T, Rejected>) -> String {
     let text = result.unwrap_err().to_string();
     assert!(!text.contains('\n'), "{text}");
@@ -134,18 +134,18 @@ fn bad_subnets_say_what_is_wrong() {
         ("10.1.2.3/16", "did you mean 10.1.0.0/16?"),
         ("10.1.0.0/31", "between 8 and 30"),
         ("0.0.0.0/0", "between 8 and 30"),
-        ("127.1.0.0/16", "127.0.0.0/8 is for loopback"),
+        ("127.1.0.0/16", "127.0.0.0/8 is reserved for loopback"),
         ("169.254.8.0/24", "for link-local"),
         ("239.0.0.0/16", "for multicast"),
         ("250.0.0.0/16", "is reserved"),
-        ("0.1.0.0/16", "not for hosts"),
+        ("0.1.0.0/16", "not usable for hosts"),
         ("10.9.1.0/24", "overlaps with 10.9.0.0/16 of network taken"),
         ("10.0.0.0/8", "overlaps with 10.9.0.0/16 of network taken"),
         ("10.77.0.0/16", "overlaps with the route 10.77.8.0/24 of this host"),
         ("fe80::/64", "for link-local"),
         ("ff05::/64", "for multicast"),
-        ("::/64", "not for hosts"),
-        ("fd00::/127", "an IPv6 one between 16 and 126"),
+        ("::/64", "not usable for hosts"),
+        ("fd00::/127", "between 16 and 126 for IPv6"),
         ("fd00::1/64", "did you mean fd00::/64?"),
     ] {
         let result = lab.create("bad", |r| {
@@ -180,12 +180,15 @@ fn reserved_addresses_lie_inside_and_are_not_given() {
             "not within the subnet 10.0.0.0/28",
         ),
         (refused(&|p| p.ip_range = Some("10.0.0.5/30".parse().unwrap())), "did you mean 10.0.0.4/30?"),
-        (refused(&|p| p.aux_addresses = [("a".into(), ip("10.0.0.1"))].into()), "it is the gateway already"),
+        (
+            refused(&|p| p.aux_addresses = [("a".into(), ip("10.0.0.1"))].into()),
+            "it is already used as the gateway",
+        ),
         (
             refused(&|p| {
                 p.aux_addresses = [("a".into(), ip("10.0.0.9")), ("b".into(), ip("10.0.0.9"))].into();
             }),
-            "invalid auxiliary address b 10.0.0.9: it is the auxiliary address a already",
+            "invalid auxiliary address b 10.0.0.9: it is already used as the auxiliary address a",
         ),
     ] {
         assert!(text.contains(said), "{text}");
@@ -260,8 +263,12 @@ fn networks_none_and_host_stand_alone() {
     let n = lab.run("n", vec![to(none)]).unwrap();
     let h = lab.run("h", vec![to(host)]).unwrap();
     assert!(lab.state.endpoints_of(&n).all(|e| e.interface.is_none()));
-    assert!(line(lab.connect(n, to(bridge))).contains("on the null network is on no other one"));
-    assert!(line(lab.connect(h, to(bridge))).contains("on the host network is on no other one"));
+    assert!(
+        line(lab.connect(n, to(bridge))).contains("the null driver cannot be combined with other networks")
+    );
+    assert!(
+        line(lab.connect(h, to(bridge))).contains("the host driver cannot be combined with other networks")
+    );
     assert!(line(lab.disconnect(h, host)).contains("the host network"));
     let b = lab.run("b", vec![to(bridge)]).unwrap();
     for network in [none, host] {
@@ -319,7 +326,7 @@ fn a_container_has_endpoints_from_its_creation_to_its_exit() {
     let endpoint = lab.state.endpoint_at(&c, &bridge).unwrap().id;
     lab.start(c).unwrap();
     assert_eq!(lab.state.endpoint_at(&c, &bridge).unwrap().id, endpoint, "and keeps them when it starts");
-    assert_eq!(line(lab.start(c)), "container c is running already");
+    assert_eq!(line(lab.start(c)), "container c is already running");
     assert_eq!(
         line(lab.apply(Command::RemoveContainer { container: c })),
         "container c is running: stop it first, or use rm -f"
@@ -353,7 +360,7 @@ fn a_container_has_endpoints_from_its_creation_to_its_exit() {
 
     lab.exit(c).unwrap();
     lab.apply(Command::RemoveNetwork { network: other }).expect("an exited container does not hold it");
-    assert!(line(lab.start(c)).contains("network other that container c was connected to is gone"));
+    assert!(line(lab.start(c)).contains("network other of container c no longer exists"));
     let short = &other.short()[..5];
     let leftover = lab.state.find_attached(&c, short).unwrap();
     assert_eq!(leftover, other);
@@ -372,7 +379,7 @@ fn a_namespace_is_adopted_once() {
     lab.start(a).unwrap();
     assert_eq!(
         line(lab.container("b", adopted(7), vec![])),
-        "namespace is adopted already as container a: remove that one first"
+        "the namespace is already adopted as container a: remove that container first"
     );
     lab.container("b", adopted(8), vec![to(bridge)]).unwrap();
     lab.exit(a).unwrap();

@@ -1,8 +1,8 @@
-//! Compares a request for a network with one that exists already.
+//! Compares a request to create a network with an existing network of the same name.
 //!
-//! Podman, CNI runtimes and Docker's engines name a network with the settings that it would be made with, also where it exists.
-//! A setting that it lacks is refused: one that is accepted and ignored would be taken for one in effect. Settings are
-//! compared by their meaning: a default that is spelt out is not a difference.
+//! Podman, CNI runtimes and Docker Engine send a network's settings even if the network already exists. A setting that the
+//! existing network lacks is rejected, because silently ignoring it would suggest that it is in effect. Settings are compared by
+//! meaning, so explicitly requesting a default value is not a difference.
 
 use std::net::IpAddr;
 
@@ -17,9 +17,9 @@ use super::network::{check_options, overlay_vni};
 use super::{Network, Rejected, VXLAN_ID_OPTION};
 use vswitch_datapath::gateway::egress::Egress;
 
-/// First setting of a request that the network `name` does not have.
+/// Error that names the first requested setting that the existing network `name` does not have.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("network {name} of vswitch {lack}, or remove network {name} first")]
+#[error("the existing vswitch network {name} {lack}, or remove network {name} first")]
 pub struct Unmet {
     pub name: Name,
     pub lack: Lack,
@@ -27,25 +27,25 @@ pub struct Unmet {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Lack {
-    #[error("does not have the driver {0}: leave out the driver")]
+    #[error("does not use the driver {0}: omit the driver")]
     Driver(String),
-    #[error("was made without --internal: leave it out")]
+    #[error("was created without --internal: omit the flag")]
     Internal,
-    #[error("was made without --ipv6: leave it out")]
+    #[error("was created without --ipv6: omit the flag")]
     Ipv6,
-    #[error("was made without --wire: leave it out")]
+    #[error("was created without --wire: omit the flag")]
     Wire,
-    #[error("has {}, not {asked}: leave out the subnet", list(.has))]
+    #[error("has {}, not {asked}: omit the subnet", list(.has))]
     Subnet { has: Vec<IpNet>, asked: IpNet },
-    #[error("has the gateway {has}, not {asked}: leave out the gateway")]
+    #[error("has the gateway {has}, not {asked}: omit the gateway")]
     Gateway { has: IpAddr, asked: IpAddr },
-    #[error("hands out addresses of {has}, not of {asked}: leave out the range")]
+    #[error("has the IP range {has}, not {asked}: omit the range")]
     Range { has: IpNet, asked: IpNet },
-    #[error("keeps other auxiliary addresses free: leave them out")]
+    #[error("has different auxiliary addresses: omit them")]
     AuxAddresses,
-    #[error("was made without {option}={asked}: leave out the option")]
+    #[error("was created without {option}={asked}: omit the option")]
     Option { option: String, asked: String },
-    #[error("cannot have an option: {0}; leave it out")]
+    #[error("cannot have a requested option ({0}): omit the option")]
     Invalid(Rejected),
 }
 
@@ -53,7 +53,7 @@ fn list(subnets: &[IpNet]) -> String {
     subnets.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Everything that a network's options decide.
+/// Effective settings that result from a network's options.
 #[derive(PartialEq)]
 struct Effects {
     mtu: u32,
@@ -73,7 +73,7 @@ struct Effects {
 }
 
 impl Effects {
-    /// Effects of a network's options, where `mtu` is the MTU without one.
+    /// Computes the effective settings of a network. `mtu` is used if the network has no MTU option.
     fn of(network: &Network, mtu: u32) -> Effects {
         Effects {
             mtu: network.mtu().unwrap_or(mtu),
@@ -95,8 +95,7 @@ impl Effects {
 }
 
 impl Network {
-    /// Checks that this network has everything that a request for one of its name asks for. `mtu` is the MTU of its
-    /// interfaces.
+    /// Checks that this network has every setting in `request`. `mtu` is the MTU of the network's interfaces.
     pub fn check_asked(&self, request: &NetworkCreate, mtu: u32) -> Result<(), Unmet> {
         let unmet = |lack| Unmet { name: self.name.clone(), lack };
         if let Some(driver) = request.driver.as_ref().filter(|driver| !self.has_driver(driver)) {
@@ -130,10 +129,10 @@ impl Network {
         self.check_asked_options(request.options.iter(), mtu)
     }
 
-    /// Checks that this network has these driver options; `mtu` as above.
+    /// Checks that this network has the requested driver options. `mtu` is the MTU of the network's interfaces.
     ///
     /// # Errors
-    /// The first option that it lacks, or that no network can have.
+    /// Reports the first option that is invalid or that the network does not have.
     pub fn check_asked_options<'a>(
         &self,
         asked: impl Iterator<Item = (&'a String, &'a String)>,
@@ -165,7 +164,7 @@ impl Network {
     }
 }
 
-/// Request for a network with just one of these options.
+/// Returns a request to create `network` with only the given option, so that the option can be validated on its own.
 fn only(network: &Network, option: &str) -> CreateNetwork {
     let mut options = network.options.clone();
     options.retain(|key, _| key == option);
@@ -195,7 +194,7 @@ mod tests {
 
     const MTU: u32 = 1500;
 
-    /// Network with these options and the subnet 10.5.0.0/24, and what a request for it with others comes to.
+    /// Creates a network with these options and the subnet 10.5.0.0/24, and compares it with a request modified by `change`.
     fn asked_of(made: &[(&str, &str)], change: impl FnOnce(&mut NetworkCreate)) -> Result<(), String> {
         let mut lab = Lab::new();
         let id = lab.create("blue", |request| {
@@ -229,7 +228,8 @@ mod tests {
             (&[("vswitch.egress.deny", "10.0.0.0/8")], "vswitch.egress.deny", "10.1.0.0/16"),
         ] {
             let refused = options(made, option, value).unwrap_err();
-            let told = format!("network blue of vswitch was made without {option}={value}: leave out");
+            let told =
+                format!("the existing vswitch network blue was created without {option}={value}: omit");
             assert!(refused.starts_with(&told), "{refused}");
         }
         assert!(options(&[], "no_default_route", "true").unwrap_err().contains("no_default_route"));
@@ -276,7 +276,7 @@ mod tests {
         for (refused, told) in [
             (ask(&|pool| pool.subnet = "10.9.0.0/24".parse().unwrap()), "has 10.5.0.0/24, not 10.9.0.0/24"),
             (ask(&|pool| pool.gateway = "10.5.0.7".parse().ok()), "has the gateway 10.5.0.1, not 10.5.0.7"),
-            (ask(&|pool| pool.ip_range = "10.5.0.0/25".parse().ok()), "of 10.5.0.128/25, not of 10.5.0.0/25"),
+            (ask(&|pool| pool.ip_range = "10.5.0.0/25".parse().ok()), "range 10.5.0.128/25, not 10.5.0.0/25"),
             (ask(&|pool| pool.aux_addresses = aux("10.5.0.8")), "auxiliary addresses"),
         ] {
             assert!(refused.as_ref().unwrap_err().contains(told), "{refused:?}");

@@ -1,8 +1,8 @@
-//! Both states as one node sees them: what it has for itself, and what the cluster has.
+//! A node's combined view of its local state and the cluster's shared state.
 //!
-//! An endpoint in a network of the cluster is in effect while its lease is: while [`Shared`] has a lease of the same id
-//! for this node. Without one (the node was removed, or its lease was released by hand) it has no interface, so it
-//! cannot use an address that another endpoint may have by now.
+//! An endpoint in a cluster network is *active* only while [`Shared`] has a lease with the same ID for this node. The lease is
+//! missing if the node was removed or the lease was released manually. The endpoint then has no interface, so it cannot use an
+//! address that may have been reallocated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,14 +24,15 @@ pub struct View<'a> {
     pub down_inside: &'a BTreeSet<EndpointId>,
 }
 
-/// Both states at one moment.
+/// The local and shared states at one point in time.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     pub local: Arc<State>,
-    /// State of the cluster; empty outside of one.
+    /// State of the cluster. Empty if the node is not in a cluster.
     pub shared: Arc<Shared>,
     pub node: Option<NodeId>,
-    /// Ends of wires on this node whose containers have set their interfaces down. This is observed, and not stored.
+    /// Wire endpoints on this node whose interfaces were set down from inside their containers. This is observed at run time and
+    /// not stored.
     pub down_inside: Arc<BTreeSet<EndpointId>>,
 }
 
@@ -45,13 +46,14 @@ impl Snapshot {
         }
     }
 
-    /// Latest [level](vswitch_proto::stored) that this node may write for itself: that of its cluster, if it is in one.
+    /// Returns the highest [protocol level](vswitch_proto::stored) that this node may write to its local state. In a cluster,
+    /// this is the cluster's level.
     pub fn level(&self) -> u8 {
         if self.node.is_some() { self.shared.level() } else { stored::newest() }
     }
 }
 
-/// Number of a node outside of a cluster, where there are no leases to tell apart.
+/// Node ID used outside a cluster. The value does not matter, because there are no leases.
 const ALONE: NodeId = NodeId(1);
 
 static EMPTY: Shared = Shared::new();
@@ -62,7 +64,7 @@ impl<'a> View<'a> {
         View { local, shared: &EMPTY, me: ALONE, down_inside: &NO_ENDPOINTS }
     }
 
-    /// Networks of this node, then those of the cluster.
+    /// Returns the local networks, followed by the cluster's networks.
     pub fn networks(self) -> impl Iterator<Item = &'a Network> + Clone + use<'a> {
         self.local.networks().chain(self.shared.networks())
     }
@@ -71,14 +73,15 @@ impl<'a> View<'a> {
         self.local.network(id).or_else(|| self.shared.network(id))
     }
 
-    /// Network through which other nodes reach a container with these attachments.
+    /// Returns the network through which other nodes reach a container with these attachments: its first non-internal overlay
+    /// network.
     pub fn way_in(&self, attachments: &[Attachment]) -> Option<NetworkId> {
         let overlays = attachments.iter().filter(|a| a.scope == Scope::Cluster && !a.is_bare);
         let mut networks = overlays.filter_map(|attachment| self.shared.network(&attachment.network));
         networks.find(|network| !network.internal).map(|network| network.id)
     }
 
-    /// Whether a network is a wire with both of its ends.
+    /// Whether a network is a wire with both ends connected.
     pub fn is_full_wire(self, network: &Network) -> bool {
         let ends = match self.local.network(&network.id) {
             Some(_) => self.local.containers().filter(|c| c.attachment(&network.id).is_some()).count(),
@@ -87,18 +90,18 @@ impl<'a> View<'a> {
         network.kind == NetworkKind::Wire && ends >= WIRE_ENDS
     }
 
-    /// The endpoint's interface, if it is one of the switch and in effect.
+    /// Returns the endpoint's interface if the endpoint is active and vswitch creates the interface.
     pub fn interface(&self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
         let is_external = || self.network(&endpoint.network).is_some_and(|n| n.external_driver().is_some());
         self.member(endpoint).filter(|_| !is_external())
     }
 
-    /// The endpoint's interface, also if the driver of another program makes it, if it is in effect.
+    /// Returns the endpoint's interface if the endpoint is active and vswitch or a third-party driver creates the interface.
     pub fn member(&self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
         self.granted(endpoint).filter(|interface| !interface.is_bare)
     }
 
-    /// The endpoint's addresses, if they are in effect, also if another program makes the interface.
+    /// Returns the endpoint's interface if the endpoint is active, even if vswitch only allocates its addresses (`is_bare`).
     pub fn granted(&self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
         let interface = endpoint.interface.as_ref()?;
         let in_effect =
@@ -113,7 +116,7 @@ impl<'a> View<'a> {
         self.shared.lease(&endpoint.id).is_some_and(fits)
     }
 
-    /// The interfaces of a container that are in effect, in their order.
+    /// Returns a container's active interfaces, sorted by interface number.
     pub fn interfaces_of(
         self,
         container: &ContainerId,
@@ -121,7 +124,7 @@ impl<'a> View<'a> {
         self.local.endpoints_of(container).filter_map(move |e| Some((e, self.interface(e)?)))
     }
 
-    /// The interfaces in a network that are in effect, in the order of the containers' ids.
+    /// Returns the active interfaces in a network, sorted by container ID.
     pub fn interfaces_in(
         self,
         network: &NetworkId,
@@ -129,14 +132,15 @@ impl<'a> View<'a> {
         self.local.endpoints_in(network).filter_map(move |e| Some((e, self.interface(e)?)))
     }
 
-    /// Leases of this node that no endpoint has and that are not reserved for one: to be released.
+    /// Returns this node's leases that have neither an endpoint nor a reservation. They should be released.
     pub fn stale_leases(self) -> impl Iterator<Item = &'a Lease> + use<'a> {
         let local = self.local;
         let unused = move |id| local.endpoint(id).is_none() && local.reservation(id).is_none();
         self.shared.leases_of(self.me).filter(move |lease| unused(&lease.endpoint))
     }
 
-    /// Endpoints in networks of the cluster that have no lease: to be reserved again, with the same id and addresses.
+    /// Returns the endpoints in cluster networks that have no lease. Their leases should be reserved again with the same ID and
+    /// addresses.
     pub fn unleased_endpoints(self) -> impl Iterator<Item = &'a Endpoint> + use<'a> {
         let unleased = move |e: &&'a Endpoint| e.interface.is_some() && self.granted(e).is_none();
         self.local.overlays().flat_map(move |id| self.local.endpoints_in(id)).filter(unleased)

@@ -277,7 +277,7 @@ fn an_engine_that_is_killed_finds_its_networks_and_brings_back_what_always_resta
     docker.kill9_engine();
     // The containers run on, and nothing is taken from them.
     let refused = creates_endpoint(docker, &wire, "3");
-    assert_says(refused["Err"].as_str().unwrap_or_default(), &["is a wire, whose two ends are"]);
+    assert_says(refused["Err"].as_str().unwrap_or_default(), &["is a wire, and both of its ends are in use"]);
     docker.start_engine();
     docker.wait_for_restart("c1", &before[0]);
     docker.wait_for_restart("c2", &before[1]);

@@ -134,7 +134,7 @@ fn containers_on_two_hosts_find_each_other_by_name(hosts: &mut [Docker]) {
     eventually("it is refused, and the message names the engine", || {
         let refused = one.ctl(&["network", "rm", "blue"]);
         ensure!(refused.code != 0, "{refused:?}");
-        ensure!(refused.stderr.contains("is the Docker network blue of node host1: "), "{refused:?}");
+        ensure!(refused.stderr.contains("is used by the Docker network blue on node host1: "), "{refused:?}");
         Ok(())
     });
     one.ok(&["network", "prune", "--force"]);
@@ -161,7 +161,7 @@ fn containers_on_two_hosts_have_a_wire(hosts: &mut [Docker]) {
     }
     one.wait_for_ping("r1", "10.9.0.2");
     let refused = two.refuses(&["run", "--rm", "--net=r1-r2", "busybox", "true"]);
-    assert_says(&refused, &["r1-r2 is a wire, whose two ends are"]);
+    assert_says(&refused, &["r1-r2 is a wire, and both of its ends are in use"]);
     two.does(&["restart", "--time=0", "r2"]);
     two.within("r2", &["ip", "addr", "add", "10.9.0.2/24", "dev", "eth0"]);
     one.wait_for_ping("r1", "10.9.0.2");
@@ -265,7 +265,7 @@ fn a_shared_network_says_what_it_needs() {
         (&[network, "--ipam-driver=vswitch", ipam, "--ipv6"], "has no IPv6 subnet"),
         (
             &[network, "--ipam-driver=vswitch", ipam, "--opt=com.docker.network.driver.mtu=1400"],
-            "was made without com.docker.network.driver.mtu=1400",
+            "was created without com.docker.network.driver.mtu=1400",
         ),
     ] {
         let create = [&["network", "create", "-d", "vswitch"], options, &["blue"]].concat();

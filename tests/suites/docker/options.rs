@@ -85,7 +85,7 @@ fn networks_may_have_no_addresses(docker: &Docker) {
     docker.assert_pings("r1", "10.7.0.2");
     docker.assert_pings("r1", "10.8.0.2");
     let third = docker.refuses(&["run", "--rm", "--net=r1-r2", "busybox", "true"]);
-    assert_says(&third, &["is a wire, whose two ends are"]);
+    assert_says(&third, &["is a wire, and both of its ends are in use"]);
 }
 
 fn a_mac_address_is_that_of_one_container(docker: &Docker) {

@@ -68,9 +68,10 @@ fn a_refused_network_does_not_replace_a_forgotten_one() {
         || docker.docker(&["network", "create", "-d", "vswitch", "--subnet=10.8.0.0/24", "later"]);
     wait_until("the networks count as forgotten", replace_later, |made| made.code == 0);
     for ipam in ["--ipam-driver=default", "--ipam-driver=vswitch"] {
-        for (option, told) in
-            [("vswitch.egres=off", "vswitch.egres"), ("vswitch.route=10.9.0.0/16=10.1.0.1", "no subnet")]
-        {
+        for (option, told) in [
+            ("vswitch.egres=off", "vswitch.egres"),
+            ("vswitch.route=10.9.0.0/16=10.1.0.1", "not in a subnet"),
+        ] {
             assert_says(&create(&[ipam, "-o", option]).stderr, &[told]);
             assert!(exists(), "{ipam} {option}");
         }

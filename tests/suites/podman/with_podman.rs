@@ -149,11 +149,11 @@ fn networks_of_podman_say_what_is_wrong() {
     };
     assert_says(
         &refused(&podman, &["--subnet=10.9.0.0/24", "blue"]),
-        &["network blue of vswitch has 10.5.0.0/24"],
+        &["vswitch network blue has 10.5.0.0/24"],
     );
     assert_says(
         &refused(&podman, &["-o", "vswitch.egress=off", "blue"]),
-        &["network blue of vswitch was made without vswitch.egress=off"],
+        &["vswitch network blue was created without vswitch.egress=off"],
     );
     assert!(refused(&podman, &["--interface-name=br7", "blue"]).contains("--interface-name"));
     assert_says(&refused(&podman, &["-o", "vswitch.driver=macvlan", "red"]), &["macvlan"]);

@@ -1,4 +1,4 @@
-//! Claims against a naive model of what a cluster should know of a node.
+//! Tests claims against a naive model of what the cluster should store about a node.
 
 use proptest::prelude::*;
 use vswitch_proto::command::{Command, DockerChange, Protocol, PublishMode, PublishedPort};
@@ -10,12 +10,12 @@ use crate::shared::testing::into;
 use crate::testing::cluster_node::{ClusterNode, ME, NodeStep, node_step, take};
 use crate::testing::{pool, to};
 
-/// A random change of what the cluster should know.
+/// Random change that affects what the cluster should store about the node.
 #[derive(Debug, Clone)]
 enum NodeChange {
     Step(NodeStep),
     Rename(u8, u8),
-    /// Ports of all nodes that lead to a container, as a bit for each.
+    /// Sets a container's cluster-wide published ports, given as a bit mask.
     Publish(u8, u8),
     AddDockerNetwork(u8, u8),
     RemoveDockerNetwork(u8),
@@ -68,7 +68,7 @@ fn docker_id(n: u8) -> NetworkId {
     NetworkId([n + 100; 32])
 }
 
-/// Checks the cluster's state against this node's, after the node has made its claims.
+/// Checks that the cluster's state matches this node's state after the node has proposed its claims.
 fn check(node: &ClusterNode) {
     let (local, shared) = (&node.lab.state, &node.fleet.shared);
     let in_overlay = |endpoint: &&Endpoint| shared.network(&endpoint.network).is_some();
@@ -134,7 +134,7 @@ fn a_refused_reservation_is_repeated_while_the_endpoint_needs_it() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A node's claims lead to the state that a naive comparison expects, and leave other nodes alone.
+    /// A node's claims produce the state that a naive comparison expects, and do not affect other nodes.
     #[test]
     fn accepted_claims_make_the_cluster_match_the_node(changes in prop::collection::vec(node_change(), 1..60)) {
         let mut node = ClusterNode::new();
@@ -151,7 +151,7 @@ proptest! {
             leases.collect::<Vec<Lease>>()
         };
         let before = foreign(&node);
-        // What one container gives up may have been refused to another before.
+        // Several rounds may be needed, because one container may release what another container was denied earlier.
         prop_assert!((0..20).any(|_| !node.reconcile()), "there are always further claims");
         check(&node);
         prop_assert_eq!(foreign(&node), before);

@@ -1,20 +1,22 @@
-//! A Docker engine's networks on this node, and the address pools that it was given. Its endpoints are
-//! owned ones.
+//! Docker Engine's networks on this node, and the address pools allocated to it. Docker's endpoints are stored as owned
+//! endpoints.
 //!
 //! # Networks
-//! The engine's id of a network is the id of a network here, which comes and goes with it, or is bound to a network of
-//! the cluster, which does not. Subnets come from whichever address driver the engine uses, so those of other networks
-//! here are not an obstacle: frames never cross networks, and the engine would not choose others.
+//! A Docker network is backed either by a local network with the same ID, which is created and removed with it, or by a cluster
+//! network, which exists independently. Subnets come from whichever IPAM driver Docker uses, so they may overlap with the subnets
+//! of networks that do not belong to Docker. This is safe because frames never cross networks, and Docker would not retry with a
+//! different subnet.
 //!
 //! # Pools and addresses
-//! A pool is asked for before there is a network, and an address before there is an endpoint. Pools of this node are
-//! lists of addresses by what they were asked for; a second request for the same is answered the same, until there is an
-//! endpoint with it. In networks of the cluster the network is the pool, and an address is a lease: a [`Reservation`] keeps it from request to release,
-//! whether or not an endpoint uses it.
+//! Docker requests a pool before the network exists, and an address before the endpoint exists. A local pool records the holder
+//! of each address. A repeated request returns the same address, until an endpoint uses that address. For a cluster network, the
+//! network itself is the pool and each address is a lease. A [`Reservation`] keeps the lease from request to release, whether or
+//! not an endpoint uses it.
 //!
 //! # Invariants
-//! 1. A network of Docker that is of this node exists here under its id. No two of them overlap, nor do pools.
-//! 2. No pool holds an address twice or one that is outside of its subnet, nor is an interface given a second one.
+//! 1. Each local Docker network has a vswitch network with the same ID. Local Docker networks do not overlap with each other, and
+//!    neither do pools.
+//! 2. A pool holds each address at most once, holds no address outside its subnet, and gives each interface only one address.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,17 +51,17 @@ impl State {
         self.docker.networks.get(id)
     }
 
-    /// The engine's networks in the order of their ids.
+    /// Returns the Docker networks, sorted by ID.
     pub fn docker_networks(&self) -> impl Iterator<Item = &DockerNetwork> {
         self.docker.networks.values()
     }
 
-    /// Whether a network here goes only with one of the engine's.
+    /// Whether a local network backs a Docker network, and can therefore be removed only through Docker.
     pub fn belongs_to_docker(&self, network: &NetworkId) -> bool {
         self.docker.networks.get(network).is_some_and(|n| n.scope == Scope::Local)
     }
 
-    /// Endpoints held for the engine, each with the engine's id of its network.
+    /// Returns the endpoints that Docker owns, each with Docker's ID for its network.
     pub fn docker_endpoints(&self) -> impl Iterator<Item = (&Container, &NetworkId)> {
         self.containers().filter_map(|container| Some((container, container.docker_network()?)))
     }
@@ -157,7 +159,7 @@ impl State {
         Ok(Applied::DockerChanged)
     }
 
-    /// Whether an endpoint of the engine's in `network`, which is its own id, may have this attachment.
+    /// Checks that the Docker network with the ID `network` exists and is backed by the attachment's network.
     pub(super) fn check_docker_endpoint(
         &self,
         network: &NetworkId,
@@ -177,7 +179,7 @@ impl State {
 }
 
 impl Container {
-    /// The engine's id of the network of an endpoint that is held for it.
+    /// Returns Docker's ID for the endpoint's network, if Docker owns this endpoint.
     pub fn docker_network(&self) -> Option<&NetworkId> {
         let Orchestrator::Docker { network } = &self.owner()?.orchestrator;
         Some(network)
@@ -193,20 +195,20 @@ impl Docker {
                     != (network.network == *id && state.network(&network.network).is_some())
         };
         if networks.any(unpaired) {
-            return Some("a network of Docker without its network");
+            return Some("a Docker network has no underlying network");
         }
         if !self.pools.iter().all(|(subnet, pool)| *subnet == pool.subnet && pool.is_sound()) {
-            return Some("a pool with impossible addresses");
+            return Some("an address pool has invalid addresses");
         }
         if !self.reservations.iter().all(|(id, reservation)| *id == reservation.endpoint) {
-            return Some("a reservation under another id");
+            return Some("a reservation is stored under the wrong id");
         }
         None
     }
 }
 
 impl<'a> View<'a> {
-    /// Network of the engine, and the network here that it is.
+    /// Returns a Docker network and the vswitch network that backs it.
     pub fn docker_network(&self, id: &NetworkId) -> Option<(&'a DockerNetwork, &'a Network)> {
         let docker = self.local.docker_network(id)?;
         Some((docker, self.network(&docker.network)?))

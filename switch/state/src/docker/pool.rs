@@ -1,4 +1,4 @@
-//! Pools of addresses that are this node's: which subnets an engine gets, and which addresses of them.
+//! Local address pools, from which the IPAM plugin allocates subnets and addresses to Docker Engine.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,7 +18,8 @@ const ADDRESSES_MAX: usize = super::ENDPOINTS_MAX;
 pub struct AddressPool {
     pub subnet: IpNet,
     pub ip_range: Option<IpNet>,
-    /// Number of requests that were not released. 0 for a pool whose network is still there: it ends with the network.
+    /// Number of requests for the pool that have not been released. It is 0 if the pool was released but its network still
+    /// exists; the pool is then removed with the network.
     pub uses: u32,
     pub addresses: BTreeMap<IpAddr, AddressHolder>,
     cursor: Option<IpAddr>,
@@ -27,15 +28,16 @@ pub struct AddressPool {
 vswitch_proto::record!(unleveled AddressPool { subnet, ip_range, uses, addresses, cursor });
 
 impl AddressPool {
-    /// Address of the gateway or of an interface: a second request gets it again. Auxiliary addresses are told apart by
-    /// themselves only.
+    /// Returns the address already allocated to the gateway or to an interface, so that a repeated request gets the same address.
+    /// Auxiliary addresses have no distinct holder and never match.
     fn held_by(&self, holder: AddressHolder) -> Option<IpAddr> {
         let held =
             self.addresses.iter().find(|(_, held)| **held == holder && holder != AddressHolder::Nobody);
         held.map(|(address, _)| *address)
     }
 
-    /// Checks that an interface has no address yet. It gets one only, so that a second request can be answered the same.
+    /// Checks that an interface has no address from this pool yet. Each interface gets only one, so that a repeated request has
+    /// an unambiguous result.
     fn check_has_none(&self, holder: AddressHolder) -> Result<(), Rejected> {
         match (holder, self.held_by(holder)) {
             (AddressHolder::Interface(mac), Some(address)) => {
@@ -45,8 +47,8 @@ impl AddressPool {
         }
     }
 
-    /// Answers a repeated request with the same address. Once an endpoint uses the address, the request is of another
-    /// endpoint with the same MAC address, and refused.
+    /// Returns the same address for a repeated request. If an endpoint already uses the address, the request must come from a
+    /// different endpoint with the same MAC address, and is rejected.
     fn give_again(
         &self,
         address: IpAddr,
@@ -61,7 +63,7 @@ impl AddressPool {
         }
     }
 
-    /// Rules for addresses that may be handed out, as for a network whose gateway is not reserved.
+    /// Returns a `Pool` that defines which addresses may be allocated. It does not reserve a gateway address.
     fn rules(&self) -> Pool {
         Pool {
             subnet: self.subnet,
@@ -71,7 +73,8 @@ impl AddressPool {
         }
     }
 
-    /// Chooses the address for a request. An address that `is_taken` elsewhere is given only if it is asked for by number.
+    /// Chooses the address for a request. An address for which `is_taken` is true is allocated only if it is explicitly
+    /// requested.
     fn choose(
         &self,
         address: Option<IpAddr>,
@@ -93,7 +96,7 @@ impl AddressPool {
             return self.give_again(held, holder, is_taken);
         }
         let (rules, cursor) = match holder {
-            // The first address that is free of the whole subnet.
+            // The gateway gets the first free address of the whole subnet, ignoring the IP range.
             AddressHolder::Gateway => (Pool { ip_range: None, ..rules }, None),
             _ => (rules, self.cursor),
         };
@@ -101,7 +104,8 @@ impl AddressPool {
         free.ok_or(Rejected::AddressesExhausted(rules.range()))
     }
 
-    /// Whether all addresses could have been given. States written by early versions may have an interface twice.
+    /// Whether the pool's subnet and addresses are valid. Duplicate interfaces are tolerated, because early versions could store
+    /// them.
     pub(super) fn is_sound(&self) -> bool {
         let within = |ip: &IpAddr| self.subnet.contains(ip);
         self.rules().is_sound()
@@ -111,7 +115,7 @@ impl AddressPool {
 }
 
 impl State {
-    /// Gives the engine the pool of a subnet, or else of a free one. `seed` is for the search of an IPv6 one.
+    /// Allocates a pool for `subnet`, or for a free subnet if none is given. `seed` is used to choose an IPv6 subnet.
     pub(super) fn request_pool(
         &mut self,
         subnet: Option<IpNet>,
@@ -164,8 +168,10 @@ impl State {
         Ok(Applied::PoolGiven { subnet })
     }
 
-    /// Releases one use of a pool. A pool that is already gone is not an error. Engines release the pools of a network before
-    /// they delete it, and repeat that: the last use leaves a pool that a network has, which then ends with the network.
+    /// Releases one use of a pool. Releasing a pool that does not exist is not an error.
+    ///
+    /// Docker releases a network's pools before it deletes the network, and may do so more than once. A pool that a network still
+    /// uses is therefore kept until the network is removed.
     pub(super) fn release_pool(&mut self, subnet: &IpNet) -> Result<Applied, Rejected> {
         let is_needed = self.network_of_pool(subnet).is_some();
         let pools = &mut self.docker_mut().pools;
@@ -180,7 +186,7 @@ impl State {
         Ok(Applied::DockerChanged)
     }
 
-    /// Removes the pools of a network that was removed, except those in use.
+    /// Removes the pools of a removed network, unless they are still in use.
     pub(super) fn drop_released_pools(&mut self, subnets: &[IpNet]) {
         for subnet in subnets {
             let is_released = self.address_pool(subnet).is_some_and(|pool| pool.uses == 0);
@@ -190,7 +196,8 @@ impl State {
         }
     }
 
-    /// Checks that no network of the engine overlaps with this subnet: a pool for it would be taken for that network's.
+    /// Checks that no Docker network overlaps with this subnet. Otherwise, the new pool would be mistaken for that network's
+    /// pool.
     fn check_no_network_has(&self, subnet: IpNet) -> Result<(), Rejected> {
         for network in self.networks().filter(|network| self.belongs_to_docker(&network.id)) {
             if let Some(other) = network.pools.iter().find(|pool| ipam::overlap(pool.subnet, subnet)) {
@@ -217,7 +224,7 @@ impl State {
         if pool.addresses.len() >= ADDRESSES_MAX {
             return Err(Rejected::TooManyEndpoints);
         }
-        // Containers of the lab runner get their addresses from the network itself.
+        // Lab containers get their addresses from the network's ledger, not from the pool, so skip those addresses.
         let ledger = self.network_of_pool(subnet).and_then(|network| self.ledgers.get(&network.id));
         let given = pool.choose(address, holder, |ip| ledger.is_some_and(|ledger| ledger.has(&ip)))?;
         let pool = self.docker_mut().pools.get_mut(subnet).expect("it was just found");
@@ -229,11 +236,14 @@ impl State {
         Ok(Applied::AddressGiven { address: given })
     }
 
-    /// Releases an address. That of an interface is the next to be given: an engine that restarts a container releases the address
-    /// and asks for another one, without saying for whom, and the container keeps it, as with the engine's own addresses.
+    /// Releases an address. Releasing an address that is not in use is not an error.
     ///
-    /// An address that is not in use is not an error. Those of gateways and auxiliary ones were requested once for each use of the
-    /// pool: they stay until the last release, and while a network has the pool.
+    /// An interface's address becomes the next address to be allocated. When Docker restarts a container, it releases the address
+    /// and requests a new one without identifying the container. The container thus keeps its address, as it does with Docker's
+    /// built-in IPAM driver.
+    ///
+    /// Gateway and auxiliary addresses are requested once for each use of the pool. They are kept until the last use is released
+    /// and no network uses the pool.
     pub(super) fn release_address(&mut self, subnet: &IpNet, address: IpAddr) -> Result<Applied, Rejected> {
         let is_needed = self.network_of_pool(subnet).is_some();
         if let Some(pool) = self.docker_mut().pools.get_mut(subnet) {

@@ -88,7 +88,7 @@ fn interface(last: u8) -> AddressHolder {
 fn a_network_comes_and_goes_with_the_engines() {
     let mut lab = Lab::new();
     let bridge = lab.named("bridge");
-    // The engine has chosen what the default network has here already: frames never cross.
+    // Docker chose the subnet of the default network. The overlap is allowed, because frames never cross networks.
     let blue = lab.docker_network("docker-blue", "172.17.0.0/16").unwrap();
     assert!(lab.state.belongs_to_docker(&blue) && !lab.state.belongs_to_docker(&bridge));
     assert!(matches!(lab.docker_network("docker-red", "172.17.8.0/24"), Err(Rejected::SubnetOverlap { .. })));
@@ -128,7 +128,7 @@ fn an_owned_endpoint_is_joined_described_and_removed() {
     let held = lab.state.container(&endpoint).unwrap();
     assert_eq!((&held.phase, held.owner().unwrap().sandbox.as_ref()), (&Phase::Running, Some(&sandbox)));
 
-    // What the engine calls it may be what others are called.
+    // A Docker container may have the same name as another container.
     lab.run("web", vec![]).unwrap();
     let (workload, name) = (ContainerId([9; 32]), "web".parse().unwrap());
     let aliases = vec!["front".parse().unwrap()];
@@ -227,7 +227,7 @@ fn an_address_is_kept_for_the_interface_that_requested_it() {
         lab.address(&subnet, Some("10.2.0.3"), interface(2)),
         Err(Rejected::OutsideSubnet { .. })
     ));
-    // A container of the lab runner got its address from the network itself.
+    // A lab container gets its address from the network's ledger, not from the pool.
     let network = lab.docker_network("blue", "10.1.0.0/29").unwrap();
     let wanted = Attachment { ipv4: Some([10, 1, 0, 4].into()), ..to(network) };
     lab.run("lab", vec![wanted]).unwrap();
@@ -252,7 +252,7 @@ fn a_container_that_is_restarted_keeps_its_address() {
     for (last, expected) in [(1, "10.1.0.2"), (2, "10.1.0.3"), (3, "10.1.0.4")] {
         assert_eq!(lab.address(&subnet, None, interface(last)).unwrap(), expected);
     }
-    // Engines make up another MAC address at each start.
+    // Docker generates a new MAC address at each start.
     for (last, address) in [(4, "10.1.0.3"), (5, "10.1.0.3"), (6, "10.1.0.2")] {
         let released = address.parse().unwrap();
         let subnet = subnet.parse().unwrap();
@@ -275,7 +275,7 @@ fn others_get_no_address_that_an_engine_hands_out_next() {
     assert_eq!(guests, ["10.1.0.6", "10.1.0.5", "10.1.0.4"]);
     lab.endpoint(net, ask(3)).unwrap();
     assert!(matches!(lab.run("g4", vec![to(net)]), Err(Rejected::PoolExhausted { .. })));
-    // Not the one that was released last, while there is another.
+    // The most recently released address is not reused while another address is free.
     let g1 = lab.state.find_container("g1").unwrap().id;
     let g3 = lab.state.find_container("g3").unwrap().id;
     for guest in [g1, g3] {
@@ -328,7 +328,7 @@ fn a_pool_stays_while_a_network_has_it() {
     let subnet = lab.subnet_of(Some("10.1.0.0/24"), false).unwrap();
     let gateway = lab.address(&subnet, None, AddressHolder::Gateway).unwrap().parse().unwrap();
     let net = lab.docker_network("net", &subnet).unwrap();
-    // A second network with it was refused, and its end is told more than once.
+    // A second network with the same pool was rejected, and Docker releases the pool more than once.
     lab.subnet_of(Some("10.1.0.0/24"), false).unwrap();
     let pool: IpNet = subnet.parse().unwrap();
     for uses in [1, 0, 0] {
@@ -345,12 +345,12 @@ fn a_pool_stays_while_a_network_has_it() {
     assert!(lab.state.address_pool(&pool).is_none());
 }
 
-/// Engines release the addresses and pools of a network before they delete it; older ones afterwards.
+/// Docker releases a network's addresses and pools before it deletes the network. Older versions release them afterward.
 #[test]
 fn a_pool_is_free_as_soon_as_its_network_is_gone() {
     for releases_first in [true, false] {
         let mut lab = Lab::new();
-        // More rounds than there are subnets to choose from, with both families.
+        // Run more rounds than there are default subnets, with both IPv4 and IPv6.
         for round in 0..40 {
             let asked = if round % 2 == 0 { Some("10.99.0.0/16") } else { None };
             let four = lab.subnet_of(asked, false).unwrap();
@@ -373,7 +373,7 @@ fn a_pool_is_free_as_soon_as_its_network_is_gone() {
             }
             assert_eq!(lab.state.pools().count(), 0, "round {round}, {releases_first}");
         }
-        // What overlaps with one that has gone, at once.
+        // A subnet that overlaps with a removed pool is available immediately.
         lab.subnet_of(Some("10.99.0.0/24"), false).unwrap();
         lab.is_kept();
     }
@@ -404,7 +404,7 @@ fn an_interface_is_given_one_address_of_a_pool() {
     assert!(matches!(second, Err(Rejected::PoolMacInUse { .. })), "{second:?}");
     assert_eq!(lab.address(&subnet, None, interface(1)).unwrap(), "10.1.0.9");
     lab.is_kept();
-    // What has two of them already is a state all the same.
+    // A stored state in which an interface already has two addresses must still load.
     let pool: IpNet = subnet.parse().unwrap();
     let pool = Arc::make_mut(lab.state.docker_mut().pools.get_mut(&pool).unwrap());
     pool.addresses.insert("10.1.0.10".parse().unwrap(), interface(1));

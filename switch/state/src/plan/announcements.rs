@@ -1,10 +1,9 @@
 //! Announcements of IP addresses whose MAC address has changed.
 //!
-//! An address can return with another MAC address, if a container was given a specific one or its engine
-//! generated one. Other containers would continue to send to the old address for half a minute, until their
-//! kernels resolve it again. The new address is therefore announced in the network on this node, as RFC 5227
-//! section 3 and RFC 4861 section 7.2.6 specify for an owner. Kernels without an entry for the IP address
-//! ignore the announcement.
+//! An IP address can be reused with a different MAC address, if the user or the container runtime chose the MAC address. Other
+//! containers would keep sending to the old MAC address for half a minute, until their kernels resolve the IP address again. This
+//! node therefore announces the new MAC address on the owner's behalf, as specified in RFC 5227 section 3 and RFC 4861 section
+//! 7.2.6. Kernels without a cache entry for the IP address ignore the announcement.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -14,7 +13,7 @@ use vswitch_proto::id::{MacAddr, Vni};
 
 use super::{Tables, View, changed_interfaces};
 
-/// Maximum number of remembered addresses without an owner; beyond it, all of them are discarded.
+/// Maximum number of released addresses to remember. When the limit is exceeded, all of them are discarded.
 const LEFT_MAX: usize = 65_536;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +35,7 @@ pub struct Moves {
 pub struct Left(HashMap<(Vni, IpAddr), MacAddr>);
 
 impl Left {
-    /// Updates the removed addresses, and returns those that return with a different MAC address.
+    /// Records released addresses, and returns the addresses that were reassigned with a different MAC address.
     pub fn follow(&mut self, moves: Moves) -> Vec<Announcement> {
         if self.0.len() + moves.gone.len() > LEFT_MAX {
             self.0.clear();

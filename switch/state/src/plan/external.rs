@@ -1,4 +1,4 @@
-//! Interfaces of networks whose driver is another program.
+//! Plans the interfaces of networks that use a third-party driver.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use super::{Action, with_prefix};
 use crate::configuration::EXTERNAL_IPAM_OPTION;
 use crate::{Endpoint, View};
 
-/// Interface that a driver makes, and that is moved into a container.
+/// Interface that a third-party driver creates and that is then moved into a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct External {
     pub driver: String,
@@ -20,19 +20,19 @@ pub struct External {
     pub interface: String,
     pub mac: MacAddr,
     pub addresses: Vec<IpNet>,
-    /// Whether the network has a way out, which containers use that have none in a network of the switch.
+    /// Whether the network allows outbound traffic. A container uses it for that only if none of its vswitch networks does.
     pub is_way_out: bool,
 }
 
-/// Actions that tell the drivers of other programs of containers that have ended since `old`, for a host that has not followed
-/// the change.
+/// Returns the actions that notify third-party drivers about containers that have exited since `old`. This is for changes that
+/// were not applied to the host when they happened.
 pub fn ends(old: View<'_>, new: View<'_>) -> Vec<Action> {
     let mut ends = changes(old, new).0;
     ends.extend(releases(old, new));
     ends
 }
 
-/// Interfaces that are taken away and added.
+/// Returns the actions that remove third-party interfaces, and the actions that add them.
 pub(super) fn changes(old: View<'_>, new: View<'_>) -> (Vec<Action>, Vec<Action>) {
     let mut leaves = Vec::new();
     let mut joins = Vec::new();
@@ -47,7 +47,7 @@ pub(super) fn changes(old: View<'_>, new: View<'_>) -> (Vec<Action>, Vec<Action>
     (leaves, joins)
 }
 
-/// Addresses that containers have had in networks whose addresses are assigned by another program, and do not keep.
+/// Returns the actions that give addresses back to third-party IPAM drivers, for attachments that were removed.
 pub(super) fn releases(old: View<'_>, new: View<'_>) -> Vec<Action> {
     let mut releases = Vec::new();
     for change in new.local.changed_containers(old.local) {

@@ -1,4 +1,4 @@
-//! Links between containers and the switch: limits, impairments and carrier.
+//! Plans the settings of links between containers and the switch: rate limits, impairments and carrier state.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::{Action, View};
 use crate::{Container, Endpoint, Network};
 use vswitch_datapath::link::{LinkSettings, Rates};
 
-/// Limits that hold for an attachment: its own ones, or else the network's.
+/// Returns the rate limits of an attachment. Its own limits take precedence over the network's.
 pub fn rates(network: &Network, attachment: Option<&Attachment>) -> Rates {
     let limit = |own: Option<Rate>| own.or_else(|| network.rate()).filter(|rate| rate.bits_per_s > 0);
     Rates {
@@ -18,7 +18,7 @@ pub fn rates(network: &Network, attachment: Option<&Attachment>) -> Rates {
     }
 }
 
-/// Settings of the link between a container and a network.
+/// Returns the settings of the link between a container and a network.
 pub fn link_settings(view: View<'_>, network: &Network, container: &ContainerId) -> LinkSettings {
     let attachment = view.local.container(container).and_then(|container| container.attachment(&network.id));
     LinkSettings {
@@ -29,8 +29,7 @@ pub fn link_settings(view: View<'_>, network: &Network, container: &ContainerId)
     }
 }
 
-/// Whether nothing is at the other end of a wire, or the link there has failed, or the interface there is down. Like a cable, the
-/// wire then has no carrier.
+/// Whether the other end of a wire is missing, or its link or interface is down. Like a cable, the wire then has no carrier.
 fn is_cut(view: View<'_>, network: &Network, container: &ContainerId) -> bool {
     let is_down = |end: &Endpoint| {
         let attachment =
@@ -43,7 +42,7 @@ fn is_cut(view: View<'_>, network: &Network, container: &ContainerId) -> bool {
     here.chain(there.map(|lease| lease.is_down)).next().unwrap_or(true)
 }
 
-/// Links of a container by their ports.
+/// Returns the switch port and link settings of each of a container's interfaces.
 fn of_container<'a>(
     view: View<'a>,
     id: &'a ContainerId,
@@ -54,7 +53,8 @@ fn of_container<'a>(
     })
 }
 
-/// Containers whose links may have changed: those that have changed themselves, and those at the other ends of wires.
+/// Returns the containers whose links may have changed: the changed containers and the containers at the other ends of their
+/// wires.
 fn touched(old: View<'_>, new: View<'_>) -> BTreeSet<ContainerId> {
     let changed = new.local.changed_containers(old.local);
     let changed: Vec<&Container> =
@@ -71,7 +71,7 @@ fn touched(old: View<'_>, new: View<'_>) -> BTreeSet<ContainerId> {
     changed.iter().map(|container| container.id).chain(ends.map(|endpoint| endpoint.container)).collect()
 }
 
-/// Actions for interfaces that exist in both views, and whose links differ.
+/// Returns the actions that update existing interfaces whose link settings changed.
 pub(super) fn changes(old: View<'_>, new: View<'_>) -> Vec<Action> {
     let mut actions = Vec::new();
     for container in touched(old, new) {
@@ -85,7 +85,7 @@ pub(super) fn changes(old: View<'_>, new: View<'_>) -> Vec<Action> {
     actions
 }
 
-/// The action with the present settings of a link, if its port still exists.
+/// Returns an action that applies a link's current settings, if its port still exists.
 pub(super) fn again(view: View<'_>, container: &ContainerId, port: PortId) -> Option<Action> {
     let found = of_container(view, container).find(|(known, _)| *known == port);
     found.map(|(port, link)| Action::SetLink { container: *container, port, link })

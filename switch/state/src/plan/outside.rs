@@ -1,4 +1,4 @@
-//! Builds the part of the tables that is about this host and its cluster, as containers reach them through the gateway.
+//! Builds the table of host and cluster addresses that the gateway uses to check outbound traffic.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use vswitch_proto::id::MacAddr;
 use super::View;
 use crate::Network;
 
-/// This host, as far as the state does not describe it.
+/// Information about this host that is not part of the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Surroundings {
     /// Prefixes of all addresses of this host.
     pub host: Vec<IpNet>,
-    /// Addresses of the interfaces that vswitchd has made on this host, with their MAC addresses.
+    /// MAC and IP addresses of the interfaces that vswitchd has created on the host itself.
     pub on_ports: Vec<(MacAddr, IpNet)>,
-    /// Addresses that the gateways' own ones stand for.
+    /// Host addresses that containers reach when they connect to their gateway's address.
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
     pub deny: Vec<IpNet>,
-    /// Ports of this host that belong to vswitchd.
+    /// TCP and UDP ports that vswitchd itself uses on this host.
     pub own_ports: Vec<u16>,
-    /// UDP port of all tunnel endpoints.
+    /// UDP port that all VXLAN tunnel endpoints use.
     pub vxlan_port: u16,
 }
 
-/// Builds the table for `new`. `known`, which was built for `old` and the same surroundings, is returned if it is still right.
+/// Builds the table for `new`. If `known`, the table built for `old` with the same surroundings, is still correct, it is reused.
 pub fn outside(
     old: View<'_>,
     new: View<'_>,
@@ -106,7 +106,7 @@ mod tests {
         let has = |set: &vswitch_datapath::gateway::egress::Prefixes, ip: &str| {
             set.contains(ip.parse::<IpAddr>().unwrap())
         };
-        // The network bridge has the first default pool.
+        // The default network `bridge` has the first default pool.
         for (ip, is_inside) in [
             ("10.1.0.7", true),
             ("10.2.0.7", true),

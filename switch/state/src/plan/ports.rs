@@ -1,4 +1,4 @@
-//! Published ports of containers, and the interfaces that they lead to.
+//! Plans the published ports of containers and selects the interfaces that they forward to.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,8 @@ use super::Action;
 use crate::View;
 use crate::shared::{Lease, Service};
 
-/// Actions that release the ports of containers that no longer have any, and those that open changed ones.
+/// Returns two lists of actions: the first unpublishes containers that no longer have ports, and the second publishes changed
+/// ports.
 pub(super) fn changes(
     old: View<'_>,
     new: View<'_>,
@@ -37,7 +38,7 @@ pub(super) fn far_services(view: View<'_>) -> impl Iterator<Item = (&Lease, &Ser
     view.shared.services().filter(move |(lease, _)| lease.node != view.me)
 }
 
-/// Action that opens the ports of this node that lead to a container on another one.
+/// Returns the action that opens this node's cluster-wide published ports for a container on another node.
 fn far_publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     // A node that is not a member has no tunnels.
     view.shared.node(view.me)?;
@@ -46,7 +47,7 @@ fn far_publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     Some(Action::Publish { container: *id, endpoint: lease.endpoint, port: service.port(), ports })
 }
 
-/// Action that opens the published ports of a container, if it has any and an interface for them.
+/// Returns the action that opens a container's published ports, if it has such ports and a suitable interface.
 pub(super) fn publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     if view.local.container(id).is_none() {
         return far_publication(view, id);
@@ -102,7 +103,7 @@ mod tests {
         assert_eq!(between(&before, &lab.state), published(&lab, bridge, vec![port(80)]));
         assert_eq!(between(&State::new(), &lab.state), published(&lab, bridge, vec![port(80)]));
 
-        // Another network takes over.
+        // The published ports move to another network.
         let front = lab.create("front", |_| ()).unwrap();
         let before = lab.state.clone();
         lab.connect(web, to(front)).unwrap();

@@ -17,7 +17,7 @@ use vswitch_datapath::gateway::dns::HOST_NAMES;
 
 mod resolvers;
 
-/// First level of the builds that look at the outer ECN field of packets from tunnels.
+/// Lowest protocol level at which nodes process the outer ECN field of received VXLAN packets.
 const MARKS_LEVEL: u8 = 8;
 
 /// Builds all tables of `view` from scratch.
@@ -25,7 +25,8 @@ pub fn tables(view: View<'_>, settings: &Settings) -> Tables {
     update(view, view, &Tables::default(), settings)
 }
 
-/// Builds the tables of `new` from `known`, those of `old`. Only networks that differ between the views are visited.
+/// Builds the tables for `new` by updating `known`, the tables for `old`. Only networks that differ between the views are
+/// visited.
 pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -> Tables {
     let peers = || new.shared.nodes().filter(|node| node.id != new.me);
     let takes_marks = |node: &&Node| node.info.levels.newest >= MARKS_LEVEL;
@@ -72,12 +73,13 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
     tables
 }
 
-/// The local ports of a network, and those that stand for containers on other hosts.
+/// Returns a network's local ports and the ports that represent containers on other hosts.
 fn all_ports(table: &tables::Network) -> impl Iterator<Item = &PortId> {
     table.ports.iter().chain(table.overlay.iter().flat_map(|overlay| overlay.remote_ports.values()))
 }
 
-/// An overlay network needs a table only if it has endpoints here, or this node serves published ports of its containers.
+/// Whether a network needs a table on this node. An overlay network needs one only if it has local endpoints or cluster-wide
+/// published ports.
 fn has_table(view: View<'_>, network: &Network) -> bool {
     match network.driver {
         Driver::Bridge => true,
@@ -89,7 +91,7 @@ fn has_table(view: View<'_>, network: &Network) -> bool {
     }
 }
 
-/// Networks whose tables may differ between the views, apart from those in which only a container has changed.
+/// Returns the networks whose tables may differ between the views, excluding networks in which only a container changed.
 fn changed_networks(old: View<'_>, new: View<'_>, is_first: bool) -> BTreeSet<NetworkId> {
     let mut changed = called_otherwise(old, new);
     changed.extend(new.local.changed_networks(old.local));
@@ -102,7 +104,7 @@ fn changed_networks(old: View<'_>, new: View<'_>, is_first: bool) -> BTreeSet<Ne
     changed
 }
 
-/// For each network, the containers that have changed, or whose endpoints in it have.
+/// Returns, for each network, the containers whose state or endpoint changed.
 fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkId, BTreeSet<ContainerId>> {
     let mut members = BTreeMap::<NetworkId, BTreeSet<ContainerId>>::new();
     for container in
@@ -119,8 +121,8 @@ fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkId, BTreeSet
     members
 }
 
-/// Copies the table of a bridge network in which only `containers` have changed, and replaces their entries. That is many times
-/// cheaper than building the table again.
+/// Copies the table of a bridge network in which only `containers` changed, and replaces their entries. This is many times
+/// cheaper than rebuilding the table.
 fn patch(
     [old, new]: [View<'_>; 2],
     network: &Network,
@@ -173,7 +175,7 @@ fn add_interface(table: &mut tables::Network, interface: &Interface, is_host: bo
     table.neighbors.extend(interface.addresses().map(|ip| (ip, interface.mac)));
 }
 
-/// Cluster networks whose name in this node's Docker engine has changed.
+/// Returns the cluster networks whose name in this node's Docker Engine has changed.
 fn called_otherwise(old: View<'_>, new: View<'_>) -> BTreeSet<NetworkId> {
     if old.me == new.me && new.shared.shares_bindings(old.shared) {
         return BTreeSet::new();
@@ -183,7 +185,7 @@ fn called_otherwise(old: View<'_>, new: View<'_>) -> BTreeSet<NetworkId> {
     before.symmetric_difference(&after).map(|(network, _)| *network).collect()
 }
 
-/// Names that this node's Docker engine has for cluster networks.
+/// Returns the names that this node's Docker Engine uses for cluster networks.
 fn docker_names(view: View<'_>) -> BTreeSet<(NetworkId, &Name)> {
     let bindings = view.shared.bindings_of(view.me);
     bindings.filter_map(|binding| Some((binding.network, binding.name.as_ref()?))).collect()
@@ -272,7 +274,7 @@ fn add_names(names: &mut Names, network: &Network, member: &Resolvable<'_>) {
     {
         for name in found {
             let of_name = known.entry(name.to_ascii_lowercase().into()).or_default();
-            // In sorted order, so that the table does not depend on the order in which containers were added.
+            // Keep the addresses sorted, so that the table does not depend on the order in which containers were added.
             for ip in member.addresses.ips() {
                 of_name.insert(of_name.partition_point(|other| *other < ip), ip);
             }
@@ -296,7 +298,7 @@ fn remove_names(names: &mut Names, member: &Resolvable<'_>) {
     member.addresses.ips().for_each(|ip| _ = names.containers.remove(&ip));
 }
 
-/// Adds the names of the host, unless a container has them as aliases.
+/// Adds the DNS names that refer to the host, unless a container uses them as aliases.
 fn add_host_names(names: &mut Names, network: &Network) {
     for host in HOST_NAMES {
         names.aliases.entry(host.into()).or_insert_with(|| gateways(network));

@@ -96,7 +96,7 @@ impl Host {
         assert!(self.interfaces.insert((container, interface), new).is_none(), "the name is taken");
     }
 
-    /// Ignores the files of containers that are not live.
+    /// Discards the hosts files of containers that have exited or were removed.
     fn forget_dead(&mut self, state: &State) {
         self.files.retain(|id, _| state.container(id).is_some_and(Container::is_live));
     }
@@ -418,13 +418,13 @@ fn the_host_has_a_port_and_no_routes() {
     assert_eq!(of(blue).host_port, Some(lab.interface(host, blue).port));
     assert_ne!(of(blue).host_port, Some(lab.interface(c, blue).port));
     assert_eq!(of(red).host_port, None);
-    // Its own default route is never touched.
+    // The host's own default route is never changed.
     let before = lab.state.clone();
     lab.connect(host, to(red)).unwrap();
     lab.apply(Command::Disconnect { container: host, network: blue }).unwrap();
     let actions = actions(View::alone(&before), View::alone(&lab.state), &SETTINGS);
     assert!(!actions.iter().any(|action| matches!(action, Action::SetRoutes { .. })), "{actions:?}");
-    // After a boot it is connected again.
+    // The host is reconnected after a reboot.
     lab.exit(host).unwrap();
     assert!(lab.state.container(&host).unwrap().wants_restart());
     assert!(lab.state.means_host("host") && lab.state.means_host("node"));

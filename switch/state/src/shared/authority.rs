@@ -1,8 +1,8 @@
-//! The cluster's certificate authority: the one that signs, the former one while it is still trusted, and which nodes
-//! have moved on.
+//! The cluster's certificate authority (CA): the current CA, the previous CA while it is still trusted, and which nodes have a
+//! certificate from the current CA.
 //!
-//! The state has the certificates, which are not examined here, but not the key that signs. The leader, which has a clock, decides
-//! when the former authority is no longer needed.
+//! The state stores the certificates without parsing them, and does not store the private key. The state has no clock, so the
+//! leader decides when to stop trusting the previous CA.
 
 use std::sync::Arc;
 
@@ -14,13 +14,14 @@ pub const CERTIFICATE_BYTES_MAX: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authorities {
-    /// Number of the authority that signs. It is 1 when the cluster is founded, and rises with every rotation.
+    /// Generation number of the current CA. It is 1 when the cluster is created, and increases with every rotation.
     pub generation: u64,
-    /// Certificate of the authority that signs: X.509 in DER, self-signed.
+    /// Self-signed X.509 certificate of the current CA, in DER format.
     pub current: Vec<u8>,
-    /// Certificate for the same key by the former authority, for nodes that know only that one. Empty for the first.
+    /// Certificate for the current CA's key, signed by the previous CA, for nodes that trust only the previous CA. Empty for the
+    /// first CA.
     pub cross: Vec<u8>,
-    /// Certificate of the former authority while it is still trusted, or else empty.
+    /// Certificate of the previous CA while it is still trusted. Empty otherwise.
     pub former: Vec<u8>,
     pub rotated_at_ms: u64,
 }
@@ -42,12 +43,12 @@ impl Authorities {
 }
 
 impl Shared {
-    /// Authorities of the cluster; `None` before it is founded.
+    /// Returns the cluster's certificate authorities, or `None` before the cluster is created.
     pub fn authorities(&self) -> Option<&Authorities> {
         self.authorities.as_deref()
     }
 
-    /// Nodes that have not reported a certificate of the present authority.
+    /// Returns the nodes that have not yet reported a certificate from the current CA.
     pub fn behind_authority(&self) -> impl Iterator<Item = NodeId> + Clone {
         let generation = self.authority_generation();
         self.nodes().filter(move |node| node.authority < generation).map(|node| node.id)

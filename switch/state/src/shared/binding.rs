@@ -1,4 +1,5 @@
-//! Bindings: overlay networks that Docker engines have under ids of their own. A bound network cannot be removed.
+//! Bindings record which overlay networks are used by Docker networks, which have their own IDs. A bound network cannot be
+//! removed.
 
 use std::sync::Arc;
 
@@ -6,26 +7,26 @@ use vswitch_proto::id::{Name, NetworkId, NodeId};
 
 use super::{BINDINGS_MAX, COPIED_HOSTS, Network, Rejected, Shared, SharedApplied};
 
-/// A network of a Docker engine.
+/// Record that a Docker network on one node uses an overlay network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binding {
-    /// Id that the engine has for it.
+    /// Docker's ID for the network.
     pub docker: NetworkId,
     pub network: NetworkId,
     pub node: NodeId,
-    /// Name in the engine, where that is known.
+    /// Docker's name for the network, if known.
     pub name: Option<Name>,
 }
 
 vswitch_proto::record!(unleveled Binding { docker, network, node, name });
 
 impl Shared {
-    /// Bindings of a node, in the order of the engine's ids. Looks at all bindings.
+    /// Returns a node's bindings, sorted by Docker network ID. This scans all bindings.
     pub fn bindings_of(&self, node: NodeId) -> impl Iterator<Item = &Binding> + use<'_> {
         self.bindings().filter(move |binding| binding.node == node)
     }
 
-    /// Bindings in the order of the engines' ids.
+    /// Returns all bindings, sorted by Docker network ID.
     pub fn bindings(&self) -> impl Iterator<Item = &Binding> {
         self.bindings.values().map(Arc::as_ref)
     }
@@ -34,7 +35,7 @@ impl Shared {
         self.bindings.get(&(docker, node)).map(Arc::as_ref)
     }
 
-    /// Checks that no other node's engine has a network with this id, while the level requires that.
+    /// Checks that no other node has a Docker network with this ID. The check applies only below protocol level `COPIED_HOSTS`.
     fn check_docker_id(&self, docker: &NetworkId, node: NodeId) -> Result<(), Rejected> {
         let first = self.bindings.first_from(&(*docker, NodeId(0))).filter(|first| first.docker == *docker);
         match first {
@@ -45,7 +46,7 @@ impl Shared {
         }
     }
 
-    /// Binds a network, or changes a binding. One without a name keeps the name that it had.
+    /// Adds or updates a binding. If the new binding has no name, the previous name is kept.
     pub(super) fn bind(&mut self, mut binding: Binding) -> Result<SharedApplied, Rejected> {
         let Binding { docker, node, .. } = binding;
         self.network(&binding.network).ok_or(Rejected::UnknownNetwork(binding.network))?;
@@ -113,19 +114,19 @@ mod tests {
         fleet.apply(THREE, bind(blue, 0xd3, Some("front"))).unwrap();
         let rm = SharedChange::RemoveNetwork { network: blue };
         let refused = text(fleet.apply(ONE, rm.clone()));
-        assert!(refused.contains("the Docker network d2d2d2d2d2d2 of node host2 and 1 more"), "{refused}");
-        assert!(refused.contains("`docker network rm d2d2d2d2d2d2` there"), "{refused}");
-        // By another node it is neither taken nor given back.
+        assert!(refused.contains("the Docker network d2d2d2d2d2d2 on node host2 and 1 more"), "{refused}");
+        assert!(refused.contains("`docker network rm d2d2d2d2d2d2` on that node"), "{refused}");
+        // Another node can neither take over nor remove the binding.
         let unbind = |docker: u8| SharedChange::Unbind { docker: vec![NetworkId([docker; 32])] };
         assert!(fleet.apply(ONE, bind(blue, 0xd2, None)).is_err() && fleet.apply(ONE, unbind(0xd2)).is_err());
         fleet.apply(TWO, bind(blue, 0xd2, Some("blue"))).unwrap();
         fleet.apply(TWO, bind(blue, 0xd2, None)).unwrap();
         let refused = text(fleet.apply(ONE, rm.clone()));
-        assert!(refused.contains("the Docker network blue of node host2 and 1 more"), "{refused}");
+        assert!(refused.contains("the Docker network blue on node host2 and 1 more"), "{refused}");
         assert_eq!(fleet.apply(TWO, unbind(0xd2)), Ok(SharedApplied::Unbound { unbound: 1 }));
         assert_eq!(fleet.apply(TWO, unbind(0xd2)), Ok(SharedApplied::Unbound { unbound: 0 }));
         let refused = text(fleet.apply(ONE, rm.clone()));
-        assert!(refused.contains("the Docker network front of node host3: "), "{refused}");
+        assert!(refused.contains("the Docker network front on node host3: "), "{refused}");
         fleet.apply(ONE, SharedChange::RemoveNode { node: THREE }).unwrap();
         fleet.apply(ONE, rm).unwrap();
         assert_eq!(fleet.apply(TWO, bind(blue, 0xd2, None)), Err(Rejected::UnknownNetwork(blue)));
@@ -143,6 +144,6 @@ mod tests {
         let unbind = SharedChange::Unbind { docker: vec![NetworkId([0xd1; 32])] };
         assert_eq!(fleet.apply(ONE, unbind), Ok(SharedApplied::Unbound { unbound: 1 }));
         let refused = text(fleet.apply(ONE, SharedChange::RemoveNetwork { network: blue }));
-        assert!(refused.contains("the Docker network d1d1d1d1d1d1 of node host2: "), "{refused}");
+        assert!(refused.contains("the Docker network d1d1d1d1d1d1 on node host2: "), "{refused}");
     }
 }

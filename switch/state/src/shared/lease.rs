@@ -1,4 +1,4 @@
-//! Leases: addresses in overlay networks, each for a container on one node.
+//! Address leases. A lease allocates addresses in an overlay network to one container on one node.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{COPIED_HOSTS, LEASES_MAX, Network, Rejected, Service, Shared, Shared
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
-    /// Id of the lease, and of the endpoint that uses it in its node's own state.
+    /// ID of the lease. The endpoint that uses the lease has the same ID in its node's local state.
     pub endpoint: EndpointId,
     pub network: NetworkId,
     pub node: NodeId,
@@ -20,9 +20,9 @@ pub struct Lease {
     pub container_name: Name,
     pub aliases: Vec<Name>,
     pub addresses: Addresses,
-    /// Ports of all nodes that lead to the container.
+    /// Cluster-wide published ports of the container, if any.
     pub service: Option<Service>,
-    /// Whether the link of this end of a wire has failed.
+    /// Whether this end of a wire is down.
     pub is_down: bool,
 }
 
@@ -41,7 +41,8 @@ impl Member for Lease {
 }
 
 impl Shared {
-    /// Checks that the network exists and has such addresses, free or not, for an attachment that is used later.
+    /// Checks that the network exists and that the requested addresses are valid for it. It does not check whether they are free,
+    /// because the attachment may be used later.
     pub fn check_wanted(&self, wanted: &Attachment) -> Result<&Network, Rejected> {
         let network = self.network(&wanted.network).ok_or(Rejected::UnknownNetwork(wanted.network))?;
         network.check_wanted(wanted)?;
@@ -136,7 +137,7 @@ impl Shared {
         if lease.node == from { Ok(lease) } else { Err(Rejected::LeaseOfAnother(self.holder(lease))) }
     }
 
-    /// Checks that a container of a node has no lease in a network, `except` this one.
+    /// Checks that a container on a node has no lease in a network, ignoring the lease `except`.
     fn check_unleased(
         &self,
         network: &Network,
@@ -163,7 +164,7 @@ impl Shared {
         self.ledger_mut(&lease.network).remove(&lease);
     }
 
-    /// Enters a lease again that was taken back and changed.
+    /// Reinserts a lease that was removed with `take_back` in order to change it.
     pub(super) fn put_back(&mut self, lease: Arc<Lease>) {
         if lease.service.is_some() {
             self.serving.insert(lease.endpoint);

@@ -1,11 +1,11 @@
-//! The level of the cluster: which stored types and commands its nodes may write.
+//! The cluster's protocol level, which determines the stored types and commands that its nodes may write.
 
 use vswitch_proto::command::NodeInfo;
 
 use super::super::rejected::Unread;
 use super::{Node, Rejected, Shared, SharedApplied};
 
-/// Nodes that a refusal names.
+/// Maximum number of nodes that an error message lists by name.
 const NAMED_MAX: usize = 8;
 
 impl Unread {
@@ -16,12 +16,14 @@ impl Unread {
 }
 
 impl Shared {
-    /// [Level](vswitch_proto::stored) of everything that is written for the cluster. It never falls.
+    /// Returns the cluster's [protocol level](vswitch_proto::stored), which applies to all data written for the cluster. It never
+    /// decreases.
     pub fn level(&self) -> u8 {
         self.level
     }
 
-    /// Raises the level if every node reads the new one. A level that the cluster has already is not an error.
+    /// Raises the protocol level if every node supports the new level. Requesting a level that is already reached is not an
+    /// error.
     pub(super) fn raise_level(&mut self, level: u8) -> Result<SharedApplied, Rejected> {
         let is_behind = |node: &&Node| level > self.level && !node.info.levels.include(level);
         let mut nodes: Vec<Unread> = self.nodes().filter(is_behind).map(Unread::of).collect();
@@ -34,7 +36,7 @@ impl Shared {
         Ok(SharedApplied::LevelRaised { level: self.level })
     }
 
-    /// Whether a node with this information reads what the others write.
+    /// Checks that a node supports the cluster's protocol level.
     pub(super) fn check_levels(&self, info: &NodeInfo) -> Result<(), Rejected> {
         if info.levels.include(self.level) {
             return Ok(());
@@ -82,7 +84,7 @@ mod tests {
             "it never falls"
         );
 
-        // A node that does not read this level neither joins nor comes back.
+        // A node that does not support this level can neither join nor rejoin.
         let refused = fleet.add(info(4), Role::Voter).unwrap_err().to_string();
         assert!(
             refused.contains("host4 runs vswitchd 0.1.0")

@@ -1,31 +1,33 @@
-//! State of a cluster: its nodes, overlay networks, and leases of addresses in them.
+//! State of a cluster: its nodes, overlay networks and address leases.
 //!
 //! # Theory of operation
-//! This is a machine like [`State`](super::State), with the same rules: [`Shared::apply`] is deterministic, takes a command as
-//! a whole or not at all, remembers requests, and allocates node ids, VNIs, addresses and MACs by itself.
+//! This state machine follows the same rules as [`State`](super::State). [`Shared::apply`] is deterministic and atomic, keeps a
+//! request history, and allocates node IDs, VNIs, IP addresses and MAC addresses itself.
 //!
-//! A **lease** is an endpoint's place in an overlay network: addresses of a container on one node. The node reserves
-//! it before its own state makes the endpoint, and releases it after the endpoint is gone. An address is free again at
-//! once, so that a container that moves to another node takes its addresses along.
+//! A **lease** allocates addresses in an overlay network to a container on one node. The node reserves the lease before it
+//! creates the endpoint in its local state, and releases the lease after it removes the endpoint. Released addresses are free
+//! immediately, so a container that moves to another node can keep its addresses.
 //!
-//! Every command names the node that asks. Only members are heard. A node that was removed is always told that it
-//! is fenced: ids rise and are never used again, so an id below the next one that no member has was removed.
+//! Every command names the requesting node, and only members' commands are accepted. A removed node is always informed that it is
+//! fenced. This needs no extra state: node IDs increase and are never reused, so an allocated ID that no member has belongs to a
+//! removed node.
 //!
 //! # Invariants
-//! 1. Names, addresses and tunnel endpoints of nodes are unique; tunnel endpoints are of one family. While there is a
-//!    node there is a voter, and there are at most [`VOTERS_MAX`].
-//! 2. Names and VNIs of networks are unique, and subnets do not overlap. VNIs are not below
+//! 1. Node names, addresses and tunnel endpoints are unique, and all tunnel endpoints use the same IP version. A cluster with any
+//!    nodes has at least one voter and at most [`VOTERS_MAX`].
+//! 2. Network names and VNIs are unique, and subnets do not overlap. No VNI is below
 //!    [`Vni::FIRST_OVERLAY`](vswitch_proto::id::Vni::FIRST_OVERLAY).
-//! 3. In one network no two leases share an address or a MAC, or the node and the container, and none has the gateway's or
-//!    an auxiliary address. Every lease is a member's.
-//! 4. A [`Binding`] is a member's, and its network exists.
-//! 5. Containers that have the same port of all nodes serve it together, see [`Service`].
-//! 6. Every node reads the [level](Shared::level) of the state.
-//! 7. Every collection has a bound, named below; reaching it is a rejection that says so.
+//! 3. Within a network, no two leases share an IP address, a MAC address, or both node and container. No lease has the gateway's
+//!    address or an auxiliary address. Every lease belongs to a member.
+//! 4. Every [`Binding`] belongs to a member and refers to an existing network.
+//! 5. Containers that publish the same cluster-wide port share its connections; see [`Service`].
+//! 6. Every node supports the state's [protocol level](Shared::level).
+//! 7. Every collection has a size limit, defined below. A command that would exceed a limit is rejected with an error that names
+//!    it.
 //!
-//! # Limits
-//! Whether a name or a subnet is that of a node's own network is not known here. The proposer passes the subnets of
-//! its own networks among those that are `occupied`.
+//! # Limitations
+//! This state does not know the names and subnets of the nodes' local networks. The proposing node lists the subnets of its local
+//! networks in `occupied`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,15 +66,15 @@ pub use service::Service;
 
 pub const NODES_MAX: usize = 1024;
 pub const VOTERS_MAX: usize = 7;
-/// Largest number of leases over all networks.
+/// Maximum number of leases across all networks.
 pub const LEASES_MAX: usize = 65536;
-/// Largest number of bindings over all nodes.
+/// Maximum number of bindings across all nodes.
 pub const BINDINGS_MAX: usize = 65536;
-/// Requests in one generation; 32,768 to 36,864 are remembered in all. At 6,000 requests a second those are the last
-/// five seconds, which is how long a node repeats a request.
+/// Number of requests per generation of the request history, which holds 32,768 to 36,864 requests in total. At 6,000 requests
+/// per second, this covers the five seconds for which a node retries a request.
 const GENERATION: usize = 4096;
-/// First level at which nodes may have containers and Docker networks of the same ids, as hosts have that were made from one
-/// disk image.
+/// Lowest protocol level at which different nodes may have containers and Docker networks with the same IDs. This happens when
+/// hosts are cloned from one disk image.
 const COPIED_HOSTS: u8 = 8;
 pub const VERSION_BYTES_MAX: usize = 64;
 
@@ -83,10 +85,10 @@ pub struct Shared {
     nodes: Sharded<NodeId, Arc<Node>>,
     networks: Sharded<NetworkId, Arc<Network>>,
     leases: Sharded<EndpointId, Arc<Lease>>,
-    /// By Docker's ids and the engines' nodes.
+    /// Bindings, keyed by Docker network ID and node.
     bindings: Sharded<(NetworkId, NodeId), Arc<Binding>>,
     ledgers: Sharded<NetworkId, Arc<Ledger<Lease>>>,
-    /// The highest id that a node ever had.
+    /// Highest node ID allocated so far.
     last_node: u64,
     next_vni: u32,
     next_service: u32,
@@ -102,7 +104,7 @@ impl Default for Shared {
     }
 }
 
-/// How often the join token of each role was rotated. The tokens themselves are not part of the state.
+/// Number of times each role's join token has been rotated. The tokens themselves are not part of the state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct TokenEpochs {
     voter: u64,
@@ -149,8 +151,8 @@ impl Shared {
         }
     }
 
-    /// Applies one entry of the log. A request id seen before is answered as then and changes nothing; one that may
-    /// have been seen before what is remembered is refused.
+    /// Applies one log entry. A duplicate request ID returns the original result and changes nothing. A request that is older
+    /// than the request history is rejected, because it might be a duplicate.
     pub fn apply(&mut self, envelope: &SharedEnvelope) -> Result<SharedApplied, Rejected> {
         if let Some(outcome) = self.requests.get(&envelope.request_id) {
             return outcome.cloned().map_err(Clone::clone);
@@ -164,7 +166,7 @@ impl Shared {
         outcome
     }
 
-    /// Outcome that a change by a node would have now.
+    /// Returns the result that a node's change would have, without applying the change.
     pub fn foresee(&self, from: NodeId, change: &SharedChange) -> Result<SharedApplied, Rejected> {
         let command = SharedCommand { from, asked_at: self.requests(), change: change.clone() };
         self.clone().apply_command(&command, 0)
@@ -174,12 +176,12 @@ impl Shared {
         self.requests.get(request)
     }
 
-    /// Whether a request was answered and is still remembered.
+    /// Whether a request has been processed and is still in the request history.
     pub fn is_settled(&self, request: &RequestId) -> bool {
         self.requests.contains(request)
     }
 
-    /// Number of all requests so far. A node notes it before the first attempt of a request, see
+    /// Returns the total number of requests so far. A node records this number before the first attempt of a request; see
     /// [`asked_at`](vswitch_proto::command::SharedCommand::asked_at).
     pub fn requests(&self) -> u64 {
         self.requests.count()
@@ -242,7 +244,7 @@ impl Shared {
         }
     }
 
-    /// Networks in the order of their ids.
+    /// Returns the networks, sorted by ID.
     pub fn networks(&self) -> impl Iterator<Item = &Network> + Clone {
         self.networks.values().map(Arc::as_ref)
     }
@@ -251,7 +253,7 @@ impl Shared {
         self.networks.get(id).map(Arc::as_ref)
     }
 
-    /// Leases in the order of their ids.
+    /// Returns the leases, sorted by ID.
     pub fn leases(&self) -> impl Iterator<Item = &Lease> + Clone {
         self.leases.values().map(Arc::as_ref)
     }
@@ -264,18 +266,18 @@ impl Shared {
         self.ledgers.get(network)?.at(&of)
     }
 
-    /// Lease of a container in a network, on the first node that has one.
+    /// Returns a container's lease in a network, from the lowest-numbered node that has one.
     pub fn lease_anywhere(&self, container: &ContainerId, network: &NetworkId) -> Option<&Lease> {
         let first = self.ledgers.get(network)?.first_from(&(*container, NodeId(0)));
         first.filter(|lease| lease.container == *container)
     }
 
-    /// Leases in a network, in the order of the containers' ids.
+    /// Returns the leases in a network, sorted by container ID.
     pub fn leases_in(&self, network: &NetworkId) -> impl Iterator<Item = &Lease> + Clone + use<'_> {
         self.ledgers.get(network).into_iter().flat_map(|ledger| ledger.members())
     }
 
-    /// Leases of a node in the order of their ids. Looks at all leases.
+    /// Returns a node's leases, sorted by ID. This scans all leases.
     pub fn leases_of(&self, node: NodeId) -> impl Iterator<Item = &Lease> + Clone + use<'_> {
         self.leases().filter(move |lease| lease.node == node)
     }
@@ -284,22 +286,22 @@ impl Shared {
         self.leases.changes(&old.leases)
     }
 
-    /// Networks that may differ from `old`, in themselves or in their leases. An id may occur twice.
+    /// Returns the networks whose settings or leases may differ from `old`. An ID may appear twice.
     pub(crate) fn changed_networks(&self, old: &Shared) -> Vec<NetworkId> {
         [self.networks.unshared_keys(&old.networks), self.ledgers.unshared_keys(&old.ledgers)].concat()
     }
 
-    /// Whether both states share their networks. `false` also if these are equal but not shared.
+    /// Whether both states share the same network map in memory. Maps that are equal but not shared give `false`.
     pub fn shares_networks(&self, other: &Shared) -> bool {
         self.networks.is_same(&other.networks)
     }
 
-    /// Whether both states share their nodes, see [`Shared::shares_networks`].
+    /// Whether both states share the same node map in memory; see [`Shared::shares_networks`].
     pub fn shares_nodes(&self, other: &Shared) -> bool {
         self.nodes.is_same(&other.nodes)
     }
 
-    /// Whether both states share their bindings, see [`Shared::shares_networks`].
+    /// Whether both states share the same binding map in memory; see [`Shared::shares_networks`].
     pub fn shares_bindings(&self, other: &Shared) -> bool {
         self.bindings.is_same(&other.bindings)
     }

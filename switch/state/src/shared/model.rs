@@ -1,6 +1,5 @@
-//! The machine against a naive model: lists, linear searches, and no allocation of its own. The model says of
-//! every change whether it must be taken, and takes from the machine which address was chosen, after checking
-//! that it could be.
+//! Tests the state machine against a naive model that uses lists and linear searches. The model predicts whether each change is
+//! accepted. It does not allocate addresses itself; it checks and adopts the addresses that the state machine chose.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -14,7 +13,7 @@ use super::super::testing::pool;
 use super::testing::{Fleet, info, into, overlay};
 use super::{Shared, SharedApplied, VOTERS_MAX};
 
-/// A random step. Small numbers name things, so that steps meet.
+/// Random test step. Objects are identified by small numbers, so that steps often refer to the same object.
 #[derive(Debug, Clone)]
 enum ClusterStep {
     AddNode {
@@ -31,7 +30,7 @@ enum ClusterStep {
     },
     RemoveNode(u8),
     RotateToken(Role),
-    /// By the first byte of its certificate.
+    /// Rotates to a CA whose certificate is identified by this byte.
     RotateAuthority(u8),
     TakeAuthority(u8),
     DropAuthority(u8),
@@ -47,7 +46,7 @@ enum ClusterStep {
         ip: Option<u8>,
         mac: Option<u8>,
     },
-    /// Some of the leases there are, and one that is not.
+    /// Releases some existing leases, plus one lease that does not exist.
     Release(Vec<prop::sample::Index>),
     Bind {
         network: u8,
@@ -85,7 +84,7 @@ fn step() -> impl Strategy<Value = (u8, ClusterStep)> {
         1 => (0..4u8).prop_map(ClusterStep::Unbind),
         1 => any::<prop::sample::Index>().prop_map(ClusterStep::Again),
     ];
-    // Mostly the first node asks.
+    // Most requests come from the first node.
     (prop_oneof![3 => Just(1), 1 => 0..NODES], step)
 }
 
@@ -129,9 +128,9 @@ struct ClusterModel {
     added: u64,
     networks: Vec<ModelOverlay>,
     leases: Vec<ModelLease>,
-    /// Docker's id, network and node.
+    /// Bindings as tuples of Docker network ID, network and node.
     bindings: Vec<(NetworkId, NetworkId, NodeId)>,
-    /// How often the tokens of voters and of learners were.
+    /// Number of rotations of the voter token and of the learner token.
     rotated: (u64, u64),
     authority: AuthorityModel,
     sent: Vec<SharedEnvelope>,
@@ -217,7 +216,7 @@ impl ClusterModel {
         self.nodes.iter().any(|n| Some(n.id) != except && info(n.told + 1).name.as_str() == name)
     }
 
-    /// Whether there is a place like this one, or any where it does not matter.
+    /// Whether the network has free addresses that satisfy this request.
     fn has_room(&self, network: &ModelOverlay, wanted: &Attachment) -> bool {
         let held: Vec<_> =
             self.leases.iter().filter(|l| l.network == network.id).map(|l| l.addresses).collect();
@@ -301,7 +300,7 @@ impl ClusterModel {
         }
     }
 
-    /// Takes over what an accepted change brought about, numbers and addresses as the machine chose them.
+    /// Applies an accepted change to the model, using the IDs and addresses that the state machine chose.
     #[expect(clippy::too_many_lines, reason = "one branch for each kind of change")]
     fn follow(&mut self, from: NodeId, change: &SharedChange, applied: &SharedApplied, shared: &Shared) {
         let told =
@@ -389,7 +388,7 @@ impl ClusterModel {
         }
     }
 
-    /// Addresses just given: allowed, free, and as they were asked for.
+    /// Checks that newly allocated addresses are valid, free and as requested.
     fn check_given(&self, wanted: &Attachment, given: Addresses) {
         let network = self.networks.iter().find(|n| n.id == wanted.network).unwrap();
         let ipv4 = given.ipv4.unwrap();
@@ -402,7 +401,7 @@ impl ClusterModel {
         }
     }
 
-    /// The machine holds what the model holds and nothing else.
+    /// Checks that the state machine contains exactly what the model contains.
     fn check_all(&self, shared: &Shared) {
         assert_eq!(shared.networks().count(), self.networks.len());
         assert_eq!(shared.leases().count(), self.leases.len());
@@ -429,7 +428,7 @@ impl ClusterModel {
     }
 }
 
-/// Everything but the memory of requests.
+/// Returns a copy of the state without the request history.
 fn content(shared: &Shared) -> Shared {
     Shared { requests: Default::default(), ..shared.clone() }
 }
@@ -488,7 +487,7 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
         }
-        // Never a panic, and what is read can be written, read and used.
+        // Decoding must never panic, and a decoded state must be usable and survive a round trip.
         if let Ok(mut shared) = Shared::from_bytes(&bytes) {
             prop_assert_eq!(Shared::from_bytes(&shared.to_bytes()), Ok(shared.clone()));
             for from in [NodeId(1), NodeId(2)] {

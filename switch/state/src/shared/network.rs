@@ -45,8 +45,8 @@ impl Shared {
         Ok(SharedApplied::NetworkCreated { network: request.id })
     }
 
-    /// Subnet for a planned network: the one that is `asked` for, or else the first free one that no node needs for itself. Whether
-    /// the former is free is checked when the network is made.
+    /// Chooses the subnet for a network that is about to be created: `asked` if given, or otherwise the first free subnet that no
+    /// node uses itself. Whether `asked` is free is checked only when the network is created.
     pub fn plan_subnet(
         &self,
         asked: Option<IpNet>,
@@ -89,7 +89,8 @@ impl Shared {
         self.check_unbound(network, except)
     }
 
-    /// The VNI asked for, or the next one, going around, so that one just released is not used again at once.
+    /// Returns the requested VNI if it is free, or the next free VNI if none was requested. The search wraps around, so that a
+    /// released VNI is not reused immediately.
     fn free_vni(&self, asked: Option<Vni>) -> Result<Vni, Rejected> {
         let taken: BTreeMap<Vni, &Name> = self.networks().map(|n| (n.vni, &n.name)).collect();
         if let Some(vni) = asked {
@@ -155,7 +156,7 @@ mod tests {
         let planned = fleet.shared.plan_subnet(None, false, &NetworkId([0; 32]), &[]);
         assert_eq!(planned, Ok(net("10.0.4.0/24")));
         assert_eq!(chosen(&mut fleet, &[]), net("10.0.4.0/24"));
-        // A VPN of the other node has everything: a part of that is better than its LAN, and that than none.
+        // The other node's VPN covers the whole pool. A subnet inside the VPN's route is preferred to one that overlaps its LAN.
         fleet.apply(NodeId(2), told(2, &["10.0.0.0/9", "10.128.0.0/9", "10.0.1.0/24"])).unwrap();
         assert_eq!(chosen(&mut fleet, &[]), net("10.0.2.0/24"));
         let rest = ["10.0.2.0/23", "10.0.4.0/22", "10.0.8.0/21", "10.0.16.0/20", "10.0.32.0/19"];
@@ -163,7 +164,7 @@ mod tests {
         let rest = [&rest[..], &["10.4.0.0/14", "10.8.0.0/13", "10.16.0.0/12", "10.32.0.0/11"]].concat();
         let rest = [&rest[..], &["10.64.0.0/10", "10.128.0.0/9"]].concat();
         assert_eq!(chosen(&mut fleet, &rest), net("10.0.0.0/24"));
-        // Who asks for it gets it.
+        // An explicitly requested subnet is granted despite the overlap.
         let asked = fleet.create("asked", |r| r.pools.push(pool("10.0.1.0/24"))).unwrap();
         assert_eq!(fleet.shared.network(&asked).unwrap().pools[0].subnet, net("10.0.1.0/24"));
     }

@@ -1,4 +1,4 @@
-//! Nodes of a cluster, and which of them vote.
+//! Cluster nodes and their roles (voter or learner).
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ pub struct Node {
     pub id: NodeId,
     pub info: NodeInfo,
     pub role: Role,
-    /// Intended role: a learner is promoted to it when there is room and it has caught up.
+    /// Intended role. A learner is promoted once it has caught up and the cluster has fewer than the maximum number of voters.
     pub wanted: Role,
     pub joined_at_ms: u64,
-    /// Generation of the authority that its certificate is of, see [`Authorities`](super::Authorities).
+    /// Generation of the CA that signed the node's certificate; see [`Authorities`](super::Authorities).
     pub authority: u64,
 }
 
@@ -32,13 +32,13 @@ fn bounded(info: &NodeInfo) -> NodeInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
     Member,
-    /// It was a member, and cannot become one again under this id.
+    /// The node was removed, and cannot rejoin under the same ID.
     Removed,
     Unknown,
 }
 
 impl Shared {
-    /// Nodes in the order of their ids.
+    /// Returns the nodes, sorted by ID.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> + Clone {
         self.nodes.values().map(Arc::as_ref)
     }
@@ -51,7 +51,8 @@ impl Shared {
         self.nodes().filter(|node| node.role == Role::Voter)
     }
 
-    /// Learners that become voters as soon as they have caught up, in this order. Empty while the cluster has all its voters.
+    /// Returns the learners to promote once they have caught up, in promotion order. Empty if the cluster has the maximum number
+    /// of voters.
     pub fn promotable(&self) -> impl Iterator<Item = &Node> + Clone {
         let room = self.voters().count() < VOTERS_MAX;
         self.nodes().filter(move |node| room && node.role == Role::Learner && node.wanted == Role::Voter)
@@ -125,7 +126,8 @@ impl Shared {
         if last { Err(Rejected::LastVoter(node.info.name.clone())) } else { Ok(()) }
     }
 
-    /// Checks a node's information against that of the others. `of` is the node, if it is a member already.
+    /// Validates a node's information and checks it for conflicts with other nodes. `of` is the node's ID if it is already a
+    /// member.
     fn check_info(&self, info: &NodeInfo, of: Option<NodeId>) -> Result<(), Rejected> {
         self.check_levels(info)?;
         let NodeInfo { name, address, vtep, version, .. } = info;
@@ -157,7 +159,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Whether a network can have this static remote.
+    /// Checks that a static tunnel endpoint uses the same IP version as the nodes' tunnel endpoints.
     pub(super) fn check_family(&self, remote: IpAddr) -> Result<(), Rejected> {
         match self.nodes().find(|node| node.info.vtep.is_ipv6() != remote.is_ipv6()) {
             Some(_) => Err(Rejected::VtepFamily { vtep: remote }),

@@ -1,7 +1,8 @@
-//! Services: ports of all nodes that lead to containers in overlay networks.
+//! Services: cluster-wide published ports of containers in overlay networks.
 //!
-//! Every node listens on these ports, and carries connections to the container through the tunnels. Containers that serve
-//! the same port of one network under a common alias share it: each connection leads to one of them.
+//! Every node listens on these ports and forwards connections to the container over VXLAN. Containers share a port if they
+//! publish it for the same container port, in the same network, and have an alias in common. Each connection then goes to one of
+//! them.
 
 use std::sync::Arc;
 
@@ -12,10 +13,10 @@ use vswitch_proto::id::{EndpointId, NodeId, PortId};
 use super::super::PUBLISHED_MAX;
 use super::{Lease, Rejected, Shared, SharedApplied};
 
-/// Ports of all nodes that lead to the container of one lease.
+/// Cluster-wide published ports of the container that holds one lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Number by which other nodes tell it from all other services that ever were.
+    /// Number that identifies the service across the cluster. It is never reused.
     pub number: u32,
     pub ports: Vec<PublishedPort>,
 }
@@ -23,23 +24,23 @@ pub struct Service {
 vswitch_proto::record!(unleveled Service { number, ports });
 
 impl Service {
-    /// First number of a port for a container on another node. Ports of a node's own containers have smaller numbers.
+    /// Lowest switch port ID that represents a container on another node. Ports of local containers have lower IDs.
     pub const FIRST_PORT: u32 = FIRST_REMOTE_PORT;
 
-    /// Port that stands for the container on all other nodes.
+    /// Returns the switch port that represents the container on all other nodes.
     pub fn port(&self) -> PortId {
         PortId(Service::FIRST_PORT + self.number)
     }
 }
 
 impl Shared {
-    /// Leases whose containers are reached on ports of all nodes, in the order of their ids.
+    /// Returns the leases that have cluster-wide published ports, sorted by ID.
     pub fn services(&self) -> impl Iterator<Item = (&Lease, &Service)> {
         let leases = self.serving.iter().filter_map(|endpoint| self.lease(endpoint));
         leases.filter_map(|lease| Some((lease, lease.service.as_ref()?)))
     }
 
-    /// Replaces the ports that lead to the container of a lease.
+    /// Replaces the cluster-wide published ports of a lease.
     pub(super) fn publish(
         &mut self,
         from: NodeId,
@@ -77,7 +78,7 @@ impl Shared {
     }
 }
 
-/// Whether two containers may have the same port of all nodes, since either can answer.
+/// Whether two containers may share a cluster-wide published port, because either one can serve its connections.
 fn serve_together(one: &Lease, other: &Lease, port: &PublishedPort, wanted: &PublishedPort) -> bool {
     one.network == other.network
         && port.container_port == wanted.container_port

@@ -1,4 +1,4 @@
-//! The shared state as bytes, as [`State`](super::super::State) is written.
+//! Snapshots of the shared state, in the same format as snapshots of [`State`](super::super::State).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::{
     SharedApplied, TokenEpochs, VOTERS_MAX,
 };
 
-/// The first section, whose fields are written as a tuple.
+/// Decoded first section of a snapshot. Its fields are encoded as a tuple.
 #[derive(Deserialize)]
 struct ReadShared {
     nodes: Vec<Node>,
@@ -47,7 +47,7 @@ impl Shared {
         Ok(Shared { level, ..rebuild(read, bindings)? })
     }
 
-    /// SHA-256 over the snapshot: equal on every node that applied the same entries.
+    /// Returns the SHA-256 hash of the snapshot, which is equal on all nodes that applied the same entries.
     pub fn digest(&self) -> [u8; 32] {
         snapshot::digest(&self.to_bytes())
     }
@@ -68,20 +68,20 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
     };
     for node in read.nodes {
         if shared.nodes.insert(node.id, Arc::new(node)).is_some() {
-            return Err(SnapshotError::Inconsistent("a node twice"));
+            return Err(SnapshotError::Inconsistent("duplicate node"));
         }
     }
     if shared.authorities().is_some_and(|authorities| !authorities.is_sound()) {
-        return Err(SnapshotError::Inconsistent("an invalid authority"));
+        return Err(SnapshotError::Inconsistent("invalid certificate authority"));
     }
     check_nodes(&shared)?;
     for lease in read.leases {
         let fits = shared.network(&lease.network).is_some_and(|network| network.fits(lease.addresses.ips()));
         if !fits || shared.node(lease.node).is_none() {
-            return Err(SnapshotError::Inconsistent("a lease that does not fit its network or node"));
+            return Err(SnapshotError::Inconsistent("a lease does not match its network or node"));
         }
         if lease.service.as_ref().is_some_and(|service| service.number >= shared.next_service) {
-            return Err(SnapshotError::Inconsistent("a service with a number that was never given"));
+            return Err(SnapshotError::Inconsistent("a service number was never allocated"));
         }
         let lease = Arc::new(lease);
         snapshot::enter(&mut ledgers, &lease.network, &lease)?;
@@ -89,7 +89,7 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
             shared.serving.insert(lease.endpoint);
         }
         if shared.leases.insert(lease.endpoint, lease).is_some() {
-            return Err(SnapshotError::Inconsistent("a lease twice"));
+            return Err(SnapshotError::Inconsistent("duplicate lease"));
         }
     }
     if shared.leases.len() > LEASES_MAX {
@@ -102,14 +102,14 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
 
 fn add_bindings(shared: &mut Shared, bindings: Vec<Binding>) -> Result<(), SnapshotError> {
     if bindings.len() > BINDINGS_MAX {
-        return Err(SnapshotError::Inconsistent("too many networks of Docker"));
+        return Err(SnapshotError::Inconsistent("too many Docker networks"));
     }
     for binding in bindings {
         if shared.network(&binding.network).is_none() || shared.node(binding.node).is_none() {
-            return Err(SnapshotError::Inconsistent("a network of Docker without its network or node"));
+            return Err(SnapshotError::Inconsistent("a Docker network refers to a missing network or node"));
         }
         if shared.bindings.insert((binding.docker, binding.node), Arc::new(binding)).is_some() {
-            return Err(SnapshotError::Inconsistent("a network of Docker twice"));
+            return Err(SnapshotError::Inconsistent("duplicate Docker network"));
         }
     }
     Ok(())
@@ -122,23 +122,25 @@ fn check_nodes(shared: &Shared) -> Result<(), SnapshotError> {
     let mut families = BTreeSet::new();
     for node in shared.nodes() {
         if !(1..=shared.last_node).contains(&node.id.0) {
-            return Err(SnapshotError::Inconsistent("a node id that was never given"));
+            return Err(SnapshotError::Inconsistent("a node id was never allocated"));
         }
         if node.authority > shared.authority_generation() {
-            return Err(SnapshotError::Inconsistent("a node of a future authority"));
+            return Err(SnapshotError::Inconsistent(
+                "a node refers to a certificate authority that does not exist yet",
+            ));
         }
         let info = &node.info;
         if !names.insert(&info.name) || !addresses.insert(info.address) || !vteps.insert(info.vtep) {
-            return Err(SnapshotError::Inconsistent("two nodes of one name or address"));
+            return Err(SnapshotError::Inconsistent("two nodes have the same name or address"));
         }
         families.insert(info.vtep.is_ipv6());
     }
     if families.len() > 1 {
-        return Err(SnapshotError::Inconsistent("tunnel endpoints of both families"));
+        return Err(SnapshotError::Inconsistent("tunnel endpoints mix IPv4 and IPv6"));
     }
     let voters = shared.voters().count();
     if names.len() > NODES_MAX || voters > VOTERS_MAX || (voters == 0 && !names.is_empty()) {
-        return Err(SnapshotError::Inconsistent("an impossible number of nodes or voters"));
+        return Err(SnapshotError::Inconsistent("invalid number of nodes or voters"));
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, RequestId};
 use super::super::testing::{bridge, id32};
 use super::{Rejected, Shared, SharedApplied};
 
-/// A shared state and what is drawn for it: ids count up, so every run is the same.
+/// Shared state for tests, with an ID generator. IDs come from a counter, so every run is the same.
 #[derive(Debug, Clone, Default)]
 pub struct Fleet {
     pub shared: Shared,
@@ -22,7 +22,7 @@ pub fn overlay(id: NetworkId, name: &str) -> CreateNetwork {
     CreateNetwork { driver: Driver::Overlay, ..bridge(id, name) }
 }
 
-/// Information of node `n`: `hostN` at 192.0.2.N.
+/// Returns the information for node `n`: `hostN` at 192.0.2.N.
 pub fn info(n: u8) -> NodeInfo {
     let ip = IpAddr::from([192, 0, 2, n]);
     NodeInfo {
@@ -38,7 +38,7 @@ pub fn info(n: u8) -> NodeInfo {
 }
 
 impl Fleet {
-    /// State with this many nodes, of which the first is the voter.
+    /// Creates a state with this many nodes. Only the first node is a voter.
     pub fn new(nodes: u8) -> Fleet {
         let mut fleet = Fleet::default();
         for n in 1..=nodes {
@@ -58,7 +58,7 @@ impl Fleet {
 
     fn draw(&mut self) -> u64 {
         self.drawn += 1;
-        // Apart from what a `Lab` draws.
+        // The offset keeps these IDs distinct from the IDs that a `Lab` generates.
         self.drawn + (1 << 32)
     }
 
@@ -133,7 +133,7 @@ impl Fleet {
     }
 }
 
-/// Attachment to a network of the cluster.
+/// Returns an attachment to a cluster network.
 pub fn into(network: NetworkId) -> Attachment {
     Attachment { scope: vswitch_proto::command::Scope::Cluster, ..super::super::testing::to(network) }
 }

@@ -19,7 +19,7 @@ const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 
-/// The rejection's only line, as a person sees it.
+/// Returns the error message of a rejection, and checks that it is a single line.
 fn line<T: std::fmt::Debug>(result: Result<T, Rejected>) -> String {
     let text = result.unwrap_err().to_string();
     assert!(!text.contains('\n'), "{text}");
@@ -75,7 +75,7 @@ fn an_authority_is_rotated_and_the_former_one_dropped() {
     }
     assert_eq!(fleet.apply(ONE, rotate(1)), Err(Rejected::InvalidAuthority), "the same");
     assert_eq!(fleet.apply(ONE, rotate(2)), Ok(SharedApplied::AuthorityRotated { generation: 2 }));
-    assert!(line(fleet.apply(ONE, rotate(3))).contains("is being rotated already"));
+    assert!(line(fleet.apply(ONE, rotate(3))).contains("is already being rotated"));
     let trusted: Vec<u8> = fleet.shared.authorities().unwrap().trusted().map(|c| c[0]).collect();
     assert_eq!(trusted, [2, 1]);
     assert_eq!(fleet.add(info(3), Role::Learner), Ok(THREE), "it begins with the new one");
@@ -150,9 +150,9 @@ fn names_and_addresses_of_nodes_are_checked_and_unique() {
     };
     for (text, said) in [
         (refused(&|i| i.name = "host1".parse().unwrap()), "the node name host1 is already in use by node 1"),
-        (refused(&|i| i.address = info(1).address), "192.0.2.1:7946 is already that of node host1"),
-        (refused(&|i| i.vtep = info(1).vtep), "192.0.2.1 is already that of node host1"),
-        (refused(&|i| i.vtep = "2001:db8::1".parse().unwrap()), "is IPv6, the cluster's are IPv4"),
+        (refused(&|i| i.address = info(1).address), "192.0.2.1:7946 is already used by node host1"),
+        (refused(&|i| i.vtep = info(1).vtep), "192.0.2.1 is already used by node host1"),
+        (refused(&|i| i.vtep = "2001:db8::1".parse().unwrap()), "is IPv6, but the cluster uses IPv4"),
         (refused(&|i| i.vtep = "::ffff:192.0.2.9".parse().unwrap()), "invalid tunnel endpoint"),
         (refused(&|i| i.vtep = "fe80::1".parse().unwrap()), "invalid tunnel endpoint"),
         (refused(&|i| i.vtep = "0.0.0.0".parse().unwrap()), "invalid tunnel endpoint"),
@@ -199,7 +199,7 @@ fn networks_get_the_next_vni_and_the_first_free_pool() {
     assert_eq!(described(&fleet, next).0, 4099, "one that was asked for moves nothing");
     assert_eq!(
         line(fleet.create("again", with(VXLAN_ID_OPTION, "4099"))),
-        "vxlan.id 4099 is already in use by network next: choose another one or leave it out"
+        "vxlan.id 4099 is already in use by network next: choose another VNI or omit the option"
     );
     for bad in ["4095", "0", "16777216", "+4096", "", "x", "99999999999"] {
         let refused = fleet.create("bad", with(VXLAN_ID_OPTION, bad));
@@ -237,7 +237,7 @@ fn options_of_overlay_networks_are_checked() {
     let many = |n: u8| (1..=n).map(|i| format!("198.51.100.{i}")).collect::<Vec<_>>().join(",");
     assert_eq!(with(VXLAN_REMOTE_OPTION, &many(64)).unwrap().static_vteps().len(), 64);
     assert!(line(with(VXLAN_REMOTE_OPTION, &many(65))).contains("up to 64 IP addresses"));
-    assert!(line(with(VXLAN_REMOTE_OPTION, "2001:db8::1")).contains("is IPv6, the cluster's are IPv4"));
+    assert!(line(with(VXLAN_REMOTE_OPTION, "2001:db8::1")).contains("is IPv6, but the cluster uses IPv4"));
     assert_eq!(with(MTU_OPTION, "9000").unwrap().mtu(), Some(9000));
     assert_eq!(with(MTU_OPTION, "67"), Err(Rejected::InvalidMtu("67".into())));
     let all = [
@@ -338,7 +338,7 @@ fn refused_leases_name_their_reason() {
     assert_eq!(fleet.shared.lease_anywhere(&container, &blue).unwrap().endpoint, lease);
     assert_eq!(
         line(fleet.reserve_for(TWO, container, "c", into(blue))),
-        "container c on node host1 is connected to network blue already: disconnect or remove it there first"
+        "container c on node host1 is already connected to network blue: disconnect or remove it on that node first"
     );
     let request = |attachment| {
         SharedChange::Reserve(vswitch_proto::command::Reserve {
@@ -388,8 +388,8 @@ fn hosts_of_one_disk_image_lease_addresses_for_containers_of_one_id() {
     let (second, others) = fleet.reserve_for(TWO, container, "web", into(blue)).unwrap();
     assert!(addresses.ips().all(|ip| !others.ips().any(|other| other == ip)) && addresses.mac != others.mac);
     let again = line(fleet.reserve_for(TWO, container, "web", into(blue)));
-    assert!(again.starts_with("container web on node host2 is connected to network blue already"), "{again}");
-    // A Docker engine says later which container it is.
+    assert!(again.starts_with("container web on node host2 is already connected to network blue"), "{again}");
+    // Docker Engine identifies the container only after the address is leased.
     let (third, _) = fleet.reserve(NodeId(3), "provisional", into(blue)).unwrap();
     let described = SharedChange::Describe {
         endpoint: third,
@@ -423,7 +423,7 @@ fn a_request_that_may_be_forgotten_is_not_applied_again() {
             fleet.apply(TWO, SharedChange::Release { endpoints: Vec::new() }).unwrap();
         }
     };
-    // Since `first` there were itself, the removal, and these.
+    // Together with `first` and the removal, these requests fill exactly eight generations.
     pass(&mut fleet, 8 * GENERATION - 2);
     assert_eq!(fleet.shared.apply(&first), Ok(SharedApplied::NetworkCreated { network: blue }), "remembered");
     assert_eq!(fleet.shared.networks().count(), 0);
@@ -431,7 +431,7 @@ fn a_request_that_may_be_forgotten_is_not_applied_again() {
     assert!(!fleet.shared.is_settled(&first.request_id));
     let late = fleet.shared.apply(&first);
     assert_eq!(late, Err(Rejected::TooLate), "although the name is free");
-    assert!(line(late).contains("look whether it was"));
+    assert!(line(late).contains("check whether it took effect"));
     assert_eq!(fleet.shared.apply(&never), Err(Rejected::TooLate), "the two cannot be told apart");
     let anew = SharedEnvelope { request_id: RequestId([9; 16]), ..create(&mut fleet, "anew") };
     fleet.shared.apply(&anew).unwrap();

@@ -1,4 +1,4 @@
-//! A node of a cluster, for tests of what follows from both states.
+//! A simulated cluster node, for tests that need both the local and the shared state.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ use crate::View;
 use crate::claims::claims;
 use crate::shared::testing::{Fleet, info};
 
-/// The node itself.
+/// ID of the node under test.
 pub const ME: NodeId = NodeId(2);
 
 /// One node of three; its methods attach containers to overlay networks as the daemon does.
@@ -91,7 +91,7 @@ impl ClusterNode {
         let _outcome = self.lab.apply(Command::Connect { container, attachment, endpoint });
     }
 
-    /// Makes the node's claims, as the daemon does after each change. Returns whether the cluster accepted any.
+    /// Proposes the node's claims, as the daemon does after each change. Returns whether the cluster accepted any.
     pub fn reconcile(&mut self) -> bool {
         let claims = claims(self.view(), &HashSet::new());
         // Rejected if another container took the address meanwhile.
@@ -100,7 +100,7 @@ impl ClusterNode {
     }
 }
 
-/// A random change of a node or of its cluster. Small numbers name things, so that steps meet.
+/// Random change to a node or its cluster. Objects are identified by small numbers, so that steps often refer to the same object.
 #[derive(Debug, Clone)]
 pub enum NodeStep {
     Run {
@@ -150,7 +150,7 @@ pub fn node_step() -> impl Strategy<Value = NodeStep> {
     ]
 }
 
-/// Takes a step. Its networks are numbers in this list.
+/// Executes a step. The step's network numbers are indexes into `networks`.
 pub fn take(node: &mut ClusterNode, networks: &[Attachment], step: &NodeStep) {
     let on = |n: &u8| networks[usize::from(*n)].clone();
     let found =

@@ -1,4 +1,4 @@
-//! Networks without addresses, wires among them.
+//! Tests networks without IP addresses, including wires.
 
 use vswitch_proto::command::{NetworkKind, SharedChange};
 use vswitch_proto::id::NodeId;
@@ -21,7 +21,8 @@ fn a_wire_has_two_ends_without_addresses() {
     let ends = [r1, r2].map(|end| lab.interface(end, net));
     assert!(ends.iter().all(|end| end.addresses().next().is_none() && end.mac.is_unicast()));
     assert_ne!(ends[0].mac, ends[1].mac);
-    let taken = "network r1-r2 is a wire, whose two ends are r1, r2: disconnect one of them first";
+    let taken =
+        "network r1-r2 is a wire, and both of its ends are in use (r1, r2): disconnect one of them first";
     let refused = line(lab.run("r3", vec![to(net)]));
     assert!(refused.starts_with(taken), "{refused}");
 
@@ -88,7 +89,7 @@ fn options_that_need_addresses_are_refused_in_a_network_without() {
     let net = lab.create("net", wire).unwrap();
     assert_eq!(
         line(lab.run("c", vec![at(net, "10.0.0.9")])),
-        "network net has no IPv4 subnet: leave the address out"
+        "network net has no IPv4 subnet: omit the address"
     );
 }
 
@@ -101,7 +102,7 @@ fn thirty_networks_and_more_need_no_subnets() {
     }
 }
 
-/// Links that a change sets up or down, with the names of their containers.
+/// Returns the links that a change takes up or down, with the names of their containers.
 fn changed_links(old: &ClusterNode, new: &ClusterNode) -> Vec<(String, bool)> {
     let settings = Settings { mtu: 1500, underlay_mtu: 1600 };
     let link = |action| match action {
@@ -145,7 +146,7 @@ fn both_ends_of_a_wire_lose_their_carrier() {
     assert_eq!(changed_links(&before, &node), [("a".into(), false)], "it has another end now");
     assert_eq!((addresses.ipv4, addresses.ipv6), (None, None));
     let refused = line(node.fleet.reserve(NodeId(3), "third", into(across)));
-    assert!(refused.contains("whose two ends are a on node host2, far on node host1"), "{refused}");
+    assert!(refused.contains("ends are in use (a on node host2, far on node host1)"), "{refused}");
     for is_down in [true, false] {
         let before = node.clone();
         node.fleet.apply(NodeId(1), SharedChange::SetLink { endpoint: far, is_down }).unwrap();

@@ -66,7 +66,7 @@ async fn node_that_missed_a_rotation_reconnects_while_the_former_authority_is_tr
     assert!(rotation.former_is_trusted && rotation.waiting.contains(&"host3".parse().unwrap()));
     wait_for_the_others(&hosts[0], NodeId(3)).await;
     let error = hosts[0].rotate_authority().await.unwrap_err();
-    assert!(error.to_string().contains("is being rotated already"), "{error}");
+    assert!(error.to_string().contains("is already being rotated"), "{error}");
     eventually("the advice", async || {
         let problems = hosts[1].health().await.unwrap().problems;
         problems.iter().any(|problem| problem.contains("host3") && problem.contains("ca rotate"))

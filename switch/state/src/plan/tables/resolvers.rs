@@ -1,4 +1,4 @@
-//! How containers resolve names: in which networks, and by which servers.
+//! Builds each port's DNS resolver settings: the networks to search and the upstream servers to query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use super::View;
 use crate::{Container, Network};
 use vswitch_datapath::forward::tables::{Map, Resolver};
 
-/// Replaces the entries of the containers that have changed, or of all if there are no tables yet.
+/// Updates the resolver settings of the containers that changed, or of all containers if there are no tables yet.
 pub(super) fn update(
     old: View<'_>,
     new: View<'_>,
@@ -36,7 +36,7 @@ pub(super) fn update(
     for container in alone {
         set(new, &[container], resolvers);
     }
-    // An orchestrator's container has an endpoint for each of its networks.
+    // A Docker container is stored as one entry per network, so group the entries by network namespace.
     let mut groups: BTreeMap<&str, Vec<&Container>> = BTreeMap::new();
     let all = (!sandboxes.is_empty()).then(|| new.local.containers()).into_iter().flatten();
     for container in all {
@@ -47,21 +47,21 @@ pub(super) fn update(
     groups.values().for_each(|group| set(new, group, resolvers));
 }
 
-/// Path of the network namespace that an orchestrator has put the endpoint into.
+/// Returns the path of the network namespace into which a container runtime has moved the endpoint.
 fn sandbox(container: &Container) -> Option<&str> {
     container.owner()?.sandbox.as_deref()
 }
 
-/// Sets the entries of all ports in a network namespace.
+/// Sets the resolver settings of all ports in one network namespace.
 fn set(view: View<'_>, group: &[&Container], resolvers: &mut Map<PortId, Arc<Resolver>>) {
     let interfaces = group.iter().flat_map(|container| view.interfaces_of(&container.id));
     let interfaces = interfaces
         .filter_map(|(endpoint, interface)| Some((interface.port, view.network(&endpoint.network)?)));
     let interfaces: Vec<(PortId, &Network)> = interfaces.collect();
     let dns = group.iter().find_map(|container| container.lab()).map(|spec| &spec.settings.dns);
-    // Docker's containers ask its own resolver.
+    // Docker containers query Docker's embedded DNS server, which relays to the gateway.
     let is_relayed = group.iter().any(|container| container.owner().is_some());
-    // A gateway does not ask itself.
+    // Exclude the gateway's own addresses, so that it never forwards queries to itself.
     let pools = || interfaces.iter().flat_map(|(_, network)| &network.pools);
     let servers = dns.map_or(&[][..], |dns| &dns.servers).iter().copied();
     let servers: Vec<IpAddr> =

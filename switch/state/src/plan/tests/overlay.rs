@@ -1,4 +1,4 @@
-//! Tests of planning overlay networks, from the view of one cluster node.
+//! Tests planning for overlay networks from the perspective of one cluster node.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::testing::cluster_node::{ClusterNode, ME, node_step, take};
 use crate::{Shared, VXLAN_REMOTE_OPTION};
 use vswitch_datapath::forward::tables::Map;
 
-/// State of a node that has never been in a cluster.
+/// Returns the states of a node that has never been in a cluster.
 fn nothing() -> (State, Shared) {
     (State::new(), Shared::new())
 }
@@ -213,7 +213,7 @@ fn check_overlay(node: &ClusterNode, network: &Network, tables: &Tables) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Following changes of leases, on this node and others, has the same result as planning from scratch.
+    /// Applying lease changes from this node and other nodes one by one has the same result as planning from scratch.
     #[test]
     fn planning_in_steps_equals_planning_from_scratch(steps in prop::collection::vec((node_step(), any::<bool>()), 1..60)) {
         let mut node = ClusterNode::new();
