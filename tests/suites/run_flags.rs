@@ -243,7 +243,7 @@ fn capabilities_limits_of_processes_and_sysctls() {
         (&["--sysctl=kernel.msgmax=1"], "only those of its network"),
         (&["--sysctl=net.no.such=1"], "cannot set sysctl net.no.such"),
         (&["--net=host", "--sysctl=net.ipv4.ip_forward=1"], "network namespace of the host"),
-        (&["--security-opt=seccomp=unconfined"], "no-new-privileges only"),
+        (&["--security-opt=seccomp=unconfined"], "only no-new-privileges is supported"),
     ] {
         refused(&lab, flags, said);
     }
@@ -426,7 +426,7 @@ fn limits_hold_or_are_refused() {
         ("--memory=1m", "minimum memory limit allowed is 6MB"),
         ("--memory=much", "expected a size"),
         ("--cpus=1000000", "range of CPUs is from 0.01"),
-        ("--cpus=x", "number of processors"),
+        ("--cpus=x", "number of CPUs"),
         ("--pids-limit=x", "number of processes"),
     ] {
         refused(&lab, &[flag], said);

@@ -27,7 +27,7 @@ fn create_waits_for_a_start() {
     lab.ok(&["start", "c"]);
     assert_eq!(lab.ok(&["wait", "c"]), "0\n");
     assert_eq!(lab.ok(&["logs", "c"]), "1\n");
-    assert_says(&lab.fails(&["create", "-d", "--", "true"], 2), &["create takes no --detach"]);
+    assert_says(&lab.fails(&["create", "-d", "--", "true"], 2), &["create does not accept --detach"]);
     lab.fails(&["create", "--name=c", "--", "true"], 4);
 }
 
@@ -109,7 +109,7 @@ fn containers_restart_by_their_policies() {
     assert!(count >= 3);
 
     for (flags, said) in [
-        (&["--restart=never"][..], "the policies are"),
+        (&["--restart=never"][..], "invalid restart policy"),
         (&["--restart=always:3"], "cannot be used with restart policy 'always'"),
         (&["--restart=on-failure:x"], "must be a number"),
         (&["--rm", "--restart=always"], "--restart and --rm"),

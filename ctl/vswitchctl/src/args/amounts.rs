@@ -1,12 +1,12 @@
-//! Parsers for the values of flags that set limits, in docker's notation.
+//! Parsers for the values of resource limit flags, in Docker's notation.
 #![deny(clippy::disallowed_methods)]
 
 use vswitch_proto::command::{RestartPolicy, Ulimit};
 
-/// Largest number of decimal places in a number of processors.
+/// Maximum number of decimal places in a CPU count.
 const CPU_DIGITS_MAX: usize = 9;
 
-/// Parses a size to bytes: a number with `b`, `k`, `m`, `g`, `t` or `p`, which are powers of 1024.
+/// Parses a size and returns it in bytes. The suffixes are `b`, `k`, `m`, `g`, `t` and `p`, in powers of 1024.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let bad = || "expected a size, such as 512m or 1g".to_owned();
     let lower = text.to_ascii_lowercase();
@@ -27,9 +27,9 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     whole.checked_mul(factor).and_then(|bytes| bytes.checked_add(part as u64)).ok_or_else(bad)
 }
 
-/// Parses a number of processors, such as 1.5, to billionths.
+/// Parses a number of CPUs, such as 1.5, and returns it in billionths of a CPU.
 pub fn nano_cpus(text: &str) -> Result<u64, String> {
-    let bad = || "expected a number of processors, such as 1.5".to_owned();
+    let bad = || "expected a number of CPUs, such as 1.5".to_owned();
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     if fraction.len() > CPU_DIGITS_MAX {
         return Err("the value is too precise: at most 9 decimal places".into());
@@ -42,17 +42,17 @@ pub fn nano_cpus(text: &str) -> Result<u64, String> {
     billionths.parse().map_err(|_| bad())
 }
 
-/// Parses a number of processes. Returns 0 for no limit, which is 0 or -1.
+/// Parses a limit on the number of processes. Both 0 and -1 mean unlimited, which is returned as 0.
 pub fn pids(text: &str) -> Result<u32, String> {
     number_or(text, 0, "expected a number of processes, or -1 for no limit")
 }
 
-/// Parses a timeout in seconds; -1 means no timeout, which is `u32::MAX`.
+/// Parses a timeout in seconds. -1 means no timeout, which is returned as `u32::MAX`.
 pub fn timeout_s(text: &str) -> Result<u32, String> {
     number_or(text, u32::MAX, "expected a number of seconds, or -1 for no timeout")
 }
 
-/// Parses a number; -1 stands for `unlimited`.
+/// Parses a number, and returns `unlimited` for -1.
 fn number_or(text: &str, unlimited: u32, expected: &str) -> Result<u32, String> {
     if text == "-1" { Ok(unlimited) } else { text.parse().map_err(|_| expected.into()) }
 }
@@ -70,10 +70,14 @@ pub fn restart(text: &str) -> Result<RestartPolicy, String> {
                 retries_max.map_err(|_| "the maximum retry count must be a number, such as on-failure:3")?;
             return Ok(RestartPolicy::OnFailure { retries_max });
         }
-        _ => return Err("the policies are no, on-failure[:N], always and unless-stopped".into()),
+        _ => {
+            return Err(
+                "invalid restart policy; expected no, on-failure[:N], always or unless-stopped".into()
+            );
+        }
     };
     match retries {
-        // Docker takes them for no number.
+        // Docker treats an empty count or 0 as if no count had been given.
         Some("" | "0") => Ok(policy),
         Some(_) => Err(format!("a maximum retry count cannot be used with restart policy '{name}'")),
         None => Ok(policy),

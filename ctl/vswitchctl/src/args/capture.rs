@@ -8,9 +8,9 @@ use clap::builder::NonEmptyStringValueParser;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The file has the format pcapng, with an interface for each of the containers' ones. A frame between two containers of a \
-captured network is there twice: as it was sent, and as it arrived. Only containers of this host are captured; put the files of several \
-together with mergecap.\n\n\
+    after_help = "The output is a pcapng file with one capture interface per container interface. When you capture a network, a \
+frame between two of its containers appears twice: once as sent and once as received. Only containers on this host are \
+captured. Use mergecap to combine captures from several hosts.\n\n\
 Examples:\n  \
 vswitchctl capture web | wireshark -k -i -\n  \
 vswitchctl capture web | tcpdump -r - port 80\n  \
@@ -18,22 +18,22 @@ vswitchctl capture bridge --duration 10 -w bridge.pcapng\n  \
 vswitchctl capture --drops -w drops.pcapng"
 )]
 pub struct CaptureArgs {
-    /// Name or id of a container, or of a network for all of its containers
+    /// Name or ID of a container, or of a network to capture all of its containers
     #[arg(value_name = "CONTAINER|NETWORK", required_unless_present = "drops", value_parser = NonEmptyStringValueParser::new())]
     pub of: Option<String>,
-    /// Capture the beginnings of frames that the switch drops, with the reasons as comments
+    /// Capture the first bytes of frames that the switch drops, with the drop reason as a packet comment
     #[arg(long, conflicts_with = "of")]
     pub drops: bool,
-    /// File for the capture [default: standard output]
+    /// Write the capture to a file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     pub write: Option<PathBuf>,
-    /// End after so many seconds
+    /// Stop after this many seconds
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
     pub duration: Option<u64>,
-    /// End after so many frames
+    /// Stop after this many frames
     #[arg(short, long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
-    /// Keep only the first bytes of each frame
+    /// Capture at most this many bytes of each frame
     #[arg(short, long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(1..=262_144))]
     pub snaplen: Option<u32>,
 }

@@ -7,13 +7,13 @@ use crate::listing::ListFormat;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Some frames are listed for each reason, not all; vswitchctl stats has their numbers. A frame is told by its addresses and \
-its kind, never by what it carries.\n\n\
-Fields of templates: {{.number}} {{.at_ms}} {{.reason}} {{.place}} {{.frame}}\n\n\
+    after_help = "The list is a sample: it shows only some of the dropped frames for each reason. Run 'vswitchctl stats' for \
+the totals. Only a frame's addresses and protocol are shown, never its payload.\n\n\
+Template fields: {{.number}} {{.at_ms}} {{.reason}} {{.place}} {{.frame}}\n\n\
 Example: vswitchctl drops -f"
 )]
 pub struct DropsArgs {
-    /// Go on with frames that are dropped from now on, until ctrl-c
+    /// Keep showing frames as they are dropped, until you press ctrl-c
     #[arg(short, long)]
     pub follow: bool,
     /// Output format: table, 'table TEMPLATE', json or a Go template

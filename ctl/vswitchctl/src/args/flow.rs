@@ -8,20 +8,21 @@ use crate::listing::ListFormat;
 
 #[derive(Debug, Subcommand)]
 pub enum FlowCommand {
-    /// List flows
+    /// List connections between containers and hosts outside their networks
     #[command(
         visible_alias = "list",
-        after_help = "ADDRESS is the container's, HOST that of the host's socket, which the remote end sees. SENT and RECEIVED are \
-the container's bytes. REMOTE is * for a port that sends to any address. PATH is kernel for a connection that the kernel carries \
-alone, otherwise socket, with the reason.\n\n\
-Fields of templates: {{.protocol}} {{.container}} {{.container_id}} {{.network}} {{.network_id}} {{.port}} {{.address}} \
-{{.remote}} {{.host}} {{.state}} {{.path}} {{.reason}} {{.sent_bytes}} {{.received_bytes}} {{.age_s}} {{.idle_s}}"
+        after_help = "ADDRESS is the container's address. HOST is the address and port on the host, which the remote end sees. \
+SENT and RECEIVED count bytes from the container's point of view. REMOTE is * for a port that sends to any address. PATH is \
+'kernel' if the connection is offloaded to the kernel. It is 'socket', followed by the reason, if vswitchd proxies the \
+connection through a host socket.\n\n\
+Template fields: {{.protocol}} {{.container}} {{.container_id}} {{.network}} {{.network_id}} {{.port}} {{.address}} {{.remote}} \
+{{.host}} {{.state}} {{.path}} {{.reason}} {{.sent_bytes}} {{.received_bytes}} {{.age_s}} {{.idle_s}}"
     )]
     Ls {
-        /// Only show flows of this container
+        /// Only show the flows of this container
         #[arg(short, long, value_name = "CONTAINER", value_parser = NonEmptyStringValueParser::new())]
         container: Option<String>,
-        /// Only print the addresses of the host's sockets
+        /// Only display the HOST column
         #[arg(short, long)]
         quiet: bool,
         /// Output format: table, 'table TEMPLATE', json or a Go template

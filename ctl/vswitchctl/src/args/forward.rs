@@ -1,4 +1,4 @@
-//! Arguments of `vswitchctl forward`, in the forms of `kubectl port-forward`.
+//! Arguments of `vswitchctl forward`, which follow the syntax of `kubectl port-forward`.
 #![allow(rustdoc::broken_intra_doc_links, reason = "brackets in help texts are not links")]
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,8 +12,9 @@ use super::pflag::Strings;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Connections reach the container as if they came from inside of it, so also services that listen on its \
-loopback interface only. This needs no network and no root. Runs until ctrl-c.\n\n\
+    after_help = "Connections are opened from inside the container, so they also reach services that listen only on its \
+loopback interface. The container does not need a network, and you do not need root. If you give only PORT and are not \
+permitted to listen on it, the local port is PORT + 8000. The command runs until you press ctrl-c.\n\n\
 Examples:\n  \
 vswitchctl forward web 80\n  \
 vswitchctl forward web 8080:80 8443:443\n  \
@@ -21,13 +22,13 @@ vswitchctl forward web :80\n  \
 vswitchctl forward --address 0.0.0.0 web 8080:80"
 )]
 pub struct ForwardArgs {
-    /// Addresses of this machine to listen on
+    /// Local addresses to listen on
     #[arg(long = "address", value_name = "IP", default_value = "localhost")]
     pub addresses: Vec<Strings<Local>>,
-    /// Name or id of the container
+    /// Name or ID of the container
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub container: String,
-    /// TCP port of the container, after the port of this machine if that is another one; that is any free one if it is empty
+    /// TCP port to forward. PORT uses the same port locally, LOCAL:PORT listens on LOCAL, and :PORT listens on any free port
     #[arg(required = true, value_name = "[[LOCAL]:]PORT")]
     pub ports: Vec<Forwarded>,
 }
@@ -40,7 +41,7 @@ pub enum Local {
 }
 
 impl Local {
-    /// Addresses to listen on, of which one is enough.
+    /// Returns the addresses to listen on. It is enough if one of them can be bound.
     pub fn ips(self) -> Vec<IpAddr> {
         match self {
             Local::Host => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
@@ -55,15 +56,15 @@ impl FromStr for Local {
     fn from_str(text: &str) -> Result<Local, String> {
         match text {
             "localhost" => Ok(Local::Host),
-            _ => address::ip(text).map(Local::Ip).map_err(|_| "neither an IP address nor localhost".into()),
+            _ => address::ip(text).map(Local::Ip).map_err(|_| "expected an IP address or localhost".into()),
         }
     }
 }
 
-/// A port of this machine that leads to one of the container.
+/// A local port and the container port that it is forwarded to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Forwarded {
-    /// `None` if only the container's is given, 0 for any free one.
+    /// The local port: 0 for any free port, or `None` if only the container port was given.
     pub local: Option<u16>,
     pub port: u16,
 }
@@ -73,7 +74,7 @@ impl FromStr for Forwarded {
 
     fn from_str(text: &str) -> Result<Forwarded, String> {
         if text.contains('/') {
-            return Err("only TCP is forwarded, and given without a protocol: LOCAL:PORT".into());
+            return Err("only TCP can be forwarded; write LOCAL:PORT without a protocol".into());
         }
         let number = |text: &str| {
             let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
@@ -86,7 +87,7 @@ impl FromStr for Forwarded {
         };
         match parsed {
             Some((local, port @ 1..)) => Ok(Forwarded { local, port }),
-            _ => Err("a port is PORT, LOCAL:PORT or :PORT, with numbers up to 65535".into()),
+            _ => Err("expected PORT, LOCAL:PORT or :PORT, with port numbers up to 65535".into()),
         }
     }
 }

@@ -7,24 +7,25 @@ use clap::{Args, ValueEnum};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Each host is a box with its running containers, and each network a line to them. Lines between hosts are tunnels. Ports \
-beside a container are those of its host that lead to it.\n\n\
+    after_help = "Each host is drawn as a box that contains its running containers. Networks are lines that connect containers, \
+and lines between hosts are tunnels. Published ports are shown next to their container.\n\n\
 Examples:\n  \
 vswitchctl graph -o network.svg\n  \
+vswitchctl graph --format mermaid\n  \
 vswitchctl graph --format dot | dot -Tpdf -o network.pdf\n  \
 vswitchctl graph --watch -o /srv/www/network.svg"
 )]
 pub struct GraphArgs {
-    /// Format: svg, dot for Graphviz, or mermaid [default: by the end of the file's name, or svg]
+    /// Output format: svg, dot (Graphviz) or mermaid [default: from the output file's extension, otherwise svg]
     #[arg(long, value_name = "FORMAT", hide_possible_values = true)]
     pub format: Option<GraphFormat>,
-    /// File for the picture [default: standard output]
+    /// Write the diagram to a file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
-    /// Only this host, not the others of its cluster
+    /// Draw only this host instead of the whole cluster
     #[arg(long)]
     pub local: bool,
-    /// Write the file anew when something has changed, until ctrl-c
+    /// Rewrite the file whenever something changes, until you press ctrl-c
     #[arg(long, requires = "output")]
     pub watch: bool,
 }
@@ -37,7 +38,7 @@ pub enum GraphFormat {
 }
 
 impl GraphArgs {
-    /// The format that was asked for, or that the file's name stands for.
+    /// Returns the format given with `--format`, or else the format that matches the output file's extension.
     pub fn format(&self) -> GraphFormat {
         let extension = self.output.as_deref().and_then(Path::extension).and_then(|end| end.to_str());
         self.format.unwrap_or(match extension {

@@ -8,49 +8,52 @@ use crate::listing::ListFormat;
 
 #[derive(Debug, Subcommand)]
 pub enum ImpairCommand {
-    /// Impair what containers send, in place of what was set before
+    /// Add delay, loss, corruption or a rate limit to the traffic that interfaces send
     #[command(
-        after_help = "It lasts, also over restarts, until 'vswitchctl impair rm'. The other direction is that of the other \
-container's interface.\n\n\
+        after_help = "The new settings replace any previous impairment of the interface. They persist across restarts until you \
+run 'vswitchctl impair rm'. Only outgoing traffic is impaired. To impair both directions, also name the interface at the other \
+end.\n\n\
 Examples:\n  \
 vswitchctl impair set r1:eth0 --delay 50ms --jitter 5ms\n  \
 vswitchctl impair set r1:eth0 r2:eth0 --loss 0.5% --rate 10mbit --seed 42"
     )]
     Set(ImpairArgs),
-    /// List impaired interfaces, with what was asked for and what was achieved
+    /// List impaired interfaces with their configured and measured values
     #[command(
         visible_alias = "list",
-        after_help = "Fields of templates: {{.container}} {{.container_id}} {{.interface}} {{.network}} {{.network_id}} {{.up}} \
+        after_help = "Template fields: {{.container}} {{.container_id}} {{.interface}} {{.network}} {{.network_id}} {{.up}} \
 {{.asked}} {{.achieved}} {{.delay_us}} {{.jitter_us}} {{.loss_ppm}} {{.corruption_ppm}} {{.bits_per_s}} {{.seed}} {{.set_at_ms}} \
 {{.frames}} {{.lost}} {{.corrupted}} {{.overflowed}} {{.released}} {{.delay_ns}} {{.queued_bits}} {{.queued_ns}}"
     )]
     Ls {
-        /// Only print the interfaces
+        /// Only display interface names
         #[arg(short, long)]
         quiet: bool,
         /// Output format: table, 'table TEMPLATE', json or a Go template
         #[arg(long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
         format: ListFormat,
     },
-    /// End the impairment of interfaces
+    /// Remove the impairment from interfaces
     #[command(visible_alias = "remove")]
     Rm(Links),
 }
 
 #[derive(Debug, Subcommand)]
 pub enum LinkCommand {
-    /// Take the carrier from interfaces: no frame passes, in either direction
+    /// Take links down: the interfaces lose their carrier, and no frames pass in either direction
     #[command(
-        after_help = "It lasts, also over restarts, until 'vswitchctl link up'. 'vswitchctl impair ls' shows it."
+        after_help = "The link stays down, even across restarts, until you run 'vswitchctl link up'. 'vswitchctl impair ls' \
+lists the links that are down.\n\n\
+Example: vswitchctl link down r1:eth0"
     )]
     Down(Links),
-    /// Give interfaces their carrier back
+    /// Bring links back up
     Up(Links),
 }
 
 #[derive(Debug, Args)]
 pub struct Links {
-    /// Interfaces of containers, each by its own name or that of its network
+    /// Container interfaces, such as r1:eth0. You can give the network's name instead of the interface name
     #[arg(required = true, value_name = "CONTAINER:INTERFACE", value_parser = link)]
     pub links: Vec<String>,
 }
@@ -59,22 +62,22 @@ pub struct Links {
 pub struct ImpairArgs {
     #[command(flatten)]
     pub links: Links,
-    /// Time that each frame takes, such as 50ms, up to 60s
+    /// Delay added to each frame, such as 50ms; at most 60s
     #[arg(long, value_name = "TIME", value_parser = time_us, default_value = "0", hide_default_value = true)]
     pub delay: u64,
-    /// Largest difference from the delay, in both directions, up to the delay itself
+    /// Maximum random variation above and below the delay; must not exceed --delay
     #[arg(long, value_name = "TIME", value_parser = time_us, default_value = "0", hide_default_value = true)]
     pub jitter: u64,
-    /// Frames that are lost, such as 0.5%
+    /// Percentage of frames to drop, such as 0.5%
     #[arg(long, value_name = "PERCENT", value_parser = share_ppm, default_value = "0", hide_default_value = true)]
     pub loss: u32,
-    /// Frames of which a bit is changed, such as 0.1%
+    /// Percentage of frames in which one bit is flipped, such as 0.1%
     #[arg(long, value_name = "PERCENT", value_parser = share_ppm, default_value = "0", hide_default_value = true)]
     pub corruption: u32,
-    /// Bits that leave in a second, from 1kbit to 1tbit
+    /// Bandwidth limit, from 1kbit to 1tbit
     #[arg(long, value_name = "RATE", default_value = "0", hide_default_value = true)]
     pub rate: Rate,
-    /// Number that says which frames are lost, from 1 on [default: a random one]
+    /// Random seed, 1 or greater; the same seed drops and corrupts the same frames [default: random]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     pub seed: Option<u64>,
 }
@@ -93,15 +96,15 @@ impl ImpairArgs {
     }
 }
 
-/// Checks the name of a link, as [`parts`] takes it.
+/// Checks that a link is written as `CONTAINER:INTERFACE`, the form that [`parts`] splits.
 fn link(text: &str) -> Result<String, &'static str> {
     match parts(text) {
-        ("", _) | (_, "") => Err("give a container and its interface, such as c1:eth0"),
+        ("", _) | (_, "") => Err("expected a container and its interface, such as c1:eth0"),
         _ => Ok(text.into()),
     }
 }
 
-/// Container of a link, and its interface or network.
+/// Splits a link into the container name and the interface or network name.
 pub fn parts(link: &str) -> (&str, &str) {
     link.rsplit_once(':').unwrap_or((link, ""))
 }

@@ -12,14 +12,16 @@ use crate::listing::ListFormat;
 
 #[derive(Debug, Subcommand)]
 pub enum LabCommand {
-    /// Start the lab of a topology file, or repair it
+    /// Create a lab from a topology file, or update or repair it
     #[command(
         visible_alias = "deploy",
-        after_help = "The file is one of containerlab. Nodes with an image are run by docker or podman, all others on the host's programs.\n\n\
-Run it again after a change of the file, or when a node is gone: it makes what differs, and leaves the rest alone.\n\n\
-Nodes with a 'host' are made there, by 'ssh HOST vswitchctl lab part -'. The variable VSWITCH_SSH has the command in place of ssh, with its \
-flags.\n\n\
-Templates have the fields of 'lab inspect'.\n\n\
+        after_help = "The topology file uses containerlab's format. Nodes with an image run in Docker or Podman. Nodes without \
+an image use the programs installed on the host.\n\n\
+Run the command again after you edit the file or a node exits. It recreates what differs from the file and leaves the rest \
+running.\n\n\
+A node with a 'host' key is created on that host, through 'ssh HOST vswitchctl lab part -'. Set VSWITCH_SSH to use a different \
+ssh command or to add flags.\n\n\
+The template fields are the same as for 'lab inspect'.\n\n\
 Examples:\n  \
 vswitchctl lab up\n  \
 vswitchctl lab up frr01.clab.yml"
@@ -30,17 +32,17 @@ vswitchctl lab up frr01.clab.yml"
     Down {
         #[command(flatten)]
         lab: LabArgs,
-        /// Forget other hosts that do not answer, with what they have of the lab
+        /// Skip unreachable hosts and stop tracking them; their part of the lab is not removed
         #[arg(short, long)]
         force: bool,
     },
     /// List labs
     #[command(
         visible_alias = "list",
-        after_help = "Fields of templates: {{.name}} {{.nodes}} {{.running}} {{.file}}"
+        after_help = "Template fields: {{.name}} {{.nodes}} {{.running}} {{.file}}"
     )]
     Ls {
-        /// Only print names
+        /// Only display lab names
         #[arg(short, long)]
         quiet: bool,
         /// Output format: table, 'table TEMPLATE', json or a Go template
@@ -56,41 +58,41 @@ vswitchctl lab up frr01.clab.yml"
         #[arg(short, long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
         format: ListFormat,
     },
-    /// Draw a topology file
-    #[command(after_help = "Nodes need not run. Bridges are drawn as networks.\n\n\
+    /// Draw a diagram of a topology file
+    #[command(after_help = "The lab does not need to be running. Bridges are drawn as networks.\n\n\
 Examples:\n  \
 vswitchctl lab graph -o lab.svg\n  \
 vswitchctl lab graph --format mermaid frr01.clab.yml")]
     Graph(LabGraphArgs),
-    /// Run a command in a node
-    #[command(after_help = "In a terminal, the command has it.\n\n\
+    /// Run a command in a lab node
+    #[command(after_help = "If you run this in a terminal, the command gets a pseudo-TTY.\n\n\
 Examples:\n  \
 vswitchctl lab exec r1 vtysh\n  \
 vswitchctl lab exec --name frr01 r1 ip route")]
     Exec(LabExecArgs),
-    /// Do this host's part of a lab, as lab up on another host asks
+    /// Run this host's part of a multi-host lab (used internally by lab up)
     #[command(
-        after_help = "You do not need this one: 'lab up' runs it by ssh on each host that the file names, and talks to it on its \
-standard input and output. When that connection ends, so does its work."
+        after_help = "You do not need to run this command yourself. 'lab up' runs it over ssh on each host that the topology \
+file names, and communicates with it over standard input and output. It stops when the connection closes."
     )]
     Part {
-        /// Standard input
+        /// Read requests from standard input
         #[arg(value_name = "-", value_parser = ["-"])]
         input: String,
     },
 }
 
-const FIELDS: &str = "Fields of templates: {{.lab_name}} {{.node}} {{.name}} {{.container_id}} {{.kind}} {{.image}} {{.state}} \
+const FIELDS: &str = "Template fields: {{.lab_name}} {{.node}} {{.name}} {{.container_id}} {{.kind}} {{.image}} {{.state}} \
 {{.ipv4_address}} {{.ipv6_address}} {{.file}} {{.host}}";
 
 #[derive(Debug, Args)]
 pub struct LabUpArgs {
     #[command(flatten)]
     pub source: TopologyArgs,
-    /// Refuse a file with unknown keys, or with those that have no effect
+    /// Reject a topology file that has unknown or ignored keys
     #[arg(long)]
     pub strict: bool,
-    /// Program that runs images [default: docker if it is installed, or podman]
+    /// Container engine for nodes with an image [default: Docker if it is installed, otherwise Podman]
     #[arg(long, value_name = "PROGRAM", env = "CLAB_RUNTIME")]
     pub runtime: Option<Runtime>,
     /// Output format: table, 'table TEMPLATE', json or a Go template
@@ -101,10 +103,10 @@ pub struct LabUpArgs {
 /// Topology file of a lab.
 #[derive(Debug, Args)]
 pub struct TopologyArgs {
-    /// Topology file, or its directory [default: the only *.clab.yml in this directory]
+    /// Topology file, or the directory that contains it [default: the only *.clab.yml in the current directory]
     #[arg(value_name = "FILE", value_parser = parse::path())]
     file: Option<PathBuf>,
-    /// Same as FILE
+    /// Topology file; an alternative to the FILE argument
     #[arg(short = 't', long = "topo", value_name = "FILE", value_parser = parse::path(), conflicts_with = "file")]
     topology: Option<PathBuf>,
 }
@@ -115,12 +117,12 @@ impl TopologyArgs {
     }
 }
 
-/// A lab, by its file or its name.
+/// Selects a lab by its topology file or its name.
 #[derive(Debug, Args)]
 pub struct LabArgs {
     #[command(flatten)]
     pub source: TopologyArgs,
-    /// Name of the lab, in place of a file
+    /// Select the lab by name instead of by topology file
     #[arg(long, value_name = "LAB", conflicts_with_all = ["file", "topology"])]
     pub name: Option<Name>,
 }
@@ -129,34 +131,34 @@ pub struct LabArgs {
 pub struct LabGraphArgs {
     #[command(flatten)]
     pub source: TopologyArgs,
-    /// Format: svg, dot for Graphviz, or mermaid [default: by the end of the file's name, or svg]
+    /// Output format: svg, dot (Graphviz) or mermaid [default: from the output file's extension, otherwise svg]
     #[arg(long, value_name = "FORMAT", hide_possible_values = true)]
     pub format: Option<GraphFormat>,
-    /// File for the picture [default: standard output]
+    /// Write the diagram to a file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub struct LabExecArgs {
-    /// Topology file, or its directory [default: the only *.clab.yml in this directory]
+    /// Topology file, or the directory that contains it [default: the only *.clab.yml in the current directory]
     #[arg(short = 't', long = "topo", value_name = "FILE", value_parser = parse::path())]
     pub topology: Option<PathBuf>,
-    /// Name of the lab, in place of a file
+    /// Select the lab by name instead of by topology file
     #[arg(long, value_name = "LAB", conflicts_with = "topology")]
     pub name: Option<Name>,
-    /// Take NODE and COMMAND as lab exec on another host writes them: % and two digits stand for a byte
+    /// Treat NODE and COMMAND as percent-encoded (used by lab exec to reach a node on another host)
     #[arg(long, hide = true)]
     pub encoded: bool,
-    /// Name of the node in the file
+    /// Name of the node in the topology file
     #[arg(id = "lab_node", value_name = "NODE")]
     pub node: String,
-    /// Command and its arguments
+    /// Command to run, and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND", value_parser = parse::any_bytes())]
     pub command: Vec<String>,
 }
 
-/// Program that runs images.
+/// The container engine that runs nodes with an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 pub enum Runtime {
     Docker,

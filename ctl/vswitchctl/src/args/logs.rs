@@ -4,12 +4,12 @@ use vswitch_proto::command::LogLimits;
 
 use super::amounts;
 
-/// An option of a container's log.
+/// One `--log-opt` setting for a container's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogOption {
-    /// Size in bytes at which a new file is started; `None` for no limit.
+    /// Size in bytes at which the log is rotated, or `None` for no limit.
     MaxSize(Option<u64>),
-    /// Number of files that are kept.
+    /// Number of log files to keep.
     MaxFile(u32),
 }
 
@@ -23,7 +23,7 @@ impl LogOption {
     }
 }
 
-/// Parses `max-size=SIZE`, where -1 means no limit as in docker, or `max-file=NUMBER`.
+/// Parses `max-size=SIZE`, where -1 means no limit as in Docker, or `max-file=NUMBER`.
 pub fn option(text: &str) -> Result<LogOption, String> {
     match text.split_once('=') {
         Some(("max-size", "-1")) => Ok(LogOption::MaxSize(None)),
@@ -35,7 +35,7 @@ pub fn option(text: &str) -> Result<LogOption, String> {
             Ok(files @ 1..=LogLimits::FILES_MAX) => Ok(LogOption::MaxFile(files)),
             _ => Err(format!("max-file must be a number from 1 to {}", LogLimits::FILES_MAX)),
         },
-        Some((key, _)) => Err(format!("unknown log option {key}; known are max-size and max-file")),
+        Some((key, _)) => Err(format!("unknown log option {key}; expected max-size or max-file")),
         None => Err("expected KEY=VALUE".into()),
     }
 }

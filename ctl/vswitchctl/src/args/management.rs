@@ -12,56 +12,56 @@ use super::{
 use crate::listing::ItemFormat;
 use crate::prune::PruneFilter;
 
-/// Commands that are the same with and without `container` before them.
+/// Commands that can be written with or without the `container` prefix.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Create a container and run a command in it
+    /// Create and run a new container
     Run(RunArgs),
-    /// Create a container without starting it
+    /// Create a new container without starting it
     #[command(
         mut_arg("detach", |flag| flag.hide(true)),
         mut_arg("detach_keys", |flag| flag.hide(true)),
         mut_arg("sig_proxy", |flag| flag.hide(true)),
-        after_help = "Prints the id of the container.\n\n\
+        after_help = "Prints the ID of the new container.\n\n\
 Example: vswitchctl create --name web --restart always -- busybox httpd -f"
     )]
     Create(RunArgs),
-    /// Start stopped containers
+    /// Start one or more stopped containers
     Start(References),
-    /// Attach to the process of a running container
+    /// Attach local standard input, output and error streams to a running container
     Attach(AttachArgs),
-    /// Run a command in a running container
+    /// Execute a command in a running container
     Exec(ExecArgs),
-    /// Show the output of a container
+    /// Fetch the logs of a container
     Logs(LogsArgs),
-    /// Stop running containers
+    /// Stop one or more running containers
     Stop(StopArgs),
-    /// Restart containers
+    /// Restart one or more containers
     Restart(StopArgs),
     /// Rename a container
     Rename(RenameArgs),
-    /// Change the restart policy and limits of containers
+    /// Update the restart policy and resource limits of one or more containers
     Update(UpdateArgs),
-    /// Show the processes of a container
+    /// Display the running processes of a container
     Top(TopArgs),
-    /// Send a signal to containers
+    /// Kill one or more running containers, or send them another signal
     Kill(KillArgs),
-    /// Remove containers
+    /// Remove one or more containers
     #[command(visible_alias = "remove")]
     Rm(RmArgs),
-    /// Wait until containers stop, then print their exit codes
+    /// Block until one or more containers stop, then print their exit codes
     Wait(References),
-    /// Connect an existing network namespace as a container
+    /// Manage an existing network namespace as a container
     Adopt(AdoptArgs),
 }
 
 #[derive(Debug, Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "there is one of them in a process")]
+#[expect(clippy::large_enum_variant, reason = "a process creates only one value")]
 pub enum ContainerCommand {
     /// List containers
     #[command(visible_aliases = ["list", "ps"])]
     Ls(PsArgs),
-    /// Show details of containers
+    /// Display detailed information on one or more containers
     Inspect {
         /// Output format: json or a Go template
         #[arg(short, long, value_name = "FORMAT", default_value = "json", hide_default_value = true)]
@@ -69,18 +69,18 @@ pub enum ContainerCommand {
         #[command(flatten)]
         references: References,
     },
-    /// Show the published ports of a container
+    /// List the published ports of a container
     Port {
-        /// Name or id of the container
+        /// Name or ID of the container
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         container: String,
-        /// Port of the container
+        /// Only show the mappings for this container port
         #[arg(value_name = "PORT[/PROTOCOL]", value_parser = ports::container_port)]
         port: Option<ContainerPort>,
     },
     /// Remove all stopped containers
     Prune(PruneArgs),
-    /// Show traffic counters and dropped frames
+    /// Display traffic and drop counters
     Stats(StatsArgs),
     #[command(flatten)]
     Verb(Verb),
@@ -88,26 +88,26 @@ pub enum ContainerCommand {
 
 #[derive(Debug, clap::Args)]
 pub struct PruneArgs {
-    /// Do not ask for confirmation
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     pub force: bool,
-    /// Only remove what matches: until=24h or until=TIME, label=KEY[=VALUE], label!=KEY[=VALUE]
+    /// Only remove objects that match a filter: until=24h, until=TIME, label=KEY[=VALUE] or label!=KEY[=VALUE]
     #[arg(long = "filter", value_name = "KEY=VALUE")]
     pub filters: Vec<PruneFilter>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum SystemCommand {
-    /// Show changes of networks and containers as they happen
+    /// Stream network, container and node events from the daemon
     Events(EventsArgs),
-    /// Show information about the daemon and its host
+    /// Display system-wide information
     Info(InfoArgs),
     /// Remove all stopped containers and all unused networks
     Prune {
-        /// No effect: there are no images
+        /// Accepted for compatibility with Docker and ignored; vswitch has no images
         #[arg(short, long)]
         all: bool,
-        /// No effect: volumes are directories of the host
+        /// Accepted for compatibility with Docker and ignored; volumes are host directories
         #[arg(long)]
         volumes: bool,
         #[command(flatten)]

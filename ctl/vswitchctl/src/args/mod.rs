@@ -1,4 +1,4 @@
-//! Definition of the command line, with docker's verbs and flags.
+//! Definition of the command line, which follows Docker's commands and flags.
 
 mod amounts;
 mod capture;
@@ -46,22 +46,30 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 
-/// Manage the containers and networks of vswitchd. Commands and flags are those of docker.
+/// Manage vswitch containers and networks. Commands and flags follow Docker's where Docker has an equivalent.
 #[derive(Debug, Parser)]
 #[command(
     name = "vswitchctl",
     version,
     propagate_version = false,
-    after_help = "Networks and containers are identified by name, id or a unique prefix of the id.\n\n\
-Exit codes: 0 success, 1 error, 2 usage, 3 not found, 4 conflict, 5 no quorum, 6 daemon unreachable. \
-run, exec and attach exit with the exit code of the process.\n\n\
+    after_help = "You can refer to a network or container by name, ID or unique ID prefix. Results are printed to standard \
+output, and errors and warnings to standard error.\n\n\
+Exit codes:\n  \
+0  success\n  \
+1  error\n  \
+2  invalid usage\n  \
+3  not found\n  \
+4  conflict: the object is in use, already exists or overlaps with another\n  \
+5  the cluster has no quorum\n  \
+6  the daemon is unreachable\n\n\
+The commands run, exec and attach exit with the exit code of the process in the container.\n\n\
 Examples:\n  \
 vswitchctl network create web\n  \
 vswitchctl run -itd --name c1 --network web sh\n  \
 vswitchctl run --rm --network web -- ping -c 3 c1"
 )]
 pub struct Cli {
-    /// Socket of the daemon [default: that of your own daemon if it runs, or unix:///run/vswitch/vswitchd.sock]
+    /// Daemon socket to connect to [default: your rootless daemon if it is running, otherwise unix:///run/vswitch/vswitchd.sock]
     #[arg(
         short = 'H',
         long = "host",
@@ -90,71 +98,72 @@ pub enum Command {
     Verb(Verb),
     /// List containers
     Ps(PsArgs),
-    /// Show details of containers or networks
+    /// Display detailed information on containers or networks
     Inspect(InspectArgs),
     /// Manage the cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Manage the nodes of the cluster
+    /// Manage cluster nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Show the published ports of a container, or the ports of the switch
+    /// Manage the published ports of a container, or list the switch's ports
     Port(PortArgs),
-    /// Forward ports of this machine to a container, for as long as the command runs
+    /// Forward local TCP ports to a container while this command runs
     Forward(ForwardArgs),
-    /// Manage the forwarding table
+    /// Manage the MAC forwarding table
     #[command(subcommand)]
     Fdb(FdbCommand),
-    /// Show connections of containers beyond their networks
+    /// Show connections between containers and hosts outside their networks
     #[command(subcommand)]
     Flow(FlowCommand),
-    /// Impair what containers send: delay, loss, corruption and rate
+    /// Simulate delay, loss, corruption and limited bandwidth on container interfaces
     #[command(subcommand)]
     Impair(ImpairCommand),
-    /// Have links between containers and their networks fail
+    /// Take container links down or up
     #[command(subcommand)]
     Link(LinkCommand),
-    /// Start and remove labs: nodes with links, from a topology file
+    /// Manage network labs defined in containerlab topology files
     #[command(subcommand)]
     Lab(LabCommand),
-    /// Tell the way of a packet from a container, without sending it
+    /// Show the path a packet from a container would take, without sending it
     Trace(TraceArgs),
-    /// Capture the frames of a container or network, for wireshark and tcpdump
+    /// Capture the traffic of a container or network for Wireshark or tcpdump
     Capture(CaptureArgs),
-    /// Show the latest dropped frames, why they were dropped, and what helps
+    /// Show recently dropped frames, with the reason and a suggested fix
     Drops(DropsArgs),
-    /// Draw the hosts, networks and containers
+    /// Draw a diagram of the hosts, networks and containers
     Graph(GraphArgs),
-    /// Compare what all nodes have with what is configured
+    /// Check that the actual state of every node matches the configuration
     #[command(
-        after_help = "The states of the nodes are compared with each other, and with the interfaces, addresses, routes and names \
-in running containers, the tables of the workers, and those of the fast path. Nothing is changed. The exit code is 1 if something \
-differs or could not be checked.\n\n\
-Fields of templates: {{.nodes}} {{range .findings}}{{.node}} {{.severity}} {{.message}}{{end}} {{.unseen}}\n\n\
+        after_help = "Compares the state of the nodes with each other. It also compares each node's state with the interfaces, \
+addresses, routes and names in its running containers, and with the tables of the workers and the fast path. Nothing is \
+modified. The exit code is 1 if anything differs or could not be checked.\n\n\
+Template fields: {{.nodes}} {{range .findings}}{{.node}} {{.severity}} {{.message}}{{end}} {{.unseen}}\n\n\
 Example: vswitchctl verify --format json"
     )]
     Verify(DiagnosisArgs),
-    /// Find what keeps containers from reaching each other, and what helps
+    /// Diagnose connectivity problems between containers and suggest fixes
     #[command(
-        after_help = "All nodes send datagrams of several lengths to each other as they do for containers, look at themselves, and tell \
-frames that were dropped in the last minute. Nothing is changed. It takes a few seconds. The exit code is 1 if something does not work \
-or could not be checked, and 0 for warnings.\n\n\
-Fields of templates: {{.nodes}} {{range .findings}}{{.node}} {{.severity}} {{.message}}{{end}} {{.unseen}}\n\n\
+        after_help = "Every node sends UDP probes of several sizes to the other nodes, the same way it sends container traffic. \
+Each node also checks its own setup and reports the frames that it dropped in the last minute. The checks take a few seconds \
+and modify nothing. The exit code is 1 if anything fails or could not be checked. Warnings do not affect the exit code.\n\n\
+Template fields: {{.nodes}} {{range .findings}}{{.node}} {{.severity}} {{.message}}{{end}} {{.unseen}}\n\n\
 Example: vswitchctl doctor"
     )]
     Doctor(DiagnosisArgs),
-    /// Show traffic counters and dropped frames
+    /// Display traffic and drop counters
     Stats(StatsArgs),
-    /// Show changes of networks and containers as they happen
+    /// Stream network, container and node events from the daemon
     Events(EventsArgs),
-    /// Show information about the daemon and its host
+    /// Display system-wide information
     Info(InfoArgs),
     /// Manage the daemon
     #[command(subcommand)]
     System(SystemCommand),
-    /// Generate a completion script for a shell
+    /// Generate a shell completion script
     #[command(
-        after_help = "The script completes commands, flags, and the names of containers, networks and nodes.\n\n\
+        after_help = "The script completes commands, flags, and the names of containers, networks and nodes. The packages and \
+'make install' install the scripts for all users. The first example enables completion in the current shell only.\n\n\
 Examples:\n  \
 source <(vswitchctl completion bash)\n  \
 vswitchctl completion bash > /etc/bash_completion.d/vswitchctl\n  \
@@ -162,30 +171,30 @@ vswitchctl completion zsh > /usr/local/share/zsh/site-functions/_vswitchctl\n  \
 vswitchctl completion fish > ~/.config/fish/completions/vswitchctl.fish"
     )]
     Completion {
-        /// Shell
+        /// Shell to generate the script for
         #[arg(value_enum)]
         shell: Shell,
     },
     /// Show the versions of vswitchctl and vswitchd
     Version(VersionArgs),
-    /// Print what may follow on a command line, for the scripts of 'completion'
+    /// Print the completions for a partial command line (used by the completion scripts)
     #[command(name = "__complete", hide = true)]
     Complete {
-        /// Words after the name of the program, up to the cursor
+        /// The words between the program name and the cursor
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<OsString>,
     },
-    /// Write the man pages
+    /// Generate the man pages
     #[command(hide = true)]
     Man {
-        /// Existing directory
+        /// Directory to write the pages to; it must already exist
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
 }
 
-/// Parses a command line, which starts with the name of the program, with docker's conventions for flags. Help, man pages
-/// and completions use the simpler definition without these conventions, [`Cli::command`].
+/// Parses a command line using Docker's flag conventions. The first word is the program name. Help, man pages and completions use
+/// [`Cli::command`] instead, a simpler definition without these conventions.
 pub fn parse_from<I>(words: I) -> Result<Cli, clap::Error>
 where
     I: IntoIterator<Item: Into<OsString> + Clone>,
@@ -195,7 +204,7 @@ where
     Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 
-/// Definition with docker's conventions and everything that clap adds.
+/// Returns the fully built clap definition, with Docker's flag conventions and clap's generated flags and subcommands.
 pub fn definition() -> clap::Command {
     let mut command = command();
     command.build();

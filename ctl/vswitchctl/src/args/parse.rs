@@ -1,4 +1,4 @@
-//! Parsers for the values of flags.
+//! Parsers for flag values.
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -17,7 +17,7 @@ use vswitch_proto::{address, text};
 
 use super::pflag::fields;
 
-/// First real-time signal that programs may use, with glibc.
+/// Lowest real-time signal number that glibc leaves to applications.
 const SIGNAL_RTMIN: i32 = 34;
 const SIGNAL_MAX: i32 = 64;
 
@@ -25,12 +25,12 @@ const SIGNAL_MAX: i32 = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Socket(pub PathBuf);
 
-/// Takes what [`socket_at`] does.
+/// Returns a clap value parser for the socket addresses that [`socket_at`] accepts.
 pub fn socket() -> impl TypedValueParser<Value = Socket> {
     OsStringValueParser::new().try_map(|text| socket_at(&text))
 }
 
-/// Parses `unix:///PATH` or `/PATH`. An empty text, as from `VSWITCH_HOST=`, gives the default.
+/// Parses `unix:///PATH` or `/PATH`. An empty string, such as from `VSWITCH_HOST=`, selects the default socket.
 pub fn socket_at(text: &OsStr) -> Result<Socket, &'static str> {
     let bytes = text.as_bytes();
     match bytes.strip_prefix(b"unix://").unwrap_or(bytes) {
@@ -43,7 +43,7 @@ pub fn socket_at(text: &OsStr) -> Result<Socket, &'static str> {
     }
 }
 
-/// Value of a flag that counts as absent if it is empty, as docker treats them.
+/// An optional flag value. As in Docker, an empty value is treated as if the flag had not been given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Given<T>(pub Option<T>);
 
@@ -55,7 +55,7 @@ impl<T: FromStr> FromStr for Given<T> {
     }
 }
 
-/// IP address; `::ffff:192.0.2.1` is 192.0.2.1.
+/// An IP address. IPv4-mapped addresses are converted to IPv4, so `::ffff:192.0.2.1` becomes 192.0.2.1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ip(pub IpAddr);
 
@@ -67,7 +67,7 @@ impl FromStr for Ip {
     }
 }
 
-/// Subnet; `::ffff:10.0.0.0/104` is 10.0.0.0/8.
+/// A subnet. IPv4-mapped prefixes are converted to IPv4, so `::ffff:10.0.0.0/104` becomes 10.0.0.0/8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subnet(pub IpNet);
 
@@ -79,7 +79,7 @@ impl FromStr for Subnet {
     }
 }
 
-/// Parses an IPv4 address; an empty text is none.
+/// Parses an IPv4 address. An empty string means no address.
 pub fn ipv4(text: &str) -> Result<Given<Ipv4Addr>, String> {
     match text.parse::<Given<Ip>>()?.0 {
         None => Ok(Given(None)),
@@ -88,7 +88,7 @@ pub fn ipv4(text: &str) -> Result<Given<Ipv4Addr>, String> {
     }
 }
 
-/// Parses an IPv6 address; an empty text is none.
+/// Parses an IPv6 address. An empty string means no address.
 pub fn ipv6(text: &str) -> Result<Given<Ipv6Addr>, String> {
     match text.parse::<Given<Ip>>()?.0 {
         None => Ok(Given(None)),
@@ -97,17 +97,18 @@ pub fn ipv6(text: &str) -> Result<Given<Ipv6Addr>, String> {
     }
 }
 
-/// Takes any bytes, as text from which the daemon gets them back.
+/// Returns a value parser that accepts arbitrary bytes. It encodes them as a string that the daemon can decode losslessly.
 pub fn any_bytes() -> impl TypedValueParser<Value = String> {
     OsStringValueParser::new().map(|value| text::from_bytes(&value.into_vec()))
 }
 
-/// Takes the path of a file, or an empty text.
+/// Returns a value parser for a file path, which may be empty.
 pub fn path() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
 
-/// Parses a value with paths in it, which are any bytes, from a text as that of [`any_bytes`].
+/// Returns a value parser for values that contain paths. Paths need not be UTF-8, so `parse` receives the value as encoded by
+/// [`any_bytes`].
 pub fn with_paths<T>(parse: fn(&str) -> Result<T, String>) -> impl TypedValueParser<Value = T>
 where
     T: Clone + Send + Sync + 'static,
@@ -125,7 +126,7 @@ pub fn label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Parses `KEY=VALUE`, both of which are needed.
+/// Parses `KEY=VALUE`, where the `=` is required.
 pub fn setting(text: &str) -> Result<(String, String), String> {
     if text.contains('=') { key_value(text) } else { Err("expected KEY=VALUE".into()) }
 }
@@ -146,7 +147,8 @@ pub fn aux_address(text: &str) -> Result<(String, IpAddr), String> {
     Ok((name.into(), address))
 }
 
-/// Takes `KEY=VALUE`, or `KEY` for a variable of this process's environment; as [`any_bytes`].
+/// Returns a value parser for `KEY=VALUE`, or for a bare `KEY` that names a variable in this process's environment. Like
+/// [`any_bytes`], it accepts arbitrary bytes.
 pub fn environment() -> impl TypedValueParser<Value = String> {
     any_bytes().try_map(|text| match text.split('=').next() {
         None | Some("") => Err("expected KEY=VALUE or KEY"),
@@ -154,7 +156,7 @@ pub fn environment() -> impl TypedValueParser<Value = String> {
     })
 }
 
-/// Parses `TERM`, `SIGTERM` or `15` to the name without `SIG`.
+/// Parses a signal such as `TERM`, `SIGTERM` or `15`, and returns its name without the `SIG` prefix.
 pub fn signal(text: &str) -> Result<String, String> {
     let upper = text.to_ascii_uppercase();
     let signal = match upper.parse::<i32>() {
@@ -168,7 +170,7 @@ pub fn signal(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses `TERM`, `SIGTERM`, `15`, or a real-time signal such as `RTMIN+3`, to its number.
+/// Parses a signal such as `TERM`, `SIGTERM`, `15` or `RTMIN+3`, and returns its number.
 pub fn signal_number(text: &str) -> Result<i32, String> {
     let bad = || "no such signal; expected a name or number, such as TERM, SIGTERM, RTMIN+3 or 15".to_owned();
     let upper = text.to_ascii_uppercase();
@@ -185,12 +187,12 @@ pub fn signal_number(text: &str) -> Result<i32, String> {
     number.filter(|number| (1..=SIGNAL_MAX).contains(number)).ok_or_else(bad)
 }
 
-/// Parses a signal as [`signal_number`]; an empty text is none.
+/// Parses a signal like [`signal_number`] does. An empty string means no signal.
 pub fn stop_signal(text: &str) -> Result<Given<i32>, String> {
     if text.is_empty() { Ok(Given(None)) } else { signal_number(text).map(|number| Given(Some(number))) }
 }
 
-/// Parses the distance from a real-time signal, which is at most that between the first and the last.
+/// Parses the offset in `RTMIN+N` or `RTMAX-N`. The offset must stay within the range of real-time signals.
 fn offset(text: &str, sign: char) -> Option<i32> {
     text.strip_prefix(sign)?.parse().ok().filter(|offset| (0..=SIGNAL_MAX - SIGNAL_RTMIN).contains(offset))
 }
@@ -203,12 +205,12 @@ pub fn tail(text: &str) -> Result<Tail, String> {
     }
 }
 
-/// Number of lines at the end of a log; `None` for all.
+/// Number of lines to show from the end of a log, or `None` for all lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tail(pub Option<u64>);
 
-/// A network with the settings of the endpoint: `NAME`, or `name=NAME,ip=IP,ip6=IP,mac-address=MAC,alias=ALIAS,interface=NAME,rate=RATE`.
-/// An empty text, and thus an empty name, stands for the default.
+/// A `--network` value: `NAME`, or `name=NAME,ip=IP,ip6=IP,mac-address=MAC,alias=ALIAS,interface=NAME,rate=RATE`. An empty value
+/// gives an empty name, which selects the default network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkAttachment(pub RunNetwork);
 
@@ -239,7 +241,7 @@ impl FromStr for NetworkAttachment {
                 "driver-opt" => value.parse::<EndpointOption>()?.set(&mut endpoint),
                 _ => {
                     return Err(format!(
-                        "unknown key '{key}'; known are name, ip, ip6, mac-address, alias, interface, rate"
+                        "unknown key '{key}'; valid keys: name, ip, ip6, mac-address, alias, interface, rate"
                     ));
                 }
             }
@@ -248,15 +250,15 @@ impl FromStr for NetworkAttachment {
     }
 }
 
-/// Limits the traffic of an endpoint in both directions.
+/// Sets an endpoint's rate limit in both directions.
 pub fn limit(endpoint: &mut EndpointConfig, rate: Rate) {
     (endpoint.ingress, endpoint.egress) = (Some(rate), Some(rate));
 }
 
-/// Docker's option for the name of an interface.
+/// Docker's endpoint option that sets the interface name.
 const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
 
-/// Option of an endpoint.
+/// An endpoint option given with `--driver-opt`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointOption {
     Rate(Rate),
@@ -273,7 +275,8 @@ impl FromStr for EndpointOption {
                 name.parse().map(EndpointOption::Interface).map_err(|e| bad(name, e))
             }
             _ => Err(format!(
-                "endpoints have the options {RATE_OPTION}=RATE and {INTERFACE_OPTION}=NAME only; give others to network create"
+                "the only endpoint options are {RATE_OPTION}=RATE and {INTERFACE_OPTION}=NAME; pass other options to network \
+                 create"
             )),
         }
     }

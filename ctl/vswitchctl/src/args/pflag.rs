@@ -1,4 +1,4 @@
-//! Conventions of docker's flag parser (Go's `pflag`) for clap.
+//! Makes clap follow the conventions of Docker's flag parser, Go's `pflag`.
 //!
 //! | syntax | meaning |
 //! | --- | --- |
@@ -6,7 +6,7 @@
 //! | `--flag=true`, `-f=0`, `-itd=F` | a boolean flag with a value, in Go's spellings; requires the `=` |
 //! | `--name x`, `--name=x`, `-n x`, `-nx`, `-n=x` | a flag with a value, which may begin with a hyphen |
 //! | `--name x --name y` | the last value counts, unless the flag is a list |
-//! | `--subnet a,b --subnet c` | a list of docker's type `strings`: see [`Strings`] |
+//! | `--subnet a,b --subnet c` | a list of Docker's type `strings`: see [`Strings`] |
 #![deny(clippy::disallowed_methods)]
 
 use std::any::TypeId;
@@ -15,7 +15,7 @@ use std::str::FromStr;
 
 use clap::{Arg, ArgAction, Command};
 
-/// Applies docker's conventions to all flags of a command and its subcommands.
+/// Applies Docker's conventions to all flags of a command and its subcommands.
 pub fn adapt(command: Command) -> Command {
     command.args_override_self(true).mut_args(adapt_flag).mut_subcommands(adapt)
 }
@@ -37,12 +37,12 @@ fn is_boolean(flag: &Arg) -> bool {
         || flag.get_value_parser().type_id() == TypeId::of::<bool>()
 }
 
-/// Makes a flag boolean: true without a value, or with a value after a `=`.
+/// Turns a flag into a boolean flag, which is true when given alone and accepts an explicit value after `=`.
 pub fn optional_boolean(flag: Arg) -> Arg {
     flag.num_args(0..=1).require_equals(true).default_missing_value("true").value_parser(boolean)
 }
 
-/// Parses a boolean in Go's spellings.
+/// Parses a boolean, accepting the same spellings as Go.
 pub fn boolean(text: &str) -> Result<bool, &'static str> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -51,7 +51,7 @@ pub fn boolean(text: &str) -> Result<bool, &'static str> {
     }
 }
 
-/// Comma-separated values of one flag, quoted as in CSV: docker's type `strings`. An empty text has no values.
+/// The comma-separated values of one flag, with CSV quoting, like Docker's flag type `strings`. An empty string has no values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Strings<T>(Vec<T>);
 
@@ -70,14 +70,14 @@ where
     }
 }
 
-/// All values of a flag that may be repeated, in order.
+/// Returns the values from all occurrences of a repeatable flag, in order.
 pub fn flatten<T: Clone>(occurrences: &[Strings<T>]) -> Vec<T> {
     occurrences.iter().flat_map(|strings| strings.0.iter().cloned()).collect()
 }
 
 /// Splits a line of CSV.
 pub fn fields(line: &str) -> Result<Vec<String>, &'static str> {
-    const QUOTE: &str = "a quoted value must end with '\"', before a comma or the end";
+    const QUOTE: &str = "a quoted value must end with '\"', followed by a comma or nothing";
     let mut fields = Vec::new();
     let mut rest = line;
     loop {
@@ -103,7 +103,7 @@ pub fn fields(line: &str) -> Result<Vec<String>, &'static str> {
     }
 }
 
-/// Splits a text at the closing quote. A doubled quote stands for one.
+/// Splits a quoted field from the rest of the line at its closing quote. A doubled quote is an escaped quote.
 fn quoted_field(text: &str) -> Option<(String, &str)> {
     let mut field = String::new();
     let mut rest = text;

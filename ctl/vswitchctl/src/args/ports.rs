@@ -1,4 +1,4 @@
-//! Values of `--publish` and `--expose`, in docker's forms and with docker's error messages.
+//! Parsers for `--publish` and `--expose`, with Docker's syntax and error messages.
 #![deny(clippy::disallowed_methods)]
 
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +7,7 @@ use std::str::FromStr;
 use vswitch_proto::address;
 use vswitch_proto::command::{ContainerPort, PortRange, PortRequest, Protocol, PublishMode};
 
-/// One value of `--publish`: a port of the container, or each one of a range.
+/// One `--publish` value, expanded to one request per container port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published(pub Vec<PortRequest>);
 
@@ -43,12 +43,12 @@ fn long_form(text: &str) -> Result<Published, String> {
                 mode = match value {
                     "host" => PublishMode::Host,
                     "cluster" => PublishMode::Cluster,
-                    _ => return Err(format!("invalid mode '{value}'; known are host and cluster")),
+                    _ => return Err(format!("invalid mode '{value}'; expected host or cluster")),
                 }
             }
             _ => {
                 return Err(format!(
-                    "unknown key '{key}'; known are published, target, protocol, mode, host_ip"
+                    "unknown key '{key}'; valid keys: published, target, protocol, mode, host_ip"
                 ));
             }
         }
@@ -73,7 +73,7 @@ fn short_form(text: &str, mode: PublishMode) -> Result<Published, String> {
         "" => None,
         _ => Some(range(published).ok_or_else(|| format!("invalid hostPort: {published}"))?),
     };
-    // Port 0 stands for any free one.
+    // Host port 0 means any free port.
     let host = host.filter(|range| range.last > 0);
     let is_single = targets.first == targets.last;
     if let Some(host) = host.filter(|host| host.last - host.first != targets.last - targets.first)
@@ -106,14 +106,14 @@ impl FromStr for Exposed {
     }
 }
 
-/// Checks the number of ports that flags name. Each port of a range is sent by itself, so a long range would exceed the size of a
-/// request before the daemon could name its limit.
+/// Checks that the flags do not name too many ports. Each port of a range is sent separately, so a long range would exceed the
+/// request size limit before the daemon could report its port limit.
 pub fn check_port_count(count: usize, max: usize) -> Result<(), String> {
     if count <= max {
         return Ok(());
     }
     Err(format!(
-        "{count} ports were given, but a container publishes and exposes at most {max} ports; give shorter ranges"
+        "{count} ports were given, but a container can publish and expose at most {max} ports; use shorter ranges"
     ))
 }
 
@@ -126,13 +126,13 @@ fn protocol(text: &str) -> Result<Protocol, String> {
     }
 }
 
-/// An address of the host; an IPv6 one may be in brackets.
+/// Parses a host IP address. An IPv6 address may be in brackets.
 fn host_address(text: &str) -> Result<IpAddr, String> {
     let inner = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     address::ip(inner.unwrap_or(text)).map_err(|_| format!("invalid IP address: {text}"))
 }
 
-/// Parses a port, or two with a hyphen between them.
+/// Parses a port, or a range written as `FIRST-LAST`.
 fn range(text: &str) -> Option<PortRange> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let port = |text: &str| if text.starts_with('+') { None } else { text.parse::<u16>().ok() };
@@ -140,7 +140,7 @@ fn range(text: &str) -> Option<PortRange> {
     (range.first <= range.last).then_some(range)
 }
 
-/// Port of a container that a command names: `PORT[/PROTOCOL]`.
+/// Parses a container port argument: `PORT[/PROTOCOL]`.
 pub fn container_port(text: &str) -> Result<ContainerPort, String> {
     let (port, protocol) = text.split_once('/').unwrap_or((text, ""));
     let invalid = || format!("invalid port ({port})");
@@ -148,7 +148,7 @@ pub fn container_port(text: &str) -> Result<ContainerPort, String> {
     Ok(ContainerPort { port, protocol: self::protocol(protocol)? })
 }
 
-/// Ports that a command names by either end: as `--publish` takes them, or as `port` prints them.
+/// Parses an argument of `port rm`, which is either a `--publish` value or a host address and port as printed by `port`.
 pub fn named_ports(text: &str) -> Result<Published, String> {
     let Ok(host) = text.parse::<SocketAddr>() else { return text.parse() };
     let host_ip = Some(host.ip());
@@ -217,8 +217,8 @@ mod tests {
             ("published=80", "no port specified: 80:/tcp<empty>"),
             ("target=80,published", "invalid publish opts format (should be name=value but got 'published')"),
             ("80/sctp", "sctp is not supported; use tcp or udp"),
-            ("target=80,mode=x", "invalid mode 'x'; known are host and cluster"),
-            ("target=80,x=y", "unknown key 'x'; known are published, target, protocol, mode, host_ip"),
+            ("target=80,mode=x", "invalid mode 'x'; expected host or cluster"),
+            ("target=80,x=y", "unknown key 'x'; valid keys: published, target, protocol, mode, host_ip"),
         ] {
             assert_eq!(parsed(text), Err(message.into()), "{text}");
         }

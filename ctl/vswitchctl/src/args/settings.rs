@@ -1,4 +1,4 @@
-//! Flags of `run` and `create` for everything but the command and the networks.
+//! Flags of `run` and `create`, other than the command and the network flags.
 #![allow(rustdoc::broken_intra_doc_links, reason = "brackets in help texts are not links")]
 
 use std::path::PathBuf;
@@ -16,106 +16,106 @@ use super::{amounts, pflag};
 
 #[derive(Debug, Default, Args)]
 pub struct SettingsArgs {
-    /// Add a host name to /etc/hosts
+    /// Add a custom host-to-IP mapping to /etc/hosts
     #[arg(long = "add-host", value_name = "NAME:IP", value_parser = extra_host)]
     extra_hosts: Vec<ExtraHost>,
-    /// Add a Linux capability, such as NET_ADMIN; containers have all of the daemon's by default
+    /// Add a Linux capability, such as NET_ADMIN. Unlike in Docker, containers have all of the daemon's capabilities by default
     #[arg(long, value_name = "CAPABILITY", value_parser = capability)]
     cap_add: Vec<String>,
-    /// Drop a Linux capability, or ALL
+    /// Drop a Linux capability; ALL drops all of them
     #[arg(long, value_name = "CAPABILITY", value_parser = capability)]
     cap_drop: Vec<String>,
-    /// Write the container's id to a new file
+    /// Write the container ID to a file, which must not exist yet
     #[arg(long, value_name = "FILE", value_parser = parse::path())]
     pub cidfile: Option<PathBuf>,
-    /// Number of processors, such as 1.5
+    /// Number of CPUs, such as 1.5
     #[arg(long, value_name = "NUMBER", value_parser = amounts::nano_cpus)]
     cpus: Option<u64>,
-    /// Set a DNS server
+    /// Set a custom DNS server
     #[arg(long, value_name = "IP")]
     dns: Vec<Ip>,
     /// Set a DNS option
     #[arg(long = "dns-option", alias = "dns-opt", value_name = "OPTION", value_delimiter = ',')]
     dns_options: Vec<String>,
-    /// Set a DNS search domain; '.' for none
+    /// Set a custom DNS search domain; '.' for no search domain
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
-    /// Domain name of the container
+    /// Container domain name
     #[arg(long, value_name = "NAME")]
     domainname: Option<String>,
-    /// Program that runs the command; empty for none
+    /// Program to run, with COMMAND as its arguments; an empty value means no entrypoint
     #[arg(long, value_name = "PROGRAM", value_parser = parse::any_bytes())]
     entrypoint: Option<String>,
     /// Read environment variables from a file, one per line
     #[arg(long = "env-file", value_name = "FILE")]
     pub env_files: Vec<PathBuf>,
-    /// Expose ports: ps shows them, and --publish-all publishes them
+    /// Expose a port or a range of ports. Exposed ports are listed by ps and published by --publish-all
     #[arg(long = "expose", value_name = "PORT[-PORT][/PROTOCOL]")]
     exposed: Vec<Exposed>,
-    /// Add a group to the processes
+    /// Add a supplementary group
     #[arg(long = "group-add", value_name = "GROUP")]
     groups: Vec<String>,
-    /// Run an init process that forwards signals and reaps zombies
+    /// Run an init process inside the container that forwards signals and reaps processes
     #[arg(long)]
     init: bool,
     /// Read labels from a file, one per line
     #[arg(long = "label-file", value_name = "FILE")]
     pub label_files: Vec<PathBuf>,
-    /// Log option: max-size=SIZE of a log file (default 20m), max-file=NUMBER of log files (default 5)
+    /// Log option: max-size=SIZE limits each log file (default 20m), and max-file=NUMBER limits the number of files (default 5)
     #[arg(long = "log-opt", value_name = "KEY=VALUE", value_parser = logs::option)]
     log_options: Vec<LogOption>,
     /// Memory limit, such as 512m
     #[arg(short, long, value_name = "SIZE", value_parser = amounts::bytes)]
     memory: Option<u64>,
-    /// Mount: type=bind,source=HOST,target=CONTAINER[,readonly] or type=tmpfs,target=CONTAINER
+    /// Attach a filesystem mount: type=bind,source=HOST,target=CONTAINER[,readonly] or type=tmpfs,target=CONTAINER
     #[arg(long = "mount", value_name = "MOUNT", value_parser = parse::with_paths(volumes::mount))]
     mounts: Vec<Mount>,
-    /// Limit the number of processes; -1 for no limit
+    /// Maximum number of processes; -1 for unlimited
     #[arg(long, value_name = "NUMBER", value_parser = amounts::pids, allow_hyphen_values = true)]
     pids_limit: Option<u32>,
-    /// Publish a port of the container on the host; without HOSTPORT on any free port. PROTOCOL is tcp or udp
+    /// Publish a container's port to the host. Without HOSTPORT, a free port is chosen. PROTOCOL is tcp or udp
     #[arg(short = 'p', long = "publish", value_name = "[[IP:]HOSTPORT:]PORT[/PROTOCOL]")]
     published: Vec<Published>,
-    /// Publish all exposed ports on free ports of the host
+    /// Publish all exposed ports to free ports on the host
     #[arg(short = 'P', long)]
     publish_all: bool,
-    /// Mount the root file system read-only
+    /// Mount the container's root filesystem as read-only
     #[arg(long)]
     read_only: bool,
-    /// Restart policy when the container exits: no, on-failure[:N], always, unless-stopped
+    /// Restart policy to apply when the container exits: no, on-failure[:N], always or unless-stopped
     #[arg(long, value_name = "POLICY", value_parser = amounts::restart)]
     restart: Option<RestartPolicy>,
-    /// Security option: no-new-privileges
+    /// Security option; only no-new-privileges is supported
     #[arg(long = "security-opt", value_name = "OPTION", value_parser = security_option)]
     security_options: Vec<bool>,
     /// Size of /dev/shm, such as 64m
     #[arg(long, value_name = "SIZE", value_parser = amounts::bytes)]
     shm_size: Option<u64>,
-    /// Signal that stops the container [default: TERM]
+    /// Signal to stop the container [default: TERM]
     #[arg(long, value_name = "SIGNAL", value_parser = parse::stop_signal, default_value = "", hide_default_value = true)]
     stop_signal: Given<i32>,
-    /// Seconds to wait for the container to stop before killing it; -1 for no limit [default: 10]
+    /// Seconds to wait for the container to stop before killing it; -1 to wait indefinitely [default: 10]
     #[arg(long, value_name = "SECONDS", value_parser = amounts::timeout_s, allow_hyphen_values = true)]
     stop_timeout: Option<u32>,
-    /// Set a kernel parameter of the container's network, such as net.ipv4.ip_forward=1
+    /// Set a kernel parameter in the container's network namespace, such as net.ipv4.ip_forward=1
     #[arg(long = "sysctl", value_name = "KEY=VALUE", value_parser = parse::setting)]
     sysctls: Vec<(String, String)>,
-    /// Mount a tmpfs, such as /run:size=64m
+    /// Mount a tmpfs directory, such as /run:size=64m
     #[arg(long, value_name = "DIR[:OPTIONS]", value_parser = parse::with_paths(volumes::tmpfs))]
     tmpfs: Vec<TmpfsMount>,
-    /// Set a resource limit of each process, such as nofile=1024:2048
+    /// Set a per-process resource limit, such as nofile=1024:2048
     #[arg(long = "ulimit", value_name = "NAME=SOFT[:HARD]", value_parser = amounts::ulimit)]
     ulimits: Vec<Ulimit>,
-    /// User and group, by name or number [default: root]
+    /// User and group to run as, by name or ID [default: root]
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
-    /// Mount a directory of the host, such as ./data:/data or /etc:/host:ro
+    /// Bind mount a host directory, such as ./data:/data or /etc:/host:ro
     #[arg(short, long = "volume", value_name = "HOST:CONTAINER[:ro]", value_parser = parse::with_paths(volumes::volume))]
     volumes: Vec<Bind>,
 }
 
 impl SettingsArgs {
-    /// Settings for the request. Values that stand for the default are omitted.
+    /// Returns the settings for the API request. Values that mean "use the default" are omitted.
     pub fn settings(&self) -> Settings {
         let binds = self.mounts.iter().filter_map(|mount| match mount {
             Mount::Bind(bind) => Some(bind),
@@ -162,9 +162,9 @@ impl SettingsArgs {
     }
 }
 
-/// Parses `NAME:IP` or `NAME=IP`; for `host-gateway` instead of the address, it is that of the host.
+/// Parses `NAME:IP` or `NAME=IP`. The special address `host-gateway` refers to the host.
 fn extra_host(text: &str) -> Result<ExtraHost, String> {
-    // An IPv6 address contains further colons.
+    // Split at the first colon, because an IPv6 address contains more of them.
     let (name, address) = text.split_once('=').or_else(|| text.split_once(':')).ok_or("expected NAME:IP")?;
     if name.is_empty() || name.contains(':') {
         return Err("expected NAME:IP".into());
@@ -179,7 +179,7 @@ fn extra_host(text: &str) -> Result<ExtraHost, String> {
     }
 }
 
-/// Parses the name of a capability, with or without `CAP_`, in any case.
+/// Parses a capability name, which is case-insensitive and may have the `CAP_` prefix.
 fn capability(text: &str) -> Result<String, String> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
@@ -190,7 +190,7 @@ fn security_option(text: &str) -> Result<bool, String> {
     let (name, value) = text.split_once(['=', ':']).unwrap_or((text, "true"));
     match name {
         "no-new-privileges" => pflag::boolean(value).map_err(|error| format!("{name}: {error}")),
-        _ => Err("no-new-privileges only: containers have no security profiles".into()),
+        _ => Err("only no-new-privileges is supported; containers have no security profiles".into()),
     }
 }
 

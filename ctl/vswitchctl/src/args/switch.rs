@@ -1,4 +1,4 @@
-//! Arguments of the commands for the switch and the daemon.
+//! Arguments of the commands that inspect and manage the switch and the daemon.
 #![allow(rustdoc::broken_intra_doc_links, reason = "brackets in help texts are not links")]
 
 use clap::builder::NonEmptyStringValueParser;
@@ -16,7 +16,7 @@ use crate::moment::Moment;
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
-    after_help = "Without a port, all published ports of the container are shown.\n\n\
+    after_help = "Lists all published ports of the container, or only the mappings for PORT.\n\n\
 Examples:\n  \
 vswitchctl port web\n  \
 vswitchctl port web 80/tcp\n  \
@@ -27,62 +27,66 @@ vswitchctl port ls"
 pub struct PortArgs {
     #[command(subcommand)]
     pub command: Option<PortCommand>,
-    /// Name or id of the container
+    /// Name or ID of the container
     #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
     pub container: Option<String>,
-    /// Port of the container
+    /// Only show the mappings for this container port
     #[arg(value_name = "PORT[/PROTOCOL]", value_parser = ports::container_port)]
     pub port: Option<ContainerPort>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum PortCommand {
-    /// List the ports of the switch
+    /// List the switch's ports with their containers and addresses
     #[command(
         visible_alias = "list",
-        after_help = "Templates use the keys of --format json in their own or docker's spelling, such as {{.ID}} {{.NetworkID}} \
-{{.MacAddress}} {{.counters.rx_frames}}. \
-Counters named rx are for frames from the container, those named tx for frames to it."
+        after_help = "PATH shows whether the port's frames take the kernel fast path. GATEWAY is 'kernel' if the port's \
+outbound connections are offloaded to the kernel. It is 'socket', followed by the reason, if vswitchd proxies them through host \
+sockets.\n\n\
+Templates can use the keys of --format json, either as printed or in Docker's spelling, such as {{.ID}} {{.NetworkID}} \
+{{.MacAddress}} {{.counters.rx_frames}}. The rx counters count frames from the container, and the tx counters count frames to it."
     )]
     Ls {
-        /// Only print ids
+        /// Only display port IDs
         #[arg(short, long)]
         quiet: bool,
         /// Output format: table, 'table TEMPLATE', json or a Go template
         #[arg(long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
         format: ListFormat,
     },
-    /// Publish further ports of a container, also while it runs
+    /// Publish additional ports of a container, even while it is running
     #[command(after_help = "The ports are published again whenever the container starts.\n\n\
 Example: vswitchctl port add web 8080:80")]
     Add {
-        /// Name or id of the container
+        /// Name or ID of the container
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         container: String,
-        /// Ports as for run --publish
+        /// Ports to publish, in the format of run --publish
         #[arg(required = true, value_name = "[[IP:]HOSTPORT:]PORT[/PROTOCOL]")]
         ports: Vec<Published>,
     },
-    /// Close published ports of a container, also while it runs
+    /// Unpublish ports of a container, even while it is running
     #[command(
         visible_alias = "remove",
-        after_help = "Connections that exist go on; new ones are refused.\n\n\
+        after_help = "Established connections stay open. New connections are refused.\n\n\
 Examples:\n  \
 vswitchctl port rm web 80/tcp\n  \
 vswitchctl port rm web 8080"
     )]
     Rm {
-        /// Name or id of the container
+        /// Name or ID of the container
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         container: String,
-        /// Port of the container, or port of the host that leads to it
+        /// Container port to unpublish, or the host port that it is published on
         #[arg(required = true, value_name = "PORT[/PROTOCOL]", value_parser = ports::named_ports)]
         ports: Vec<Published>,
     },
-    /// Replace interfaces of running containers by ones of the kind that vswitchd --ports asks for
-    #[command(after_help = "Connections within networks go on, those beyond them end.")]
+    /// Replace the interfaces of running containers with the type selected by vswitchd --ports
+    #[command(
+        after_help = "Connections within a network stay open. Connections through the gateway are closed."
+    )]
     Migrate {
-        /// Only those of this container
+        /// Only migrate this container [default: all running containers]
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         container: Option<String>,
     },
@@ -90,37 +94,37 @@ vswitchctl port rm web 8080"
 
 #[derive(Debug, Subcommand)]
 pub enum FdbCommand {
-    /// List MAC addresses and their ports
+    /// List MAC addresses and the ports they are forwarded to
     #[command(
         visible_alias = "ls",
         after_help = "AGE is the time since the switch last saw the address.\n\n\
-Fields of templates: {{.network}} {{.mac}} {{.port}} {{.vtep}} {{.container}} {{.kind}} {{.age_s}}"
+Template fields: {{.network}} {{.mac}} {{.port}} {{.vtep}} {{.container}} {{.kind}} {{.age_s}}"
     )]
     Show {
         /// Output format: table, 'table TEMPLATE', json or a Go template
         #[arg(long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
         format: ListFormat,
-        /// Only show this network
+        /// Only show the entries of this network
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         network: Option<String>,
     },
-    /// Add a static entry: send frames for a MAC address to a container
+    /// Add a static entry that forwards frames for a MAC address to a container
     #[command(after_help = "The entry is kept until vswitchd restarts.\n\n\
 Example: vswitchctl fdb add bridge 02:00:00:00:00:99 container1")]
     Add {
-        /// Name or id of the network
+        /// Name or ID of the network
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         network: String,
         /// MAC address
         mac: MacAddr,
-        /// Name or id of the container
+        /// Name or ID of the container
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         container: String,
     },
-    /// Delete an entry
+    /// Delete a forwarding table entry
     #[command(visible_alias = "rm")]
     Del {
-        /// Name or id of the network
+        /// Name or ID of the network
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         network: String,
         /// MAC address
@@ -128,7 +132,7 @@ Example: vswitchctl fdb add bridge 02:00:00:00:00:99 container1")]
     },
     /// Delete all learned entries
     Flush {
-        /// Only delete entries of this network
+        /// Only delete the entries of this network
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         network: Option<String>,
     },
@@ -136,10 +140,11 @@ Example: vswitchctl fdb add bridge 02:00:00:00:00:99 container1")]
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Counters start at 0 when vswitchd starts. Received frames are those from containers, sent frames those to them."
+    after_help = "The counters are reset when vswitchd starts. Directions are from the switch's point of view: it receives \
+frames from containers and sends frames to them."
 )]
 pub struct StatsArgs {
-    /// Show counters that are 0 too
+    /// Also show counters that are zero
     #[arg(short, long)]
     pub all: bool,
     /// Output format: json or a Go template [default: tables]
@@ -149,28 +154,32 @@ pub struct StatsArgs {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Runs until ctrl-c, or --until. vswitchd keeps the latest 4096 events for --since, until it restarts.\n\n\
-Fields of templates: {{.Type}} {{.Action}} {{.Actor.ID}} {{.Actor.Attributes.name}} {{.Scope}} {{.Time}} {{.TimeNano}}\n\n\
+    after_help = "Runs until you press ctrl-c or the --until time is reached. For --since, vswitchd keeps the latest 4096 events. \
+They are lost when it restarts.\n\n\
+Template fields: {{.Type}} {{.Action}} {{.Actor.ID}} {{.Actor.Attributes.name}} {{.Scope}} {{.Time}} {{.TimeNano}}\n\n\
 Example: vswitchctl events --since 10m --filter type=container --filter event=die"
 )]
 pub struct EventsArgs {
-    /// Only show events that match: container, network, node (names or ids), type, event, label, scope
+    /// Filter the events by container, network or node (name or ID), type, event, label or scope
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     pub filters: Vec<EventFilter>,
-    /// Also show past events since then: 10m, 2026-01-31T12:00 in local time, 2026-01-31T12:00:00Z, or seconds since 1970
+    /// Include past events since a time: relative (10m), local (2026-01-31T12:00), UTC (2026-01-31T12:00:00Z) or a Unix timestamp
     #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
     pub since: Given<Moment>,
-    /// Only show events until then
+    /// Stream events until a time, in the same formats as --since
     #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
     pub until: Given<Moment>,
-    /// Format of each event: json or a Go template
+    /// Output format for each event: json or a Go template
     #[arg(long, value_name = "FORMAT")]
     pub format: Option<ItemFormat>,
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "Warnings are printed to standard error.\n\n\
-Templates use the keys of --format json, such as {{.ContainersRunning}} {{.Cluster.Leader}}")]
+#[command(
+    after_help = "Shows the settings in effect, and any pending actions with the reason they have to wait. Warnings are \
+printed to standard error.\n\n\
+Templates can use the keys of --format json, such as {{.ContainersRunning}} {{.Cluster.Leader}}"
+)]
 pub struct InfoArgs {
     /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT")]

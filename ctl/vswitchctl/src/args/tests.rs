@@ -225,7 +225,7 @@ fn values_are_understood() {
     }
 }
 
-/// Compares the parsed flags with those of docker 20.10 and 28.
+/// Compares the parsed flags with those of Docker 20.10 and 28.
 #[test]
 fn flags_are_written_as_in_docker() {
     for (flags, detach, interactive, tty) in [

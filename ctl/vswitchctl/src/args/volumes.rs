@@ -1,6 +1,6 @@
-//! Values of `--volume`, `--tmpfs` and `--mount`.
+//! Parsers for `--volume`, `--tmpfs` and `--mount`.
 //!
-//! Paths of the host are made absolute here, since the daemon has another working directory.
+//! Host paths are made absolute here, because the daemon has a different working directory.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -12,8 +12,8 @@ use vswitch_proto::text::{from_bytes, to_bytes};
 use super::pflag;
 
 const NO_NAMED_VOLUMES: &str = "named volumes are not supported; use a directory, such as ./data:/data";
-/// Accepted options of a bind mount that have no effect: SELinux labels, caching in virtual machines, and Docker's default
-/// propagation.
+/// Bind mount options that are accepted but ignored: SELinux labels, caching modes for virtual machines, and Docker's default
+/// propagation mode.
 const NEUTRAL: [&str; 8] = ["rw", "z", "Z", "consistent", "cached", "delegated", "rprivate", "nocopy"];
 
 /// Parses `HOST:CONTAINER[:OPTIONS]`.
@@ -31,7 +31,7 @@ pub fn volume(text: &str) -> Result<Bind, String> {
         match option {
             "ro" => bind.read_only = true,
             known if NEUTRAL.contains(&known) => {}
-            other => return Err(format!("invalid mode '{other}'; known are ro and rw")),
+            other => return Err(format!("invalid mode '{other}'; expected ro or rw")),
         }
     }
     Ok(bind)
@@ -102,18 +102,18 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         }
         ("tmpfs", Some(_)) => Err("mount type 'tmpfs' takes no source".into()),
         ("volume", _) => Err(NO_NAMED_VOLUMES.into()),
-        (other, _) => Err(format!("unknown mount type '{other}'; known are bind and tmpfs")),
+        (other, _) => Err(format!("unknown mount type '{other}'; expected bind or tmpfs")),
     }
 }
 
-/// Makes a path of the host absolute. A relative path must begin with a dot; other texts are names of volumes.
+/// Makes a host path absolute. A relative path must start with a dot; anything else is a volume name, which is rejected.
 fn host_path(text: &str) -> Result<String, String> {
     if !text.starts_with(['/', '.']) {
         return Err(NO_NAMED_VOLUMES.into());
     }
     let path = OsString::from_vec(to_bytes(text));
     let absolute = std::path::absolute(path).map_err(|error| error.to_string())?;
-    // `..` is resolved without looking at symbolic links, as docker does.
+    // Like Docker, resolve `..` without following symbolic links.
     let mut parts: Vec<_> = Vec::new();
     for part in absolute.components() {
         match part {
