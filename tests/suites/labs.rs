@@ -322,7 +322,7 @@ fn two_commands_take_turns() {
     // As an editor does that saves a file.
     lab.sh("cp /tmp/slow.clab.yml /tmp/new; mv /tmp/new /tmp/slow.clab.yml");
     let mut second = Process::spawn(&lab, &["vswitchctl", "lab", "up", "/tmp/slow.clab.yml"]);
-    second.wait_for("waiting for another command that works on lab slow");
+    second.wait_for("waiting for another command that is working on lab slow");
     lab.sh("touch /tmp/go/on");
     for up in [&mut first, &mut second] {
         assert_eq!(up.wait(), 0, "{}", up.output());
@@ -376,10 +376,13 @@ fn half_a_failure_takes_back_what_it_made() {
 
     // Another file with the same name does not replace it.
     lab.sh("mkdir /tmp/other; cp /tmp/x.clab.yml /tmp/other");
-    assert_says(&lab.fails(&["lab", "up", "/tmp/other"], 4), &["there is a lab x from /tmp/x.clab.yml"]);
+    assert_says(
+        &lab.fails(&["lab", "up", "/tmp/other"], 4),
+        &["a lab named x already exists, created from /tmp/x.clab.yml"],
+    );
     assert_says(
         &lab.fails(&["lab", "down", "/tmp/other"], 4),
-        &["there is a lab x from /tmp/x.clab.yml", "vswitchctl lab down --name x"],
+        &["a lab named x already exists, created from /tmp/x.clab.yml", "vswitchctl lab down --name x"],
     );
     assert_eq!(lab.ok(&["ps", "--format={{.Names}}"]), "clab-x-a\n");
 }
@@ -415,7 +418,10 @@ topology:
     let text =
         format!("name: x\ntopology: {{nodes: {{'{id:.4}': {{kind: ext-container, exec: ['true']}}}}}}\n");
     fs::write(lab.path("/tmp/x.clab.yml"), text).unwrap();
-    assert_says(&lab.fails(&["lab", "up", "/tmp/x.clab.yml"], 1), &["no container of this name runs"]);
+    assert_says(
+        &lab.fails(&["lab", "up", "/tmp/x.clab.yml"], 1),
+        &["no container with this name is running"],
+    );
 }
 
 /// A wire to the host, and a bridge that the host is at.

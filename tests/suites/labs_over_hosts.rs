@@ -104,7 +104,10 @@ fn a_lab_over_three_hosts_lives_and_leaves_nothing() {
     write(third, FAR);
     third.sh("echo other >/tmp/lab/page");
     let refused = other.ctl(&["lab", "up", FILE]);
-    assert_says(&refused.stderr, &["there is a lab far from host0:/tmp/lab/far.clab.yml"]);
+    assert_says(
+        &refused.stderr,
+        &["a lab named far already exists, created from host0:/tmp/lab/far.clab.yml"],
+    );
     assert_eq!(inside(&["cat", "/run/page"]).stdout, "new\n");
 
     // What is gone on another host is made anew there, and nothing else.
@@ -167,12 +170,12 @@ fn a_start_over_hosts_that_fails_leaves_no_trace() {
     refused(
         &SLOW.replace("host1", "host7"),
         6,
-        &["host host7 does not answer", "No route to host", "ssh host7 "],
+        &["host host7 does not respond", "No route to host", "ssh host7 "],
     );
     refused(
         &SLOW.replace("host1", "-oProxyCommand=x"),
         2,
-        &["line 6, column ", "'-oProxyCommand=x' is not a host"],
+        &["line 6, column ", "'-oProxyCommand=x' is not a valid ssh destination"],
     );
     first.sh("truncate -s 65M /tmp/lab/image");
     refused(&with("binds: ['image:/x']"), 2, &["/tmp/lab/image cannot be copied", "more than 64 MiB"]);
@@ -230,7 +233,10 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     assert_eq!(ssh.ok(&["lab", "inspect", "--name=far", "--format={{.host}}"]), "host0\nroot@host1\n");
     write(first, &renamed.replace("  links", "    c: {host: host1}\n  links"));
     let refused = ssh.ctl(&["lab", "up", FILE]);
-    assert_says(&refused.stderr, &["hosts host1 and root@host1 are the same one: use one name"]);
+    assert_says(
+        &refused.stderr,
+        &["hosts host1 and root@host1 are the same host; use only one of the names"],
+    );
     write(first, SLOW);
     ssh.ok(&["lab", "up", FILE]);
 
@@ -242,7 +248,10 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     fs::write(second.path(own), "name: far\ntopology: {nodes: {c: {network-mode: none}}}\n").unwrap();
     second.ok(&["lab", "up", own]);
     let refused = ssh.ctl(&["lab", "up", FILE]);
-    assert_says(&refused.stderr, &["host host1: there is a lab far from /tmp/own.clab.yml"]);
+    assert_says(
+        &refused.stderr,
+        &["host host1: a lab named far already exists, created from /tmp/own.clab.yml"],
+    );
     ssh.ok(&["lab", "down", "--name=far"]);
     second.ok(&["lab", "down", own]);
     assert_eq!(left(&cluster), ["", ""]);
@@ -254,8 +263,8 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
         first.sh(&format!("printf '#!/bin/sh\\n{script}\\n' >/tmp/ssh; chmod +x /tmp/ssh"));
     };
     for (script, told) in [
-        ("echo Welcome", "host host1 answers 'Welcome': its shell must print nothing"),
-        ("exit 2", "host host1 has another version of vswitchctl"),
+        ("echo Welcome", "host host1 sent unexpected output 'Welcome'; its shell must print nothing"),
+        ("exit 2", "host host1 has a different version of vswitchctl"),
         ("exit 127", "host host1 has no vswitchctl in the PATH"),
     ] {
         ssh_does(script);
@@ -265,7 +274,7 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     assert_eq!(ssh.ctl(&["lab", "up", FILE]).code, 6);
     let down = ssh.ctl(&["lab", "down", "--name=far"]);
     assert_eq!((down.code, down.stderr.lines().count()), (6, 1), "{down:?}");
-    assert_says(&down.stderr, &["host host1 does not answer: no route", "next lab down"]);
+    assert_says(&down.stderr, &["host host1 does not respond: no route", "run lab down again"]);
     assert_eq!((nodes(first).as_str(), nodes(second).lines().count()), ("", 1));
     first.sh("cp /tmp/away /tmp/ssh");
     ssh.ok(&["lab", "down", "--name=far"]);
@@ -303,7 +312,7 @@ mod with_users {
         );
         cluster.set_cable(1, false);
         let refused = run(&["lab", "inspect", "--name=far"]);
-        assert_says(&refused.stderr, &[&format!("host {} does not answer", address(1))]);
+        assert_says(&refused.stderr, &[&format!("host {} does not respond", address(1))]);
         cluster.set_cable(1, true);
         wait_until("the lab goes", || run(&["lab", "down", "--name=far"]), |down| down.code == 0);
         assert_eq!(left(cluster), ["", ""]);

@@ -1,4 +1,4 @@
-//! Hosts of a lab's nodes, the part of the lab that each has, and the files that go there.
+//! Multi-host labs: the hosts that nodes run on, each host's part of the lab, and the files that are copied to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
@@ -10,13 +10,13 @@ use crate::links::MTU_MIN;
 use crate::plan::Hosts;
 use crate::topology::Lab;
 
-/// Length of the longest name of a host (RFC 1035 section 2.3.4), with that of a user.
+/// Maximum length of a host name (RFC 1035 section 2.3.4), including any `USER@` prefix.
 const HOST_BYTES_MAX: usize = 255;
 
-/// Room that the default MTU of a link between hosts leaves for two VLAN tags, in bytes.
+/// Bytes that the default MTU of a link between hosts reserves for two VLAN tags.
 const VLAN_TAGS_BYTES: u32 = 8;
 
-/// A machine as ssh takes it: `NAME`, `USER@NAME` or an address. It is an argument of ssh, so it never looks like a flag.
+/// An ssh destination: `NAME`, `USER@NAME` or an IP address. It is passed to ssh as an argument, so it never starts with a dash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HostName(String);
@@ -32,13 +32,15 @@ impl FromStr for HostName {
 
     fn from_str(text: &str) -> Result<HostName, String> {
         let is_usual = |c: char| c.is_ascii_alphanumeric() || "._-@:".contains(c);
-        // The name after that of a user may become an argument of its own.
+        // Also check the part after `USER@`, because ssh may pass it on as a separate argument.
         let mut parts = [text, text.rsplit('@').next().unwrap_or_default()].into_iter();
         let begins = parts.all(|part| part.starts_with(|c: char| c.is_ascii_alphanumeric() || c == ':'));
         if begins && text.chars().all(is_usual) && text.len() <= HOST_BYTES_MAX {
             Ok(HostName(text.into()))
         } else {
-            Err(format!("'{text}' is not a host as ssh knows it, such as host2, root@host2 or an address"))
+            Err(format!(
+                "'{text}' is not a valid ssh destination, such as host2, root@host2 or an IP address"
+            ))
         }
     }
 }
@@ -63,28 +65,28 @@ impl Display for HostName {
     }
 }
 
-/// Place of files that came from another host with a part of a lab.
+/// The location of the files that were copied from the first host along with this part of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copies {
-    /// Directory of the topology file there.
+    /// Directory of the topology file on the first host.
     pub from: String,
-    /// Directory that holds them here, with the paths that they have there.
+    /// Local directory that holds the copies, under their original absolute paths.
     pub to: String,
 }
 
 impl Copies {
-    /// Path here of a file that nodes bind, if it is one of those that were copied.
+    /// Returns the local path of a bind mount source, or `None` if that source is not copied.
     pub fn place(&self, source: &str) -> Option<String> {
         is_beside(&self.from, source).then(|| format!("{}{}", self.to, straight(source)))
     }
 }
 
-/// Whether a path that nodes bind is relative, or lies beside the topology file.
+/// Whether a bind mount source was given as a relative path or is inside the topology file's directory.
 fn is_beside(directory: &str, source: &str) -> bool {
     source.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// An absolute path without `.` and `..`.
+/// Normalizes an absolute path by resolving `.` and `..`.
 pub fn straight(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
@@ -98,12 +100,12 @@ pub fn straight(path: &str) -> String {
 }
 
 impl Lab {
-    /// Hosts of its nodes, without this one.
+    /// Returns the hosts that the lab's nodes run on, excluding the local host.
     pub fn hosts(&self) -> BTreeSet<HostName> {
         self.nodes.values().filter_map(|node| node.host.clone()).collect()
     }
 
-    /// The nodes of a host, or those of this one, with their networks.
+    /// Returns the part of the lab that runs on `host`: its nodes and their networks. `None` is the local host.
     #[must_use]
     pub fn part(&self, host: Option<&HostName>) -> Lab {
         let nodes = self.nodes.iter().filter(|(_, node)| node.host.as_ref() == host);
@@ -118,8 +120,8 @@ impl Lab {
         }
     }
 
-    /// Fits the links between hosts to `tunnel_mtus`, the largest MTU that each host can tunnel. A link without an MTU in the file
-    /// gets one that suits all of its hosts. Returns warnings about links whose MTU in the file is too large.
+    /// Adjusts the MTUs of the links between hosts. `tunnel_mtus` holds the largest MTU that each host can tunnel. A link without
+    /// an MTU in the file gets an MTU that fits all of its hosts. Returns a warning for links whose configured MTU is too large.
     pub fn fit_mtus(&mut self, tunnel_mtus: &Hosts<u32>) -> Vec<String> {
         let mut too_large: BTreeMap<(u32, u32), Vec<&str>> = BTreeMap::new();
         for (name, network) in self.networks.iter_mut().filter(|(_, network)| network.is_overlay) {
@@ -127,7 +129,7 @@ impl Lab {
             let Some(&limit) = nodes.filter_map(|node| tunnel_mtus.get(&node.host)).min() else { continue };
             match network.mtu {
                 Some(mtu) if mtu > limit => too_large.entry((mtu, limit)).or_default().push(name.as_str()),
-                // Otherwise vswitchd derives the default from this host.
+                // Without an explicit MTU, vswitchd would derive one from this host alone, which is too large.
                 None if tunnel_mtus.get(&None).is_some_and(|here| *here > limit) => {
                     network.mtu = Some(limit.saturating_sub(VLAN_TAGS_BYTES).max(MTU_MIN));
                 }
@@ -147,14 +149,14 @@ impl Lab {
         too_large.into_iter().map(warning).collect()
     }
 
-    /// Paths that the nodes of a host bind and that it gets from `directory`, that of the topology file.
+    /// Returns the bind mount sources that must be copied to `host`. `directory` is the directory of the topology file.
     pub fn copied(&self, host: &HostName, directory: &str) -> BTreeSet<&str> {
         let there = self.nodes.values().filter(|node| node.host.as_ref() == Some(host));
         let sources = there.flat_map(|node| &node.binds).map(|bind| bind.source.as_str());
         sources.filter(|source| is_beside(directory, source)).collect()
     }
 
-    /// Path of a bound file on the host of its nodes.
+    /// Returns the path of a bind mount source on the host where the node runs.
     pub fn source(&self, source: &str) -> String {
         self.copies.as_ref().and_then(|copies| copies.place(source)).unwrap_or_else(|| source.into())
     }

@@ -1,27 +1,28 @@
-//! Labels of everything that belongs to a lab.
+//! Keys of the labels that mark a lab's containers and networks.
 
-/// Name of the lab.
+/// Label that holds the name of the lab.
 pub const LAB: &str = "lab";
 
-/// Name of the node in the file.
+/// Label that holds the node's name in the topology file.
 pub const NODE: &str = "lab.node";
 
 pub const KIND: &str = "lab.kind";
 
-/// Name of a container with an image. An image that is made of it has all of these labels, and so has each container of that image.
+/// Label that holds the container name of a node with an image. It tells the node apart from containers created from a committed
+/// image of the node, which inherit all of its labels.
 pub const CONTAINER: &str = "lab.container";
 
-/// Absolute path of the file, after the name of its host and a colon if other hosts see the label.
+/// Label that holds the absolute path of the topology file. If other hosts can see the label, the path is prefixed with `HOST:`.
 pub const FILE: &str = "lab.file";
 
-/// [Digest](crate::Lab::digest) of the settings that a node was made with.
+/// Label that holds the [digest](crate::Lab::digest) of the settings that a node was created with.
 pub const DIGEST: &str = "lab.digest";
 
-/// [Summary](crate::Network::summary) of a link or bridge.
+/// Label that holds the [summary](crate::Network::summary) of a link or bridge.
 pub const NETWORK: &str = "lab.network";
 
-/// A management network, which belongs to all labs that use it.
+/// Label that marks a management network, which is shared by all labs that use it.
 pub const MANAGEMENT: &str = "lab.management";
 
-/// Programs that run images of the lab, with commas between.
+/// Label that holds a comma-separated list of the container engines that the lab uses.
 pub const RUNTIMES: &str = "lab.runtimes";

@@ -1,7 +1,8 @@
-//! Settings of nodes, which a file has in four levels: a node's own go before those of its group, its kind and the defaults.
+//! Node settings, which a topology file can define at four levels. From highest to lowest precedence, these are the node, its
+//! group, its kind and the defaults.
 //!
-//! The nearest level counts for texts and ports. `env`, `labels` and `sysctls` are joined by key, and lists are joined, the most general
-//! level first; of several binds for one target, the last one counts.
+//! For strings and `ports`, the most specific level wins. `env`, `labels` and `sysctls` are merged by key. Other lists are
+//! concatenated, starting with the most general level. If several binds have the same target, the last one wins.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -11,15 +12,15 @@ use vswitch_proto::text::nearest;
 use crate::yaml::{Entry, Yaml};
 use crate::{Place, Problem};
 
-/// Shape of a key's value.
+/// The type of value that a key expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Text,
     List,
     Map,
-    /// Any, since containerlab has the key and it has no effect here.
+    /// A containerlab key that vswitch ignores with a warning. Any value is accepted.
     Elsewhere,
-    /// Any, since the key means nothing for how a lab works.
+    /// A key that does not affect how the lab runs. Any value is accepted silently.
     Any,
 }
 
@@ -79,14 +80,14 @@ const KEYS: &[(&str, Shape)] = &[
     ("position", Shape::Any),
 ];
 
-/// A text with its place in the file.
+/// A string with its position in the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Text {
     pub place: Place,
     pub text: String,
 }
 
-/// Settings by key. Empty texts are none.
+/// The settings of one level, by key. An empty string counts as unset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Level {
     texts: BTreeMap<String, Text>,
@@ -95,10 +96,10 @@ pub struct Level {
 }
 
 impl Level {
-    /// Reads the settings of `what`, such as `node r1`.
+    /// Reads the settings of one level. `what` names the level in messages, such as `node r1`.
     ///
     /// # Errors
-    /// When a value has another shape than its key.
+    /// When a value has the wrong type for its key.
     pub fn read(yaml: Yaml, what: &str, warnings: &mut Vec<Problem>) -> Result<Level, Problem> {
         let mut level = Level::default();
         for Entry { place, key, value } in yaml.into_map(what)? {
@@ -129,7 +130,7 @@ impl Level {
         Ok(level)
     }
 
-    /// Merges these settings with those of a nearer level, which take precedence.
+    /// Merges these settings with those of a more specific level, which take precedence.
     pub fn under(mut self, nearer: &Level) -> Level {
         self.texts.extend(nearer.texts.clone());
         for (key, values) in nearer.lists.iter().filter(|(_, values)| !values.is_empty()) {
@@ -145,7 +146,7 @@ impl Level {
         self
     }
 
-    /// All strings in these settings, including the keys of maps.
+    /// Returns all strings in these settings, including the keys of maps.
     pub fn strings(&self) -> impl Iterator<Item = &str> {
         let texts = self.texts.values().chain(self.lists.values().flatten()).map(|text| &text.text);
         let entries = self.maps.values().flatten().flat_map(|(key, value)| [key, value]);
@@ -156,7 +157,7 @@ impl Level {
         self.texts.get(key)
     }
 
-    /// Text of a key; empty if there is none.
+    /// Returns the string value of a key, or an empty string if the key is not set.
     pub fn str(&self, key: &str) -> &str {
         self.text(key).map_or("", |text| text.text.as_str())
     }
@@ -170,14 +171,16 @@ impl Level {
     }
 }
 
-/// Texts of a list.
+/// Reads a list of strings.
 ///
 /// # Errors
-/// When the value or an element is something else.
+/// When the value is not a list, or an element is not a string.
 pub fn texts(yaml: Yaml, what: &str) -> Result<Vec<Text>, Problem> {
-    // Without quotes, a command with ": " in it is a map.
-    let unquoted =
-        |problem: Problem| Problem { message: format!("{}; it may lack quotes", problem.message), ..problem };
+    // YAML parses an unquoted command that contains ": " as a map.
+    let unquoted = |problem: Problem| Problem {
+        message: format!("{}; try putting it in quotes", problem.message),
+        ..problem
+    };
     let element = |yaml: Yaml| {
         let place = yaml.place;
         let text = yaml.into_text(&format!("an element of {what}")).map_err(unquoted);
@@ -186,13 +189,13 @@ pub fn texts(yaml: Yaml, what: &str) -> Result<Vec<Text>, Problem> {
     yaml.into_list(what)?.into_iter().map(element).collect()
 }
 
-/// The known key that is meant, if a key has underscores in place of hyphens, as in files for early versions of containerlab.
+/// Replaces the underscores in a key with hyphens if that gives a known key. Early versions of containerlab used underscores.
 pub fn hyphenated<'a>(key: String, mut known: impl Iterator<Item = &'a str>) -> String {
     let hyphenated = key.replace('_', "-");
     if known.any(|known| known == hyphenated) { hyphenated } else { key }
 }
 
-/// Warning about an unknown key, with the known one that is meant if there is a similar one.
+/// Builds the warning for an unknown key, and suggests a similar known key if there is one.
 pub fn unknown<'a>(
     place: Place,
     key: &str,
@@ -248,9 +251,9 @@ mod tests {
         };
         assert_eq!(
             refused("exec: ip link"),
-            "line 1, column 7: exec of node r1 is a text, and should be a list"
+            "line 1, column 7: exec of node r1 is a string, but must be a list"
         );
-        assert!(refused("exec:\n  - echo a: b\n").ends_with("should be a text; it may lack quotes"));
-        assert!(refused("env: [A=1]").contains("env of node r1 is a list, and should be a map"));
+        assert!(refused("exec:\n  - echo a: b\n").ends_with("must be a string; try putting it in quotes"));
+        assert!(refused("env: [A=1]").contains("env of node r1 is a list, but must be a map"));
     }
 }

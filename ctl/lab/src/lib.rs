@@ -1,12 +1,15 @@
-//! Labs: nodes and the links between them, from containerlab's topology file. Pure: the text of a file in, a [`Lab`] out; what is
-//! there of it in, the [steps](plan) to the rest out.
+//! Parses containerlab topology files and plans how to deploy them. This crate does no I/O. It turns the text of a file into a
+//! [`Lab`], and compares that with what already exists to compute the remaining [steps](plan).
 //!
-//! A file is read in this order, by the modules in this order: [`variables`] are put in, the YAML becomes a tree in which everything
-//! knows its place ([`yaml`]), its keys are checked and the levels joined ([`levels`]), and nodes and links get their meaning
-//! ([`node`], [`links`], [`topology`]). [`words`] says a node in the words of `docker run`, which `vswitchctl run` and `podman run`
-//! understand as well.
+//! A file is read in four stages:
 //!
-//! Files are bounded: see [`limits`].
+//! 1. [`variables`] expands environment variables.
+//! 2. [`yaml`] parses the text into a tree that records the position of every value.
+//! 3. [`levels`] checks the keys and merges inherited settings.
+//! 4. [`node`], [`links`] and [`topology`] interpret the nodes and links.
+//!
+//! [`words`] converts a node to arguments for `docker run`, `podman run` or `vswitchctl run`. [`limits`] defines the size limits
+//! for files.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -29,14 +32,14 @@ pub use topology::{Lab, Management, Surroundings, digest, read};
 
 use std::fmt::{self, Display};
 
-/// A place in a file, counted from 1.
+/// A position in a file. Lines and columns are counted from 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub line: u64,
     pub column: u64,
 }
 
-/// The reason why a file cannot be used, or a warning about it.
+/// An error or warning about a topology file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct Problem {
     pub place: Option<Place>,

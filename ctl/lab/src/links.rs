@@ -1,4 +1,5 @@
-//! Links between nodes. Each is a network of its own: a wire between two interfaces. All links to one bridge are one network.
+//! Links between nodes. Each link becomes a separate point-to-point network (a wire), except that all links to the same bridge
+//! form one network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,30 +14,30 @@ use crate::node::{HOST, Kind, NetworkMode, Node};
 use crate::yaml::{Entry, Value, Yaml};
 use crate::{Place, Problem};
 
-/// Size of a frame without its Ethernet header that a link carries, unless the file says another one.
+/// Default MTU of a link.
 const MTU: u32 = 9500;
 
 /// The smallest MTU of IPv4 (RFC 791 section 3.2).
 pub(crate) const MTU_MIN: u32 = 68;
-/// The largest MTU of a TAP.
+/// The largest MTU of a TAP device.
 const MTU_MAX: u32 = 65_521;
 
-/// A network of a lab.
+/// A network that implements one link or bridge of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
-    /// Whether it is a link between two nodes, and no bridge.
+    /// Whether this is a point-to-point link between two nodes, rather than a bridge.
     pub is_wire: bool,
-    /// Size of a frame without its Ethernet header; `None` for the largest that fits between hosts.
+    /// The MTU, or `None` to use the largest MTU that fits between the hosts.
     pub mtu: Option<u32>,
-    /// Whether its ends are on several hosts.
+    /// Whether the network's endpoints are on more than one host.
     pub is_overlay: bool,
-    /// Host of all ends, unless that is this one.
+    /// The host of all endpoints, if they are all on the same remote host.
     pub host: Option<HostName>,
-    /// Interfaces, by the name of their node.
+    /// The connected interfaces, by node name.
     pub ends: BTreeMap<String, End>,
 }
 
-/// An interface of a node at a link.
+/// A node's interface on a link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     pub interface: InterfaceName,
@@ -48,7 +49,7 @@ impl Network {
         Network { is_wire, mtu: None, is_overlay: false, host: None, ends: BTreeMap::new() }
     }
 
-    /// Finds the hosts of its ends, and the MTU that it has there unless the file says one.
+    /// Determines which hosts the network is on. A single-host network without a configured MTU gets the default MTU.
     fn settle(&mut self, nodes: &BTreeMap<String, Node>) {
         let mut hosts = self.ends.keys().filter_map(|node| nodes.get(node)).map(|node| &node.host);
         if let Some(first) = hosts.next() {
@@ -61,7 +62,7 @@ impl Network {
         }
     }
 
-    /// Everything but the ends, which the networks of `vswitchd` are compared by.
+    /// Summarizes the network's settings, excluding its endpoints. The planner compares summaries to detect changed networks.
     pub fn summary(&self) -> String {
         let mtu = self.mtu.map(|mtu| format!(" {mtu}")).unwrap_or_default();
         let kind = if self.is_wire { "wire" } else { "bridge" };
@@ -69,7 +70,7 @@ impl Network {
     }
 }
 
-/// End of the summary of a network over several hosts.
+/// Suffix of the summary of a network that spans hosts.
 pub const OVERLAY: &str = " overlay";
 
 struct Endpoint {
@@ -79,7 +80,7 @@ struct Endpoint {
     mac: Option<MacAddr>,
 }
 
-/// A link as the file has it.
+/// A link as it is written in the topology file.
 pub struct Link {
     place: Place,
     mtu: Option<u32>,
@@ -87,16 +88,16 @@ pub struct Link {
 }
 
 impl Link {
-    /// Whether an end is an interface of the host, or of a node that is called so.
+    /// Whether an endpoint of the link is on `host`, which is either the host itself or a node with that name.
     pub fn has_host(&self) -> bool {
         self.ends.iter().any(|end| end.node == HOST)
     }
 }
 
-/// Makes networks of the links of a lab and of its bridges, by name.
+/// Builds the networks for a lab's links and bridges, keyed by network name.
 ///
 /// # Errors
-/// When a link is not one between two interfaces of nodes.
+/// When a link does not connect two valid node interfaces.
 pub fn networks(
     lab: &Name,
     nodes: &BTreeMap<String, Node>,
@@ -112,7 +113,7 @@ pub fn networks(
         for Endpoint { place, node, interface, .. } in &ends {
             check(nodes, node, interface, *place)?;
             if !taken.insert((node.clone(), interface.clone())) {
-                return Err(Problem::at(*place, format!("{node}:{interface} is in two links")));
+                return Err(Problem::at(*place, format!("{node}:{interface} is used in two links")));
             }
         }
         let [one, other] = ends.map(|Endpoint { node, interface, mac, .. }| {
@@ -132,34 +133,36 @@ pub fn networks(
         let name = named(name, place)?;
         let is_wire = ends.len() == 2;
         if is_wire && networks.contains_key(&name) {
-            return Err(Problem::at(place, format!("another link or bridge has the name {name}, too")));
+            return Err(Problem::at(
+                place,
+                format!("the network name {name} is already used by another link or bridge"),
+            ));
         }
         let network = networks.entry(name).or_insert_with(|| Network::new(is_wire));
-        // A frame that one link of a bridge does not carry cannot cross it.
+        // A bridge uses the smallest MTU of its links, because a larger frame could not cross it.
         network.mtu = [network.mtu, mtu].into_iter().flatten().min();
         for (node, end) in ends {
             if network.ends.insert(node.clone(), end).is_some() {
-                let message =
-                    format!("{node} has two interfaces at one link or bridge, which is not possible");
+                let message = format!("{node} cannot have two interfaces on the same link or bridge");
                 return Err(Problem::at(place, message));
             }
         }
     }
     if networks.len() > NETWORKS_MAX {
         let message =
-            format!("the lab has {} links and bridges: there may be {NETWORKS_MAX}", networks.len());
+            format!("the lab has {} links and bridges; the limit is {NETWORKS_MAX}", networks.len());
         return Err(Problem::of_file(message));
     }
     networks.values_mut().for_each(|network| network.settle(nodes));
     Ok(networks)
 }
 
-/// A MAC address that an interface has again when its node is made anew, so that its neighbours reach it at once.
+/// Derives a stable MAC address for an interface. A recreated node keeps its address, so its neighbors can reach it immediately.
 fn usual_mac(interface: &str) -> MacAddr {
     let digest = Sha256::digest(interface);
     let mut mac = [0; 6];
     mac.copy_from_slice(&digest[..6]);
-    // It is that of one interface, and of no manufacturer (IEEE 802 section 8.2).
+    // Make it a locally administered unicast address (IEEE 802 section 8.2).
     mac[0] = mac[0] & 0xfc | 0x02;
     MacAddr(mac)
 }
@@ -167,15 +170,15 @@ fn usual_mac(interface: &str) -> MacAddr {
 fn named(name: String, place: Place) -> Result<Name, Problem> {
     let too_long = || {
         let message = format!(
-            "'{name}' would be the name of a network, which has letters, digits, '_', '.' and '-', and at most 63 of \
-             them: choose a shorter name for the lab or the node"
+            "'{name}' is not a valid network name (at most 63 letters, digits, '_', '.' and '-'); choose a shorter name for the \
+             lab or the node"
         );
         Problem::at(place, message)
     };
     name.parse().map_err(|_| too_long())
 }
 
-/// Checks that a node can have an interface of this name.
+/// Checks that a node exists and can have a link on the given interface.
 fn check(
     nodes: &BTreeMap<String, Node>,
     name: &str,
@@ -185,27 +188,26 @@ fn check(
     let no = |reason: String| Err(Problem::at(place, reason));
     let Some(node) = nodes.get(name) else {
         return match name {
-            "macvlan" | "mgmt-net" => {
-                no(format!("links of type {name} are not supported: those of veth are"))
-            }
+            "macvlan" | "mgmt-net" => no(format!("links of type {name} are not supported; use veth")),
             _ => no(format!("there is no node '{name}' for this link")),
         };
     };
     match &node.network_mode {
-        _ if node.kind == Kind::Host && node.host.is_some() => {
-            no(format!("{name} is another machine: links lead to the one where the lab is started"))
-        }
+        _ if node.kind == Kind::Host && node.host.is_some() => no(format!(
+            "{name} is a remote host; links can only connect to the host where the lab is started"
+        )),
         _ if node.kind == Kind::Host && name == HOST => Ok(()),
         _ if node.kind == Kind::Host => {
-            no(format!("{name} is this machine, whose interfaces are named as {HOST}:{interface}"))
+            no(format!("{name} is the local host; write its interface as {HOST}:{interface}"))
         }
-        NetworkMode::Host => no(format!("{name} has the host's interfaces, and cannot have links")),
-        // The interfaces of a container outside of the lab are reached through this node.
+        NetworkMode::Host => no(format!("{name} uses the host's network and cannot have links")),
+        // A node that shares the network namespace of an external container may have links, because that is how the container is
+        // connected.
         NetworkMode::Container(other) if nodes.contains_key(other) || node.image.is_none() => {
-            no(format!("{name} has the interfaces of {other}: link that one"))
+            no(format!("{name} shares the network of {other}; connect the link to that container instead"))
         }
         NetworkMode::Management if node.kind == Kind::Linux && interface.as_str() == "eth0" => no(format!(
-            "eth0 of {name} leads to the management network: name another interface, or set network-mode to none"
+            "eth0 of {name} is reserved for the management network; use another interface, or set network-mode to none"
         )),
         _ => Ok(()),
     }
@@ -216,7 +218,7 @@ const KEYS: &[&str] = &["endpoints", "mtu", "type", "labels", "vars", "ipv4", "i
 /// Reads a link.
 ///
 /// # Errors
-/// When it does not have two ends, or is of a kind that is not supported.
+/// When the link does not have two endpoints, or its type is not supported.
 pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
     let place = yaml.place;
     let mut mtu = None;
@@ -226,7 +228,7 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
         && let Value::Text(text) = &kind.value.value
         && text != "veth"
     {
-        let message = format!("links of type {text} are not supported: those of veth are");
+        let message = format!("links of type {text} are not supported; use veth");
         return Err(Problem::at(kind.value.place, message));
     }
     for Entry { place, key, value } in entries {
@@ -250,18 +252,19 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
         }
     }
     let count = ends.len();
-    let ends =
-        ends.try_into().map_err(|_| Problem::at(place, format!("a link has two ends, and not {count}")))?;
+    let ends = ends
+        .try_into()
+        .map_err(|_| Problem::at(place, format!("a link must have two endpoints, not {count}")))?;
     Ok(Link { place, mtu, ends })
 }
 
 fn addresses(place: Place) -> Problem {
-    Problem::at(place, "addresses of a link have no effect here: set them with exec")
+    Problem::at(place, "link addresses are ignored; set them with exec")
 }
 
 const ENDPOINT_KEYS: &[&str] = &["node", "interface", "mac", "labels", "vars", "ipv4", "ipv6"];
 
-/// Reads one end of a link: `NODE:INTERFACE`, or a map.
+/// Reads one endpoint of a link, written as `NODE:INTERFACE` or as a map.
 fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem> {
     let place = yaml.place;
     let mut node = String::new();
@@ -271,7 +274,7 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
         let parts = text.split_once(':').unwrap_or((text, ""));
         (node, interface) = (parts.0.into(), parts.1.into());
     } else {
-        for Entry { place, key, value } in yaml.into_map("an end of a link")? {
+        for Entry { place, key, value } in yaml.into_map("a link endpoint")? {
             match key.as_str() {
                 "node" => node = value.into_text("the node of a link")?,
                 "interface" => interface = value.into_text("the interface of a link")?,
@@ -283,16 +286,17 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
                 }
                 "labels" | "vars" => {}
                 "ipv4" | "ipv6" => warnings.push(addresses(place)),
-                _ => warnings.push(unknown(place, &key, "an end of a link", ENDPOINT_KEYS.iter().copied())),
+                _ => warnings.push(unknown(place, &key, "a link endpoint", ENDPOINT_KEYS.iter().copied())),
             }
         }
     }
     if node.is_empty() || interface.is_empty() {
-        return Err(Problem::at(place, "an end of a link is written as NODE:INTERFACE, such as r1:eth1"));
+        return Err(Problem::at(place, "a link endpoint must be written as NODE:INTERFACE, such as r1:eth1"));
     }
     let bad = |_| {
-        let message =
-            format!("'{interface}' is not the name of a Linux interface, such as eth1, of at most 15 bytes");
+        let message = format!(
+            "'{interface}' is not a valid Linux interface name; use a name of at most 15 bytes, such as eth1"
+        );
         Problem::at(place, message)
     };
     Ok(Endpoint { place, node, interface: interface.parse().map_err(bad)?, mac })

@@ -1,4 +1,4 @@
-//! Nodes, with the settings that all levels together give them.
+//! Lab nodes, built from the merged settings of all levels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -12,7 +12,7 @@ use crate::levels::{Level, Text};
 use crate::limits::PORTS_MAX;
 use crate::{Place, Problem};
 
-/// Kind of a node. containerlab's others are machines of network vendors.
+/// The kind of a node. containerlab's other kinds are vendor network operating systems, which are not supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
@@ -42,57 +42,58 @@ impl FromStr for Kind {
         let all = [Kind::Linux, Kind::Bridge, Kind::Host, Kind::ExtContainer];
         let found = all.into_iter().find(|kind| kind.as_str() == text);
         found.ok_or_else(|| {
-            format!("nodes of kind {text} are not supported: linux, bridge, host and ext-container are")
+            format!("nodes of kind {text} are not supported; use linux, bridge, host or ext-container")
         })
     }
 }
 
-/// Network of a node beside its links.
+/// The network that a node has in addition to its links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NetworkMode {
-    /// The management network, at eth0.
+    /// The management network, on eth0.
     Management,
-    /// No other network than the links.
+    /// No network other than the links.
     None,
     /// The host's network.
     Host,
-    /// The network of another node, or of a container that another program runs.
+    /// The network namespace of another node, or of an external container.
     Container(String),
 }
 
-/// A directory or file of the host in a node.
+/// A bind mount of a host file or directory into a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bind {
     pub source: String,
     pub target: String,
-    /// Options after a colon, such as `ro`; may be empty.
+    /// Mount options, such as `ro`. May be empty.
     pub options: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub name: String,
-    /// Place in the file, which changes nothing of a node.
+    /// The node's position in the topology file. It is excluded from the digest, because it does not affect the node.
     #[serde(skip)]
     pub place: Place,
-    /// The machine that the node is on, if that is another one. Each host compares its own nodes only.
+    /// The host that the node runs on, or `None` for the local host. It is excluded from the digest, because each host compares
+    /// only its own nodes.
     #[serde(skip)]
     pub host: Option<HostName>,
     pub kind: Kind,
     /// Name of the container.
     pub container: Name,
-    /// Image of Docker or Podman. Without one, the node has the files of the host, or of `rootfs`.
+    /// The Docker or Podman image. A node without an image uses `rootfs`, or else the host's filesystem.
     pub image: Option<String>,
     pub pull: Pull,
     pub rootfs: Option<String>,
-    /// Program that runs the image: `docker` or `podman`; empty for the usual one.
+    /// The container engine that runs the image: `docker`, `podman`, or empty for the default engine.
     pub runtime: String,
     /// Whether a container with an image has all capabilities and devices.
     pub is_privileged: bool,
-    /// Capabilities of one that is not privileged, beside the usual ones.
+    /// Additional capabilities for a container that is not privileged.
     pub capabilities: Vec<String>,
-    /// Devices of the host in one that is not privileged.
+    /// Host devices to add to a container that is not privileged.
     pub devices: Vec<String>,
     pub cmd: Vec<String>,
     pub entrypoint: Vec<String>,
@@ -109,11 +110,11 @@ pub struct Node {
     pub sysctls: BTreeMap<String, String>,
     pub ports: Vec<String>,
     pub binds: Vec<Bind>,
-    /// Commands to run once all links are there, each as its words.
+    /// Commands to run after all links are connected, each split into arguments.
     pub exec: Vec<Vec<String>>,
 }
 
-/// When an image is fetched.
+/// The policy for pulling a node's image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pull {
     IfNotPresent,
@@ -121,22 +122,22 @@ pub enum Pull {
     Never,
 }
 
-/// Names and directories of a lab that settings refer to.
+/// The names and directories that a lab's settings can refer to.
 pub struct Places<'a> {
-    /// Words before the name of a node in that of its container, such as `clab-frr01-`.
+    /// Prefix that turns a node name into a container name, such as `clab-frr01-`.
     pub before: &'a str,
-    /// `clab-` and the name of the lab, as containerlab calls its directory.
+    /// The lab name prefixed with `clab-`, which containerlab uses as the name of the lab directory.
     pub long_name: &'a str,
-    /// Directory of the file.
+    /// Directory of the topology file.
     pub directory: &'a str,
-    /// Home directory of the user; may be empty.
+    /// The user's home directory. May be empty.
     pub home: &'a str,
-    /// Name of this machine in the cluster; may be empty.
+    /// This host's name in the cluster. May be empty.
     pub host: &'a str,
 }
 
 impl Places<'_> {
-    /// Puts in containerlab's variables between underscores.
+    /// Expands containerlab's magic variables, such as `__clabDir__`.
     fn fill(&self, text: &str, node: &str) -> String {
         let lab = format!("{}/{}", self.directory, self.long_name);
         text.replace("__clabNodeDir__", &format!("{lab}/{node}"))
@@ -145,7 +146,8 @@ impl Places<'_> {
             .replace("__clabLabName__", self.long_name)
     }
 
-    /// Absolute path of a file or directory of the host.
+    /// Converts a host path to an absolute path. `~` is the home directory, and relative paths start at the topology file's
+    /// directory.
     fn absolute(&self, path: &str) -> String {
         match path.strip_prefix('~') {
             Some(rest) if rest.is_empty() || rest.starts_with('/') => format!("{}{rest}", self.home),
@@ -155,31 +157,30 @@ impl Places<'_> {
     }
 }
 
-/// Node whose interfaces in links are those of the host, unless the file has another one of this name.
+/// The node name that refers to the host itself in links, unless the file defines a node with this name.
 pub const HOST: &str = "host";
 
 impl Node {
-    /// The host, as a node that the file does not describe.
+    /// Creates the implicit node that represents the host.
     ///
     /// # Errors
-    /// When its name does not fit those of the lab's containers.
+    /// When the lab's prefix and the node name do not form a valid container name.
     pub fn host(places: &Places<'_>) -> Result<Node, Problem> {
         let node = Node::new(HOST, Place::default(), &Level::default(), places)?;
         Ok(Node { kind: Kind::Host, ..node })
     }
 
-    /// Gives the settings of a node their meaning.
+    /// Builds a node from its merged settings.
     ///
     /// # Errors
-    /// When one is invalid, or the kind is not supported.
+    /// When a setting is invalid, or the node's kind is not supported.
     pub fn new(name: &str, place: Place, settings: &Level, places: &Places<'_>) -> Result<Node, Problem> {
         let str = |key: &str| settings.str(key).to_owned();
         let container = format!("{}{name}", places.before);
-        // A longer name is needed while the node starts.
+        // The limit leaves space for the suffix that the name has while the node starts.
         let bad = || {
             let message = format!(
-                "'{container}' would be the name of a container, which has letters, digits, '_', '.' and '-', and at most \
-                 {CONTAINER_BYTES_MAX} of them"
+                "'{container}' is not a valid container name (at most {CONTAINER_BYTES_MAX} letters, digits, '_', '.' and '-')"
             );
             Problem::at(place, message)
         };
@@ -212,7 +213,7 @@ impl Node {
             devices: settings.list("devices").iter().map(|device| device.text.clone()).collect(),
             cmd: split("cmd")?,
             entrypoint: split("entrypoint")?,
-            // A host name has no underscores (RFC 1123 section 2.1).
+            // Host names cannot contain underscores (RFC 1123 section 2.1).
             hostname: hostname.unwrap_or_else(|| name.replace('_', "-")),
             user: str("user"),
             memory: str("memory"),
@@ -231,10 +232,10 @@ impl Node {
     }
 }
 
-/// Length of the longest name of a container. There is room for the mark of one that is not ready.
+/// Maximum length of a node's container name. It leaves space for the suffix that marks a node as not ready.
 const CONTAINER_BYTES_MAX: usize = 63 - crate::plan::UNREADY.len();
 
-/// Reads an address or a subnet, which `what` names.
+/// Parses an optional value, such as an address or a subnet. `what` describes the value in the error message.
 pub fn address<T: FromStr>(text: Option<&Text>, what: &str) -> Result<Option<T>, Problem> {
     let parse = |Text { place, text }: &Text| {
         text.parse().map_err(|_| Problem::at(*place, format!("'{text}' is not a valid {what}")))
@@ -249,10 +250,10 @@ fn words(text: &Text) -> Result<Vec<String>, Problem> {
 
 fn words_of(text: &Text) -> Result<Vec<String>, Problem> {
     let words = words(text)?;
-    if words.is_empty() { Err(Problem::at(text.place, "a command of exec is empty")) } else { Ok(words) }
+    if words.is_empty() { Err(Problem::at(text.place, "an exec command is empty")) } else { Ok(words) }
 }
 
-/// Reads the machine of a node, which is `None` for this one.
+/// Parses a node's `host` setting. Returns `None` for the local host.
 fn host(text: Option<&Text>, here: &str) -> Result<Option<HostName>, Problem> {
     let elsewhere = text.filter(|Text { text, .. }| text != here);
     let read =
@@ -273,7 +274,7 @@ fn pull(text: Option<&Text>) -> Result<Pull, Problem> {
     }
 }
 
-/// Reads a truth value in all forms that containerlab's parser knows.
+/// Parses the `privileged` setting, accepting every boolean spelling that containerlab accepts. The default is true.
 fn is_privileged(text: Option<&Text>) -> Result<bool, Problem> {
     let Some(Text { place, text }) = text else { return Ok(true) };
     match text.to_lowercase().as_str() {
@@ -288,7 +289,7 @@ fn runtime(text: Option<&Text>) -> Result<String, Problem> {
         None => Ok(String::new()),
         Some(text) if matches!(text.text.as_str(), "docker" | "podman") => Ok(text.text.clone()),
         Some(Text { place, text }) => {
-            Err(Problem::at(*place, format!("the runtime {text} is not supported: docker and podman are")))
+            Err(Problem::at(*place, format!("the runtime {text} is not supported; use docker or podman")))
         }
     }
 }
@@ -349,7 +350,7 @@ fn ports(texts: &[Text]) -> Result<Vec<String>, Problem> {
     Ok(texts.iter().map(|port| port.text.clone()).collect())
 }
 
-/// Binds, of which the last one for each target counts.
+/// Parses a node's bind mounts. If several have the same target, the last one wins.
 fn binds(texts: &[Text], node: &str, places: &Places<'_>) -> Result<Vec<Bind>, Problem> {
     let mut binds: Vec<Bind> = Vec::new();
     for Text { place, text } in texts {
@@ -369,7 +370,7 @@ fn binds(texts: &[Text], node: &str, places: &Places<'_>) -> Result<Vec<Bind>, P
         let source = places.absolute(&source);
         if let Some(path) = [&source, &target].into_iter().find(|path| path.contains(':')) {
             let message = format!(
-                "the bind '{text}' is of {path}, whose colon would end the path: give that directory another name"
+                "the bind '{text}' uses the path {path}, which contains a colon; rename that directory"
             );
             return Err(Problem::at(*place, message));
         }

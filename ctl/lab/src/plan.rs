@@ -1,11 +1,11 @@
-//! The difference between a lab's file and what there is of the lab, as steps.
+//! Computes the steps that bring a running lab in line with its topology file.
 //!
-//! A node that is not exactly as the file has it is made anew, with all its links, and so is one that has ended or lost a link. All
-//! others are left alone. While a node is made, its container in `vswitchd` has a [mark](UNREADY) after its name, which it loses when
-//! the commands of `exec` are done. So a node whose start was cut short at any moment is known, and made anew as well.
+//! A node is recreated, with all of its links, if it differs from the file, has exited or has lost a link. Other nodes are left
+//! alone. While a node is being created, its container name in `vswitchd` has a [suffix](UNREADY), which is removed after its
+//! `exec` commands have run. A node whose start was interrupted at any point is therefore detected and also recreated.
 //!
-//! A lab over several hosts has a plan for each, and all do a stage before one begins the next. Networks that the hosts share are made
-//! and removed by the first host alone.
+//! A multi-host lab has one plan per host, and all hosts finish a stage before any host starts the next. Only the first host,
+//! where the command runs, creates and removes the networks that span hosts.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use crate::links::{End, Network, OVERLAY};
 use crate::node::{HOST, Kind, NetworkMode, Node};
 use crate::topology::Lab;
 
-/// Mark after the name that the container of a node has in `vswitchd` until it is ready.
+/// Suffix of a node's container name in `vswitchd` until the node is ready.
 pub const UNREADY: &str = ".new";
 
-/// Everything that there is of a lab.
+/// The nodes and networks of a lab that currently exist on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
     pub nodes: BTreeMap<String, FoundNode>,
@@ -29,46 +29,47 @@ pub struct Found {
 }
 
 impl Found {
-    /// Whether a network is one that hosts share.
+    /// Whether a network spans hosts.
     pub fn is_overlay(&self, name: &Name) -> bool {
         self.networks.get(name).is_some_and(|summary| summary.ends_with(OVERLAY))
     }
 }
 
-/// A node that there is. Of a container that another program runs, only the links count.
+/// An existing node. For an external container, only the links are compared.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundNode {
-    /// Whether only its links are the lab's. The user may have made them, too.
+    /// Whether the container is external, so that only its links belong to the lab. The user may also have connected those links
+    /// manually.
     pub is_stranger: bool,
     pub is_ready: bool,
     pub is_running: bool,
-    /// [Digest](Lab::digest) of the settings that it was made with.
+    /// [Digest](Lab::digest) of the settings that the node was created with.
     pub digest: String,
     pub links: BTreeMap<Name, InterfaceName>,
 }
 
-/// Something to do. Nodes are identified by their name in the file.
+/// One step of a plan. Nodes are identified by their name in the topology file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// Gets the image of a node, and of all others with the same one.
+    /// Pulls a node's image. One step covers all nodes that use the same image.
     Fetch(String),
     RemoveNode(String),
     RemoveNetwork(Name),
-    /// Makes the management network if there is none.
+    /// Creates the management network if it does not exist.
     AddManagement,
     /// Removes the management network if no lab uses it.
     RemoveManagement,
     AddNetwork(Name),
-    /// Starts a node with its links, or gives a container that another program runs its links.
+    /// Starts a node with its links, or connects the links of an external container.
     AddNode(String),
-    /// Runs the commands of `exec` in a node.
+    /// Runs a node's `exec` commands.
     Exec(String),
-    /// Takes the mark from a node.
+    /// Marks a node as ready by removing the suffix from its container name.
     Finish(String),
 }
 
 impl Step {
-    /// The step that takes this one back.
+    /// Returns the step that undoes this step, if there is one.
     pub fn undo(&self) -> Option<Step> {
         match self {
             Step::AddManagement => Some(Step::RemoveManagement),
@@ -79,23 +80,24 @@ impl Step {
     }
 }
 
-/// Steps in stages: those of a stage can be done at the same time, also on several hosts. Without a step, all is as it should be.
+/// A sequence of stages. The steps within a stage can run concurrently, even on different hosts. A plan without steps means that
+/// the lab is up to date.
 pub type Plan = Vec<Vec<Step>>;
 
 impl Lab {
-    /// Interfaces of a node at its links, by the name of the network.
+    /// Returns a node's link interfaces, by network name.
     pub fn links_of(&self, node: &str) -> BTreeMap<&Name, &End> {
         let networks = self.networks.iter();
         networks.filter_map(|(name, network)| network.ends.get(node).map(|end| (name, end))).collect()
     }
 }
 
-/// Something of each host of a lab, where `None` is this one.
+/// A map with one value per host of a lab. The key `None` is the local host.
 pub type Hosts<T> = BTreeMap<Option<HostName>, T>;
 
-/// Plans what is missing of a lab on its hosts.
+/// Computes, for each host, the plan that brings the lab in line with its topology file.
 pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
-    // Commands on the host and in other programs' containers run with those of the lab's own nodes, also after a boot.
+    // `exec` commands on the host and in external containers run whenever the lab as a whole starts, including after a reboot.
     let has_own = lab.nodes.values().any(|node| node.kind == Kind::Linux);
     let nodes = || found.values().flat_map(|found| found.nodes.values());
     let has_ended = |node: &FoundNode| has_own && (node.is_stranger || !node.is_running);
@@ -117,7 +119,8 @@ pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
     found.iter().map(|(host, found)| (host.clone(), plan(host, found))).collect()
 }
 
-/// Plans what is missing of the nodes of one host. Commands that do not run in the lab's own nodes run when it `begins`.
+/// Computes the plan for one host. `begins` is true if the lab as a whole is starting, in which case the `exec` commands of the
+/// host and of external containers also run.
 fn part(lab: &Lab, found: &Found, begins: bool) -> Plan {
     let is_there = |name: &Name| {
         let wanted = lab.networks.get(name).map(Network::summary);
@@ -152,13 +155,13 @@ fn part(lab: &Lab, found: &Found, begins: bool) -> Plan {
     let own = || new.iter().copied().filter(|node| node.kind == Kind::Linux);
     let goes = |name: &String, there: &FoundNode| match lab.nodes.get(name) {
         Some(node) => !keeps(node),
-        // The host's links are those of the file.
+        // An unlisted external container may keep its links, but the host may only have the links in the file.
         None => !there.is_stranger || name == HOST || there.links.keys().any(|network| !is_there(network)),
     };
     let gone = found.nodes.iter().filter(|(name, there)| goes(name, there)).map(|(name, _)| name);
     let gone: Vec<Step> = gone.cloned().map(Step::RemoveNode).collect();
     let needs_management = own().any(|node| node.network_mode == NetworkMode::Management);
-    // The file may have another subnet or MTU for the management network that these nodes leave.
+    // Try to recreate the management network after removing nodes, because the file may have changed its subnet or MTU.
     let leaves_management = needs_management && !gone.is_empty();
     let old_networks = found.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::RemoveNetwork);
     let networks = lab.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::AddNetwork);
@@ -171,7 +174,7 @@ fn part(lab: &Lab, found: &Found, begins: bool) -> Plan {
         gone,
         old_networks.chain(leaves_management.then_some(Step::RemoveManagement)).collect(),
         needs_management.then_some(Step::AddManagement).into_iter().chain(networks).collect(),
-        // Nodes without an address in the file get any that is free, and may not take those of the others.
+        // Start nodes with static addresses first, so that nodes with dynamic addresses cannot take those addresses.
         steps(with_interfaces().filter(|node| !joins(node) && has_address(node)), Step::AddNode),
         steps(with_interfaces().filter(|node| !joins(node) && !has_address(node)), Step::AddNode),
         steps(with_interfaces().filter(joins), Step::AddNode),
@@ -184,14 +187,14 @@ fn steps<'a>(nodes: impl Iterator<Item = &'a Node>, step: fn(String) -> Step) ->
     nodes.map(|node| step(node.name.clone())).collect()
 }
 
-/// One node for each image.
+/// Returns one representative node for each image.
 fn images<'a>(nodes: impl Iterator<Item = &'a Node>) -> impl Iterator<Item = &'a Node> {
     let with_images =
         nodes.filter_map(|node| Some(((node.image.as_ref()?, &node.runtime, node.pull as u8), node)));
     with_images.collect::<BTreeMap<_, _>>().into_values()
 }
 
-/// Plans to take steps back, of which some may not have been done to the end.
+/// Computes the plan that undoes the given steps, some of which may not have finished.
 pub fn undo(steps: &[Step]) -> Plan {
     let undone = |is_meant: fn(&Step) -> bool| {
         steps.iter().filter_map(Step::undo).filter(is_meant).collect::<Vec<Step>>()
@@ -203,7 +206,7 @@ pub fn undo(steps: &[Step]) -> Plan {
     ]
 }
 
-/// Plans the end of a lab on its first host, or on another one, which leaves the networks that they share.
+/// Computes the plan that removes a lab from one host. Networks that span hosts are removed only if `is_first` is true.
 pub fn down(found: &Found, is_first: bool) -> Plan {
     let nodes = found.nodes.keys().cloned().map(Step::RemoveNode).collect();
     let own = found.networks.keys().filter(|name| is_first || !found.is_overlay(name));

@@ -1,11 +1,11 @@
-//! Files in the shapes that people have them.
+//! Tests with topology files like those that users write.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::words::{run_here, run_image, subnets};
 
-/// Reads a file of `/srv/labs`, with `TAG` in the environment.
+/// Parses a topology file as if it were in `/srv/labs`, with `TAG` set in the environment.
 fn try_read(text: &str) -> Result<(Lab, Vec<String>), String> {
     let variable = |name: &str| (name == "TAG").then(|| "10.5.1".to_owned());
     let surroundings = Surroundings { variable: &variable, directory: "/srv/labs", home: "/root", host: "" };
@@ -13,7 +13,7 @@ fn try_read(text: &str) -> Result<(Lab, Vec<String>), String> {
     Ok((lab, warnings.iter().map(Problem::to_string).collect()))
 }
 
-/// Reads a file that is as it should be.
+/// Parses a topology file that is expected to be valid.
 fn lab(text: &str) -> Lab {
     let (lab, warnings) = try_read(text).unwrap();
     assert_eq!(warnings, Vec::<String>::new());
@@ -24,7 +24,7 @@ fn refused(text: &str) -> String {
     try_read(text).map(|_| ()).unwrap_err()
 }
 
-/// Interfaces at each network, as `r1:eth1`.
+/// Returns the interfaces on each network, formatted as `r1:eth1`.
 fn ends(lab: &Lab) -> BTreeMap<String, Vec<String>> {
     let ends = |network: &Network| {
         network.ends.iter().map(|(node, end)| format!("{node}:{}", end.interface)).collect()
@@ -133,7 +133,7 @@ fn a_bind_below_a_directory_with_a_colon_is_refused() {
     let surroundings = Surroundings { variable: &|_| None, directory: "/srv/10:30", home: "", host: "" };
     let text = |bind: &str| format!("name: x\ntopology: {{nodes: {{a: {{binds: ['{bind}']}}}}}}\n");
     let refused = read(&text("cfg:/cfg"), &surroundings).unwrap_err();
-    assert!(refused.message.contains("/srv/10:30/cfg, whose colon would end the path"), "{refused}");
+    assert!(refused.message.contains("/srv/10:30/cfg, which contains a colon"), "{refused}");
     assert!(read(&text("/etc:/cfg"), &surroundings).is_ok());
 }
 
@@ -261,7 +261,7 @@ fn keys_without_effect_are_warnings() {
     assert_eq!(
         try_read(text).unwrap().1,
         [
-            "the variable NO is not set: ${NO} stays as it is",
+            "the variable NO is not set, so ${NO} is not expanded",
             "line 2, column 8: mgmt has the unknown key 'brigde'",
             "line 5, column 9: node a has the unknown key 'imgae' (did you mean image?)",
             "line 5, column 19: license of node a has no effect here",
@@ -279,40 +279,40 @@ fn impossible_values_are_refused_by_name() {
     for (message, expected) in [
         (refused("topology: {nodes: {a: {}}}"), "no 'name'"),
         (refused("name: x"), "no 'topology'"),
-        (refused("name: x\n{{- if .more }}\nmgmt: {}\n{{- end }}\n"), "line 2, column 1: templates of Go"),
-        (refused("name: x y\ntopology: {nodes: {a: {}}}"), "line 1, column 7: a lab's name has"),
+        (refused("name: x\n{{- if .more }}\nmgmt: {}\n{{- end }}\n"), "line 2, column 1: Go templates"),
+        (refused("name: x y\ntopology: {nodes: {a: {}}}"), "line 1, column 7: a lab name may only contain"),
         (refused("name: x\ntopology: {}"), "0 nodes"),
         (with("srl: {kind: nokia_srlinux}", ""), "nodes of kind nokia_srlinux are not supported"),
         (with("a: {exec: ['echo \"']}", ""), "a quotation mark is not closed"),
         (with("a: {binds: [x]}", ""), "the bind 'x' is not"),
         (with("a: {mgmt-ipv4: 1.2.3}", ""), "'1.2.3' is not a valid IPv4 address"),
-        (with("a b: {}", ""), "'clab-x-a b' would be the name of a container"),
+        (with("a b: {}", ""), "'clab-x-a b' is not a valid container name"),
         (with("a: {runtime: ignite}", ""), "ignite"),
         (with("a: {privileged: nope}", ""), "privileged 'nope' is not true or false"),
         (link("a:eth1", "c:eth1"), "there is no node 'c'"),
         (link("a:eth1", "b"), "NODE:INTERFACE"),
-        (link("a:eth1", "a:eth2"), "a has two interfaces at one link"),
-        (link("a:eth1", "b:ethernet-1/1"), "'ethernet-1/1' is not the name of a Linux interface"),
-        (link("a:eth0", "b:eth1"), "eth0 of a leads to the management network"),
-        (link("a:eth1", "host:sixteen-letters-"), "'sixteen-letters-' is not the name of a Linux interface"),
-        (link("host:eth8", "host:eth9"), "host has two interfaces at one link"),
+        (link("a:eth1", "a:eth2"), "a cannot have two interfaces on the same link"),
+        (link("a:eth1", "b:ethernet-1/1"), "'ethernet-1/1' is not a valid Linux interface name"),
+        (link("a:eth0", "b:eth1"), "eth0 of a is reserved for the management network"),
+        (link("a:eth1", "host:sixteen-letters-"), "'sixteen-letters-' is not a valid Linux interface name"),
+        (link("host:eth8", "host:eth9"), "host cannot have two interfaces on the same link"),
         (
             with("a: {}, host: {kind: host, host: h2}", "{endpoints: ['a:eth1', 'host:up']}"),
-            "host is another machine",
+            "host is a remote host",
         ),
-        (with("a: {}, b: {kind: host}", "{endpoints: ['a:eth1', 'b:up']}"), "are named as host:up"),
+        (with("a: {}, b: {kind: host}", "{endpoints: ['a:eth1', 'b:up']}"), "write its interface as host:up"),
         (link("a:eth1", "macvlan:eno1"), "type macvlan"),
         (with("a: {}", "{type: vxlan, endpoint: {}}"), "links of type vxlan"),
         (with("a: {}, b: {}", "{endpoints: ['a:eth1', 'b:eth1'], mtu: 10}"), "the MTU '10'"),
-        (with("a: {}, b: {}", "{endpoints: ['a:eth1']}"), "a link has two ends, and not 1"),
+        (with("a: {}, b: {}", "{endpoints: ['a:eth1']}"), "a link must have two endpoints, not 1"),
         (
             with("a: {}, b: {}", "{endpoints: ['a:eth1', 'b:eth1']}, {endpoints: ['a:eth1', 'b:eth2']}"),
-            "a:eth1 is in two links",
+            "a:eth1 is used in two links",
         ),
         (with("a: {kind: bridge}, b: {kind: bridge}", "{endpoints: ['a:e1', 'b:e1']}"), "two bridges"),
         (
             with("a: {}, b: {network-mode: 'container:a'}, c: {network-mode: 'container:b'}", ""),
-            "c cannot have",
+            "c cannot share",
         ),
     ] {
         assert!(message.contains(expected), "no `{expected}` in {message}");
@@ -332,7 +332,7 @@ topology:
   links:
     - endpoints: ['srl1:e1-1', 'srl2:e1-1']
 ";
-    assert!(refused(text).starts_with("line 7, column 18: nodes of kind srl are not supported: linux, "));
+    assert!(refused(text).starts_with("line 7, column 18: nodes of kind srl are not supported; use linux, "));
 }
 
 #[test]
@@ -358,10 +358,10 @@ fn a_lab_that_is_too_large_is_refused() {
     let nodes = |count: usize| (0..count).map(|number| format!("n{number}: {{}}, ")).collect::<String>();
     let text = |count| format!("name: x\ntopology:\n  nodes: {{{}}}\n", nodes(count));
     assert_eq!(lab(&text(limits::NODES_MAX)).nodes.len(), limits::NODES_MAX);
-    assert!(refused(&text(limits::NODES_MAX + 1)).contains("1001 nodes: there may be 1 to 1000"));
+    assert!(refused(&text(limits::NODES_MAX + 1)).contains("1001 nodes; it must have 1 to 1000"));
 }
 
-/// A file with `count` empty nodes and these defaults.
+/// Builds a topology file with `count` empty nodes and the given defaults.
 fn with_defaults(defaults: &str, count: usize) -> String {
     let nodes: String = (0..count).map(|number| format!("n{number}: {{}}, ")).collect();
     format!("name: x\ntopology:\n  defaults: {{{defaults}}}\n  nodes: {{{nodes}}}\n")
@@ -395,7 +395,7 @@ fn a_small_file_cannot_expand_without_bounds() {
     assert_eq!(lab(&with_defaults(&variables(100), 1000)).nodes["n999"].env.len(), 100);
 }
 
-/// Quadratic code needs 10^10 steps or more for each of these files.
+/// An algorithm with quadratic run time would need at least 10^10 steps for each of these files.
 #[test]
 fn long_lines_and_lists_are_read() {
     let plain = with_defaults("", 1);
@@ -415,7 +415,7 @@ fn names_that_an_engine_would_parse_as_flags_are_refused() {
         ("a: {image: '-v/:/host'}", "'-v/:/host' is not an image name"),
         ("--help: {kind: ext-container}", "'--help' is not a container name"),
         ("a: {network-mode: 'container:b,name=host'}", "'b,name=host' is not a container name"),
-        ("a: {host: -oProxyCommand=x}", "is not a host"),
+        ("a: {host: -oProxyCommand=x}", "is not a valid ssh destination"),
     ] {
         let message = refused(&format!("name: x\ntopology: {{nodes: {{{node}}}}}\n"));
         assert!(
@@ -449,5 +449,5 @@ fn the_directory_of_the_file_stays_inside_its_argument() {
     let exec = node("/srv/Bob's labs -r", "exec: [ls __clabDir__/a]").unwrap().exec;
     assert_eq!(exec, [["ls", "/srv/Bob's labs -r/clab-x/a"]]);
     let refused = node("/srv:/etc", "binds: ['__clabDir__:/a']").unwrap_err();
-    assert!(refused.message.contains("whose colon would end the path"), "{refused}");
+    assert!(refused.message.contains("which contains a colon"), "{refused}");
 }

@@ -1,4 +1,4 @@
-//! A lab as its file describes it.
+//! Reads a topology file into a description of the lab.
 
 use std::collections::BTreeMap;
 
@@ -21,26 +21,26 @@ pub struct Lab {
     pub name: Name,
     pub management: Management,
     pub nodes: BTreeMap<String, Node>,
-    /// Links and bridges.
+    /// The networks that implement the lab's links and bridges.
     pub networks: BTreeMap<Name, Network>,
-    /// Files that came with it, if it is the part of another host's lab.
+    /// The location of the copied files, if this is part of a lab that was started from another host.
     pub copies: Option<Copies>,
 }
 
-/// Settings of the network that all nodes of a lab have at eth0. Labs may share it.
+/// Settings of the management network, which nodes are connected to on eth0. Several labs can share it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Management {
     pub network: Name,
     pub ipv4: Option<Ipv4Net>,
     pub ipv6: Option<Ipv6Net>,
-    /// Whether the file says nothing of subnets, so that they are containerlab's usual ones.
+    /// Whether the file specifies no subnets, in which case containerlab's default subnets apply.
     pub is_usual: bool,
     pub has_ipv6: bool,
     pub mtu: Option<u32>,
 }
 
 impl Lab {
-    /// Digest of all settings of a node and its links: one with another digest is to be made anew.
+    /// Returns a digest of a node's settings and links. A node whose digest has changed must be recreated.
     pub fn digest(&self, node: &Node) -> String {
         let all = (node, self.links_of(&node.name), &self.management);
         let json = serde_json::to_vec(&all).expect("a node is plain data");
@@ -48,41 +48,44 @@ impl Lab {
     }
 }
 
-/// The first 64 bits of a SHA-256, which tell changes.
+/// Returns the first 64 bits of a SHA-256 hash in hexadecimal, for detecting changes.
 pub fn digest(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Everything outside of a file that it may refer to.
+/// The external values that a topology file can refer to.
 pub struct Surroundings<'a> {
-    /// Value of a variable of the environment.
+    /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// Absolute path of the file's directory.
+    /// Absolute path of the topology file's directory.
     pub directory: &'a str,
-    /// Home directory of the user; may be empty.
+    /// The user's home directory. May be empty.
     pub home: &'a str,
-    /// Name of this machine in the cluster; may be empty.
+    /// This host's name in the cluster. May be empty.
     pub host: &'a str,
 }
 
-/// Reads a file. The warnings are about what has no effect.
+/// Parses a topology file. Also returns warnings about settings that are ignored.
 ///
 /// # Errors
-/// When the file describes no lab, or one that is not possible here.
+/// When the file is invalid, or describes a lab that vswitch does not support.
 pub fn read(text: &str, surroundings: &Surroundings<'_>) -> Result<(Lab, Vec<Problem>), Problem> {
     let expanded = variables::expand(text, surroundings.variable)?;
     let mut warnings: Vec<Problem> = Vec::new();
     for name in expanded.unset {
-        let message = format!("the variable {name} is not set: ${{{name}}} stays as it is");
+        let message = format!("the variable {name} is not set, so ${{{name}}} is not expanded");
         warnings.push(Problem::of_file(message));
     }
     if let Some(line) = expanded.text.lines().position(|line| line.trim_start().starts_with("{{")) {
         let place = Place { line: line as u64 + 1, column: 1 };
-        return Err(Problem::at(place, "templates of Go are not supported: give the file that they make"));
+        return Err(Problem::at(
+            place,
+            "Go templates are not supported; render the template first and use the resulting file",
+        ));
     }
     let file = File::read(parse(&expanded.text)?, &mut warnings)?;
     let Text { place, text: name } = &file.name;
-    let bad = |_| Problem::at(*place, "a lab's name has letters, digits, '_', '.' and '-'");
+    let bad = |_| Problem::at(*place, "a lab name may only contain letters, digits, '_', '.' and '-'");
     let name: Name = name.parse().map_err(bad)?;
     let long_name = format!("clab-{name}");
     let before = match file.prefix.as_deref() {
@@ -130,8 +133,7 @@ impl File {
                 _ => warnings.push(unknown(place, &key, "the file", KEYS.iter().copied())),
             }
         }
-        let missing =
-            |key: &str| Problem::of_file(format!("the file has no '{key}', so it describes no lab"));
+        let missing = |key: &str| Problem::of_file(format!("the file has no '{key}' key, which is required"));
         let name = name.ok_or_else(|| missing("name"))?;
         Ok(File { name, prefix, management, topology: topology.ok_or_else(|| missing("topology"))? })
     }
@@ -156,9 +158,9 @@ impl Management {
             }
         }
         let is_usual = !texts.contains_key("ipv4-subnet") && !texts.contains_key("ipv6-subnet");
-        // With 'auto', the program that makes the network chooses the subnet.
+        // With 'auto', vswitchd or the container engine chooses the subnet.
         let given = |key: &str| texts.get(key).filter(|text| text.text != "auto");
-        let network = address(given("network"), "name of a network")?;
+        let network = address(given("network"), "network name")?;
         // `Ipv4Net` alone would accept leading zeros.
         address::<Prefix>(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?;
         Ok(Management {
@@ -200,7 +202,7 @@ impl Topology {
             }
         }
         if nodes.is_empty() || nodes.len() > NODES_MAX {
-            let message = format!("the lab has {} nodes: there may be 1 to {NODES_MAX}", nodes.len());
+            let message = format!("the lab has {} nodes; it must have 1 to {NODES_MAX}", nodes.len());
             return Err(Problem::of_file(message));
         }
         let settings = |levels: BTreeMap<String, (Place, Level)>| {
@@ -209,7 +211,7 @@ impl Topology {
         Ok(Topology { defaults, kinds: settings(kinds), groups: settings(groups), nodes, links })
     }
 
-    /// Joins the levels of each node.
+    /// Builds the nodes, merging each node's settings with those that it inherits.
     fn nodes(&self, places: &Places<'_>) -> Result<BTreeMap<String, Node>, Problem> {
         let none = Level::default();
         let mut nodes = BTreeMap::new();
@@ -234,7 +236,7 @@ impl Topology {
                 && (other.kind != Kind::Linux || matches!(other.network_mode, NetworkMode::Container(_)))
             {
                 let message = format!(
-                    "{} cannot have the network of {}, which has none of its own",
+                    "{} cannot share the network of {}, which has no network of its own",
                     node.name, other.name
                 );
                 return Err(Problem::at(node.place, message));
@@ -243,7 +245,7 @@ impl Topology {
                 && nodes.get(other).is_some_and(|other| other.host != node.host)
             {
                 let message =
-                    format!("{} cannot have the network of {other}, which is on another host", node.name);
+                    format!("{} cannot share the network of {other}, which is on another host", node.name);
                 return Err(Problem::at(node.place, message));
             }
         }
@@ -277,7 +279,7 @@ impl SettingsSize {
     }
 }
 
-/// Reads settings by the name of their node, kind or group.
+/// Reads the `nodes`, `kinds` or `groups` section, and returns the settings by name.
 fn levels(
     yaml: Yaml,
     what: &str,
@@ -285,7 +287,7 @@ fn levels(
 ) -> Result<BTreeMap<String, (Place, Level)>, Problem> {
     let mut levels = BTreeMap::new();
     for Entry { place, key, value } in yaml.into_map(&format!("{what}s"))? {
-        // Every warning about the settings repeats the name.
+        // Limit the length, because every warning about these settings repeats the name.
         if key.len() > NAME_BYTES_MAX {
             return Err(Problem::at(
                 place,

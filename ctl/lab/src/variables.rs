@@ -1,11 +1,11 @@
-//! Variables in a file, as containerlab has them: those of the environment, anywhere in the text.
+//! Expands environment variables anywhere in a topology file, as containerlab does.
 //!
-//! | text | becomes |
+//! | Syntax | Result |
 //! | --- | --- |
-//! | `$NAME`, `${NAME}` | the value. What is not set stays as it is, for passwords such as `P4s$w0rd` |
-//! | `${NAME-TEXT}`, `${NAME=TEXT}` | the value, or `TEXT` if it is not set |
-//! | `${NAME:-TEXT}`, `${NAME:=TEXT}` | the same, also if it is empty |
-//! | `${NAME+TEXT}`, `${NAME:+TEXT}` | `TEXT` if it is set, or else nothing |
+//! | `$NAME`, `${NAME}` | the value. An unset variable is left unexpanded, which preserves passwords such as `P4s$w0rd` |
+//! | `${NAME-TEXT}`, `${NAME=TEXT}` | the value, or `TEXT` if the variable is unset |
+//! | `${NAME:-TEXT}`, `${NAME:=TEXT}` | the value, or `TEXT` if the variable is unset or empty |
+//! | `${NAME+TEXT}`, `${NAME:+TEXT}` | `TEXT` if the variable is set, otherwise nothing |
 //! | `$$` | `$` |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,18 +14,18 @@ use std::rc::Rc;
 use crate::Problem;
 use crate::limits::{DEFAULTS_MAX, FILE_BYTES_MAX};
 
-/// A text with its variables put in.
+/// The result of expanding the variables in a text.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Expanded {
     pub text: String,
-    /// Names in braces that are not set and have no default, each once.
+    /// Variables written as `${NAME}` that are unset and have no default, without duplicates.
     pub unset: Vec<String>,
 }
 
-/// Puts in the variables of a text, of which `value` knows the values.
+/// Expands the variables in `text`, using `value` to look them up.
 ///
 /// # Errors
-/// When the result is too large, or defaults lie too deep in each other.
+/// When the result is too large, or defaults are nested too deeply.
 pub fn expand(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Result<Expanded, Problem> {
     let mut expansion =
         Expansion { value, values: BTreeMap::new(), unset: Vec::new(), reported: BTreeSet::new() };
@@ -35,10 +35,10 @@ pub fn expand(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Result<Expa
 
 struct Expansion<'a> {
     value: &'a dyn Fn(&str) -> Option<String>,
-    /// Variables that were looked up. A long value is copied once, however often the file tests it.
+    /// Cache of variable lookups. A long value is copied only once, no matter how often the file tests it.
     values: BTreeMap<String, Option<Rc<str>>>,
     unset: Vec<String>,
-    /// The names in `unset`.
+    /// The names in `unset`, as a set for fast lookup.
     reported: BTreeSet<String>,
 }
 
@@ -49,7 +49,7 @@ impl Expansion<'_> {
 
     fn expand(&mut self, whole: &str, depth: usize) -> Result<String, Problem> {
         if depth > DEFAULTS_MAX {
-            let message = format!("a variable has more than {DEFAULTS_MAX} defaults within each other");
+            let message = format!("a variable has more than {DEFAULTS_MAX} nested defaults");
             return Err(Problem::of_file(message));
         }
         let braces = matching_braces(whole);
@@ -77,7 +77,8 @@ impl Expansion<'_> {
                 }
             };
             if out.len() > FILE_BYTES_MAX {
-                let message = format!("with its variables, the file has more than {FILE_BYTES_MAX} bytes");
+                let message =
+                    format!("after expanding variables, the file has more than {FILE_BYTES_MAX} bytes");
                 return Err(Problem::of_file(message));
             }
         }
@@ -85,7 +86,7 @@ impl Expansion<'_> {
         Ok(out)
     }
 
-    /// Value of what stands between braces; `None` if it stays as it is.
+    /// Expands the contents of `${...}`. Returns `None` if the expression should be left unexpanded.
     fn braced(&mut self, inside: &str, depth: usize, is_comment: bool) -> Result<Option<String>, Problem> {
         let name = name(inside);
         if name.is_empty() {
@@ -113,7 +114,7 @@ impl Expansion<'_> {
     }
 }
 
-/// The name at the beginning of a text, or nothing.
+/// Returns the variable name at the start of `text`, or an empty string if there is none.
 fn name(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
     if text.starts_with(|c: char| c.is_ascii_digit()) { "" } else { &text[..end] }
@@ -211,6 +212,6 @@ mod tests {
         let value = |_: &str| Some("x".repeat(1000));
         assert!(expand(&"$LONG ".repeat(2000), &value).unwrap_err().message.contains("bytes"));
         let deep = format!("{}x{}", "${N:-".repeat(20), "}".repeat(20));
-        assert!(expand(&deep, &|_| None).unwrap_err().message.contains("within each other"));
+        assert!(expand(&deep, &|_| None).unwrap_err().message.contains("nested defaults"));
     }
 }

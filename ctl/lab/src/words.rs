@@ -1,4 +1,5 @@
-//! A node in the words of `docker run`. `podman run` has the same, and `vswitchctl run` those that do without images.
+//! Converts a node to command-line arguments for `docker run`. `podman run` accepts the same arguments, and `vswitchctl run`
+//! accepts those that do not involve images.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +8,14 @@ use crate::node::{Bind, NetworkMode, Node};
 use crate::plan::UNREADY;
 use crate::topology::{Lab, Management};
 
-/// Subnets of the management network in containerlab, which the addresses in many files are from.
+/// containerlab's default management subnets. Many topology files assign addresses from them.
 pub const IPV4: &str = "172.20.20.0/24";
 pub const IPV6: &str = "3fff:172:20:20::/64";
 
-/// Command of a node without one: it waits.
+/// The default command of a node, which just keeps the container running.
 const IDLE: [&str; 2] = ["sleep", "2147483647"];
 
-/// Labels of a node.
+/// Returns the labels for a node's container.
 pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
     let own = [
         (labels::LAB, lab.name.to_string()),
@@ -33,7 +34,7 @@ pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
     given.filter(|(key, _)| !is_reserved(key)).chain(own).collect()
 }
 
-/// Flags of `docker network create` and `podman network create` for the subnets of the management network.
+/// Returns the subnet flags for creating the management network with `docker network create` or `podman network create`.
 pub fn subnets(management: &Management) -> Vec<String> {
     let usual = |subnet: &str| management.is_usual.then(|| subnet.to_owned());
     let ipv4 = management.ipv4.map(|subnet| subnet.to_string()).or_else(|| usual(IPV4));
@@ -42,13 +43,13 @@ pub fn subnets(management: &Management) -> Vec<String> {
     management.has_ipv6.then(|| "--ipv6".to_owned()).into_iter().chain(subnets).collect()
 }
 
-/// Words after `docker` or `podman` that start a node without its links. `joined` is the container whose network it has, if that is
-/// another one's.
+/// Returns the arguments for `docker` or `podman` that start a node without its links. `joined` is the container whose network
+/// namespace the node shares, if any.
 pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec<String> {
     let mut words = common(lab, node, file, joined.is_some());
     words.push(format!("--name={}", node.container));
     words.push(format!("--label={}={}", labels::CONTAINER, node.container));
-    // The image was fetched before, if the file allows that.
+    // An earlier step has already pulled the image, if the pull policy allows it.
     words.extend(["--tty".into(), "--pull=never".into()]);
     if node.is_privileged {
         words.push("--privileged".into());
@@ -60,7 +61,7 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
         NetworkMode::Management => {
             let network = lab.management.network.as_str();
             words.push(format!("--network={network}"));
-            // Docker's own network has no names.
+            // Docker's default bridge network does not support aliases.
             words.extend((network != "bridge").then(|| format!("--network-alias={}", node.container)));
             words.extend(node.ipv4.map(|ip| format!("--ip={ip}")));
             words.extend(node.ipv6.map(|ip| format!("--ip6={ip}")));
@@ -76,8 +77,9 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
     if has_own_network && !node.sysctls.contains_key(IPV6_OFF) {
         words.push(format!("--sysctl={IPV6_OFF}=0"));
     }
-    // Files for containerlab count on this, which containers inherit from a host where Docker has turned it on. It changes the setting
-    // of each interface, and engines apply sysctls in any order.
+    // containerlab files assume that IP forwarding is on, because containers inherit it from a host on which Docker enabled it.
+    // Do not set it if the file configures forwarding: it overwrites the per-interface settings, and engines apply sysctls in any
+    // order.
     let is_about_forwarding = |key: &String| {
         key == "net.ipv4.ip_forward" || key.starts_with("net.ipv4.conf.") && key.ends_with(".forwarding")
     };
@@ -85,13 +87,13 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
         words.push("--sysctl=net.ipv4.ip_forward=1".into());
     }
     words.push(node.image.clone().unwrap_or_default());
-    // Only the first word of an entrypoint is a flag's value.
+    // `--entrypoint` takes only the first word, so the remaining words go before the command.
     words.extend(node.entrypoint.iter().skip(1).cloned());
     words.extend(node.cmd.iter().cloned());
     words
 }
 
-/// Words after `vswitchctl` that start a node with its links, see [`run_image`].
+/// Returns the arguments for `vswitchctl` that start a node with its links. See [`run_image`] for `joined`.
 pub fn run_here(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec<String> {
     let mut words = common(lab, node, file, joined.is_some());
     words.push(format!("--name={}{UNREADY}", node.container));
@@ -117,7 +119,7 @@ pub fn run_here(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec
     }
     let command: Vec<String> = node.entrypoint.iter().skip(1).chain(&node.cmd).cloned().collect();
     if command.is_empty() && node.entrypoint.is_empty() {
-        // Programs that commands of exec leave in the background need a parent.
+        // Background processes started by `exec` commands need an init process as their parent.
         words.extend(["--init".into(), "--".into()]);
         words.extend(IDLE.map(String::from));
     } else {
@@ -127,7 +129,7 @@ pub fn run_here(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec
     words
 }
 
-/// A setting of a flag that has several, with commas between, as in CSV.
+/// Quotes one field of a comma-separated flag value, as in CSV.
 fn quoted(setting: &str) -> String {
     if setting.contains([',', '"']) {
         format!("\"{}\"", setting.replace('"', "\"\""))
@@ -136,7 +138,7 @@ fn quoted(setting: &str) -> String {
     }
 }
 
-/// Flags that all programs have.
+/// Returns the `run` arguments that Docker, Podman and vswitchctl have in common.
 fn common(lab: &Lab, node: &Node, file: &str, is_joined: bool) -> Vec<String> {
     let mut words: Vec<String> = vec!["run".into(), "--detach".into()];
     if !is_joined {

@@ -1,6 +1,7 @@
-//! YAML as a tree of texts, lists and maps, each with its place in the file.
+//! Parses YAML into a tree of strings, lists and maps, each with its position in the file.
 //!
-//! Scalars are texts as they stand in the file: neither is `1.10` a number nor `no` a truth value, unlike in a tree of YAML's own types.
+//! Scalars are kept exactly as written instead of being converted to YAML's types. For example, `1.10` is not a number and `no`
+//! is not a boolean.
 
 use std::fmt;
 
@@ -12,7 +13,7 @@ use serde_saphyr::{Location, Spanned};
 use crate::limits::{ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, REPEATED_MAX, TEXT_BYTES_MAX, VALUES_MAX};
 use crate::{Place, Problem};
 
-/// A value with its place. That of a value behind an alias is the place of the alias.
+/// A value with its position in the file. A value reached through an alias has the position of the alias.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Yaml {
     pub place: Place,
@@ -24,7 +25,7 @@ pub enum Value {
     Null,
     Text(String),
     List(Vec<Yaml>),
-    /// Entries in their order, each with the place of its key.
+    /// A map's entries in file order, each with the position of its key.
     Map(Vec<Entry>),
 }
 
@@ -35,10 +36,10 @@ pub struct Entry {
     pub value: Yaml,
 }
 
-/// Reads a file with one document.
+/// Parses a file that contains a single YAML document.
 ///
 /// # Errors
-/// When the text is not YAML, or exceeds a [limit](crate::limits).
+/// When the text is not valid YAML, or exceeds a [limit](crate::limits).
 pub fn parse(text: &str) -> Result<Yaml, Problem> {
     if text.len() > FILE_BYTES_MAX {
         return Err(Problem::of_file(format!("the file has more than {FILE_BYTES_MAX} bytes")));
@@ -52,7 +53,7 @@ pub fn parse(text: &str) -> Result<Yaml, Problem> {
             max_anchors: ALIASES_MAX,
             max_total_scalar_bytes: TEXT_BYTES_MAX,
             max_documents: 1,
-            // One anchor for all nodes is usual.
+            // It is common for all nodes to refer to a single anchor.
             enforce_alias_anchor_ratio: false,
         },
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: REPEATED_MAX },
@@ -67,12 +68,12 @@ pub fn parse(text: &str) -> Result<Yaml, Problem> {
 fn problem(error: &serde_saphyr::Error) -> Problem {
     let message = match exceeded_limit(error) {
         Some((limit, what)) => format!("the file has more than {limit} {what}"),
-        None => format!("this is not YAML: {}", error.to_string().lines().next().unwrap_or_default().trim()),
+        None => format!("invalid YAML: {}", error.to_string().lines().next().unwrap_or_default().trim()),
     };
     Problem { place: error.location().map(place), message }
 }
 
-/// The limit that an error of the parser is about, and what it counts.
+/// If a parser error is about an exceeded limit, returns the limit and a description of what it counts.
 fn exceeded_limit(error: &serde_saphyr::Error) -> Option<(usize, &'static str)> {
     use serde_saphyr::Error;
     match error {
@@ -98,10 +99,10 @@ fn place(location: Location) -> Place {
     Place { line: location.line(), column: location.column() }
 }
 
-/// Value as the parser gives it.
+/// A value as returned by the YAML parser.
 enum Tree {
     Null,
-    /// A scalar that could be a number or a truth value. Its text is in the file.
+    /// A scalar that YAML treats as a number or a boolean. Its original text must be taken from the file.
     Plain,
     Text(String),
     List(Vec<Spanned<Tree>>),
@@ -120,7 +121,7 @@ impl<'de> Visitor<'de> for TreeVisitor {
     type Value = Tree;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a text, a list or a map")
+        f.write_str("a string, a list or a map")
     }
 
     fn visit_unit<E>(self) -> Result<Tree, E> {
@@ -203,7 +204,7 @@ fn located(tree: Spanned<Tree>, text: &str) -> Yaml {
     Yaml { place: place(referenced), value }
 }
 
-/// Text of a scalar in the file.
+/// Returns a scalar exactly as it is written in the file.
 fn written(location: Location, text: &str) -> &str {
     let span = location.span();
     let at = |offset: Option<u64>| offset.and_then(|offset| usize::try_from(offset).ok()).unwrap_or(0);
@@ -212,11 +213,11 @@ fn written(location: Location, text: &str) -> &str {
 }
 
 impl Value {
-    /// Word for what a value is, for messages.
+    /// Describes the type of this value, for error messages.
     pub fn kind(&self) -> &'static str {
         match self {
             Value::Null => "nothing",
-            Value::Text(_) => "a text",
+            Value::Text(_) => "a string",
             Value::List(_) => "a list",
             Value::Map(_) => "a map",
         }
@@ -224,10 +225,10 @@ impl Value {
 }
 
 impl Yaml {
-    /// Takes the entries of a map; those of nothing are none.
+    /// Converts the value to map entries. Null counts as an empty map.
     ///
     /// # Errors
-    /// When the value is something else. `what` names it.
+    /// When the value has another type. `what` names the value in the message.
     pub fn into_map(self, what: &str) -> Result<Vec<Entry>, Problem> {
         match self.value {
             Value::Map(entries) => Ok(entries),
@@ -236,7 +237,7 @@ impl Yaml {
         }
     }
 
-    /// Takes the values of a list; those of nothing are none.
+    /// Converts the value to a list. Null counts as an empty list.
     ///
     /// # Errors
     /// As [`Yaml::into_map`].
@@ -248,7 +249,7 @@ impl Yaml {
         }
     }
 
-    /// Takes a text; that of nothing is empty.
+    /// Converts the value to a string. Null counts as an empty string.
     ///
     /// # Errors
     /// As [`Yaml::into_map`].
@@ -256,20 +257,20 @@ impl Yaml {
         match self.value {
             Value::Text(text) => Ok(text),
             Value::Null => Ok(String::new()),
-            other => Err(unfit(self.place, what, "a text", &other)),
+            other => Err(unfit(self.place, what, "a string", &other)),
         }
     }
 }
 
 fn unfit(place: Place, what: &str, wanted: &str, found: &Value) -> Problem {
-    Problem::at(place, format!("{what} is {}, and should be {wanted}", found.kind()))
+    Problem::at(place, format!("{what} is {}, but must be {wanted}", found.kind()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The value in short, for comparisons.
+    /// Formats a value compactly, for comparisons.
     fn short(yaml: &Yaml) -> String {
         match &yaml.value {
             Value::Null => "~".into(),
@@ -337,7 +338,7 @@ mod tests {
             bomb.push_str(&format!("{name}: &{name} [{many}x]\n"));
         }
         assert!(parse(&bomb).is_err());
-        // Comments of any length, and one anchor for many, are accepted.
+        // Long comments, and many aliases of one anchor, are accepted.
         assert!(parse(&format!("{}a: b\n", "# x\n".repeat(500))).is_ok());
         let many: String = (0..500).map(|number| format!("n{number}: *a\n")).collect();
         assert!(parse(&format!("a: &a {{kind: linux}}\n{many}")).is_ok());

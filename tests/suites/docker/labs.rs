@@ -139,7 +139,7 @@ fn a_node_ends_before_it_is_linked(docker: &Docker) {
     }
     let refused = docker.run(&["env", "PATH=/tmp/late", "/mnt/vswitchctl", "lab", "up", FILE]);
     assert_eq!(refused.code, 1, "{refused:?}");
-    assert_says(&refused.stderr, &["node r1: its command ended at once: "]);
+    assert_says(&refused.stderr, &["node r1: its command exited immediately: "]);
 }
 
 pub(super) fn nodes_have_their_settings(docker: &Docker) {

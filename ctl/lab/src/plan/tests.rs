@@ -6,7 +6,7 @@ fn lab(text: &str) -> Lab {
     read(text, &surroundings).unwrap().0
 }
 
-/// Stages of a lab that is on this host alone, without those that have no step.
+/// Returns the plan for a single-host lab, without its empty stages.
 fn up(lab: &Lab, found: &Found) -> Plan {
     let mut plans = super::up(lab, &[(None, found.clone())].into());
     let plan = plans.remove(&None).unwrap();
@@ -31,7 +31,7 @@ topology:
     - endpoints: ['far:eth5', 'c:eth2']
 ";
 
-/// Does a step as a perfect machine would.
+/// Applies a step to the simulated state, assuming that it succeeds.
 fn apply(lab: &Lab, found: &mut Found, step: &Step) {
     match step {
         Step::AddNetwork(name) => {
@@ -104,7 +104,7 @@ fn a_lab_that_is_there_needs_nothing_wherever_its_start_was_cut_short() {
         all[..done].iter().for_each(|step| apply(&lab, &mut found, step));
         let steps = do_all(&lab, &mut found);
         assert_eq!(up(&lab, &found), Plan::new(), "after {done} steps, and then {steps:?}");
-        // Commands run in every node that was made, and in the others as long as one was not ready.
+        // `exec` commands run in every node that was created, and in external nodes whenever any node was not ready.
         let runs = |name: &str| steps.contains(&Step::Exec(name.into()));
         assert_eq!(runs("here"), done < all.len(), "after {done} steps");
         assert_eq!(runs("a"), steps.contains(&Step::AddNode("a".into())));
@@ -127,7 +127,7 @@ fn only_what_differs_is_made_anew() {
     let network = |name: &str| name.parse::<Name>().unwrap();
     assert_eq!(repaired(&|_| ()), "[]");
     assert_eq!(repaired(&|found| drop(found.nodes.remove("a"))), "[AddNode(a)]");
-    // A node that shares a network goes with it.
+    // A node that shares another node's network namespace is recreated along with it.
     assert_eq!(
         repaired(&|found| found.nodes.get_mut("c").unwrap().is_running = false),
         "[AddNode(c), AddNode(d)]"
@@ -144,7 +144,7 @@ fn only_what_differs_is_made_anew() {
         found.networks.insert(network("x-old"), "wire 9500".into());
         found.nodes.insert("old".into(), FoundNode::default());
     };
-    // One that is not ready tells that a start was cut short, so commands run again in containers of other programs.
+    // A node that is not ready means that a start was interrupted, so the commands in external containers run again.
     assert_eq!(repaired(&other), "[AddNode(far)]");
 }
 
@@ -186,7 +186,7 @@ fn the_host_has_the_links_of_the_file() {
     assert_eq!(up(&linked, &found), Plan::new());
     found.nodes.remove("host");
     assert_eq!(named(&do_all(&linked, &mut found)), "[AddNode(host)]");
-    // A boot ends all nodes, and takes the addresses of the host's interfaces.
+    // A reboot stops all nodes, and removes the addresses from the host's interfaces.
     found.nodes.values_mut().for_each(|node| node.is_running = node.is_stranger);
     let steps = do_all(&linked, &mut found);
     assert!(steps.contains(&Step::AddNode("host".into())) && steps.contains(&Step::Exec("here".into())));
@@ -217,7 +217,7 @@ topology:
     - endpoints: ['c:eth3', 'sw:p2']
 ";
 
-/// Steps of each host, in which the stages are parted by lines.
+/// Formats the steps of each host, with separators between the stages.
 fn steps(plans: &Hosts<Plan>) -> Vec<String> {
     let shown = |(host, plan): (&Option<HostName>, &Plan)| {
         let stages = plan.iter().map(|stage| named(stage)).filter(|stage| stage != "[]");
@@ -249,7 +249,7 @@ fn hosts_share_stages_and_the_networks_between_them() {
             for step in &plan[n] {
                 apply(&lab, found.get_mut(host).unwrap(), step);
             }
-            // All hosts know the networks that they share.
+            // Networks that span hosts are visible on every host.
             let shared = lab.networks.iter().filter(|(_, network)| network.is_overlay);
             let shared = shared.map(|(name, network)| (name.clone(), network.summary()));
             if n == 3 {
@@ -259,7 +259,7 @@ fn hosts_share_stages_and_the_networks_between_them() {
     }
     assert!(super::up(&lab, &found).values().all(|plan| plan.concat().is_empty()));
 
-    // A node that moves goes from one host, and is made on the other.
+    // A node that moves is removed from one host and created on the other.
     let moved = self::lab(&HOSTS.replace("c: {host: h2}", "c: {}"));
     assert_eq!(
         steps(&super::up(&moved, &found)),

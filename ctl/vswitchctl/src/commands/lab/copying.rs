@@ -1,4 +1,5 @@
-//! Files that nodes on another host bind: read on the first host, and written on that one.
+//! Copies bind-mounted files to the other hosts of a lab. The first host, where `lab up` runs, reads the files, and the node's
+//! host writes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -22,7 +23,7 @@ use vswitch_proto::text::{from_bytes, to_bytes};
 use crate::failure::{FAILED, Failure, warn};
 use crate::private_file;
 
-/// A file to be copied. Its path is that on the first host.
+/// A file to copy, identified by its path on the first host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     path: String,
@@ -33,23 +34,23 @@ pub struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Kind {
     Directory,
-    /// A file of this size.
+    /// A regular file, with its size in bytes.
     File(usize),
-    /// A symbolic link to this path.
+    /// A symbolic link, with its target.
     Link(String),
 }
 
-/// Files with all of their bytes, one after another.
+/// A set of files to copy. `bytes` holds their contents, concatenated in the order of `entries`.
 #[derive(Debug, Default)]
 pub struct Copied {
     pub entries: Vec<Entry>,
     pub bytes: Vec<u8>,
 }
 
-/// Reads the files and directories that nodes bind.
+/// Reads the files and directories that nodes bind-mount.
 ///
 /// # Errors
-/// When there are too many or too large ones, or one is neither file nor directory.
+/// When there are too many files, they are too large, or one is a special file.
 pub fn read(sources: &BTreeSet<&str>) -> Result<Copied, Failure> {
     let mut copied = Copied::default();
     for source in sources {
@@ -57,7 +58,7 @@ pub fn read(sources: &BTreeSet<&str>) -> Result<Copied, Failure> {
         copied.add(Path::new(source), target.as_bytes(), true).map_err(|problem| {
             let message = format!("{source} cannot be copied to another host: {problem}");
             Failure::usage(format_args!(
-                "{message}; copy it yourself, and bind it by a path outside of this directory"
+                "{message}; copy it yourself, and bind it from a path outside the topology file's directory"
             ))
         })?;
     }
@@ -65,7 +66,7 @@ pub fn read(sources: &BTreeSet<&str>) -> Result<Copied, Failure> {
 }
 
 impl Copied {
-    /// Adds a file, or a directory with everything in it. A link that nodes bind stands for what it leads to.
+    /// Adds a file, or a directory and its contents. A symbolic link is followed only if it is itself the source of a bind mount.
     fn add(&mut self, source: &Path, target: &[u8], is_bound: bool) -> Result<(), String> {
         let problem = |error: io::Error| format!("{}: {error}", source.display());
         let found = if is_bound { fs::metadata(source) } else { fs::symlink_metadata(source) };
@@ -104,17 +105,17 @@ impl Copied {
     }
 }
 
-/// Number of bytes of all files.
+/// Returns the total size of the files, in bytes.
 pub fn size(entries: &[Entry]) -> usize {
     let size = |entry: &Entry| if let Kind::File(size) = entry.kind { size } else { 0 };
     entries.iter().fold(0, |sum, entry| sum.saturating_add(size(entry)))
 }
 
-/// Digests of files as they came last, by path.
+/// Maps each path to the digest of the file as it was last received.
 type Record = BTreeMap<String, String>;
 
-/// Writes files below `root`, and their digests to `record`. Those that are there are changed in place, since nodes that run have them,
-/// and those that nodes have changed are kept.
+/// Writes the files below `root`, and their digests to `record`. Existing files are updated in place, because running nodes have
+/// them mounted. Files that a node has modified are left unchanged.
 pub fn write(root: &Path, record: &Path, Copied { entries, bytes }: &Copied) -> Result<(), Failure> {
     let failed = |path: &Path, error: &dyn std::fmt::Display| {
         Failure::new(FAILED, format_args!("cannot write {}: {error}", path.display()))
@@ -131,21 +132,21 @@ pub fn write(root: &Path, record: &Path, Copied { entries, bytes }: &Copied) -> 
                 Kind::File(size) => rest.split_off(..size),
                 _ => Some(&[][..]),
             };
-            let data = data.ok_or_else(|| failed(&path, &"its end is missing"))?;
+            let data = data.ok_or_else(|| failed(&path, &"the received data is truncated"))?;
             let came = sum(entry.mode, data);
-            // One that is cut short is written anew.
+            // Remove the digest first, so that an interrupted write is repeated next time.
             let before = known.remove(&entry.path);
             if put(&top, &path, entry, data, before.as_ref()).map_err(|error| failed(&path, &error))? {
                 known.insert(entry.path.clone(), came);
             } else {
                 warn(format_args!(
-                    "{} has changed, but a node has changed its copy, which is kept: lab down removes it",
+                    "{} has changed, but was not copied because a node modified its copy; lab down removes that copy",
                     path.display()
                 ));
                 known.extend(before.map(|before| (entry.path.clone(), before)));
             }
         }
-        // Directories that their owner may not change are filled by now.
+        // Directories that their owner cannot write to get their final mode last, after they have been filled.
         for entry in entries.iter().rev().filter(|entry| is_closed(entry)) {
             let path = path_of(entry);
             let closed = find(&top, &path).and_then(|(parent, name)| set_mode(&parent, name, entry.mode));
@@ -167,12 +168,12 @@ fn is_closed(entry: &Entry) -> bool {
     entry.kind == Kind::Directory && entry.mode & 0o700 != 0o700
 }
 
-/// Digest of a file with its mode.
+/// Returns a digest of a file's contents and mode.
 fn sum(mode: u32, data: &[u8]) -> String {
     format!("{:o} {}", mode & 0o777, digest(data))
 }
 
-/// Opens the directory of a file, which is made if it is missing.
+/// Opens the parent directory of a file, creating it if necessary. Also returns the file name.
 fn find<'a>(top: &OwnedFd, path: &'a Path) -> io::Result<(OwnedFd, &'a OsStr)> {
     let names: Vec<&OsStr> = path.iter().filter(|name| *name != "/").collect();
     let (Some((name, parents)), false) = (names.split_last(), names.iter().any(|name| *name == "..")) else {
@@ -189,8 +190,8 @@ fn set_mode(parent: &OwnedFd, directory: &OsStr, mode: u32) -> io::Result<()> {
     File::from(enter(parent, directory)?).set_permissions(Permissions::from_mode(mode))
 }
 
-/// Writes one file, unless it is as it came `before` or a node has changed it, which returns false. Containers can write in these
-/// directories as well, so no link is followed.
+/// Writes one file, unless it is unchanged since it was received `before`. Returns false, without writing, if a node has modified
+/// the file. Symbolic links are never followed, because containers can write to these directories.
 fn put(
     top: &OwnedFd,
     path: &Path,
@@ -203,7 +204,7 @@ fn put(
     match kind {
         Kind::Directory => {
             let is_same = before == Some(&came) && mode & 0o700 == 0o700;
-            // A node may have given it to another user, whose it is then.
+            // A node may have changed the directory's owner, so failing to set the mode of a known directory is not an error.
             let set = if is_same { Ok(()) } else { set_mode(&parent, name, mode | 0o700) };
             if before.is_none() { set.map(|()| true) } else { Ok(true) }
         }
@@ -248,20 +249,21 @@ fn put(
     }
 }
 
-/// Opens a file, but no link. A pipe in its place would wait for a reader.
+/// Opens a file without following symbolic links. The open is nonblocking, because a FIFO in the file's place would wait for a
+/// reader.
 fn open(parent: &OwnedFd, name: &OsStr, flags: OFlag) -> io::Result<File> {
     let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     Ok(openat(parent, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?.into())
 }
 
-/// Digest of a file that is there, with its mode.
+/// Returns a digest of an open file's contents and mode.
 fn sum_of(file: &File) -> io::Result<String> {
     let mut data = Vec::new();
     file.take(COPIED_BYTES_MAX as u64 + 1).read_to_end(&mut data)?;
     Ok(sum(file.metadata()?.permissions().mode(), &data))
 }
 
-/// Opens a directory, which is made if it is missing.
+/// Opens a directory, creating it if necessary.
 fn enter(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     match mkdirat(parent, name, Mode::S_IRWXU) {
         Ok(()) | Err(Errno::EEXIST) => {}
@@ -304,7 +306,7 @@ mod tests {
         assert_eq!(fs::metadata(there("cfg/run")).unwrap().permissions().mode() & 0o7777, 0o750);
         assert!(there("cfg/empty").is_dir());
 
-        // What a node has open changes in place, and a link that a node has put there leads nowhere.
+        // A file that a node has open is updated in place, and a symbolic link that a node planted is not followed.
         let mut open = File::open(there("one")).unwrap();
         fs::write(inside("one"), "2").unwrap();
         let outside = to.path().join("outside");
@@ -347,7 +349,7 @@ mod tests {
         };
         assert_eq!(copy(), ["1", "1"]);
         assert_eq!(copy(), ["1", "1"]);
-        // A node saves one, and it stays, whether the first host changes its own or not.
+        // A file that a node has modified is kept, whether or not the first host changes the original.
         set(&there.join("saved"), 0o600);
         fs::write(there.join("saved"), "node").unwrap();
         change("key", "2");

@@ -1,5 +1,8 @@
-//! The lock of a lab, which all users of a `vswitchd` share, and the user's own directory of it, beside the daemon's data. That names the
-//! other hosts that the lab has nodes on, and holds the files that came from another host. An empty one goes when nothing needs it.
+//! A lab's lock and state directory.
+//!
+//! The lock is shared by all users of one `vswitchd`. The directory belongs to one user and is next to the daemon's data
+//! directory. It lists the other hosts on which the lab has nodes, and holds the files copied from another host. It is removed
+//! when it is empty and no longer in use.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -21,22 +24,22 @@ use vswitch_proto::id::Name;
 use crate::failure::{CONFLICT, FAILED, Failure, complain};
 use crate::private_file;
 
-/// File with the names of other hosts, one in a line.
+/// Name of the file that lists the lab's other hosts, one per line.
 const HOSTS: &str = "hosts";
 
-/// Directory with the files that came from another host.
+/// Name of the directory that holds the files copied from another host.
 const FILES: &str = "files";
 
-/// File with the digests of those files as they came.
+/// Name of the file that holds the digests of the copied files as they were received.
 const COPIED: &str = "copied";
 
-/// Time for which a lock that another command has is waited for, and the pause between two looks at it. Two labs that wait for each
-/// other's hosts would do so for ever.
+/// Maximum time to wait for a lock that another command holds, and the polling interval. Without a limit, two labs that wait for
+/// each other's hosts would deadlock.
 const LOCK_WAIT: Duration = Duration::from_secs(30);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Directory of all labs of this user: beside that of the daemon, which no volume may lie in, or the user's own if the daemon is another
-/// one's.
+/// Returns the directory that holds this user's labs. It is next to the daemon's data directory, because volumes are not allowed
+/// inside that directory. If the daemon belongs to another user, it is in this user's data directory instead.
 pub fn labs(info: &Info) -> Result<PathBuf, Failure> {
     let data = Path::new(&info.data_dir);
     let is_own = |path: &Path| fs::metadata(path).is_ok_and(|found| found.uid() == geteuid().as_raw());
@@ -50,20 +53,20 @@ pub fn labs(info: &Info) -> Result<PathBuf, Failure> {
     Ok(own.join("vswitch-labs"))
 }
 
-/// Other hosts of each lab.
+/// Returns each multi-host lab with its other hosts.
 pub fn hosts_of_all(labs: &Path) -> Vec<(Name, BTreeSet<HostName>)> {
     let entries = fs::read_dir(labs).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<Name>().ok());
     names.map(|name| (name.clone(), hosts_of(labs, &name))).filter(|(_, hosts)| !hosts.is_empty()).collect()
 }
 
-/// Other hosts that a lab has, or had, nodes on.
+/// Returns the other hosts on which a lab has, or used to have, nodes.
 pub fn hosts_of(labs: &Path, lab: &Name) -> BTreeSet<HostName> {
     let text = fs::read_to_string(labs.join(lab.as_str()).join(HOSTS)).unwrap_or_default();
     text.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-/// Stores which other hosts a lab has nodes on, while the lab is locked.
+/// Stores the other hosts on which a lab has nodes. The caller must hold the lab's lock.
 pub fn set_hosts(labs: &Path, lab: &Name, hosts: &BTreeSet<HostName>) -> Result<(), Failure> {
     let path = labs.join(lab.as_str()).join(HOSTS);
     if hosts.is_empty() {
@@ -76,8 +79,8 @@ pub fn set_hosts(labs: &Path, lab: &Name, hosts: &BTreeSet<HostName>) -> Result<
     private_file::write(&path, text.as_bytes())
 }
 
-/// The directory of a lab that a command works on. Other commands wait until it is dropped, and until the programs that share the lock
-/// have ended.
+/// The locked state directory of a lab. Other commands wait until this value is dropped and any child processes that inherited
+/// the lock have exited.
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
@@ -85,10 +88,10 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Waits until no other command works on the lab.
+    /// Locks a lab, waiting for any other command that holds the lock.
     ///
     /// # Errors
-    /// When another one still does after [`LOCK_WAIT`].
+    /// When the lock is still held after [`LOCK_WAIT`].
     pub async fn lock(info: &Info, lab: &Name) -> Result<Directory, Failure> {
         let path = labs(info)?.join(lab.as_str());
         let name = format!("vswitch-lab-{}-{lab}", digest(info.data_dir.as_bytes()));
@@ -98,17 +101,17 @@ impl Directory {
         Ok(Directory { path, lock })
     }
 
-    /// Directory for the files from another host.
+    /// Returns the directory for the files copied from another host.
     pub fn files(&self) -> PathBuf {
         self.path.join(FILES)
     }
 
-    /// File with what [`copying`](super::copying) knows of them.
+    /// Returns the file in which [`copying`](super::copying) records the digests of the copied files.
     pub fn copied(&self) -> PathBuf {
         self.path.join(COPIED)
     }
 
-    /// Removes the files from another host.
+    /// Removes the files copied from another host.
     pub fn remove_files(&self) -> Result<(), Failure> {
         let files = self.files();
         let removed = fs::remove_dir_all(&files).or_else(|error| {
@@ -121,14 +124,14 @@ impl Directory {
         match removed {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 let message = format!(
-                    "{} is left, as nodes have made files in it that are another user's: remove it as root",
+                    "cannot remove {}: nodes created files in it that belong to another user; remove it as root",
                     files.display()
                 );
                 Err(Failure::new(FAILED, message))
             }
             Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(&files, &error)),
             _ => {
-                // Without the files, it says nothing.
+                // The digests are useless without the files.
                 let _ = fs::remove_file(self.copied());
                 Ok(())
             }
@@ -136,7 +139,7 @@ impl Directory {
     }
 }
 
-/// Lets the owner of directories remove what is in them.
+/// Recursively gives the owner full access to directories, so that their contents can be removed.
 fn give_rights(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, Permissions::from_mode(0o700))?;
     for entry in fs::read_dir(directory)? {
@@ -150,12 +153,12 @@ fn give_rights(directory: &Path) -> io::Result<()> {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // It stays if there is something in it.
+        // This fails, as intended, if the directory is not empty.
         let _ = fs::remove_dir(&self.path);
     }
 }
 
-/// Takes a lock, once other commands have left it.
+/// Acquires a lock, waiting up to `limit` for other commands to release it.
 async fn wait_for(name: &str, lab: &Name, limit: Duration) -> Result<File, Failure> {
     let failed = |error| Failure::new(FAILED, format_args!("cannot lock lab {lab}: {error}"));
     let address = SocketAddr::from_abstract_name(name).map_err(failed)?;
@@ -168,14 +171,14 @@ async fn wait_for(name: &str, lab: &Name, limit: Duration) -> Result<File, Failu
             Err(_) if start.elapsed() >= limit => {
                 let holder = holder(&address).map_or_else(
                     || "another command".into(),
-                    |id| format!("process {id}, or what that has started,"),
+                    |id| format!("process {id}, or one of its children,"),
                 );
-                let message = format!("{holder} works on lab {lab}: try again when it has ended");
+                let message = format!("{holder} is working on lab {lab}; try again when it has finished");
                 return Err(Failure::new(CONFLICT, message));
             }
             Err(_) if is_told => {}
             Err(_) => {
-                complain(format_args!("waiting for another command that works on lab {lab}"));
+                complain(format_args!("waiting for another command that is working on lab {lab}"));
                 is_told = true;
             }
         }
@@ -183,7 +186,7 @@ async fn wait_for(name: &str, lab: &Name, limit: Duration) -> Result<File, Failu
     }
 }
 
-/// Process that has taken a lock, unless this one cannot see it.
+/// Returns the ID of the process that acquired a lock, or `None` if it is not visible to this process.
 fn holder(lock: &SocketAddr) -> Option<i32> {
     let connected = UnixStream::connect_addr(lock).ok()?;
     let id = getsockopt(&connected, PeerCredentials).ok()?.pid();

@@ -18,7 +18,7 @@ pub async fn execute(client: Client, args: LabArgs, force: bool) -> Result<u8, F
     let here = Here::of(&client).await?;
     let Wanted { name: lab, .. } = Wanted::of(&here, args.name.as_ref(), args.source.path())?;
     let directory = Directory::lock(&here.info, &lab).await?;
-    // Another command may have changed it meanwhile.
+    // Read the lab again, because another command may have changed it while this one waited for the lock.
     let Wanted { file, hosts, .. } = Wanted::of(&here, args.name.as_ref(), args.source.path())?;
     let mut sites =
         Sites::connect(&client, &here.hello, Some(directory), BTreeSet::new(), hosts, &never()).await;
@@ -38,7 +38,7 @@ pub async fn execute(client: Client, args: LabArgs, force: bool) -> Result<u8, F
             return Err(no_lab(&lab));
         }
     }
-    // Networks between hosts are in use on those that do not answer.
+    // Keep the networks that span hosts if any host is unreachable, because they are still in use there.
     let is_whole = sites.silent.is_empty();
     let plan = |(host, seen): (&Option<HostName>, &Seen)| {
         (host.clone(), plan::down(&seen.found, host.is_none() && is_whole))
@@ -56,7 +56,7 @@ pub async fn execute(client: Client, args: LabArgs, force: bool) -> Result<u8, F
         silent.for_each(complain);
         return Err(Failure::new(
             last.code(),
-            format_args!("{last}; the lab's nodes there go with the next lab down"),
+            format_args!("{last}; run lab down again later to remove the nodes on that host"),
         ));
     }
     print(format!("{lab}\n"))?;

@@ -1,4 +1,5 @@
-//! `docker` and `podman`: the programs themselves, with their contexts, logins and images.
+//! Runs the `docker` and `podman` commands. Using the commands instead of their APIs means that the user's contexts, logins and
+//! images apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,20 +16,20 @@ use crate::args::Runtime;
 use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::interrupt::{Stop, interrupted, stopped};
 
-/// A program that runs images.
+/// A container engine, Docker or Podman.
 #[derive(Debug, Clone)]
 pub struct Engine {
     pub runtime: Runtime,
-    /// Becomes true when calls are to end.
+    /// Becomes true when running commands should be aborted.
     stop: Option<Stop>,
 }
 
-/// A container as `inspect` shows it.
+/// A container as reported by the engine's `inspect` command.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Inspected {
     pub id: String,
-    /// With a slash in front of it for Docker's.
+    /// The container's name. Docker prefixes it with a slash.
     pub name: String,
     pub state: InspectedState,
     pub config: InspectedConfig,
@@ -60,18 +61,19 @@ pub struct InspectedHostConfig {
 }
 
 impl Inspected {
-    /// Whether it is the node that its labels name, and not a container of an image that was made of that node.
+    /// Whether this container really is the lab node that its labels name. A container created from a committed image of a node
+    /// inherits the same labels.
     fn is_node(&self) -> bool {
         let name = self.config.labels.as_ref().and_then(|labels| labels.get(labels::CONTAINER));
         name.is_none_or(|name| name == self.name.trim_start_matches('/'))
     }
 
-    /// Whether the network namespace is that of the host, or of another container.
+    /// Whether the container shares the network namespace of the host or of another container.
     pub fn is_joined(&self) -> bool {
         self.host_config.network_mode == "host" || self.owner_of_network().is_some()
     }
 
-    /// Id of the container whose network namespace this one has.
+    /// Returns the ID of the container whose network namespace this container shares.
     pub fn owner_of_network(&self) -> Option<&str> {
         self.host_config.network_mode.strip_prefix("container:")
     }
@@ -91,8 +93,8 @@ pub struct InspectedEndpoint {
     pub ipv6: String,
 }
 
-/// Whether a process is that of a container: control groups and mounts have the container's id in their names. The process of a
-/// container on another machine has a number that another one has here.
+/// Whether a local process belongs to the container `id`, judging by the names of its cgroups and mounts. If the engine runs on
+/// another machine, the PID that it reports refers to an unrelated process here.
 pub fn is_of_container(pid: u32, id: &str) -> bool {
     let names_it = |file: &str| {
         fs::read(format!("/proc/{pid}/{file}")).is_ok_and(|text| String::from_utf8_lossy(&text).contains(id))
@@ -100,7 +102,7 @@ pub fn is_of_container(pid: u32, id: &str) -> bool {
     !id.is_empty() && (names_it("cgroup") || names_it("mountinfo"))
 }
 
-/// Programs for images that are installed, the usual one first.
+/// Returns the installed container engines, with the default engine first.
 pub fn installed() -> Vec<Runtime> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_installed = |runtime: &Runtime| {
@@ -113,13 +115,13 @@ pub fn usual() -> Runtime {
     installed().first().copied().unwrap_or(Runtime::Docker)
 }
 
-/// Program that runs the image of a node, if it has one.
+/// Returns the container engine for a node, or `None` if the node has no image.
 pub fn runtime_of(node: &Node, usual: Runtime) -> Option<Runtime> {
     let named = Runtime::from_str(&node.runtime, false);
     node.image.as_ref().map(|_| named.unwrap_or(usual))
 }
 
-/// Programs that run the images of a lab.
+/// Returns the container engines that a lab's nodes need.
 pub fn runtimes(lab: &Lab, usual: Runtime) -> BTreeSet<Runtime> {
     let own = lab.nodes.values().filter(|node| node.kind == Kind::Linux);
     own.filter_map(|node| runtime_of(node, usual)).collect()
@@ -130,22 +132,22 @@ impl Engine {
         Engine { runtime, stop: None }
     }
 
-    /// This engine, whose calls end when `stop` becomes true.
+    /// Returns this engine, configured to abort its commands when `stop` becomes true.
     pub fn until(self, stop: Stop) -> Engine {
         Engine { stop: Some(stop), ..self }
     }
 
-    /// Runs a command of the engine, and returns what it prints.
+    /// Runs an engine command and returns its standard output.
     ///
     /// # Errors
-    /// With the last line of its errors.
+    /// When the command fails. The message is the last line of its error output.
     pub async fn call(&self, words: &[&str], stdin: Option<&File>) -> Result<String, Failure> {
         let program = self.runtime.program();
-        // The lock of the lab is shared with docker, in case it outlives this process. Podman may leave a process that
-        // lasts.
+        // `docker` inherits the lab's lock, in case it outlives this process. `podman` does not, because it may leave a
+        // long-running process behind.
         let stdin = stdin.filter(|_| self.runtime == Runtime::Docker).and_then(|file| file.try_clone().ok());
         let mut command = Command::new(program);
-        // In a group of its own, it does not end by the ctrl-c that this process answers by ending it.
+        // Use a separate process group, so that ctrl-c reaches only this process, which then kills the command.
         command.args(words).stdin(stdin.map_or_else(Stdio::null, Stdio::from)).process_group(0);
         let output = tokio::process::Command::from(command).kill_on_drop(true).output();
         let stop = self.stop.clone();
@@ -165,12 +167,13 @@ impl Engine {
         let errors = String::from_utf8_lossy(&output.stderr);
         let is_reason =
             |line: &&str| !line.is_empty() && !line.starts_with("See '") && !line.starts_with("Run '");
-        let reason = errors.lines().map(str::trim).rfind(is_reason).unwrap_or("it says no reason");
+        let reason =
+            errors.lines().map(str::trim).rfind(is_reason).unwrap_or("failed without an error message");
         let reason =
             reason.strip_prefix(program).map_or(reason, |reason| reason.trim_start_matches([':', ' ']));
         let reason = reason.strip_prefix("Error: ").unwrap_or(reason);
         let verb = words.first().unwrap_or(&"");
-        // Another lab that ends takes the management network away as long as it is empty.
+        // Removing another lab also removes the shared management network if it is still empty.
         let has_no_network = *verb == "run"
             && reason.contains("network")
             && reason.trim_end_matches('.').ends_with("not found");
@@ -179,7 +182,7 @@ impl Engine {
         Err(Failure::new(code, format_args!("{program} {verb}: {reason}")))
     }
 
-    /// Containers that belong to labs, or to one of them.
+    /// Returns the containers of one lab, or of all labs if `lab` is `None`.
     pub async fn containers(&self, lab: Option<&str>) -> Result<Vec<Inspected>, Failure> {
         let filter = match lab {
             Some(lab) => format!("--filter=label={}={lab}", labels::LAB),
@@ -201,13 +204,13 @@ impl Engine {
         })
     }
 
-    /// Whether a container has ended. The engine learns of that a moment after its process is gone.
+    /// Whether a container has exited. Waits briefly, because the engine notices the exit shortly after the process ends.
     pub async fn has_ended(&self, id: &str) -> bool {
         const END_TIMEOUT: Duration = Duration::from_secs(3);
         matches!(tokio::time::timeout(END_TIMEOUT, self.call(&["wait", id], None)).await, Ok(Ok(_)))
     }
 
-    /// Runs a command in a container with this process's own input and output, and returns its exit code.
+    /// Runs a command in a container, connected to this process's standard streams, and returns its exit code.
     pub fn exec(&self, flags: &str, container: &str, command: &[String]) -> Result<u8, Failure> {
         let program = self.runtime.program();
         let status = Command::new(program).args(["exec", flags, container]).args(command).status();

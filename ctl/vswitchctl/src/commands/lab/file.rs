@@ -1,4 +1,4 @@
-//! The topology file: where it is, and what it says.
+//! Finds and reads the topology file.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -10,21 +10,22 @@ use vswitch_proto::text::{decode, nearest};
 
 use crate::failure::{FAILED, Failure, NOT_FOUND, warn};
 
-/// Endings of topology files.
+/// File name suffixes of topology files.
 const ENDINGS: [&str; 2] = [".clab.yml", ".clab.yaml"];
 
 pub struct LabFile {
-    /// Absolute path.
+    /// Absolute path of the topology file.
     path: PathBuf,
 }
 
 impl LabFile {
-    /// Finds the file: the given one, or the only one in a directory.
+    /// Finds the topology file. If the path is a directory, or is not given, that directory must contain exactly one topology
+    /// file.
     pub fn find(given: Option<&PathBuf>) -> Result<LabFile, Failure> {
         let given = given.map_or(Path::new("."), PathBuf::as_path);
         let path = if given.is_dir() { only_one_in(given)? } else { given.into() };
         let path = std::path::absolute(&path).map_err(|error| unreadable(&path, &error))?;
-        // Labs are known by their file, however its directory is reached.
+        // A lab is identified by the path of its file, so resolve symbolic links in the directory part.
         let directory = path.parent().and_then(|directory| directory.canonicalize().ok());
         let known = directory.zip(path.file_name()).map(|(directory, name)| directory.join(name));
         let path = known.unwrap_or(path);
@@ -32,7 +33,7 @@ impl LabFile {
         Ok(LabFile { path })
     }
 
-    /// Reads the lab, and the warnings about what has no effect. `here` is the name of this host in the cluster.
+    /// Reads the lab, and returns it with warnings about ignored settings. `here` is this host's name in the cluster.
     pub fn read(&self, here: &str) -> Result<(Lab, Vec<Problem>), Failure> {
         let failed =
             |error: &dyn std::fmt::Display| Failure::usage(format_args!("{}: {error}", self.shown()));
@@ -77,26 +78,26 @@ fn only_one_in(directory: &Path) -> Result<PathBuf, Failure> {
         [name] => Ok(directory.join(name)),
         [] => {
             let message =
-                format!("there is no *.clab.yml in {}: name the topology file", directory.display());
+                format!("there is no *.clab.yml in {}; specify the topology file", directory.display());
             Err(Failure::new(NOT_FOUND, message))
         }
         several => {
             let names: Vec<_> = several.iter().map(|name| name.to_string_lossy()).collect();
             Err(Failure::usage(format_args!(
-                "there are several topology files, name one: {}",
+                "there are several topology files; specify one of: {}",
                 names.join(", ")
             )))
         }
     }
 }
 
-/// Checks that everything of this host that nodes refer to is there, before anything is changed.
+/// Checks that all host paths that the nodes refer to exist. This runs before anything is changed.
 pub fn check(lab: &Lab) -> Result<(), Failure> {
     for node in lab.nodes.values() {
-        // containerlab would connect the nodes to it.
+        // Warn, because containerlab would connect the nodes to the host's existing bridge.
         if node.kind == Kind::Bridge && Path::new("/sys/class/net").join(&node.name).join("bridge").exists() {
             warn(format_args!(
-                "the lab has a bridge {} of its own; that of this host is not connected",
+                "the lab creates its own bridge {}; it is not connected to the host's bridge of the same name",
                 node.name
             ));
         }
@@ -106,7 +107,7 @@ pub fn check(lab: &Lab) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that there is a file that a node refers to.
+/// Checks that a path that a node refers to exists.
 pub fn check_path(node: &str, path: &str) -> Result<(), Failure> {
     if Path::new(path).exists() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! `vswitchctl lab graph`: a picture of a topology file.
+//! `vswitchctl lab graph`: draws a diagram of a topology file.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::private_file;
 pub fn execute(args: LabGraphArgs) -> Result<u8, Failure> {
     let (lab, _) = LabFile::find(args.source.path())?.read("")?;
     let diagram = diagram(&lab);
-    // The file's name stands for the same formats as in `vswitchctl graph`.
+    // File extensions select the same formats as in `vswitchctl graph`.
     let args = GraphArgs { format: args.format, output: args.output, local: true, watch: false };
     let picture = match args.format() {
         GraphFormat::Svg => graph::svg(&diagram),
@@ -28,8 +28,8 @@ pub fn execute(args: LabGraphArgs) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Makes a diagram of the lab's hosts. Bridges are networks, and links those without a name. What has no host is on one called like the
-/// lab.
+/// Converts a lab to a diagram. Bridges become named networks, and links become unnamed networks. Nodes without a `host` are
+/// drawn on a host that is named after the lab.
 fn diagram(lab: &Lab) -> Diagram {
     let places: BTreeMap<&Name, usize> = lab.networks.keys().zip(0..).collect();
     let bridges = lab.nodes.values().filter(|node| node.kind == Kind::Bridge);
@@ -62,7 +62,7 @@ fn diagram(lab: &Lab) -> Diagram {
         let name = of_lab.host.as_ref().map_or_else(|| lab.name.to_string(), HostName::to_string);
         let host = hosts.entry(of_lab.host.as_ref()).or_insert_with(|| Host { name, ..Host::default() });
         if of_lab.kind == Kind::Bridge {
-            // One with links is where these are.
+            // Only a bridge without links needs to be placed. Any other bridge is drawn on the hosts of its links.
             let name = format!("{}-{}", lab.name, of_lab.name);
             let is_it = |(network, found): (&Name, &vswitch_lab::Network)| {
                 *network.as_str() == name && found.ends.is_empty()
@@ -76,7 +76,7 @@ fn diagram(lab: &Lab) -> Diagram {
     Diagram { hosts: hosts.into_values().collect(), networks: lab.networks.keys().map(network).collect() }
 }
 
-/// A published port such as `8080→80`.
+/// Formats a published port, such as `8080→80`.
 fn shown(port: &str) -> String {
     port.rsplit_once(':').map_or_else(|| port.into(), |(public, private)| format!("{public}→{private}"))
 }

@@ -1,4 +1,4 @@
-//! Makes nodes and links.
+//! Creates the nodes and links of a lab.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -28,20 +28,20 @@ use crate::pools::{Requested, assemble};
 
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
-/// A lab to be made.
+/// The state needed to create a lab's nodes and links on this host.
 #[derive(Debug)]
 pub struct Making {
     client: Client,
     pub lab: Lab,
-    /// Topology file, as the labels of nodes name it, and as those of networks between hosts do.
+    /// The topology file as it is named in node labels (`file`), and in the labels of networks that span hosts (`shared_file`).
     file: String,
     shared_file: String,
-    /// Lock of the lab, which the engines' commands share.
+    /// The lab's lock, which engine commands inherit.
     lock: File,
-    /// Program that runs images, unless a node has another one.
+    /// The container engine for nodes that do not specify one.
     pub runtime: Runtime,
     stop: Stop,
-    /// Nodes that were started, whose containers still have the mark.
+    /// Nodes that this command has started. Their container names still have the `UNREADY` suffix.
     started: Mutex<BTreeSet<String>>,
 }
 
@@ -58,7 +58,7 @@ impl Making {
         Making { client, lab, file, shared_file, lock, runtime, stop, started: Mutex::default() }
     }
 
-    /// Does a step; those that remove something are done by `removal`.
+    /// Runs one step of the plan. Removal steps are delegated to `removal`.
     pub async fn step(&self, step: Step, removal: &Removal) -> Result<(), Failure> {
         let node = |name: &String| self.lab.nodes.get(name).expect("the plan has nodes of the lab");
         let (name, done) = match &step {
@@ -75,7 +75,7 @@ impl Making {
         done.map_err(|failure| about(&format!("node {name}"), &failure))
     }
 
-    /// Programs that run the images of this lab.
+    /// Returns the container engines that this lab needs.
     pub fn runtimes(&self) -> BTreeSet<Runtime> {
         runtimes(&self.lab, self.runtime)
     }
@@ -114,7 +114,7 @@ impl Making {
             // Userspace switches and virtual machines forward frames as they read them, so checksums must be complete.
             (CHECKSUM_OFFLOAD_LABEL.into(), "off".into()),
         ];
-        // A host merges the TCP segments that it receives from another one, which leaves their checksums incomplete again.
+        // A host merges the TCP segments that it receives from another host, which leaves their checksums incomplete again.
         let checksums = network.is_overlay.then(|| (CHECKSUMS_OPTION.into(), "on".into()));
         let mtu = network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string()));
         let request = NetworkCreate {
@@ -130,7 +130,7 @@ impl Making {
         made.map(drop).map_err(|failure| about(&format!("link {name}"), &failure))
     }
 
-    /// Makes the management network, which other labs may have made, for the nodes of each program.
+    /// Creates the management network in vswitchd and in each container engine that needs it, unless another lab already has.
     async fn add_management(&self) -> Result<(), Failure> {
         let has_it = |node: &&Node| node.kind == Kind::Linux && node.network_mode == NetworkMode::Management;
         let nodes = || self.lab.nodes.values().filter(has_it);
@@ -151,13 +151,13 @@ impl Making {
             words.extend(subnets(management));
             let option = match runtime {
                 Runtime::Docker => MTU_OPTION,
-                // Before version 4.5 it refuses Docker's name.
+                // Podman before version 4.5 rejects Docker's name for this option.
                 Runtime::Podman => "mtu",
             };
             words.extend(management.mtu.map(|mtu| format!("--opt={option}={mtu}")));
             words.push(name.into());
             let made = self.call(&engine, &words).await;
-            // Another lab may have made it meanwhile.
+            // Another lab may have created the network in the meantime.
             if made.is_err() && !is_there().await {
                 return made.map(drop);
             }
@@ -171,10 +171,10 @@ impl Making {
             Err(failure) if failure.is_not_found() => {}
             found => return found.map(drop),
         }
-        // Nodes with images have their addresses in the network of their engine.
+        // Nodes with an image get their addresses from their engine's management network instead.
         let here = || self.lab.nodes.values().filter(|node| node.image.is_none());
         let has = |address: fn(&Node) -> bool| here().any(address);
-        // Without addresses in the file, any free subnet will do.
+        // If the file assigns no addresses, any free subnet will do.
         let usual = |text: &str| text.parse::<IpNet>().expect("it is a subnet");
         let ipv4 = management.ipv4.map(IpNet::V4).or(has(|node| node.ipv4.is_some()).then(|| usual(IPV4)));
         let ipv6 = management.ipv6.map(IpNet::V6).or(has(|node| node.ipv6.is_some()).then(|| usual(IPV6)));
@@ -188,13 +188,13 @@ impl Making {
             ..NetworkCreate::named(management.network.clone())
         };
         match self.client.fetch::<Created>(Call::post(&["networks"]).body(&request)).await {
-            // Another lab has made it meanwhile.
+            // Another lab created the network in the meantime.
             Err(failure) if failure.code() == CONFLICT && subnets.is_empty() => Ok(()),
             made => made.map(drop),
         }
     }
 
-    /// Starts a node, or links a container that another program runs.
+    /// Starts a node. For the host or an external container, only connects its links.
     async fn add(&self, node: &Node) -> Result<(), Failure> {
         if matches!(node.kind, Kind::ExtContainer | Kind::Host) {
             return self.link(node).await;
@@ -207,7 +207,8 @@ impl Making {
         if node.image.is_none() {
             let joined = joined.map(|other| self.name_here(other));
             let mut words = run_here(&self.lab, node, &self.file, joined.as_deref());
-            // After the verb: the engines may have nodes that vswitchd does not know.
+            // Insert the label right after `run`. It records which engines to search, because they may have nodes that vswitchd
+            // does not know.
             words.insert(1, format!("--label={}={}", labels::RUNTIMES, self.names_of_runtimes()));
             let request = Run { start: true, ..self.request(words).await? };
             let made: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
@@ -229,10 +230,11 @@ impl Making {
         }
         let said = engine.call(&["logs", "--tail=1", &id], None).await.unwrap_or_default();
         let said = if said.is_empty() { "it printed nothing".into() } else { said };
-        Err(Failure::new(FAILED, format_args!("its command ended at once: {said}")))
+        Err(Failure::new(FAILED, format_args!("its command exited immediately: {said}")))
     }
 
-    /// Name that the container of a node has now in `vswitchd`, or that of a container outside of the lab.
+    /// Returns the current name of a node's container in `vswitchd`. The name of a container outside the lab is returned
+    /// unchanged.
     fn name_here(&self, name: &str) -> String {
         let Some(node) = self.lab.nodes.get(name) else { return name.into() };
         let started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
@@ -243,12 +245,12 @@ impl Making {
         }
     }
 
-    /// Has the parser of `vswitchctl run` read the words of a node.
+    /// Builds the request for a node by passing its arguments through the parser of `vswitchctl run`.
     async fn request(&self, words: Vec<String>) -> Result<Run, Failure> {
         let parsed = parse_from(std::iter::once("vswitchctl".to_owned()).chain(words));
         match parsed.map(|cli| cli.command) {
             Ok(Command::Verb(Verb::Run(args))) => run::request(&self.client, args).await,
-            Ok(_) => Err(Failure::usage("its settings cannot be passed on")),
+            Ok(_) => Err(Failure::usage("its settings cannot be converted to a run command")),
             Err(error) => {
                 let message = error.to_string();
                 let first = message.lines().next().unwrap_or_default();
@@ -257,7 +259,7 @@ impl Making {
         }
     }
 
-    /// Links of a node, as requests have them.
+    /// Returns a node's links in the form that API requests use.
     fn links(&self, node: &Node) -> Vec<RunNetwork> {
         let link = |(network, end): (&Name, &vswitch_lab::End)| RunNetwork {
             network: network.to_string(),
@@ -270,12 +272,13 @@ impl Making {
         self.lab.links_of(&node.name).into_iter().map(link).collect()
     }
 
-    /// Gives the network namespace of a container, which has this process, the links of a node, all at once.
+    /// Adopts the network namespace of an engine's container, identified by `pid`, and connects all of the node's links at once.
     async fn adopt(&self, node: &Node, engine: &Engine, pid: u32, id: &str) -> Result<(), Failure> {
         if !is_of_container(pid, id) {
             let program = engine.runtime.program();
             let message = format!(
-                "{program} runs it on another machine, where it cannot be linked: have {program} use this one"
+                "{program} runs the container on another machine, so its links cannot be connected; configure {program} to use \
+                 this host"
             );
             return Err(Failure::new(FAILED, message));
         }
@@ -300,7 +303,8 @@ impl Making {
         Ok(())
     }
 
-    /// Links the host, or a container that another program, or another user of `vswitchd`, runs.
+    /// Connects the links of the host or of an external container. An external container is not part of the lab; it runs in
+    /// Docker, Podman or `vswitchd`.
     async fn link(&self, node: &Node) -> Result<(), Failure> {
         if node.kind == Kind::Host {
             return self.connect(node, HOST_NAMESPACE).await;
@@ -312,7 +316,7 @@ impl Making {
         }
     }
 
-    /// Gives something that `vswitchd` knows as `container` the links of a node.
+    /// Connects a node's links to `container`, which `vswitchd` already knows.
     async fn connect(&self, node: &Node, container: &str) -> Result<(), Failure> {
         for RunNetwork { network, endpoint } in self.links(node) {
             let request = Connect { container: container.into(), endpoint };
@@ -324,7 +328,7 @@ impl Making {
 
     /// Finds a container that does not belong to the lab.
     async fn external(&self, node: &Node) -> Result<External, Failure> {
-        // If it is asked for by this name, another one may answer whose id begins so.
+        // Search the full list, because a lookup by name could also match another container whose ID starts with that name.
         let all: Vec<ContainerSummary> =
             self.client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
         let is_here = |container: &ContainerSummary| {
@@ -342,10 +346,10 @@ impl Making {
                 return Ok(External::Of(engine, container.state.pid, container.id));
             }
         }
-        Err(Failure::new(FAILED, "no container of this name runs, neither here nor in docker or podman"))
+        Err(Failure::new(FAILED, "no container with this name is running in vswitch, Docker or Podman"))
     }
 
-    /// Runs the commands of a node. One that fails is a warning, as in containerlab.
+    /// Runs a node's `exec` commands. As in containerlab, a failed command only causes a warning.
     async fn exec(&self, node: &Node) -> Result<(), Failure> {
         let container = self.name_here(&node.name);
         let external = match node.kind {
@@ -373,7 +377,7 @@ impl Making {
         Ok(())
     }
 
-    /// Runs a command in a container of `vswitchd`.
+    /// Runs a command in a container that `vswitchd` manages.
     async fn here(&self, container: &str, command: &[String]) -> Result<(), String> {
         let request = Exec { command: command.to_vec(), ..Exec::default() };
         let (mut stream, _) =
@@ -383,7 +387,7 @@ impl Making {
             match stream.reader.next().await.map_err(|error| error.to_string())? {
                 Some(Frame::Stdout(data) | Frame::Stderr(data)) => {
                     output.extend(data);
-                    // The last line is enough.
+                    // Keep only the end of the output, because only its last line is reported.
                     output.drain(..output.len().saturating_sub(OUTPUT_BYTES_MAX));
                 }
                 Some(Frame::Exit(0)) => return Ok(()),
@@ -395,7 +399,8 @@ impl Making {
         }
     }
 
-    /// Takes the mark from a node. A container that has the network of another one is not known here, and has none.
+    /// Marks a node as ready by removing the `UNREADY` suffix from its container name. An engine's container that shares another
+    /// network namespace is unknown to `vswitchd`, so there is nothing to rename.
     async fn finish(&self, node: &Node) -> Result<(), Failure> {
         let call = Call::post(&["containers", &self.name_here(&node.name), "rename"]);
         match self.client.perform(call.query("name", node.container.as_str())).await {
@@ -405,15 +410,15 @@ impl Making {
     }
 }
 
-/// Place of a container that does not belong to the lab.
+/// Where an external container runs.
 enum External {
-    /// In `vswitchd`.
+    /// The container runs in `vswitchd`.
     Here,
-    /// In an engine, with its process and its id.
+    /// The container runs in an engine. The other fields are its PID and its container ID.
     Of(Engine, u32, String),
 }
 
-/// Output of a command of which the last line is told if it fails, bytes.
+/// Maximum number of bytes kept from the end of a command's output. The last line is reported if the command fails.
 const OUTPUT_BYTES_MAX: usize = 4096;
 
 fn failed(code: Option<i32>, output: &[u8]) -> String {
@@ -422,7 +427,7 @@ fn failed(code: Option<i32>, output: &[u8]) -> String {
     code.map_or_else(|| last.to_owned(), |code| format!("exit code {code}: {last}"))
 }
 
-/// Runs a command in a container of an engine.
+/// Runs a command in a Docker or Podman container.
 async fn inside(engine: &Engine, container: &str, command: &[String]) -> Result<(), String> {
     let words: Vec<&str> =
         ["exec", container].into_iter().chain(command.iter().map(String::as_str)).collect();

@@ -1,8 +1,11 @@
-//! `vswitchctl lab`: makes what `vswitch_lab` plans. `file` finds the topology file, and `directory` is where a lab is locked.
+//! `vswitchctl lab`: executes the plans that `vswitch_lab` computes.
 //!
-//! Each host of a lab has its `part`: `survey` says what there is, `making` and `removal` do the steps of a `stage`, and `engine` calls
-//! `docker` and `podman`. `sites` has all hosts work together, `remote` reaches the others, and `copying` takes the nodes' files there.
-//! `up` and `down` are the two commands that change something, `graph` draws a file.
+//! `up` and `down` implement the two commands that make changes, and `graph` draws a topology file. `file` finds the topology
+//! file, and `directory` locks the lab.
+//!
+//! Each host of a lab runs a `part`. On that host, `survey` finds what already exists, `making` and `removal` run the steps of
+//! each stage, and `engine` calls `docker` and `podman`. Across hosts, `sites` coordinates the parts, `remote` connects to other
+//! hosts over ssh, and `copying` transfers the nodes' files.
 
 mod copying;
 mod directory;
@@ -55,7 +58,7 @@ const NODES: Listing = Listing {
     quiet: "{{.node}}",
 };
 
-/// Nodes of a lab over several hosts.
+/// Table layout for the nodes of a multi-host lab.
 const NODES_OF_HOSTS: Listing = Listing {
     columns: &[
         ("NODE", "{{.node}}"),
@@ -112,12 +115,12 @@ pub async fn execute(client: Client, command: LabCommand) -> Result<u8, Failure>
     }
 }
 
-/// The lab that a command is for.
+/// The lab that a command operates on.
 struct Wanted {
     name: Name,
-    /// Absolute path of its topology file, unless its name was given.
+    /// Absolute path of the topology file, or `None` if the lab was selected by name.
     file: Option<String>,
-    /// Other hosts that it may have nodes on.
+    /// Other hosts on which the lab may have nodes.
     hosts: BTreeSet<HostName>,
 }
 
@@ -132,7 +135,7 @@ impl Wanted {
         Ok(Wanted { name: lab.name, file: Some(file.shown()), hosts })
     }
 
-    /// Nodes on this host and others, of which there must be some.
+    /// Returns the lab's nodes on this host and on `hosts`. Fails if there are none.
     async fn members(
         &self,
         client: &Client,
@@ -169,7 +172,7 @@ async fn ls(client: &Client, quiet: bool, format: &ListFormat) -> Result<u8, Fai
     for (host, seen) in seen {
         let own = here.label(host.as_ref(), "");
         for member in seen.members.into_iter().filter(|member| member.is_own) {
-            // Other hosts have labs of their own, too.
+            // Skip labs that were started from another host.
             let Some(file) = member.file.strip_prefix(&own) else { continue };
             let row = labs.entry(member.lab_name.clone()).or_default();
             row.nodes += 1;
@@ -187,8 +190,9 @@ async fn exec(client: &Client, mut args: LabExecArgs) -> Result<u8, Failure> {
     if args.encoded {
         let words = std::iter::once(&mut args.node).chain(&mut args.command);
         for word in words {
-            *word = remote::decode(word)
-                .ok_or_else(|| Failure::usage("--encoded is for lab exec on another host"))?;
+            *word = remote::decode(word).ok_or_else(|| {
+                Failure::usage("invalid encoding; --encoded is only for internal use by lab exec")
+            })?;
         }
     }
     let here = Here::of(client).await?;
@@ -201,7 +205,8 @@ async fn exec(client: &Client, mut args: LabExecArgs) -> Result<u8, Failure> {
     let members = members?;
     let Some(member) = members.iter().find(|member| is_node(member)) else {
         let nodes: Vec<&str> = members.iter().map(|member| member.node.as_str()).collect();
-        let message = format!("lab {} has no node {}: it has {}", lab.name, args.node, nodes.join(", "));
+        let message =
+            format!("lab {} has no node {}; its nodes are {}", lab.name, args.node, nodes.join(", "));
         return Err(Failure::new(NOT_FOUND, message));
     };
     let is_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
@@ -215,7 +220,7 @@ async fn exec(client: &Client, mut args: LabExecArgs) -> Result<u8, Failure> {
     let words = ["vswitchctl", "exec", flags, &member.name, "--"].into_iter().map(String::from);
     match parse_from(words.chain(args.command)).map(|cli| cli.command) {
         Ok(Command::Verb(Verb::Exec(args))) => run::exec(client, args).await,
-        _ => Err(Failure::usage("the command cannot be passed on")),
+        _ => Err(Failure::usage("the command cannot be passed to the node")),
     }
 }
 
@@ -230,7 +235,7 @@ fn show(members: &[Member], format: &ListFormat) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Puts a name before the message of a failure.
+/// Prefixes a failure's message with the name of the object that it concerns.
 fn about(what: &str, failure: &Failure) -> Failure {
     Failure::new(failure.code().max(FAILED), format_args!("{what}: {failure}"))
 }

@@ -1,5 +1,7 @@
-//! The part of a lab that one host has. A lab's first host asks itself and the others the same [requests](Request); what comes from
-//! another host is read by [`serve`], as `vswitchctl lab part -`.
+//! One host's part of a lab.
+//!
+//! The first host, where the user runs the command, sends the same [requests](Request) to itself and to the other hosts. On the
+//! other hosts, `vswitchctl lab part -` reads them in [`serve`].
 
 use std::fs::File;
 use std::io::Read;
@@ -31,44 +33,45 @@ use crate::client::{Call, Client};
 use crate::failure::{FAILED, Failure, print};
 use crate::interrupt::{Stop, interrupted, stopped};
 
-/// Version of the requests and answers. Hosts with different ones refuse to work together.
+/// Version of the protocol between the hosts of a lab. Hosts with different versions refuse to work together.
 pub const VERSION: u32 = 1;
 
-/// Length of the longest request or answer, bytes. The largest lab needs a fraction of it.
+/// Maximum size of a request or response, in bytes. Even the largest lab needs only a fraction of this.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Time after which a first host that has sent nothing, not even an empty line, has gone away. TCP alone would take hours to notice.
+/// How long the first host may send nothing, not even a keepalive line, before it is considered lost. TCP alone would take hours
+/// to notice.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes of standard input that are read at once.
+/// Size of each read from standard input, in bytes.
 const CHUNK_BYTES: usize = 1 << 16;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Work on a lab, alone.
+    /// Lock a lab for exclusive use.
     Begin(Name),
-    /// Take files, whose bytes follow the request.
+    /// Store files. Their contents follow the request.
     Copy(Vec<Entry>),
-    /// Make nodes of this lab from now on.
+    /// Set the lab definition from which later steps create nodes.
     Make(Box<Make>),
-    /// Say what there is of a lab, or of all, for the first host of this name.
+    /// Report the existing nodes and networks of one lab, or of all labs. `first` is the name of the first host.
     Look { lab: Option<Name>, first: String },
-    /// Do these steps.
+    /// Run these steps.
     Do(Vec<Step>),
-    /// Give up what is being done.
+    /// Abort the current request.
     Stop,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Make {
     pub lab: Lab,
-    /// Topology file, as the nodes' labels name it.
+    /// The topology file as it is named in node labels.
     pub file: String,
-    /// Topology file, as the labels of networks between hosts name it.
+    /// The topology file as it is named in the labels of networks that span hosts.
     pub shared_file: String,
-    /// Directory of that file.
+    /// Directory of the topology file on the first host.
     pub directory: String,
-    /// Program that runs images, unless a node has another one; `None` for the usual one.
+    /// The container engine for nodes that do not specify one, or `None` for the host's default engine.
     pub runtime: Option<Runtime>,
 }
 
@@ -80,16 +83,17 @@ pub enum Answer {
     Failed { code: u8, message: String },
 }
 
-/// The first answer, before any request.
+/// The greeting that a host sends before it receives any request.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Hello {
     pub version: u32,
     /// Name of the host in the cluster.
     pub name: String,
-    /// Ids of the cluster and of the host in it; empty outside of one.
+    /// The cluster ID (`cluster`) and this host's node ID (`node`). Both are empty if the host is not in a cluster.
     pub cluster: String,
     pub node: String,
-    /// Largest MTU that fits into a VXLAN packet of this host. `None` outside a cluster, and from older versions.
+    /// Largest MTU that fits in a VXLAN packet from this host. It is `None` if the host is not in a cluster or runs an older
+    /// version.
     #[serde(default)]
     pub tunnel_mtu: Option<u32>,
 }
@@ -104,7 +108,7 @@ impl Hello {
     }
 }
 
-/// Nodes and networks that a host has of a lab.
+/// The nodes and networks of a lab that exist on one host.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Seen {
     pub members: Vec<Member>,
@@ -125,7 +129,7 @@ impl Part {
         Part { client, directory: None, making: None, removal: None }
     }
 
-    /// Does what is asked for, until `stop` becomes true.
+    /// Handles one request. The request is aborted when `stop` becomes true.
     pub async fn answer(
         &mut self,
         request: Request,
@@ -160,7 +164,9 @@ impl Part {
     }
 
     fn locked(&self) -> Result<&Directory, Failure> {
-        self.directory.as_ref().ok_or_else(|| Failure::usage("the work on the lab has not begun"))
+        self.directory
+            .as_ref()
+            .ok_or_else(|| Failure::usage("protocol error: received a request before the lab was opened"))
     }
 
     fn make(&mut self, make: Make, stop: &Stop) -> Result<(), Failure> {
@@ -181,14 +187,14 @@ impl Part {
     }
 
     async fn look(&mut self, lab: Option<&Name>, first: &str) -> Result<Seen, Failure> {
-        // Containers on the host's own network are not known to vswitchd, and any program may run them.
+        // vswitchd does not know about containers that use the host's network, and any engine may be running them.
         let (wanted, is_all) = match &self.making {
             Some(making) if !making.lab.nodes.is_empty() => (making.runtimes().into_iter().collect(), true),
             None if lab.is_some() => (Vec::new(), false),
             _ => (installed(), true),
         };
         let mut survey = Survey::of(&self.client, lab, first, wanted).await?;
-        // Only its engine may know a node whose start was cut short.
+        // A node whose start was interrupted may be known only to its engine.
         if !is_all && !survey.members.iter().any(|member| member.is_own) {
             survey = Survey::of(&self.client, lab, first, installed()).await?;
         }
@@ -198,7 +204,7 @@ impl Part {
     }
 
     async fn carry_out(&self, steps: Vec<Step>, stop: &Stop) -> Result<(), Failure> {
-        let unseen = || Failure::usage("the work on the lab has not begun");
+        let unseen = || Failure::usage("protocol error: received a request before the lab was opened");
         let removal = self.removal.as_ref().ok_or_else(unseen)?;
         carry_out(steps, stop, |step| {
             let making = self.making.clone();
@@ -213,7 +219,7 @@ impl Part {
         .await
     }
 
-    /// Ends the work for another host. Without nodes, the lab needs no files here.
+    /// Finishes the work on a lab. If the lab has no nodes left on this host, removes the files copied from another host.
     pub async fn end(&mut self, lab: &Name) -> Result<(), Failure> {
         let Some(directory) = &self.directory else { return Ok(()) };
         if directory.files().exists()
@@ -225,7 +231,7 @@ impl Part {
     }
 }
 
-/// Reads one line of JSON, after empty ones; `None` at the end.
+/// Reads one line of JSON, skipping empty keepalive lines. Returns `None` at the end of the input.
 pub async fn receive<T: for<'a> Deserialize<'a>>(
     from: &mut (impl AsyncBufRead + Unpin),
 ) -> Result<Option<T>, String> {
@@ -243,17 +249,18 @@ pub async fn receive<T: for<'a> Deserialize<'a>>(
     serde_json::from_slice(&line).map(Some).map_err(|_| shown())
 }
 
-/// One line of JSON.
+/// Serializes a message as one line of JSON.
 pub fn line(message: &impl Serialize) -> Vec<u8> {
     let mut line = serde_json::to_vec(message).expect("it is plain data");
     line.push(b'\n');
     line
 }
 
-/// Passes on what a file has until that ends, or has been silent for too long.
+/// Returns an async stream of the data read from `input`. The stream ends at end of file, or when no data arrives for
+/// `silence_max`.
 fn listen(mut input: File, silence_max: Duration) -> DuplexStream {
     let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(1);
-    // This process can end while a thread of its own still reads, other than with one of the runtime.
+    // Use a plain thread, because a blocked read in one of the runtime's threads would keep the process from exiting.
     std::thread::spawn(move || {
         let mut chunk = vec![0; CHUNK_BYTES];
         while let Ok(read @ 1..) = input.read(&mut chunk)
@@ -269,7 +276,7 @@ fn listen(mut input: File, silence_max: Duration) -> DuplexStream {
     reader
 }
 
-/// Does this host's part of a lab, as the first host asks on standard input. When that ends, so does the work.
+/// Serves the first host's requests from standard input. Stops working when standard input is closed.
 pub async fn serve(client: Client) -> Result<u8, Failure> {
     let info: Info = client.fetch(Call::get(&["info"])).await?;
     print(line(&Answer::Hello(Hello::of(&info))))?;
@@ -286,7 +293,7 @@ pub async fn serve(client: Client) -> Result<u8, Failure> {
             if input.read_exact(&mut bytes).await.is_err() {
                 break;
             }
-            // What is asked for after an interrupt takes things back.
+            // Clear the stop flag for any other request: requests that follow an interrupt roll back changes, and must run.
             stopper.send_replace(matches!(request, Request::Stop));
             if !matches!(request, Request::Stop) && sender.send((request, bytes)).await.is_err() {
                 break;
@@ -294,7 +301,7 @@ pub async fn serve(client: Client) -> Result<u8, Failure> {
         }
         stopper.send_replace(true);
         drop(sender);
-        // The channel is open until the end, so that steps notice the interrupt.
+        // Keep the channel open until the end, so that running steps notice the interrupt.
         stopper.closed().await;
     });
     let mut part = Part::new(client);
@@ -307,7 +314,7 @@ pub async fn serve(client: Client) -> Result<u8, Failure> {
             Ok(answer) => answer,
             Err(failure) => Answer::Failed { code: failure.code(), message: failure.to_string() },
         };
-        // Without a reader, there is still something to end.
+        // Even if the first host no longer reads, the cleanup below must still run.
         if print(line(&answer)).is_err() {
             break;
         }

@@ -1,4 +1,4 @@
-//! Another host, reached by the user's own ssh, which runs `vswitchctl lab part -` there.
+//! The connection to another host of a lab. It uses the user's own ssh to run `vswitchctl lab part -` on that host.
 
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
@@ -19,32 +19,34 @@ use super::part::{Answer, Hello, Request, VERSION, line, receive};
 use crate::failure::{FAILED, Failure, UNREACHABLE, USAGE, complain};
 use crate::interrupt::{Stop, interrupted, stopped};
 
-/// Variable of the environment with the command that stands for `ssh`, as words of a shell.
+/// Environment variable that overrides the `ssh` command. Its value is split into words as a shell would.
 const SSH: &str = "VSWITCH_SSH";
 
-/// Options for a host that does not answer, or stops doing so. Several hosts cannot ask for passwords on one terminal.
+/// Options that make ssh detect an unresponsive host. They also disable password prompts, because several hosts cannot prompt on
+/// one terminal.
 const OPTIONS: [&str; 6] = ["-o", "BatchMode=yes", "-o", "ConnectTimeout=4", "-o", "ServerAliveInterval=5"];
 
-/// Time after which a host that is silent is named.
+/// How long to wait for a host before printing a warning.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// Time after which a silent host is given up.
+/// How long to wait for an unresponsive host before giving up.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Pause after which a host is told that this one is still there.
+/// Interval between keepalive lines to another host.
 const ALIVE: Duration = Duration::from_secs(5);
 
-/// Exit codes of ssh: its own failure, and a command that the shell there does not find.
+/// Exit codes of ssh: 255 when ssh itself fails, and 127 when the remote shell does not find the command.
 const SSH_FAILED: i32 = 255;
 const NO_COMMAND: i32 = 127;
 
-/// Length of the longest line that is passed on as one, bytes.
+/// Maximum length of a relayed line of error output, in bytes. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 4096;
 
-/// Runs the command after it without the signals that interrupt this one: what has begun there is taken back through this connection.
+/// Shell script that runs its arguments with SIGINT, SIGHUP and SIGTERM ignored. ssh must survive an interrupt, because the
+/// remote changes are rolled back over the same connection.
 const SHIELD: &str = "trap '' INT HUP TERM; exec \"$@\"";
 
-/// Words that run something on a host; each is safe for any shell there.
+/// Builds the ssh command line that runs `command` on a host. Each word of `command` must be safe for any remote shell.
 fn words(host: &HostName, flags: &[&str], command: &[&str]) -> Result<Vec<OsString>, Failure> {
     let given = std::env::var(SSH).unwrap_or_default();
     let ssh = shlex::split(&given)
@@ -55,7 +57,7 @@ fn words(host: &HostName, flags: &[&str], command: &[&str]) -> Result<Vec<OsStri
     Ok(ssh.into_iter().chain(rest.map(|word| (*word).to_owned())).map(OsString::from).collect())
 }
 
-/// Runs a command in a node on another host, with this process's own input and output, and returns its exit code.
+/// Runs a command in a node on another host, connected to this process's standard streams, and returns its exit code.
 pub fn exec(
     host: &HostName,
     lab: &Name,
@@ -71,18 +73,20 @@ pub fn exec(
     let status = Command::new(&words[0]).args(&words[1..]).status().map_err(|error| no_ssh(&error))?;
     match status.code() {
         Some(code @ SSH_FAILED) => {
-            let message =
-                format!("host {host} does not answer, or the command ended with {code}; {}", advice(host));
+            let message = format!(
+                "host {host} is unreachable, or the command exited with code {code}; {}",
+                advice(host)
+            );
             Err(Failure::new(u8::MAX, message))
         }
         code => Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(FAILED)),
     }
 }
 
-/// Writes bytes in characters that mean nothing to any shell: all others are `%` and two digits.
+/// Percent-encodes a word, so that it contains no characters that are special to any shell.
 fn encode(word: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-".contains(byte);
-    // A dash in front would make it a flag.
+    // Encode a leading dash, which would make the word look like a flag.
     let shown = |(place, byte): (usize, &u8)| {
         if is_plain(byte) && (place, *byte) != (0, b'-') {
             char::from(*byte).to_string()
@@ -90,11 +94,11 @@ fn encode(word: &[u8]) -> String {
             format!("%{byte:02x}")
         }
     };
-    // An empty word would be none.
+    // An empty word would be lost in the remote shell.
     if word.is_empty() { "%".into() } else { word.iter().enumerate().map(shown).collect() }
 }
 
-/// Reads a word that was written by [`encode`].
+/// Decodes a word that was encoded by [`encode`].
 pub fn decode(word: &str) -> Option<String> {
     let (plain, encoded) = word.split_once('%').unwrap_or((word, ""));
     let mut bytes = plain.as_bytes().to_vec();
@@ -105,23 +109,23 @@ pub fn decode(word: &str) -> Option<String> {
     Some(text::from_bytes(&bytes))
 }
 
-/// A connection to `vswitchctl lab part -` on another host. It ends the work there when it is dropped.
+/// A connection to `vswitchctl lab part -` on another host. Dropping it stops the work on that host.
 #[derive(Debug)]
 pub struct Remote {
     host: HostName,
     child: Child,
-    /// Requests to be sent. The connection ends without a sender.
+    /// Queue of requests to send. The connection closes when the last sender is dropped.
     requests: UnboundedSender<Vec<u8>>,
     sending: JoinHandle<()>,
     output: BufReader<ChildStdout>,
-    /// Last line that ssh has printed.
+    /// The last line that ssh printed to standard error.
     said: Arc<Mutex<String>>,
     errors: JoinHandle<()>,
     pub hello: Hello,
 }
 
 impl Remote {
-    /// Connects to a host, and waits until it answers.
+    /// Connects to a host and waits for its greeting.
     pub async fn connect(host: HostName) -> Result<Remote, Failure> {
         let words = words(&host, &["-T"], &["vswitchctl", "lab", "part", "-"])?;
         let mut command = tokio::process::Command::new("sh");
@@ -144,9 +148,9 @@ impl Remote {
             if let Ok(answer) = timeout(SILENCE, &mut answer).await {
                 return answer;
             }
-            complain(format_args!("host {host} has not answered yet; {}", advice(&host)));
+            complain(format_args!("host {host} has not responded yet; {}", advice(&host)));
             let silent =
-                || Failure::new(UNREACHABLE, format_args!("host {host} does not answer; {}", advice(&host)));
+                || Failure::new(UNREACHABLE, format_args!("host {host} does not respond; {}", advice(&host)));
             timeout(SILENCE_MAX, answer).await.unwrap_or_else(|_| Err(silent()))
         };
         match hello.await? {
@@ -156,10 +160,10 @@ impl Remote {
         Ok(remote)
     }
 
-    /// Has the host do something, until `stop` becomes true.
+    /// Sends a request to the host and waits for the response. The request is aborted when `stop` becomes true.
     pub async fn ask(&mut self, request: &Request, bytes: Vec<u8>, stop: &Stop) -> Result<Answer, Failure> {
         let requests = self.requests.clone();
-        // A connection that is closed has no answer either.
+        // Send errors are ignored, because reading the response also fails on a closed connection.
         let send = |bytes| drop(requests.send(bytes));
         send(line(request));
         send(bytes);
@@ -168,7 +172,7 @@ impl Remote {
             tokio::pin!(answer);
             tokio::select! {
                 answer = &mut answer => Some(answer),
-                // Files may take long, so that the connection ends instead.
+                // A stop request would have to wait behind a long file transfer, so close the connection instead.
                 () = stopped(stop.clone()) => if matches!(request, Request::Copy(_)) {
                     None
                 } else {
@@ -195,7 +199,7 @@ impl Remote {
             Ok(None) => Err(self.end().await),
             Err(said) => {
                 let message = format!(
-                    "host {} answers '{said}': its shell must print nothing when it runs a command",
+                    "host {} sent unexpected output '{said}'; its shell must print nothing when it runs a command over ssh",
                     self.host
                 );
                 Err(Failure::new(FAILED, message))
@@ -203,15 +207,15 @@ impl Remote {
         }
     }
 
-    /// Waits until the work there has ended.
+    /// Closes the connection and waits for the remote process to exit.
     pub async fn close(self) {
         let Remote { requests, mut child, .. } = self;
         drop(requests);
-        // What it does at the end takes a moment, and a host that has gone away none.
+        // The remote cleanup takes a moment, but a lost host would never finish.
         let _ = timeout(SILENCE, child.wait()).await;
     }
 
-    /// The reason why the connection has ended.
+    /// Returns an error that explains why the connection closed.
     async fn end(&mut self) -> Failure {
         let host = &self.host;
         let ended = timeout(SILENCE, self.child.wait()).await;
@@ -220,18 +224,19 @@ impl Remote {
         let said = self.said.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let said = if said.is_empty() { String::new() } else { format!(": {said}") };
         match code {
-            Some(SSH_FAILED) => {
-                Failure::new(UNREACHABLE, format_args!("host {host} does not answer{said}; {}", advice(host)))
-            }
+            Some(SSH_FAILED) => Failure::new(
+                UNREACHABLE,
+                format_args!("host {host} does not respond{said}; {}", advice(host)),
+            ),
             Some(NO_COMMAND) => {
-                let what = "has no vswitchctl in the PATH that ssh's commands have there";
+                let what = "has no vswitchctl in the PATH that is used for ssh commands";
                 Failure::new(FAILED, format_args!("host {host} {what}{said}; {}", advice(host)))
             }
-            // One without this command.
+            // A usage error means that the remote vswitchctl is too old to have `lab part`.
             Some(code) if code == i32::from(USAGE) => other_version(host),
             _ => Failure::new(
                 FAILED,
-                format_args!("host {host} has ended its part of the lab{said}; {}", advice(host)),
+                format_args!("host {host} closed the connection unexpectedly{said}; {}", advice(host)),
             ),
         }
     }
@@ -242,10 +247,15 @@ fn advice(host: &HostName) -> String {
 }
 
 fn other_version(host: &HostName) -> Failure {
-    Failure::new(FAILED, format_args!("host {host} has another version of vswitchctl: install the same one"))
+    Failure::new(
+        FAILED,
+        format_args!(
+            "host {host} has a different version of vswitchctl; install the same version on all hosts"
+        ),
+    )
 }
 
-/// Sends requests, and empty lines between, as long as this host is there.
+/// Sends the queued requests, and an empty keepalive line whenever the queue is idle.
 async fn send(mut input: ChildStdin, mut requests: UnboundedReceiver<Vec<u8>>) {
     loop {
         let bytes = match timeout(ALIVE, requests.recv()).await {
@@ -260,10 +270,11 @@ async fn send(mut input: ChildStdin, mut requests: UnboundedReceiver<Vec<u8>>) {
 }
 
 fn no_ssh(error: &std::io::Error) -> Failure {
-    Failure::new(FAILED, format_args!("cannot run ssh, which other hosts are reached by: {error}; see {SSH}"))
+    Failure::new(FAILED, format_args!("cannot run ssh to reach other hosts: {error}; see {SSH}"))
 }
 
-/// Passes on what `vswitchctl` says on a host, and keeps the last line of all else for a failure.
+/// Relays the messages that the remote `vswitchctl` prints. The last line of any other error output is stored in `said`, for use
+/// in an error message.
 async fn pass_on(host: HostName, errors: ChildStderr, said: Arc<Mutex<String>>) {
     let mut errors = BufReader::new(errors);
     let mut line = Vec::new();

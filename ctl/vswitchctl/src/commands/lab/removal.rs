@@ -15,16 +15,16 @@ use crate::args::Runtime;
 use crate::client::{Call, Client};
 use crate::failure::{CONFLICT, Failure};
 
-/// Time in which a cluster notices that nodes have gone, and the pause between two looks.
+/// Maximum time to wait for the cluster to release the endpoints of removed nodes, and the polling interval.
 const LEASES_MAX: Duration = Duration::from_secs(10);
 const LEASES_PAUSE: Duration = Duration::from_millis(100);
 
-/// Nodes that there are of a lab, and the programs that know them.
+/// The state needed to remove a lab: its existing nodes and networks, and the engines that run the nodes.
 #[derive(Debug)]
 pub struct Removal {
     client: Client,
     engines: Vec<Engine>,
-    /// Nodes by their name in the file.
+    /// The nodes, by their name in the topology file.
     members: BTreeMap<String, Member>,
     networks: BTreeMap<Name, String>,
 }
@@ -36,7 +36,7 @@ impl Removal {
         Removal { client, engines, members, networks }
     }
 
-    /// Does a step that removes something. It is not a failure if that is gone already, and what does not belong to the lab stays.
+    /// Runs a removal step. It succeeds if the object no longer exists. Objects that do not belong to the lab are never removed.
     pub async fn step(&self, step: &Step) -> Result<(), Failure> {
         match step {
             Step::RemoveNode(name) => match self.members.get(name) {
@@ -56,7 +56,8 @@ impl Removal {
         }
     }
 
-    /// Removes a network. One that hosts share is in use until the cluster knows that their nodes have gone.
+    /// Removes a network. A network that spans hosts remains in use until the cluster learns that its nodes were removed, so that
+    /// case is retried.
     async fn remove_network(&self, name: &Name) -> Result<(), Failure> {
         let until = Instant::now() + LEASES_MAX;
         let is_shared = self.networks.get(name).is_some_and(|summary| summary.ends_with(OVERLAY));
@@ -85,7 +86,8 @@ impl Removal {
             self.perform(Call::delete(&["containers", id]).query("force", "true")).await?;
         }
         let Some(runtime) = member.runtime else { return Ok(()) };
-        // Podman removes no container whose network another one has. That one's own step may be faster.
+        // Podman refuses to remove a container while another one shares its network namespace, so remove those containers first.
+        // Their own steps may have already removed them.
         let shares = |other: &&Member| {
             runtime == Runtime::Podman && other.owner_of_network.as_ref() == Some(&member.container_id)
         };
@@ -93,14 +95,14 @@ impl Removal {
         let containers: Vec<&str> = all.map(|one| one.container_id.as_str()).collect();
         let words: &[&str] = match runtime {
             Runtime::Docker => &["rm", "--force", "--volumes"],
-            // It would wait for the process to end by itself.
+            // Without `--time=0`, Podman would wait for the process to exit by itself.
             Runtime::Podman => &["rm", "--force", "--volumes", "--ignore", "--time=0"],
         };
         let engine = Engine::new(runtime);
         for container in containers {
             let call = [words, &[container]].concat();
             let removed = engine.call(&call, None).await;
-            // When a container ends, Podman cleans up after it at the same time, and one of both finds nothing.
+            // Podman's own cleanup of an exited container races with `rm`, which can then fail, so try once more.
             if runtime == Runtime::Podman && removed.is_err() {
                 engine.call(&call, None).await?;
             } else {
@@ -110,7 +112,7 @@ impl Removal {
         Ok(())
     }
 
-    /// Removes management networks that no container has, whichever lab it belongs to.
+    /// Removes all management networks that no container uses, regardless of which lab created them.
     async fn remove_management(&self) -> Result<(), Failure> {
         let networks: Vec<Network> = self.client.fetch(Call::get(&["networks"])).await?;
         let containers: Vec<ContainerSummary> =
@@ -118,7 +120,7 @@ impl Removal {
         for network in networks.iter().filter(|network| network.labels.contains_key(labels::MANAGEMENT)) {
             if !containers.iter().any(|container| container.networks.contains(&network.name)) {
                 match self.perform(Call::delete(&["networks", &network.name])).await {
-                    // Another lab has begun to use it.
+                    // Another lab has started to use the network.
                     Err(failure) if failure.code() == CONFLICT => {}
                     removed => removed?,
                 }
@@ -132,7 +134,7 @@ impl Removal {
                     continue;
                 }
                 let removed = engine.call(&["network", "rm", network], None).await;
-                // Another lab may have begun to use it, or have removed it, too.
+                // Another lab may have started to use the network, or may have already removed it.
                 if removed.is_err()
                     && engine.call(&["network", "inspect", network], None).await.is_ok()
                     && is_unused(engine, network).await?
@@ -145,7 +147,7 @@ impl Removal {
     }
 }
 
-/// Whether no container has a network of an engine.
+/// Whether no container is connected to an engine's network.
 async fn is_unused(engine: &Engine, network: &str) -> Result<bool, Failure> {
     let with = format!("--filter=network={network}");
     engine.call(&["ps", "--all", "--quiet", &with], None).await.map(|found| found.is_empty())

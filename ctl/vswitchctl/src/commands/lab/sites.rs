@@ -1,4 +1,5 @@
-//! The hosts of a lab, which all do the same at the same time. This one, where the command runs, is the first.
+//! Coordinates the hosts of a lab, which run each stage in parallel. The host on which the user runs the command is called the
+//! first host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,12 +18,12 @@ use crate::client::{Call, Client};
 use crate::failure::{CONFLICT, Failure};
 use crate::interrupt::{Stop, interrupted, never, stopped};
 
-/// This host.
+/// Information about the local host.
 #[derive(Debug)]
 pub struct Here {
     pub hello: Hello,
     pub info: Info,
-    /// Directory of all labs.
+    /// The directory that holds the state of this user's labs.
     pub labs: PathBuf,
 }
 
@@ -32,12 +33,12 @@ impl Here {
         Ok(Here { hello: Hello::of(&info), labs: labs(&info)?, info })
     }
 
-    /// Topology file as the labels of nodes on a host name it.
+    /// Returns the value of the topology file label for nodes on `host`.
     pub fn label(&self, host: Option<&HostName>, file: &str) -> String {
         if host.is_some() { self.shared_label(file) } else { file.into() }
     }
 
-    /// Topology file as what is known on other hosts names it.
+    /// Returns the value of the topology file label for objects that other hosts see: `HOST:PATH`.
     pub fn shared_label(&self, file: &str) -> String {
         format!("{}:{file}", self.hello.name)
     }
@@ -52,17 +53,17 @@ enum Site {
 #[derive(Debug)]
 pub struct Sites {
     sites: Hosts<Site>,
-    /// Hosts that the topology file of a lab to be made names.
+    /// The hosts named in the topology file, if a lab is being created.
     named: BTreeSet<HostName>,
-    /// Hosts that do not answer, with the reasons.
+    /// Hosts that are unreachable or have failed, with the error for each.
     pub silent: BTreeMap<HostName, Failure>,
-    /// Other names of hosts, with the ones that are used. `None` is this one.
+    /// Maps each duplicate name of a host to the name that is used for it. `None` is the local host.
     doubles: BTreeMap<HostName, Option<HostName>>,
 }
 
 impl Sites {
-    /// Connects to the other hosts of a lab, all at once: those that the file of a lab to be made has `named`, and those of earlier on.
-    /// `directory` is that of a lab to be worked on.
+    /// Connects to the other hosts of a lab in parallel. `named` are the hosts in the topology file, and `known` are the hosts
+    /// recorded by earlier commands. `directory` is the lab's locked directory, if the lab is to be modified.
     pub async fn connect(
         client: &Client,
         here: &Hello,
@@ -93,7 +94,7 @@ impl Sites {
                 (host, Err(failure)) => drop(silent.insert(host, failure)),
             }
         }
-        // One host may have several names, of which that in the file counts.
+        // If a host is reachable under several names, prefer the name in the topology file.
         remotes.sort_by(|(one, host, _), (two, other, _)| (one, host).cmp(&(two, other)));
         let mut sites = Sites { sites, named, silent, doubles: BTreeMap::new() };
         let mut nodes: BTreeMap<String, Option<HostName>> = [(here.node.clone(), None)].into();
@@ -110,16 +111,18 @@ impl Sites {
         sites
     }
 
-    /// Checks that the hosts of the file are different ones of one cluster, which the links between them need.
+    /// Checks that the hosts in the topology file are distinct members of the same cluster, which links between hosts require.
     pub fn check_cluster(&self, here: &Hello) -> Result<(), Failure> {
         for host in &self.named {
             match self.doubles.get(host) {
                 Some(None) => {
-                    let message = format!("host {host} is this one: leave it out, or call it {}", here.name);
+                    let message =
+                        format!("host {host} is the local host; omit it, or use the name {}", here.name);
                     return Err(Failure::usage(message));
                 }
                 Some(Some(other)) => {
-                    let message = format!("hosts {other} and {host} are the same one: use one name");
+                    let message =
+                        format!("hosts {other} and {host} are the same host; use only one of the names");
                     return Err(Failure::usage(message));
                 }
                 None => {}
@@ -128,7 +131,8 @@ impl Sites {
             let cluster = &remote.hello.cluster;
             if cluster.is_empty() || *cluster != here.cluster {
                 let message = format!(
-                    "host {host} and this one are not in one cluster, as hosts of a lab are: see vswitchctl cluster join"
+                    "host {host} is not in the same cluster as this host, which a multi-host lab requires; see vswitchctl \
+                     cluster join"
                 );
                 return Err(Failure::new(CONFLICT, message));
             }
@@ -145,19 +149,20 @@ impl Sites {
         self.sites.iter().filter_map(|(host, site)| Some((host.clone(), mtu(site)?))).collect()
     }
 
-    /// Hosts that may have something of a lab, of those that it had: `seen` ones that have, and others that were not seen.
+    /// Returns the hosts that may still hold part of a lab: those on which something was `seen`, and the `known` hosts that could
+    /// not be checked.
     pub fn occupied(&self, seen: &Hosts<Seen>, known: BTreeSet<HostName>) -> BTreeSet<HostName> {
         let is_unseen =
             |host: &HostName| !seen.contains_key(&Some(host.clone())) && !self.doubles.contains_key(host);
         occupied(seen).into_iter().chain(known.into_iter().filter(is_unseen)).collect()
     }
 
-    /// Other hosts that answer.
+    /// Returns the other hosts that are connected.
     pub fn others(&self) -> impl Iterator<Item = &HostName> {
         self.sites.keys().flatten()
     }
 
-    /// Asks hosts at the same time, each with the bytes that follow its request.
+    /// Sends each host its request and payload in parallel, and returns each host's result.
     async fn try_ask(
         &mut self,
         requests: Hosts<(Request, Vec<u8>)>,
@@ -184,15 +189,16 @@ impl Sites {
         answers
     }
 
-    /// Asks hosts at the same time.
+    /// Sends each host its request in parallel.
     ///
     /// # Errors
-    /// With the first failure, once all have answered.
+    /// When any request fails. The first failure is returned after all hosts have responded.
     pub async fn ask(&mut self, requests: Hosts<(Request, Vec<u8>)>, stop: &Stop) -> Result<(), Failure> {
         self.try_ask(requests, stop).await.into_values().try_for_each(|answer| answer.map(drop))
     }
 
-    /// Looks for a lab, or for all, on the hosts that answer. A host that fails is silent from then on.
+    /// Queries the connected hosts for the existing nodes and networks of one lab, or of all labs. A remote host that fails is
+    /// moved to `silent`.
     pub async fn look(
         &mut self,
         lab: Option<&Name>,
@@ -218,7 +224,7 @@ impl Sites {
                 member.host = host.as_ref().map_or(here.name.as_str(), HostName::as_str).into();
                 member.is_own = !member.file.is_empty();
             }
-            // Another host may have a lab of its own with this name, or a part of a third one's.
+            // Another host may have an unrelated lab with the same name, started either there or from a third host.
             let is_foreign = |member: &Member| {
                 member.is_own
                     && member.file.strip_prefix(&here.name).is_none_or(|file| !file.starts_with(':'))
@@ -228,7 +234,8 @@ impl Sites {
                 && seen.members.iter().any(is_foreign)
             {
                 seen.found = Found::default();
-                // One that is to be made there is refused, with the file of the other.
+                // If nodes are to be created on that host, keep the members, so that the conflict is reported with the other
+                // lab's file.
                 if !self.named.contains(host) {
                     seen.members.clear();
                 }
@@ -238,7 +245,8 @@ impl Sites {
         Ok(all)
     }
 
-    /// Has all hosts do their plans, each stage together. Those stages that were begun are added to `begun`, also if one fails.
+    /// Runs the plans of all hosts, one stage at a time. The steps of every stage that was started are added to `begun`, even if
+    /// the stage fails.
     pub async fn carry_out(
         &mut self,
         plans: &Hosts<Plan>,
@@ -254,7 +262,7 @@ impl Sites {
         Ok(())
     }
 
-    /// Has all hosts remove something. What cannot be removed keeps nothing else from going.
+    /// Runs removal plans on all hosts. Continues after a failure, so that as much as possible is removed.
     pub async fn remove(&mut self, plans: &Hosts<Plan>) -> Result<(), Failure> {
         let mut result = Ok(());
         for stage in stages(plans) {
@@ -263,7 +271,7 @@ impl Sites {
         result
     }
 
-    /// Ends the connections, once the work has ended everywhere.
+    /// Closes the connections, and waits until every host has finished.
     pub async fn close(self, lab: &Name) -> Result<(), Failure> {
         let mut closing = JoinSet::new();
         let mut result = Ok(());
@@ -278,7 +286,7 @@ impl Sites {
     }
 }
 
-/// Steps of each host in each stage that has some.
+/// Regroups the hosts' plans by stage. Each stage lists only the hosts that have steps in it.
 fn stages(plans: &Hosts<Plan>) -> Vec<Hosts<Vec<Step>>> {
     let count = plans.values().map(Vec::len).max().unwrap_or(0);
     let stage = |n: usize| -> Hosts<Vec<Step>> {
@@ -295,12 +303,12 @@ fn requests(stage: Hosts<Vec<Step>>) -> Hosts<(Request, Vec<u8>)> {
     stage.into_iter().map(|(host, steps)| (host, (Request::Do(steps), Vec::new()))).collect()
 }
 
-/// Nodes and networks of all hosts, as plans compare them.
+/// Returns the existing nodes and networks of each host, in the form that the planner uses.
 pub fn found(seen: &Hosts<Seen>) -> Hosts<Found> {
     seen.iter().map(|(host, seen)| (host.clone(), seen.found.clone())).collect()
 }
 
-/// Other hosts that have something of a lab.
+/// Returns the other hosts that hold part of a lab.
 fn occupied(seen: &Hosts<Seen>) -> BTreeSet<HostName> {
     let has_some = |Seen { found, .. }: &Seen| {
         !found.nodes.is_empty() || found.networks.keys().any(|name| !found.is_overlay(name))
@@ -308,7 +316,7 @@ fn occupied(seen: &Hosts<Seen>) -> BTreeSet<HostName> {
     seen.iter().filter(|(_, seen)| has_some(seen)).filter_map(|(host, _)| host.clone()).collect()
 }
 
-/// Checks that what there is of a lab was made from this file. Another one would take its nodes away.
+/// Checks that the existing lab was created from this topology file. Applying a different file would remove its nodes.
 pub fn check(seen: &Hosts<Seen>, lab: &Name, here: &Here, file: &str) -> Result<(), Failure> {
     for (host, Seen { members, .. }) in seen {
         let own = here.label(host.as_ref(), file);
@@ -316,7 +324,8 @@ pub fn check(seen: &Hosts<Seen>, lab: &Name, here: &Here, file: &str) -> Result<
         let Some(Member { file: other, .. }) = members.iter().find(is_other) else { continue };
         let place = host.as_ref().map(|host| format!("host {host}: ")).unwrap_or_default();
         let message = format!(
-            "{place}there is a lab {lab} from {other}: give this one another name, or remove that with vswitchctl lab down --name {lab}"
+            "{place}a lab named {lab} already exists, created from {other}; rename your lab, or remove the existing one with \
+             vswitchctl lab down --name {lab}"
         );
         return Err(Failure::new(CONFLICT, message));
     }

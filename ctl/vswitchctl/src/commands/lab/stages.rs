@@ -1,4 +1,4 @@
-//! Does the steps of a stage, several at a time, until one fails or the user interrupts.
+//! Runs the steps of a stage concurrently, until one fails or the user interrupts.
 
 use std::future::Future;
 
@@ -8,10 +8,10 @@ use vswitch_lab::plan::Step;
 use crate::failure::{FAILED, Failure};
 use crate::interrupt::{Stop, interrupted};
 
-/// Number of steps that are done at the same time. More would only wait for each other.
+/// Maximum number of concurrent steps. Additional steps would only wait for each other.
 const AT_ONCE: usize = 8;
 
-/// Does the steps of a stage.
+/// Runs the steps of one stage.
 pub async fn carry_out<F>(stage: Vec<Step>, stop: &Stop, step: impl Fn(Step) -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<(), Failure>> + Send + 'static,

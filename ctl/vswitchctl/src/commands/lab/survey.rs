@@ -1,4 +1,4 @@
-//! Everything that there is of labs, in `vswitchd` and in the engines.
+//! Finds the existing nodes and networks of labs, in `vswitchd` and in the container engines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use crate::args::Runtime;
 use crate::client::{Call, Client};
 use crate::failure::{Failure, warn};
 
-/// State of a node of which there is only its network namespace.
+/// State of a node whose container no longer exists, but whose network namespace does.
 const GONE: &str = "gone";
 
-/// A node that there is. Its fields are those of containerlab where that has them.
+/// An existing lab node. The fields have containerlab's names where containerlab has an equivalent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Member {
     pub lab_name: String,
@@ -31,28 +31,28 @@ pub struct Member {
     pub ipv4_address: String,
     pub ipv6_address: String,
     pub file: String,
-    /// Name of its host in the cluster, or as the file has it.
+    /// The node's host: its name in the cluster, or the name given in the topology file.
     pub host: String,
     #[serde(skip)]
     pub digest: String,
     #[serde(skip)]
     pub is_ready: bool,
-    /// Program that runs the container, if that is not `vswitchd`.
+    /// The engine that runs the container, or `None` if `vswitchd` runs it.
     #[serde(skip)]
     pub runtime: Option<Runtime>,
     /// Interfaces by the name of their network.
     #[serde(skip)]
     pub links: BTreeMap<Name, InterfaceName>,
-    /// Container by which `vswitchd` knows the network namespace of one that another program runs.
+    /// ID under which `vswitchd` adopted the network namespace, if another program runs the container.
     #[serde(skip)]
     pub adopted: Option<String>,
     /// Path of the network namespace.
     #[serde(skip)]
     pub namespace: String,
-    /// Id of the container whose network namespace it has, if that is another one's.
+    /// ID of the container whose network namespace this node shares, if any.
     #[serde(skip)]
     pub owner_of_network: Option<String>,
-    /// Whether the container belongs to the lab, and not only its links.
+    /// Whether the container belongs to the lab. If not, only its links do.
     #[serde(skip)]
     pub is_own: bool,
 }
@@ -65,19 +65,20 @@ impl Member {
 
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// Programs for images that have answered.
+    /// The container engines that responded.
     pub engines: Vec<Engine>,
     pub members: Vec<Member>,
-    /// Links and bridges, with their summaries.
+    /// The networks for links and bridges, with their summaries.
     pub networks: BTreeMap<Name, String>,
 }
 
 impl Survey {
-    /// Looks for all labs, or for one of them, also in the `wanted` engines and in those that a lab was made with. A cluster knows the
-    /// networks between hosts everywhere: only those of labs that the host `first` has made count.
+    /// Finds the nodes and networks of one lab, or of all labs. It searches `vswitchd`, the `wanted` engines, and the engines
+    /// that the lab was created with. Networks that span hosts are visible throughout the cluster, so they are included only if
+    /// the host `first` created them.
     ///
     /// # Errors
-    /// When `vswitchd` does not answer, or the engine of this lab.
+    /// When `vswitchd`, or an engine that this lab uses, does not respond.
     pub async fn of(
         client: &Client,
         lab: Option<&Name>,
@@ -122,7 +123,7 @@ impl Survey {
                 Ok(containers) => containers,
                 Err(failure) if lab.is_some() && named.contains(&engine.runtime) => return Err(failure),
                 Err(failure) => {
-                    // One that no lab was made with may not even run.
+                    // An engine that no lab uses may simply not be running, so do not warn about it.
                     if named.contains(&engine.runtime) {
                         warn(failure);
                     }
@@ -134,10 +135,10 @@ impl Survey {
                 let member = Member::of_engine(engine.runtime, container);
                 let key = (member.lab_name.clone(), member.node.clone());
                 let known = members.remove(&key).unwrap_or_default();
-                // A container that was started again has another namespace, whether vswitchd knows it yet or not.
+                // A restarted container has a new network namespace, even if vswitchd has not noticed yet.
                 let is_same = member.namespace == known.namespace;
                 let member = Member {
-                    // One without a namespace of its own is not known to vswitchd.
+                    // vswitchd does not know about a container that shares another network namespace.
                     is_ready: if known.adopted.is_some() { is_same && known.is_ready } else { is_joined },
                     links: if is_same { known.links } else { BTreeMap::new() },
                     adopted: known.adopted,
@@ -152,7 +153,7 @@ impl Survey {
         Ok(Survey { engines, members, networks })
     }
 
-    /// Nodes and networks as the plan compares them.
+    /// Returns the nodes and networks in the form that the planner uses.
     pub fn found(&self) -> Found {
         let node = |member: &Member| {
             let there = FoundNode {
@@ -168,13 +169,13 @@ impl Survey {
     }
 }
 
-/// Programs that labels name.
+/// Returns the container engines that are recorded in the given labels.
 fn runtimes<'a>(labels: impl Iterator<Item = &'a BTreeMap<String, String>>) -> BTreeSet<Runtime> {
     let names = labels.filter_map(|labels| labels.get(labels::RUNTIMES)).flat_map(|names| names.split(','));
     names.filter_map(|name| Runtime::from_str(name, false).ok()).collect()
 }
 
-/// Kind of a container that another program runs.
+/// The node kind of an external container.
 const EXTERNAL: &str = Kind::ExtContainer.as_str();
 
 fn label(labels: &BTreeMap<String, String>, key: &str) -> String {
@@ -194,7 +195,7 @@ impl Member {
         }
     }
 
-    /// A container of `vswitchd`, which may be that of another program's network namespace.
+    /// Converts a `vswitchd` container, which may be the adopted network namespace of an engine's container.
     fn here(container: ContainerSummary, ports: &[&Port], networks: &BTreeMap<Name, String>) -> Member {
         let own = || ports.iter().copied();
         let link = |port: &Port| Some((port.network.clone(), port.interface.parse().ok()?));
@@ -212,7 +213,7 @@ impl Member {
             is_ready: !container.names.ends_with(UNREADY),
             name: container.names,
             container_id: container.id,
-            // The command of an adopted container, which has none.
+            // For an adopted container, the command field holds the path of its network namespace.
             namespace: container.command,
             ..Member::labeled(&container.labels)
         }
@@ -239,7 +240,7 @@ impl Member {
     }
 }
 
-/// The host, and containers of `vswitchd`, that do not belong to a lab and have links of one.
+/// Returns the endpoints of a lab's links that are not part of the lab: the host and other `vswitchd` containers.
 fn strangers(
     lab: &str,
     ports: &[Port],

@@ -1,4 +1,4 @@
-//! `vswitchctl lab up`: makes what is missing of a lab, on all of its hosts.
+//! `vswitchctl lab up`: creates the missing parts of a lab on all of its hosts.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::client::Client;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND, complain, warn};
 use crate::interrupt::{Stop, catch_signals, never};
 
-/// A lab to be made.
+/// The state of one `lab up` command.
 struct Up {
     here: Here,
     file: LabFile,
@@ -43,7 +43,7 @@ pub async fn execute(client: Client, args: LabUpArgs) -> Result<u8, Failure> {
     let made = up.make_all(&mut sites).await;
     let seen = sites.look(Some(&up.lab.name), &up.here.hello, &never()).await;
     if let Ok(seen) = &seen {
-        // A host that does not answer may still have what it had.
+        // An unreachable host may still have its part of the lab.
         let hosts = sites.occupied(seen, hosts_of(&up.here.labs, &up.lab.name));
         set_hosts(&up.here.labs, &up.lab.name, &hosts)?;
     }
@@ -57,7 +57,7 @@ pub async fn execute(client: Client, args: LabUpArgs) -> Result<u8, Failure> {
     show(&members, &args.format)
 }
 
-/// Waits until no other command works on the lab of a file, which may have changed by then.
+/// Locks the lab that a topology file names, then reads the file again, because it may have changed during the wait.
 async fn lock(file: &LabFile, here: &Here) -> Result<(Directory, Lab, Vec<Problem>), Failure> {
     loop {
         let (before, _) = file.read(&here.hello.name)?;
@@ -78,18 +78,19 @@ impl Up {
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
         self.prepare(sites).await?;
         let made = self.make(sites).await;
-        // An earlier command that was killed may have left a change under way, which came in between, and so may another lab.
+        // Retry once after a race with another lab, or with a change that a killed command left in progress.
         let is_late = matches!(&made, Err(failure) if matches!(failure.code(), CONFLICT | NOT_FOUND));
         if is_late { self.make(sites).await } else { made }
     }
 
-    /// Checks that all hosts of the file answer. Those that it no longer names are cleared when they do.
+    /// Checks that all hosts in the topology file are reachable. Hosts that were removed from the file are cleaned up once they
+    /// are reachable.
     fn check_silent(&self, sites: &mut Sites) -> Result<(), Failure> {
         let silent = self.lab.hosts().into_iter().find_map(|host| sites.silent.remove(&host));
         silent.map_or(Ok(()), Err)
     }
 
-    /// Gives all hosts their part of the lab, with its files.
+    /// Sends each host its part of the lab and the files that its nodes need.
     async fn prepare(&self, sites: &mut Sites) -> Result<(), Failure> {
         let lab = &self.lab;
         let directory = self.file.directory();
@@ -121,7 +122,7 @@ impl Up {
         let makes = others().into_iter().chain([None]).map(make).collect();
         sites.ask(begins, &self.stop).await?;
         if !copies.is_empty() {
-            // They would take the place of those of another lab with this name.
+            // Check for another lab with the same name first, because the copies would overwrite its files.
             self.look(sites).await?;
         }
         for requests in [copies, makes] {
@@ -130,10 +131,10 @@ impl Up {
         Ok(())
     }
 
-    /// Looks at what there is of the lab.
+    /// Returns the existing nodes and networks of the lab on each host.
     ///
     /// # Errors
-    /// When it was made from another file.
+    /// When the existing lab was created from a different topology file.
     async fn look(&self, sites: &mut Sites) -> Result<Hosts<Seen>, Failure> {
         let seen = sites.look(Some(&self.lab.name), &self.here.hello, &self.stop).await?;
         self.check_silent(sites)?;
@@ -141,13 +142,13 @@ impl Up {
         Ok(seen)
     }
 
-    /// Makes what is missing of a lab. If that fails, what was made is removed.
+    /// Creates the missing parts of the lab. On failure, removes what it created.
     async fn make(&self, sites: &mut Sites) -> Result<(), Failure> {
         let seen = self.look(sites).await?;
         let plans = plan::up(&self.lab, &found(&seen));
         let mut begun = Hosts::new();
         let Err(failure) = sites.carry_out(&plans, &mut begun, &self.stop).await else { return Ok(()) };
-        // The steps that had begun may have made something, too.
+        // Steps that were started but did not finish may also have created something.
         let undone = async {
             sites.look(Some(&self.lab.name), &self.here.hello, &never()).await?;
             let plans: Hosts<Plan> =
@@ -155,7 +156,7 @@ impl Up {
             sites.remove(&plans).await
         };
         if let Err(other) = undone.await {
-            complain(format_args!("{other}; vswitchctl lab down removes what is left"));
+            complain(format_args!("{other}; run vswitchctl lab down to remove what is left"));
         }
         Err(failure)
     }
