@@ -36,7 +36,7 @@ fn a_dropped_frame_is_told_with_its_reason() {
     let shown = lab.ok(&["drops"]);
     assert_says(
         &shown,
-        &["TIME", "egress_isolated ", " from eth0 of a ", "\negress_isolated, ", " up to now: "],
+        &["TIME", "egress_isolated ", " from eth0 of a ", "\negress_isolated, ", " dropped so far: "],
     );
     assert!(lab.ok(&["drops", "--format={{.reason}}"]).lines().any(|reason| reason == "egress_isolated"));
 

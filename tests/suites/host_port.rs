@@ -260,7 +260,7 @@ fn forwarded_ports_reach_services_of_a_container_only() {
     drop(echo);
     let taken = lab.fails(&["forward", "web", "8080:80"], 4);
     assert!(
-        taken.contains("cannot listen on 127.0.0.1:8080") && taken.contains(":80 for any free one"),
+        taken.contains("cannot listen on 127.0.0.1:8080") && taken.contains(":80 for any free port"),
         "{taken}"
     );
     drop(forwarded);

@@ -51,7 +51,10 @@ fn the_way_within_a_network_is_that_of_a_packet() {
     assert_eq!(step(&trace(&lab, &["a", "172.17.0.1"]), "verdict"), "answered by the switch");
 
     let shown = lab.ok(&["trace", "a", "b", "--tcp=80"]);
-    assert_says(&shown, &["STEP ", "RESULT\n", "eth0 of b gets it\n", "\nMay still be dropped for: "]);
+    assert_says(
+        &shown,
+        &["STEP ", "RESULT\n", "eth0 of b gets it\n", "\nThe packet could still be dropped because of: "],
+    );
     assert_eq!(lab.ok(&["trace", "a", "b", "--format={{len .steps}}"]), "8\n");
 }
 

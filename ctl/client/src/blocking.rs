@@ -18,10 +18,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Does not connect yet.
+    /// Creates a client without connecting to the daemon.
     ///
     /// # Errors
-    /// When the process has no descriptors left.
+    /// When the process has run out of file descriptors.
     pub fn new(socket: impl Into<PathBuf>) -> io::Result<Client> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         Ok(Client { client: client::Client::new(socket), runtime })
@@ -35,7 +35,7 @@ impl Client {
         self.runtime.block_on(self.client.fetch(call))
     }
 
-    /// Sends a request without a response body. Returns the daemon's warnings.
+    /// Sends a request that returns no data, and returns the daemon's warnings.
     ///
     /// # Errors
     /// As [`Client::fetch`](crate::Client::fetch).

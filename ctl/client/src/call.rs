@@ -1,4 +1,4 @@
-//! Requests.
+//! Builds API requests.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::error::Error;
 
 const JSON: &str = "application/json";
 
-/// Time limit of a response, unless the request itself makes the daemon wait.
+/// Default time limit for a response. Requests that make the daemon wait override it.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Longest path with its query, bytes: that of the type [`hyper::Uri`].
+/// Maximum length of a path and its query, in bytes. This is the limit of [`hyper::Uri`].
 const URI_BYTES_MAX: usize = 65_534;
 
 /// A request to the daemon.
@@ -26,7 +26,7 @@ pub struct Call {
     pub(crate) body: Bytes,
     pub(crate) content_type: &'static str,
     pub(crate) timeout: Option<Duration>,
-    /// Idempotency key: the daemon applies requests with the same key once.
+    /// The idempotency key. The daemon applies requests with the same key only once.
     pub(crate) key: Option<String>,
     pub(crate) last_event_id: Option<u64>,
 }
@@ -50,27 +50,27 @@ impl Call {
         }
     }
 
-    /// `GET` of a path below `/v1`, given by its segments, which need no escaping.
+    /// Creates a `GET` request for a path below `/v1`. The path segments are percent-encoded automatically.
     pub fn get(segments: &[&str]) -> Call {
         Call::new(Method::GET, segments)
     }
 
-    /// `POST`; as [`Call::get`].
+    /// Creates a `POST` request. The path is given as for [`Call::get`].
     pub fn post(segments: &[&str]) -> Call {
         Call::new(Method::POST, segments)
     }
 
-    /// `PUT`; as [`Call::get`].
+    /// Creates a `PUT` request. The path is given as for [`Call::get`].
     pub fn put(segments: &[&str]) -> Call {
         Call::new(Method::PUT, segments)
     }
 
-    /// `DELETE`; as [`Call::get`].
+    /// Creates a `DELETE` request. The path is given as for [`Call::get`].
     pub fn delete(segments: &[&str]) -> Call {
         Call::new(Method::DELETE, segments)
     }
 
-    /// Adds a parameter to the query; the value needs no escaping.
+    /// Adds a query parameter. The value is percent-encoded automatically.
     #[must_use]
     pub fn query(mut self, key: &str, value: &str) -> Call {
         self.uri.push(if self.uri.contains('?') { '&' } else { '?' });
@@ -80,7 +80,7 @@ impl Call {
         self
     }
 
-    /// Adds the size that a terminal in the container has from the beginning, in rows and columns.
+    /// Adds the initial size of the container's terminal, in rows and columns.
     #[must_use]
     pub fn terminal(self, size: Option<(u16, u16)>) -> Call {
         match size {
@@ -105,7 +105,7 @@ impl Call {
         self
     }
 
-    /// Checks that the daemon accepts a request of this length.
+    /// Checks that the request does not exceed the daemon's size limits.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let body_bytes_max = if self.content_type == JSON { BODY_BYTES_MAX } else { SNAPSHOT_BYTES_MAX };
         for (part, bytes, bytes_max, remedy) in [
@@ -124,8 +124,8 @@ impl Call {
         Ok(())
     }
 
-    /// Sets the time limit of the response, [`ANSWER_TIMEOUT`] by default. `None` for requests that last as long as a
-    /// container.
+    /// Sets the time limit for the response, which is [`ANSWER_TIMEOUT`] by default. Use `None` for requests that can block for
+    /// as long as a container runs.
     #[must_use]
     pub fn timeout(mut self, timeout: Option<Duration>) -> Call {
         self.timeout = timeout;
@@ -133,7 +133,7 @@ impl Call {
     }
 }
 
-/// Percent-encodes everything that RFC 3986 section 2.3 does not call unreserved.
+/// Percent-encodes all bytes except the unreserved characters of RFC 3986 section 2.3.
 fn encode(text: &str, uri: &mut String) {
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {

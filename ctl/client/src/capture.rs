@@ -1,4 +1,4 @@
-//! `GET /v1/capture`: a capture file, block by block.
+//! Reads the pcapng stream of `GET /v1/capture`, block by block.
 
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -6,10 +6,10 @@ use vswitch_proto::wire::pcapng::next_block;
 
 use crate::error::Error;
 
-/// Longest block: a frame of 256 KiB with its description.
+/// Maximum size of a pcapng block. It is enough for a 256 KiB frame and its metadata.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
-/// A capture that goes on.
+/// A running packet capture.
 #[derive(Debug)]
 pub struct Capture {
     number: Option<String>,
@@ -22,16 +22,16 @@ impl Capture {
         Capture { number, body, received: Vec::new() }
     }
 
-    /// Number by which the daemon ends it (`DELETE /v1/capture/{number}`), so that its last frames arrive. `None` from an earlier
-    /// daemon, which ends it with the connection.
+    /// Returns the capture's number. `DELETE /v1/capture/{number}` stops the capture and flushes its last frames. Older daemons
+    /// assign no number, and stop the capture when the connection closes.
     pub fn number(&self) -> Option<&str> {
         self.number.as_deref()
     }
 
-    /// Waits for the next blocks, all of them whole; `None` at the end.
+    /// Waits for one or more complete blocks. Returns `None` at the end of the capture.
     ///
     /// # Errors
-    /// [`Error::Closed`] when the connection breaks, [`Error::Foreign`] for what is not a capture file.
+    /// [`Error::Closed`] when the connection breaks, or [`Error::Foreign`] when the data is not a capture file.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         loop {
             let mut end = 0;

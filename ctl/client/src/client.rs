@@ -1,4 +1,4 @@
-//! Requests over the daemon's socket.
+//! Sends requests over the daemon's socket.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,23 +17,23 @@ use crate::capture::Capture;
 use crate::error::Error;
 use crate::stream::{Logs, Stream};
 
-/// Largest response, bytes. A container takes about 1 KiB of a list.
+/// Maximum size of a response, in bytes. Each container takes about 1 KiB in a list.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// Protocol after an upgrade: [`api::stream`] frames in both directions.
+/// The protocol that a connection is upgraded to. It carries [`api::stream`] frames in both directions.
 const STREAM_PROTOCOL: &str = "vswitch-stream";
 
-/// A connection to a port inside of a container.
+/// A connection to a TCP port inside a container.
 pub type Connection = TokioIo<Upgraded>;
 
-/// A daemon, by the path of its socket.
+/// A client for the daemon at one socket path.
 #[derive(Debug, Clone)]
 pub struct Client {
     socket: PathBuf,
 }
 
 impl Client {
-    /// Does not connect yet.
+    /// Creates a client without connecting to the daemon.
     pub fn new(socket: impl Into<PathBuf>) -> Client {
         Client { socket: socket.into() }
     }
@@ -59,7 +59,7 @@ impl Client {
         self.answer(call).await
     }
 
-    /// Sends a request without a response body. Returns the daemon's warnings, one line each.
+    /// Sends a request that returns no data, and returns the daemon's warnings, one line each.
     ///
     /// # Errors
     /// As [`Client::fetch`].
@@ -68,8 +68,8 @@ impl Client {
         Ok(serde_json::from_slice::<Warned>(&answer).unwrap_or_default().warnings)
     }
 
-    /// Attaches to the process of a running container. A `foreground` client is waited for when it reads slowly; any
-    /// other is dropped.
+    /// Attaches to the process of a running container. If the client reads too slowly, the daemon waits for it when `foreground`
+    /// is set, and disconnects it otherwise.
     ///
     /// # Errors
     /// As [`Client::fetch`].
@@ -79,9 +79,8 @@ impl Client {
         Ok(self.upgrade(call).await?.0)
     }
 
-    /// Runs a command in a container. Returns its stream, and the number by which signals are sent to it
-    /// (`POST /v1/containers/{ref}/exec/{number}/kill`) if the daemon assigned one. `size` is that of its terminal, as for
-    /// [`Call::terminal`].
+    /// Runs a command in a container. Returns the command's stream and, if the daemon assigned one, the exec number for sending
+    /// signals (`POST /v1/containers/{ref}/exec/{number}/kill`). `size` is the terminal size, as for [`Call::terminal`].
     ///
     /// # Errors
     /// As [`Client::fetch`].
@@ -94,7 +93,7 @@ impl Client {
         self.upgrade(Call::post(&["containers", container, "exec"]).terminal(size).body(request)).await
     }
 
-    /// Connects to a TCP port from inside of a container. What is written to the result goes there, and comes back from it.
+    /// Opens a connection to a TCP port from inside a container, and returns it as a bidirectional stream.
     ///
     /// # Errors
     /// As [`Client::fetch`].
@@ -144,13 +143,13 @@ impl Client {
         }
     }
 
-    /// Sends a request and returns as soon as the head of the response has arrived.
+    /// Sends a request and returns as soon as the response headers have arrived.
     async fn send(&self, call: &Call, upgrade: Option<&str>) -> Result<Response<Incoming>, Error> {
         call.check()?;
         let stream = UnixStream::connect(&self.socket).await.map_err(Error::Connect)?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake.map_err(broken)?;
-        // Errors of the connection are reported to the sender and the body, too.
+        // Connection errors can be ignored here, because the sender and the body also report them.
         tokio::spawn(async { drop(connection.with_upgrades().await) });
         let mut request = Request::builder()
             .method(call.method.clone())
@@ -182,13 +181,13 @@ impl Client {
         if response.status().is_success() { Ok(response) } else { Err(refused(response).await) }
     }
 
-    /// Switches the connection to frames in both directions. Also returns the number of the exec, if there is one.
+    /// Sends a request that upgrades the connection to a frame stream. Also returns the exec number, if there is one.
     async fn upgrade(&self, call: Call) -> Result<(Stream, Option<String>), Error> {
         let (upgraded, exec) = self.switch(call).await?;
         Ok((Stream::new(TokioIo::new(upgraded)), exec))
     }
 
-    /// Switches the connection from HTTP to whatever follows.
+    /// Sends an HTTP upgrade request, and returns the raw connection and the exec number, if there is one.
     async fn switch(&self, call: Call) -> Result<(Upgraded, Option<String>), Error> {
         let response = within(ANSWER_TIMEOUT, self.send(&call, Some(STREAM_PROTOCOL))).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -203,7 +202,7 @@ impl Client {
     }
 }
 
-/// Number that the daemon has given to an exec or a capture.
+/// Reads the number that the daemon assigned to an exec or a capture from a response header.
 fn number(response: &Response<Incoming>, header: &str) -> Option<String> {
     response.headers().get(header)?.to_str().ok().map(String::from)
 }
@@ -213,7 +212,8 @@ async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Error>>
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(answer).map_err(|_| Error::Foreign("a response that is not of its API".into()))
+    serde_json::from_slice(answer)
+        .map_err(|_| Error::Foreign("a response that does not match the API".into()))
 }
 
 async fn refused(response: Response<Incoming>) -> Error {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use vswitch_proto::api;
 use vswitch_proto::api::stream::StreamError;
 
-/// The reason why a request has no valid response.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The daemon refused the request, or failed to carry it out.
@@ -22,7 +22,7 @@ pub enum Error {
     Closed,
     #[error("the daemon did not answer within {} s", .0.as_secs())]
     Timeout(Duration),
-    /// The response is not one of vswitchd's API, or of another version of it. Describes the response.
+    /// The response does not match this version of vswitchd's API. The string describes the response.
     #[error("the daemon sent {0}")]
     Foreign(String),
     /// A stream contains an invalid frame.
@@ -36,7 +36,7 @@ impl Error {
         matches!(self, Error::Connect(_) | Error::Closed | Error::Timeout(_))
     }
 
-    /// Whether the daemon says that the object does not exist.
+    /// Whether the daemon reported that the object does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Error::Refused(error) if error.kind == api::ErrorKind::NotFound)
     }

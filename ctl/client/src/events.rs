@@ -12,13 +12,13 @@ use crate::call::Call;
 use crate::client::{Client, decode};
 use crate::error::Error;
 
-/// Longest event, bytes.
+/// Maximum size of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
-/// Attempts of one minute.
+/// Maximum number of reconnection attempts, which add up to one minute.
 const RECONNECTS_MAX: u32 = 120;
 
-/// Changes of networks and containers, as they happen.
+/// A live stream of the daemon's events.
 #[derive(Debug)]
 pub struct Events {
     client: Client,
@@ -27,13 +27,13 @@ pub struct Events {
     received: VecDeque<String>,
     /// Sequence number of the last event that was returned.
     last: Option<u64>,
-    /// The request.
+    /// The original request, which is repeated when reconnecting.
     call: Call,
 }
 
 impl Events {
-    /// Reads the events that the daemon still has from `since_ms` on, or none of them, and follows changes until `until_ms`. Both
-    /// are in milliseconds since the Unix epoch.
+    /// Subscribes to events until `until_ms`. If `since_ms` is given, the stream starts with the stored events since that time.
+    /// Both times are in milliseconds since the Unix epoch.
     ///
     /// # Errors
     /// As [`Client::fetch`].
@@ -51,10 +51,10 @@ impl Events {
         Ok(Events { client, body, decoder, received, last: None, call })
     }
 
-    /// Waits for the next event. `None` when the connection has ended; see [`Events::resume`].
+    /// Waits for the next event. Returns `None` when the connection has closed; see [`Events::resume`].
     ///
     /// # Errors
-    /// When the stream is not one of vswitchd's API.
+    /// When the stream does not match vswitchd's API.
     pub async fn next(&mut self) -> Result<Option<Event>, Error> {
         loop {
             if let Some(data) = self.received.pop_front() {
@@ -68,11 +68,10 @@ impl Events {
         }
     }
 
-    /// Connects again after the connection has ended. The daemon sends the events missed meanwhile, as far as it still
-    /// has them.
+    /// Reconnects after the connection has closed. The daemon replays the missed events that it still has.
     ///
     /// # Errors
-    /// When the daemon cannot be reached for one minute, or refuses.
+    /// When the daemon is unreachable for one minute, or rejects the request.
     pub async fn resume(&mut self) -> Result<(), Error> {
         (self.decoder, self.received) = Default::default();
         let mut attempt = 0;
@@ -90,8 +89,8 @@ impl Events {
     }
 }
 
-/// Extracts the data of server-sent events. Comments and other fields are skipped; the position for `Last-Event-ID` is
-/// part of the data.
+/// Extracts the `data` fields from a stream of server-sent events. Comments and other fields are skipped. The sequence number for
+/// `Last-Event-ID` is also contained in the data.
 #[derive(Debug, Default)]
 struct Decoder {
     line: Vec<u8>,

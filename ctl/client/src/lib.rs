@@ -1,4 +1,4 @@
-//! Client of vswitchd's API: HTTP/1.1 over its unix socket, one connection per request.
+//! A client for vswitchd's API: HTTP/1.1 over its Unix socket, one connection per request.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), vswitch_client::Error> {
@@ -15,8 +15,8 @@
 //! [`Client::logs`] and [`Events::between`] open streams. Code without an async runtime uses [`blocking::Client`].
 //!
 //! If the connection breaks before the response is complete, the request is sent once more. This is safe: requests that
-//! change something carry an `Idempotency-Key`, with which the daemon applies them once. Responses are not trusted: their
-//! size is bounded, and a response that is not from vswitchd is an error of its own.
+//! change something carry an `Idempotency-Key`, so the daemon applies them only once. Responses are not trusted: their
+//! size is limited, and a response that does not come from vswitchd is reported as a distinct error.
 #![forbid(unsafe_code)]
 
 pub mod blocking;

@@ -1,4 +1,4 @@
-//! Place of the daemon's socket.
+//! Finds the daemon's socket.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -7,37 +7,37 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Socket of the system's daemon.
+/// Socket of the system-wide daemon.
 pub const SYSTEM_SOCKET: &str = "/run/vswitch/vswitchd.sock";
 
-/// Links that are followed on the way to a socket, as by the kernel.
+/// Maximum number of symbolic links to follow in a socket path. The kernel has the same limit.
 const LINKS_MAX: usize = 40;
 
-/// Socket of the daemon that a user means: the one in `VSWITCH_HOST` (`unix://PATH`), or else that of the user's own daemon if
-/// there is one, or that of the system. A directory of another user, whose `XDG_RUNTIME_DIR` was inherited, decides nothing.
+/// Returns the socket to connect to. This is `VSWITCH_HOST` (`unix://PATH`) if it is set, then the user's rootless daemon if
+/// there is one, and otherwise the system-wide daemon. An `XDG_RUNTIME_DIR` inherited from another user is ignored.
 pub fn socket() -> PathBuf {
     if let Some(host) = env::var_os("VSWITCH_HOST").filter(|host| !host.is_empty()) {
         let host = host.as_bytes();
         return OsStr::from_bytes(host.strip_prefix(b"unix://").unwrap_or(host)).into();
     }
     let own = env::var_os("XDG_RUNTIME_DIR").map(|dir| own_socket(Path::new(&dir)));
-    // The link itself is root's.
+    // Follow the link to get this process's user; the link `/proc/self` itself belongs to root.
     let user = fs::metadata("/proc/self").map(|process| process.uid()).ok();
     own.filter(|path| user.is_some_and(|user| is_of(user, path))).unwrap_or_else(|| SYSTEM_SOCKET.into())
 }
 
-/// Socket of a user's own daemon, whose `XDG_RUNTIME_DIR` this is.
+/// Returns the socket path of a rootless daemon, given the user's `XDG_RUNTIME_DIR`.
 pub fn own_socket(runtime_dir: &Path) -> PathBuf {
     runtime_dir.join("vswitch/vswitchd.sock")
 }
 
-/// Whether a socket belongs to a user, and only that user and the owner of `/` control its path: all directories and links on the
-/// way belong to one of the two.
+/// Whether a socket belongs to `user` and no other user can redirect its path. Every directory and symbolic link in the path must
+/// belong to `user` or to the owner of `/`.
 fn is_of(user: u32, socket: &Path) -> bool {
     let trusted = [Some(user), owner(Path::new("/"))];
     let mut place = PathBuf::new();
     let mut links = 0;
-    // What is left of the way, in reverse.
+    // The path components that remain to be resolved, in reverse order.
     let mut ahead = parts(socket);
     while let Some(part) = ahead.pop() {
         match part.as_bytes() {
@@ -63,12 +63,12 @@ fn is_of(user: u32, socket: &Path) -> bool {
     place.is_absolute() && owner(&place) == Some(user)
 }
 
-/// Parts of a path in reverse. The root is one.
+/// Returns the components of a path in reverse order, including the root.
 fn parts(path: &Path) -> Vec<OsString> {
     path.components().rev().map(|part| part.as_os_str().to_owned()).collect()
 }
 
-/// Owner of a file, or of a link itself.
+/// Returns the owner of a file, without following a symbolic link.
 fn owner(path: &Path) -> Option<u32> {
     fs::symlink_metadata(path).map(|metadata| metadata.uid()).ok()
 }

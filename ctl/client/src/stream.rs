@@ -11,7 +11,7 @@ use crate::error::Error;
 
 const READ_BYTES: usize = 16 << 10;
 
-/// A connection to a process in a container, with a direction for its input and one for its output.
+/// A bidirectional connection to a process in a container.
 #[derive(Debug)]
 pub struct Stream {
     pub reader: FrameReader,
@@ -71,7 +71,7 @@ impl FrameReader {
     }
 }
 
-/// The log of a container, as frames of its output.
+/// A container's log, read as a stream of output frames.
 #[derive(Debug)]
 pub struct Logs {
     body: Incoming,

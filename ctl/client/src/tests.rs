@@ -1,4 +1,4 @@
-//! Tests with a server in this process that misbehaves.
+//! Tests against a misbehaving in-process server.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -45,7 +45,7 @@ fn answer(status: &str, body: &str) -> String {
     format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
-/// Serves one connection after the other, each with its bytes, and returns the heads of the requests.
+/// Accepts one connection per entry of `answers` and replies with that entry. Returns the headers of the requests.
 async fn serve(listener: UnixListener, answers: Vec<String>) -> Vec<String> {
     let mut heads = Vec::new();
     for answer in answers {
@@ -85,8 +85,8 @@ async fn refusals_differ_from_responses_of_other_servers() {
         ),
         (answer("409 Conflict", r#"{"kind":"conflict","message":"in use"}"#), true, "in use"),
         (answer("404 Not Found", "<html>"), false, "HTTP status 404"),
-        (answer("200 OK", "<html>"), false, "not of its API"),
-        (answer("200 OK", ""), false, "not of its API"),
+        (answer("200 OK", "<html>"), false, "does not match the API"),
+        (answer("200 OK", ""), false, "does not match the API"),
         ("SSH-2.0-OpenSSH_9.6\r\n\r\n".into(), false, "not HTTP"),
     ] {
         let f = fixture();

@@ -1,11 +1,11 @@
-//! Input of bounded length: that of runtimes, and the answers of other plugins.
+//! Reads size-limited input from container runtimes and from other plugins.
 
 use std::io::{self, Read};
 
-/// Longest input, bytes. A container with all the ports that there are needs less.
+/// Maximum input size, in bytes. This is enough for a container that publishes every port.
 pub const BYTES_MAX: u64 = 4 << 20;
 
-/// Reads to the end. Nothing past the limit is kept.
+/// Reads all of the input, up to the size limit.
 ///
 /// # Errors
 /// When there is more than [`BYTES_MAX`], or reading fails.
@@ -27,7 +27,7 @@ mod tests {
     fn input_past_the_limit_is_refused_by_name() {
         let whole = read(io::repeat(b' ').take(BYTES_MAX)).unwrap();
         assert_eq!(whole.len() as u64, BYTES_MAX);
-        // This input has no end.
+        // This input is infinite.
         let refused = read(io::repeat(b' ')).unwrap_err();
         assert!(refused.to_string().contains("more than 4 MiB"), "{refused}");
     }

@@ -1,8 +1,8 @@
-//! Plugins of container runtimes that have their interfaces made by vswitchd: [`cni`] and, for Podman, [`netavark`].
+//! Plugins that let container runtimes use vswitchd for networking: [`cni`], and [`netavark`] for Podman.
 //!
-//! A plugin is a program that the runtime starts for each step of a container's life. It reads a request from standard input,
-//! has the daemon carry it out, and prints the result. It keeps no state: the daemon knows a container by its
-//! runtime's id, so a call that is repeated, or that comes after a crash of either side, finds what there is.
+//! The runtime starts a plugin once for each step in a container's lifecycle. The plugin reads a request from standard input,
+//! passes it to the daemon, and prints the result. Plugins keep no state. The daemon identifies a container by the runtime's
+//! container ID, so a call can safely be repeated, even after either side has crashed.
 #![forbid(unsafe_code)]
 
 pub mod cni;

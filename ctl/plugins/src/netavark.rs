@@ -1,14 +1,14 @@
-//! The plugin for Podman, through its network stack netavark (plugin API 1.0.0): the driver `vswitch`.
+//! The `vswitch` network driver for Podman, a plugin for its network stack netavark (plugin API 1.0.0).
 //!
-//! | argument | standard input | output |
+//! | Command | Standard input | Output |
 //! | --- | --- | --- |
-//! | `create` | a new network of Podman | the same with its subnets |
-//! | `setup NETNS` | a container and one of its networks | interfaces with their addresses, and name servers |
-//! | `teardown NETNS` | the same | |
-//! | `info` | | versions |
+//! | `create` | a new Podman network | the network with its subnets |
+//! | `setup NETNS` | a container and one of its networks | the interfaces with their addresses, and DNS servers |
+//! | `teardown NETNS` | a container and one of its networks | none |
+//! | `info` | none | versions |
 //!
-//! An error is `{"error": "..."}` with exit code 1. Podman does not tell a plugin that a network is removed, so the daemon's
-//! stays until it is removed there.
+//! An error is printed as `{"error": "..."}`, with exit code 1. Podman does not notify plugins when a network is removed, so the
+//! vswitch network remains until it is removed with vswitchctl.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -31,14 +31,14 @@ use crate::switch::{Given, Switch, Wanted, container_id, container_name, value};
 /// Version of netavark's plugin API.
 const API: &str = "1.0.0";
 
-/// Option with the name of the daemon's network, if that is not Podman's.
+/// Option that names the vswitch network, if its name differs from the Podman network's.
 const NETWORK_OPTION: &str = "vswitch.network";
-/// Option with the driver of a network that has to be made.
+/// Option that selects the driver when the vswitch network has to be created.
 const DRIVER_OPTION: &str = "vswitch.driver";
-/// Podman's option for the MTU, and the daemon's.
+/// The names of the MTU option in Podman and in vswitchd.
 const MTU_OPTIONS: [&str; 2] = ["mtu", "com.docker.network.driver.mtu"];
 
-/// A network of Podman, as far as this plugin reads it.
+/// The fields of a Podman network that this plugin uses.
 #[derive(Deserialize)]
 struct PodmanNetwork {
     name: String,
@@ -50,7 +50,7 @@ struct PodmanNetwork {
     options: Option<BTreeMap<String, String>>,
     #[serde(default)]
     subnets: Option<Vec<Subnet>>,
-    /// Routes for its containers.
+    /// Routes to add to the network's containers.
     #[serde(default)]
     routes: Option<Vec<PodmanRoute>>,
     /// Name of an interface on the host.
@@ -65,7 +65,7 @@ struct PodmanNetwork {
 #[derive(Deserialize)]
 struct PodmanRoute {
     destination: IpNet,
-    /// Absent from routes that discard packets, which Podman has since version 6.
+    /// The next hop. It is absent for routes that discard packets, which Podman supports since version 6.
     gateway: Option<IpAddr>,
     metric: Option<u32>,
 }
@@ -83,7 +83,7 @@ struct LeaseRange {
     end_ip: Option<IpAddr>,
 }
 
-/// Request of `setup` and `teardown`.
+/// The input of `setup` and `teardown`.
 #[derive(Deserialize)]
 struct Attachment {
     container_id: String,
@@ -103,7 +103,7 @@ struct Options {
     static_ips: Option<Vec<IpAddr>>,
     #[serde(default)]
     static_mac: Option<String>,
-    /// Options of drivers, such as `host_interface_name`.
+    /// Driver-specific options, such as `host_interface_name`.
     #[serde(default)]
     options: Option<BTreeMap<String, String>>,
 }
@@ -114,17 +114,17 @@ struct NetavarkPort {
     #[serde(default)]
     host_ip: String,
     host_port: u16,
-    /// One or more of them, separated by commas.
+    /// One or more protocols, separated by commas.
     #[serde(default)]
     protocol: String,
-    /// Number of ports, counted up from both; 0 stands for 1.
+    /// Number of consecutive ports, starting at `host_port` and `container_port`. 0 means 1.
     #[serde(default)]
     range: u16,
 }
 
-/// Carries out the command that the arguments name.
+/// Runs the plugin command given in the process arguments.
 pub fn run() -> ExitCode {
-    // The path of a namespace that is not UTF-8 is reported as one that does not exist.
+    // After the lossy conversion, a namespace path that is not UTF-8 is reported as nonexistent.
     let arguments: Vec<String> =
         env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
     let read = || input::read(std::io::stdin().lock()).map_err(|error| format!("standard input: {error}"));
@@ -144,7 +144,7 @@ pub fn run() -> ExitCode {
 }
 
 fn decode<T: serde::de::DeserializeOwned>(input: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(input).map_err(|error| format!("the request is not understood: {error}"))
+    serde_json::from_slice(input).map_err(|error| format!("cannot parse the request: {error}"))
 }
 
 fn told(error: Error) -> String {
@@ -152,7 +152,7 @@ fn told(error: Error) -> String {
     format!("{error}{remedy}")
 }
 
-/// Makes the daemon's network for one of Podman, or takes the one that there is.
+/// Creates the vswitch network for a Podman network, or reuses an existing one.
 fn create(input: &[u8]) -> Result<Value, String> {
     let mut reply: Value = decode(input)?;
     let podman: PodmanNetwork = value("the network", reply.clone())?;
@@ -165,7 +165,7 @@ fn create(input: &[u8]) -> Result<Value, String> {
     }
     let switch = Switch::at(None).map_err(told)?;
     let made = switch.network(&wanted, true).map_err(told)?;
-    // A network that exists is taken whatever its driver is, if none was given.
+    // If no driver was specified, accept an existing network with any driver.
     let driver = wanted.driver.clone().filter(|_| has_driver);
     switch.compare(&NetworkCreate { driver, ..wanted }).map_err(told)?;
     check_gateways(&routes, made.ipam.config.iter().filter_map(|config| config.subnet.parse().ok()))?;
@@ -185,14 +185,16 @@ fn create(input: &[u8]) -> Result<Value, String> {
     reply["subnets"] = made.ipam.config.iter().map(subnet).collect();
     reply["internal"] = made.internal.into();
     reply["ipv6_enabled"] = made.enable_ipv6.into();
-    // The daemon allocates addresses, also for other hosts, and its gateway answers for names.
+    // Turn off Podman's IPAM and DNS. The daemon allocates addresses across all hosts, and its gateway serves DNS.
     reply["ipam_options"] = json!({ "driver": "none" });
     reply["dns_enabled"] = false.into();
     Ok(reply)
 }
 
+/// Checks that a Podman network uses only supported settings.
+///
 /// # Errors
-/// For a setting that networks of vswitch do not have.
+/// When it has a setting that vswitch networks do not support.
 fn check_supported(podman: &PodmanNetwork) -> Result<(), String> {
     // `host-local` describes what vswitch does, and `none` is what `podman network inspect` shows for its networks.
     let ipam_driver = podman.ipam_options.as_ref().and_then(|options| options.get("driver"));
@@ -207,7 +209,7 @@ fn check_supported(podman: &PodmanNetwork) -> Result<(), String> {
         (
             podman.network_dns_servers.iter().flatten().next().is_some(),
             "--dns",
-            "the gateway asks the name servers of the host",
+            "the gateway forwards queries to the host's DNS servers",
         ),
     ];
     match unsupported.into_iter().find(|(is_given, ..)| *is_given) {
@@ -216,28 +218,30 @@ fn check_supported(podman: &PodmanNetwork) -> Result<(), String> {
     }
 }
 
-/// Routes for the containers of a network.
+/// Returns the routes to add to a network's containers.
 fn routes(podman: &PodmanNetwork) -> Result<Vec<Route>, String> {
     let route = |PodmanRoute { destination, gateway, metric }: &PodmanRoute| match *gateway {
         Some(gateway) => Ok(Route { destination: *destination, gateway, metric: *metric }),
-        None => Err(format!("--route {destination} has no gateway: networks of vswitch need one")),
+        None => Err(format!("--route {destination} has no gateway, which vswitch requires")),
     };
     podman.routes.iter().flatten().map(route).collect()
 }
 
+/// Checks that the gateway of every route is reachable.
+///
 /// # Errors
-/// When containers with addresses of these subnets do not reach the gateway of a route.
+/// When a gateway is not in any of the `subnets`.
 fn check_gateways(routes: &[Route], subnets: impl Iterator<Item = IpNet> + Clone) -> Result<(), String> {
     let is_lost = |route: &&Route| !subnets.clone().any(|subnet| subnet.contains(&route.gateway));
     match routes.iter().find(is_lost) {
         Some(Route { destination, gateway, .. }) => Err(format!(
-            "--route {destination},{gateway}: the gateway is in no subnet of the network, so containers do not reach it"
+            "--route {destination},{gateway}: the gateway is not in any subnet of the network, so containers cannot reach it"
         )),
         None => Ok(()),
     }
 }
 
-/// Request for the daemon's network.
+/// Builds the request that creates the vswitch network for a Podman network.
 fn network_request(podman: PodmanNetwork) -> Result<NetworkCreate, String> {
     let mut options = podman.options.clone().unwrap_or_default();
     let is_bound = options.remove(NETWORK_OPTION).is_some();
@@ -249,7 +253,7 @@ fn network_request(podman: PodmanNetwork) -> Result<NetworkCreate, String> {
     let subnets = podman.subnets.iter().flatten();
     let pools = subnets.map(pool).collect::<Result<Vec<_>, _>>()?;
     Ok(NetworkCreate {
-        // As with Docker, a network that is named is one of the cluster.
+        // As with Docker, a network given with `vswitch.network` defaults to the overlay driver.
         driver: driver.or_else(|| is_bound.then(|| "overlay".into())),
         pools,
         internal: podman.internal,
@@ -259,12 +263,14 @@ fn network_request(podman: PodmanNetwork) -> Result<NetworkCreate, String> {
     })
 }
 
-/// Name of the daemon's network.
+/// Returns the name of the vswitch network for a Podman network.
 fn network_name(podman: &PodmanNetwork) -> Result<Name, String> {
     let bound = podman.options.as_ref().and_then(|options| options.get(NETWORK_OPTION));
     let name = bound.unwrap_or(&podman.name);
     name.parse().map_err(|error| {
-        format!("{name:?} cannot be a network's name here: {error}; give one with -o {NETWORK_OPTION}=NAME")
+        format!(
+            "{name:?} is not a valid vswitch network name: {error}; set a name with -o {NETWORK_OPTION}=NAME"
+        )
     })
 }
 
@@ -277,7 +283,7 @@ fn pool(subnet: &Subnet) -> Result<Pool, String> {
     Ok(Pool { subnet: subnet.subnet, gateway: subnet.gateway, ip_range, aux_addresses: BTreeMap::new() })
 }
 
-/// The prefix with these first and last addresses. Podman leaves out the first and the last one of a whole prefix.
+/// Converts an address range to a prefix. The range may omit the first and last address of the prefix, as Podman's ranges do.
 fn range(first: IpAddr, last: IpAddr) -> Result<IpNet, String> {
     let bits = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => (u128::from(u32::from(ip)), 32),
@@ -291,10 +297,9 @@ fn range(first: IpAddr, last: IpAddr) -> Result<IpNet, String> {
         let end = bits(net.broadcast()).0;
         (begin..=begin + 1).contains(&low) && (end.saturating_sub(1)..=end).contains(&high)
     };
-    prefixes
-        .into_iter()
-        .find(fits)
-        .ok_or_else(|| format!("the range {first} to {last} is not a prefix: give one with --ip-range"))
+    prefixes.into_iter().find(fits).ok_or_else(|| {
+        format!("the range {first} to {last} is not a CIDR prefix; pass a prefix to --ip-range")
+    })
 }
 
 fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
@@ -328,7 +333,7 @@ fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
     }))
 }
 
-/// Gives a container a place in a network. One that Podman has and the daemon has not, since it was pruned there, is made again.
+/// Connects a container to a network. If the vswitch network was removed, for example by a prune, it is recreated.
 fn attach(wanted: Wanted, network: PodmanNetwork) -> Result<Given, String> {
     let switch = Switch::at(None).map_err(told)?;
     let name = wanted.network.clone();
@@ -338,8 +343,9 @@ fn attach(wanted: Wanted, network: PodmanNetwork) -> Result<Given, String> {
     };
     let has = |option: &str| network.options.as_ref().is_some_and(|options| options.contains_key(option));
     if has(NETWORK_OPTION) && !has(DRIVER_OPTION) {
-        // Its driver is not known: Podman's network may have been made for any that there was.
-        let remedy = "make it again with podman network create, or with vswitchctl network create";
+        // The network cannot be recreated, because its driver is unknown: the Podman network may have reused a network with any
+        // driver.
+        let remedy = "recreate it with podman network create, or with vswitchctl network create";
         return Err(format!("{}: {remedy} {name}", told(failure)));
     }
     switch.network(&network_request(network)?, true).map_err(told)?;
@@ -355,7 +361,9 @@ fn settings(options: &Options) -> Result<EndpointConfig, String> {
     let mut config = EndpointConfig::default();
     for (option, value) in options.options.iter().flatten() {
         if option != RATE_OPTION {
-            return Err(format!("a container's network of vswitch has no option {option}: leave it out"));
+            return Err(format!(
+                "vswitch does not support the per-container network option {option}; remove it"
+            ));
         }
         let rate = value.parse::<Rate>().map_err(|error| format!("invalid {option} {value:?}: {error}"))?;
         (config.ingress, config.egress) = (Some(rate), Some(rate));
@@ -366,12 +374,14 @@ fn settings(options: &Options) -> Result<EndpointConfig, String> {
             IpAddr::V6(ip) => config.ipv6.replace(*ip).is_some(),
         };
         if is_second {
-            return Err(format!("{ip} is a second address of its family: an interface has one of each"));
+            return Err(format!(
+                "{ip} is a second address of the same family; an interface can have one IPv4 and one IPv6 address"
+            ));
         }
     }
     let mac = options.static_mac.as_deref().filter(|mac| !mac.is_empty());
     config.mac = mac.map(|mac| mac.parse().map_err(|error| format!("{mac}: {error}"))).transpose()?;
-    // Podman adds the short id and the host name. Aliases that are not valid names are skipped.
+    // Podman adds the short ID and the host name. Aliases that are not valid names are skipped.
     config.aliases = options.aliases.iter().flatten().filter_map(|alias| alias.parse().ok()).collect();
     Ok(config)
 }
@@ -389,11 +399,12 @@ fn ports(mappings: &[NetavarkPort]) -> Result<Vec<PortRequest>, String> {
                 "tcp" => Protocol::Tcp,
                 "udp" => Protocol::Udp,
                 other => {
-                    return Err(format!("cannot publish a port of {other}: vswitch publishes tcp and udp"));
+                    return Err(format!("cannot publish {other} ports; only tcp and udp are supported"));
                 }
             };
             for number in 0..mapping.range.max(1) {
-                let port = |first: u16| first.checked_add(number).ok_or("a range of ports ends at 65535");
+                let port =
+                    |first: u16| first.checked_add(number).ok_or("a port range cannot go beyond 65535");
                 requests.push(PortRequest {
                     container_port: port(mapping.container_port)?,
                     protocol,
@@ -412,9 +423,11 @@ fn tear_down(input: &[u8]) -> Result<(), String> {
     let name = &request.network_options.interface_name;
     let switch = Switch::at(None).map_err(told)?;
     match switch.detach(&container_id(&request.container_id), |interface| interface.name == *name) {
-        // The daemon removes a container whose namespace is gone when it is back.
+        // When the daemon is back, it removes any container whose network namespace no longer exists.
         Err(error) if error.is_unreachable() => {
-            eprintln!("vswitch-netavark: {error}; it takes the interface away when it is back");
+            eprintln!(
+                "vswitch-netavark: {error}; vswitchd will remove the interface when it is running again"
+            );
             Ok(())
         }
         done => done.map_err(told),
@@ -459,7 +472,7 @@ mod tests {
         ] {
             assert_eq!(range(first, last), Ok(prefix.parse().unwrap()));
         }
-        assert!(range("10.0.0.5", "10.0.0.99").unwrap_err().contains("is not a prefix"));
+        assert!(range("10.0.0.5", "10.0.0.99").unwrap_err().contains("is not a CIDR prefix"));
     }
 
     #[test]
@@ -496,7 +509,7 @@ mod tests {
         // Netavark 2 names the type of each route.
         assert_eq!(told(r#""gateway":"10.5.0.7","metric":7,"route_type":null"#), Ok(Some(7)));
         assert_eq!(told(r#""gateway":"10.5.0.7""#), Ok(None));
-        assert!(told(r#""gateway":"10.6.0.7""#).unwrap_err().contains("is in no subnet"));
+        assert!(told(r#""gateway":"10.6.0.7""#).unwrap_err().contains("is not in any subnet"));
         assert!(told(r#""route_type":"blackhole""#).unwrap_err().contains("has no gateway"));
     }
 

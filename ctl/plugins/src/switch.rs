@@ -1,4 +1,4 @@
-//! Requests to the daemon: an interface for a container, and its end.
+//! The daemon requests that both plugins use to add and remove container interfaces.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -19,24 +19,24 @@ use vswitch_proto::api::{
 use vswitch_proto::command::{HOST_NAMESPACE, PortRequest, Runtime};
 use vswitch_proto::id::{ContainerId, InterfaceName, Name};
 
-/// Time for this node to learn of a network that another one has just made.
+/// Number of polls, and the interval between them, while waiting for an object that another node or call has just created.
 const ARRIVAL_LOOKS: u32 = 40;
 const ARRIVAL_PAUSE: Duration = Duration::from_millis(50);
 
-/// Random number of the host's boot. A container does not outlive it.
+/// File that holds the host's random boot ID. Containers do not survive a reboot, so the ID is stable for their lifetime.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The daemon.
+/// A client for the daemon.
 pub struct Switch {
     client: blocking::Client,
 }
 
-/// Place in a network that a runtime asks for.
+/// A runtime's request to connect a container to a network.
 #[derive(Clone)]
 pub struct Wanted {
     pub runtime: Runtime,
     pub container: ContainerId,
-    /// Name of the container, by which others find it.
+    /// The container's name, which other containers can resolve through DNS.
     pub name: Name,
     pub labels: BTreeMap<String, String>,
     /// Path of the container's network namespace.
@@ -44,7 +44,7 @@ pub struct Wanted {
     pub network: Name,
     /// Name of the interface.
     pub interface: InterfaceName,
-    /// Further settings of the interface.
+    /// Other settings of the interface.
     pub settings: EndpointConfig,
     pub publish: Vec<PortRequest>,
 }
@@ -55,14 +55,14 @@ impl Wanted {
     }
 }
 
-/// Place in a network that a container was given.
+/// The interface and DNS server that a container was given on a network.
 pub struct Given {
     pub interface: Interface,
     pub name_server: Option<IpAddr>,
 }
 
-/// Id by which the daemon knows a container: that of its runtime if it has the same form, or else a digest of it and of this host,
-/// as other hosts may have a container of the same id.
+/// Converts a runtime's container ID to the ID that the daemon uses. An ID that already has the daemon's format is kept. Any
+/// other ID is hashed with the host's boot ID, because another host may have a container with the same ID.
 pub fn container_id(id: &str) -> ContainerId {
     let digest = || {
         let boot = fs::read(BOOT_ID).unwrap_or_default();
@@ -71,18 +71,18 @@ pub fn container_id(id: &str) -> ContainerId {
     id.parse().unwrap_or_else(|_| digest())
 }
 
-/// Whether Podman runs as an ordinary user, which it tells its own processes.
+/// Whether Podman runs rootless, which it indicates to its child processes in an environment variable.
 fn is_rootless() -> bool {
     env::var_os("_CONTAINERS_ROOTLESS_UID").is_some()
 }
 
-/// Whether two paths lead to one namespace, or are the same while there is none.
+/// Whether two paths are equal or refer to the same namespace.
 fn is_same(one: &str, other: &str) -> bool {
     let identity = |path: &str| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     one == other || identity(one).is_some_and(|found| Some(found) == identity(other))
 }
 
-/// Name for a container: the given one as far as it can be a name here, or one from its id.
+/// Converts `wanted` to a valid container name by removing invalid characters. Falls back to the short container ID.
 pub fn container_name(wanted: &str, id: &ContainerId) -> Name {
     let allowed = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
     let name: String =
@@ -92,32 +92,33 @@ pub fn container_name(wanted: &str, id: &ContainerId) -> Name {
 }
 
 impl Switch {
-    /// Daemon at this socket, or at the usual one.
+    /// Creates a client for the daemon at `socket`, or at the default socket.
     ///
     /// # Errors
-    /// When the process has no descriptors left.
+    /// When the process has run out of file descriptors.
     pub fn at(socket: Option<PathBuf>) -> Result<Switch, Error> {
         let socket = socket.unwrap_or_else(vswitch_client::socket);
         Ok(Switch { client: blocking::Client::new(socket).map_err(Error::Connect)? })
     }
 
-    /// Overview of the daemon.
+    /// Fetches general information about the daemon.
     pub fn info(&self) -> Result<Info, Error> {
         self.client.fetch(Call::get(&["info"]))
     }
 
-    /// All containers of this node.
+    /// Lists all containers on this node.
     pub fn containers(&self) -> Result<Vec<ContainerSummary>, Error> {
         self.client.fetch(Call::get(&["containers"]).query("all", "true"))
     }
 
-    /// Interfaces of a container; with `check`, compared with what there is in its namespace.
+    /// Fetches a container's interfaces. With `check`, the daemon also compares them with the actual state of the network
+    /// namespace.
     pub fn interfaces(&self, container: &ContainerId, check: bool) -> Result<Interfaces, Error> {
         let call = Call::get(&["containers", &container.to_string(), "interfaces"]);
         self.client.fetch(call.query("check", if check { "true" } else { "false" }))
     }
 
-    /// A network, which is made if there is none of this name.
+    /// Fetches a network by name. If it does not exist and `may_create` is set, creates it first.
     pub fn network(&self, wanted: &NetworkCreate, may_create: bool) -> Result<Network, Error> {
         let find = || self.client.fetch::<Network>(Call::get(&["networks", wanted.name.as_str()]));
         match find() {
@@ -125,7 +126,7 @@ impl Switch {
             found => return found,
         }
         let refused = match self.client.fetch::<Created>(Call::post(&["networks"]).body(wanted)) {
-            // Another call may have been faster, here or on another node.
+            // A concurrent call, on this node or another, may have created the network first.
             Err(refused) if has_kind(&refused, ErrorKind::Conflict) => Some(refused),
             created => created.map(|_| None)?,
         };
@@ -138,14 +139,14 @@ impl Switch {
         refused.map_or_else(find, Err)
     }
 
-    /// Checks that a network has everything that is asked for: it may have been made with other settings.
+    /// Checks that an existing network has the requested settings. It may have been created with different ones.
     pub fn compare(&self, asked: &NetworkCreate) -> Result<(), Error> {
         let call = Call::post(&["networks", asked.name.as_str(), "compare"]).body(asked);
-        // Older daemons do not have this request. If the network is gone, the next request says so.
+        // Ignore "not found": older daemons lack this route, and if the network was removed, the next request reports that.
         unless_gone(self.client.perform(call).map(drop))
     }
 
-    /// Connects the host itself to a network, unless it is connected.
+    /// Connects the host itself to a network, unless it is already connected.
     pub fn connect_host(&self, network: &Network) -> Result<(), Error> {
         let is_connected = || -> Result<bool, Error> {
             let call = Call::get(&["containers", HOST_NAMESPACE, "interfaces"]);
@@ -163,13 +164,13 @@ impl Switch {
         let request = Connect { container: HOST_NAMESPACE.into(), endpoint: EndpointConfig::default() };
         let call = Call::post(&["networks", &network.id, "connect"]).body(&request);
         match self.client.perform(call).map(drop) {
-            // Another call was faster.
+            // A concurrent call connected the host first.
             Err(error) if has_kind(&error, ErrorKind::Conflict) && is_connected()? => Ok(()),
             connected => connected,
         }
     }
 
-    /// Whether there is a network of this name.
+    /// Whether a network with this name exists.
     pub fn has_network(&self, name: &Name) -> Result<bool, Error> {
         match self.client.fetch::<Network>(Call::get(&["networks", name.as_str()])) {
             Err(error) if error.is_not_found() => Ok(false),
@@ -177,10 +178,10 @@ impl Switch {
         }
     }
 
-    /// Gives a container a place in a network. After a failure it has none there.
+    /// Connects a container to a network. On failure, the container is left disconnected from that network.
     pub fn attach(&self, mut wanted: Wanted) -> Result<Given, Error> {
         if wanted.runtime == Runtime::Podman && is_rootless() {
-            // An ordinary user's Podman carries connections itself, by its program rootlessport.
+            // Rootless Podman publishes ports itself, with its rootlessport helper.
             wanted.publish.clear();
         }
         let wanted = &wanted;
@@ -189,18 +190,19 @@ impl Switch {
             let Interfaces { name_server, interfaces, .. } = self.interfaces(&wanted.container, false)?;
             let message = || format!("network {} has no interfaces", wanted.network);
             let interface = interfaces.into_iter().find(is_it).ok_or_else(|| Error::Foreign(message()))?;
-            // Podman asks for as long as the container is in this network.
+            // Prefer this network's DNS server, because Podman uses it for as long as the container is on this network.
             let name_server = interface.name_server.or(name_server);
             Ok(Given { interface, name_server })
         });
         if given.as_ref().is_err_and(|error| !matches!(error, Error::Refused(_))) {
-            // The first failure is reported.
+            // Ignore cleanup errors, so that the original failure is reported.
             let _ = self.detach(&wanted.container, is_it);
         }
         given
     }
 
-    /// Connects a container that the daemon has, or else adopts it. Runtimes may ask for several networks at once.
+    /// Connects a container to a network, adopting the container if the daemon does not know it yet. A runtime may call the
+    /// plugin for several networks concurrently.
     fn place(&self, wanted: &Wanted) -> Result<(), Error> {
         let mut refused = None;
         for _ in 0..ARRIVAL_LOOKS {
@@ -209,16 +211,16 @@ impl Switch {
                 found => Some(found?),
             };
             match (found, refused.take()) {
-                // The end of an earlier namespace was not noticed yet.
+                // The daemon has not noticed yet that the container's previous namespace was removed.
                 (Some(found), _) if !is_same(&found.sandbox, &wanted.netns) => {
                     self.remove(&wanted.container)?;
                 }
                 (Some(found), _) if found.running => return self.connect(wanted),
-                // Another call adopts it.
+                // A concurrent call is adopting the container.
                 (Some(_), _) => thread::sleep(ARRIVAL_PAUSE),
                 (None, Some(refused)) => return Err(refused),
                 (None, None) => match self.adopt(wanted) {
-                    // Perhaps because another call was faster.
+                    // A concurrent call may have adopted the container first.
                     Err(error) if has_kind(&error, ErrorKind::Conflict) => refused = Some(error),
                     adopted => return adopted,
                 },
@@ -250,7 +252,7 @@ impl Switch {
             let mut ports = wanted.publish.iter().map(|request| request.container().to_string());
             if let Some(port) = ports.find(|port| !published.contains_key(port)) {
                 let message = format!(
-                    "port {port} is published with the first network of a container: ask for it there"
+                    "port {port} can only be published on a container's first network; request it there"
                 );
                 let refused = api::Error { kind: ErrorKind::Invalid, message, exit_code: None };
                 return Err(Error::Refused(refused));
@@ -261,8 +263,8 @@ impl Switch {
         self.client.perform(call).map(drop)
     }
 
-    /// Takes a place in a network from a container. The container goes with its last one, and one that is gone already is not an
-    /// error.
+    /// Disconnects the interface that matches `is_it`. Removing the last interface also removes the container. It is not an error
+    /// if the interface no longer exists.
     pub fn detach(&self, container: &ContainerId, is_it: impl Fn(&Interface) -> bool) -> Result<(), Error> {
         let found = match self.interfaces(container, false) {
             Err(error) if error.is_not_found() => return Ok(()),
@@ -276,7 +278,7 @@ impl Switch {
                 let request = Disconnect { container: container.to_string(), force: false };
                 let call = Call::post(&["networks", &network, "disconnect"]).body(&request);
                 unless_gone(self.client.perform(call).map(drop))?;
-                // Other calls may have taken the other ones meanwhile.
+                // Concurrent calls may have removed the other interfaces in the meantime.
                 match self.interfaces(container, false) {
                     Ok(left) if left.interfaces.is_empty() => self.remove(container),
                     left => unless_gone(left.map(drop)),
@@ -304,7 +306,7 @@ pub fn has_kind(error: &Error, kind: ErrorKind) -> bool {
     matches!(error, Error::Refused(refused) if refused.kind == kind)
 }
 
-/// Reads a value of JSON, or says under which key it is wrong.
+/// Deserializes a JSON value. The error message names `key` and shows the value.
 pub fn value<T: DeserializeOwned>(key: &str, value: serde_json::Value) -> Result<T, String> {
     let shown = value.to_string();
     serde_json::from_value(value).map_err(|error| format!("{key} is {shown}: {error}"))

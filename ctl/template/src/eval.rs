@@ -45,9 +45,9 @@ struct Eval<'a> {
     variables: Vec<(&'a str, Value)>,
     out: String,
     steps: usize,
-    /// Bytes that functions have read and produced.
+    /// Total number of bytes that functions have read and produced.
     work_bytes: usize,
-    /// Nested calls of named templates.
+    /// Current nesting depth of calls to named templates.
     calls: usize,
 }
 
@@ -255,7 +255,7 @@ impl<'a> Eval<'a> {
         if self.steps > STEPS_MAX { fail(at, Problem::TooExpensive) } else { Ok(()) }
     }
 
-    /// Charges a value that a function has read or produced.
+    /// Counts a value that a function has read or produced against the work limit.
     fn charge(&mut self, value: &Value, at: usize) -> Result<(), Located> {
         self.work_bytes += match value {
             Value::String(text) => text.len(),
@@ -272,7 +272,7 @@ fn follow(start: Value, fields: &[String], mode: Mode, at: usize) -> Result<Valu
         value = match (value.entry(field), &value) {
             (Some(inner), _) => inner.clone(),
             (None, Value::Map(_) | Value::UnsetMap) => Value::Null,
-            // A heading is a text, and the heading of what lies below it too.
+            // A heading is a string, which also serves as the heading of any nested field.
             (None, Value::String(_)) if mode == Mode::Headings => value,
             (None, _) => return fail(at, Problem::NoField { field: field.clone(), of: value.kind() }),
         };
@@ -280,16 +280,16 @@ fn follow(start: Value, fields: &[String], mode: Mode, at: usize) -> Result<Valu
     Ok(value)
 }
 
-/// docker's column heading for a label: the last part of its name.
+/// Returns Docker's column heading for a label, which is the last part of the label's name.
 fn label_heading(name: &str) -> String {
     name.rsplit('.').next().unwrap_or_default().replace(['-', '_'], " ")
 }
 
-/// Elements of a range.
+/// The elements that a `range` action iterates over.
 enum Items {
     List(Arc<[Value]>),
     Map(Arc<[(Arc<str>, Value)]>),
-    /// Numbers from 0 up to this one, exclusive.
+    /// The numbers from 0 up to, but not including, this value.
     Numbers(usize),
 }
 

@@ -1,4 +1,4 @@
-//! Functions of templates: Go's own, and those that docker adds.
+//! The functions that templates can call: Go's built-in functions and Docker's additions.
 
 use std::cmp::Ordering;
 
@@ -6,7 +6,7 @@ use crate::problem::{OUTPUT_BYTES_MAX, Problem};
 use crate::value::Value;
 use crate::{printf, text};
 
-/// Largest number of arguments of a call.
+/// Maximum number of arguments in a function call.
 pub(crate) const ARGUMENTS_MAX: usize = 32;
 
 macro_rules! functions {

@@ -9,11 +9,11 @@ use crate::value::Value;
 pub(crate) enum Token {
     /// A keyword or the name of a function.
     Word(String),
-    /// `.` or `.A.B`, as the names of the fields.
+    /// A field path, `.` or `.A.B`, as a list of field names.
     Field(Vec<String>),
     /// `.A.B` directly after a closing parenthesis.
     Chain(Vec<String>),
-    /// `$`, `$x` or `$x.A`: the name without its dollar sign, empty for the root; then the fields.
+    /// A variable such as `$`, `$x` or `$x.A`. Holds the name without the dollar sign (empty for the root), and the field names.
     Variable(String, Vec<String>),
     /// A string, number, character or boolean.
     Literal(Value),
@@ -25,7 +25,7 @@ pub(crate) enum Token {
     Assign,
 }
 
-/// The token as written, or nearly so; for error messages.
+/// Formats the token approximately as it was written, for error messages.
 impl Display for Token {
     fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
         match self {
@@ -54,7 +54,7 @@ pub(crate) enum Piece {
     Action { at: usize, tokens: Vec<(usize, Token)> },
 }
 
-/// Splits a template; comments are omitted.
+/// Splits a template into text and actions, omitting comments.
 pub(crate) fn pieces(source: &str) -> Result<Vec<Piece>, Located> {
     let mut pieces = Vec::new();
     let mut at = 0;
@@ -95,7 +95,7 @@ impl<'a> Lexer<'a> {
         &self.source[self.at..]
     }
 
-    /// Whether a comment starts here: `/*`, after a trim marker also with white space before it.
+    /// Whether a comment (`/*`) starts here. After a trim marker, whitespace may precede it.
     fn is_comment(&self) -> bool {
         let rest = self.rest();
         rest.starts_with("/*")
@@ -238,7 +238,7 @@ impl<'a> Lexer<'a> {
         Ok(Token::Literal(Value::from(&*String::from_utf8_lossy(&text))))
     }
 
-    /// Reads `'x'`, whose value is the number of the character.
+    /// Reads a character literal such as `'x'`, whose value is its code point.
     fn character(&mut self) -> Result<Token, Located> {
         let open = self.at;
         self.at += 1;
@@ -266,7 +266,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Reads the rest of an escape sequence. Bytes, since `\xff` need not be UTF-8.
+    /// Reads the rest of an escape sequence. The output is bytes, because an escape such as `\xff` need not be valid UTF-8.
     fn escape(&mut self, open: usize, quote: char, text: &mut Vec<u8>) -> Result<(), Located> {
         let at = self.at - 1;
         let Some(c) = self.rest().chars().next() else {
@@ -373,7 +373,7 @@ fn word_token(word: String) -> Token {
     }
 }
 
-/// Go's definition of white space.
+/// Whether Go's template lexer treats a character as whitespace.
 fn is_space(c: char) -> bool {
     matches!(c, ' ' | '\t' | '\r' | '\n')
 }

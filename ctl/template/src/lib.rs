@@ -1,9 +1,9 @@
-//! Go's text/template as docker's `--format` has it. Pure: text and a [`Value`] in, text out.
+//! Go's text/template, as used by Docker's `--format`. This crate does no I/O: it renders a [`Value`] to text.
 //!
 //! | syntax | meaning |
 //! | --- | --- |
 //! | `{{.}}`, `{{.A.B}}`, `{{$}}`, `{{$.A}}`, `{{(f X).A}}`, `{{.Label "key"}}` | the current value, a field, a field of the outermost value, a method |
-//! | `{{json X}}` `{{join X "sep"}}` `{{split X "sep"}}` `{{lower X}}` `{{upper X}}` `{{title X}}` `{{pad X 1 2}}` `{{truncate X 3}}` | docker's functions |
+//! | `{{json X}}` `{{join X "sep"}}` `{{split X "sep"}}` `{{lower X}}` `{{upper X}}` `{{title X}}` `{{pad X 1 2}}` `{{truncate X 3}}` | Docker's functions |
 //! | `{{print X ...}}` `{{printf "%s" X}}` `{{println X ...}}` `{{len X}}` `{{index X "key"}}` `{{slice X 1 2}}` | Go's functions |
 //! | `{{eq X Y}}` `{{ne X Y}}` `{{lt X Y}}` `{{le X Y}}` `{{gt X Y}}` `{{ge X Y}}` `{{and X Y}}` `{{or X Y}}` `{{not X}}` `{{html X}}` `{{js X}}` `{{urlquery X}}` | |
 //! | `{{if X}}..{{else if Y}}..{{else}}..{{end}}`, `{{with X}}..{{else with Y}}..{{else}}..{{end}}` | conditions |
@@ -14,9 +14,9 @@
 //! | `{{/* text */}}`, `{{- ` and ` -}}` | comments; removal of the adjacent white space |
 //!
 //! Anything else is a [`TemplateError`] with its position. An unknown field of a struct is an error; a missing key of a
-//! map prints `<no value>`. Fields can be named as in JSON or as in docker's Go structs.
+//! map prints `<no value>`. Fields can be named as in JSON or as in Docker's Go structs.
 //!
-//! Templates come from users and are bounded: [`BYTES_MAX`] of source, [`DEPTH_MAX`] nested blocks or parentheses,
+//! Templates come from users, so they are limited: [`BYTES_MAX`] of source, [`DEPTH_MAX`] nested blocks or parentheses,
 //! [`CALLS_MAX`] nested calls of named templates, [`STEPS_MAX`] evaluation steps, [`WORK_BYTES_MAX`] processed by
 //! functions, [`OUTPUT_BYTES_MAX`] of output. Parsing and evaluation never panic.
 //!

@@ -1,4 +1,4 @@
-//! Parser of blocks. Recursion is bounded by [`DEPTH_MAX`], which also bounds the destructor of the tree.
+//! Parses the block structure of a template. [`DEPTH_MAX`] limits recursion, both here and when the tree is dropped.
 
 use crate::expression::{Expressions, Tokens};
 use crate::lex::{Piece, Token, pieces};
@@ -6,7 +6,7 @@ use crate::problem::{BYTES_MAX, DEPTH_MAX, Located, Problem, fail};
 use crate::tree::{Loop, Node, Pipeline, Target, Tree};
 use crate::value::Value;
 
-/// Parses a template. With `escapes`, `\n` and `\t` in text are a newline and a tab: a shell passes them as two
+/// Parses a template. With `escapes`, `\n` and `\t` in text become a newline and a tab, because a shell passes each as two
 /// characters.
 pub(crate) fn parse(source: &str, escapes: bool) -> Result<Tree, Located> {
     if source.len() > BYTES_MAX {
@@ -26,15 +26,15 @@ pub(crate) fn parse(source: &str, escapes: bool) -> Result<Tree, Located> {
     }
 }
 
-/// End of a list of nodes.
+/// The token that ended a list of nodes.
 enum Ending {
     Source,
     End(usize),
-    /// With the tokens after the word `else`.
+    /// An `else` action, with the tokens that follow the keyword.
     Else(usize, Vec<(usize, Token)>),
 }
 
-/// Blocks with a condition.
+/// The kinds of conditional block.
 #[derive(Clone, Copy, PartialEq)]
 enum Branching {
     If,

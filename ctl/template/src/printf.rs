@@ -4,10 +4,10 @@ use crate::problem::OUTPUT_BYTES_MAX;
 use crate::text;
 use crate::value::{Value, decimal_text};
 
-/// Largest width and precision, as in Go.
+/// Maximum width and precision, as in Go.
 const WIDTH_MAX: i64 = 1_000_000;
 
-/// Largest number of decimal places; no number has more.
+/// Maximum number of decimal places. No `f64` has more.
 const DIGITS_MAX: usize = 1100;
 
 /// Joins all values, with a space between two that are not strings.
@@ -38,7 +38,7 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// Replaces the verbs of a format. `None` if the result exceeds [`OUTPUT_BYTES_MAX`].
+/// Formats values like Go's `Sprintf`. Returns `None` if the result exceeds [`OUTPUT_BYTES_MAX`].
 pub(crate) fn printf(format: &str, values: &[Value]) -> Option<String> {
     let mut printer = Printer { rest: format, values, next: 0, reordered: false, out: String::new() };
     while let Some((text, after)) = printer.rest.split_once('%') {
@@ -125,7 +125,7 @@ impl<'a> Printer<'a> {
         }
     }
 
-    /// Parses `[n]`, which selects the next value. False if there is no such value.
+    /// Parses an argument index `[n]`, which selects the next value. Returns false if there is no such value.
     fn argument_index(&mut self) -> bool {
         let Some(after) = self.rest.strip_prefix('[') else { return true };
         self.reordered = true;
@@ -159,7 +159,7 @@ impl<'a> Printer<'a> {
         }
     }
 
-    /// Reports values without a verb.
+    /// Appends Go's `%!(EXTRA ...)` marker for values that no verb consumed.
     fn extra(&mut self) {
         let left = self.values.get(self.next..).unwrap_or_default();
         if self.reordered || left.is_empty() {
@@ -178,7 +178,7 @@ fn named(value: &Value) -> String {
     }
 }
 
-/// Go's text for a verb that does not fit the type of its value.
+/// Returns Go's error marker for a verb that does not match the type of its value.
 fn bad(value: &Value, verb: char, spec: &Spec) -> String {
     format!("%!{verb}({}={})", go_type(value), padded(value.to_string(), spec, ' '))
 }

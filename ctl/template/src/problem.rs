@@ -1,16 +1,16 @@
-//! Errors of templates, and the bounds whose violation is one.
+//! Template errors, and the limits that templates must stay within.
 
-/// Longest template, bytes.
+/// Maximum length of a template, in bytes.
 pub const BYTES_MAX: usize = 64 << 10;
-/// Deepest nesting of blocks, and of parentheses inside one action.
+/// Maximum nesting depth of blocks, and of parentheses within one action.
 pub const DEPTH_MAX: usize = 32;
-/// Deepest nesting of calls of named templates.
+/// Maximum nesting depth of calls to named templates.
 pub const CALLS_MAX: usize = 32;
-/// Nodes evaluated for one value.
+/// Maximum number of evaluation steps for rendering one value.
 pub const STEPS_MAX: usize = 1_000_000;
-/// Bytes that functions read and produce for one value.
+/// Maximum number of bytes that functions may read and produce while rendering one value.
 pub const WORK_BYTES_MAX: usize = 256 << 20;
-/// Longest output for one value, bytes.
+/// Maximum size of the output for one value, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
 /// An error in a template, with its position.
@@ -43,15 +43,15 @@ pub enum Problem {
     Empty,
     #[error("a number that is too large")]
     NumberTooLarge,
-    #[error("unknown function '{name}'; known are {}", .known.join(", "))]
+    #[error("unknown function '{name}'; valid functions: {}", .known.join(", "))]
     UnknownFunction { name: String, known: &'static [&'static str] },
-    #[error("'define' inside of another block; move it to the outside")]
+    #[error("'define' inside another block; move it to the top level")]
     NestedDefine,
-    #[error("the name of a template is wanted, as a string")]
+    #[error("expected a template name in quotes")]
     NoTemplateName,
     #[error("no template '{0}' is defined")]
     NoTemplate(String),
-    #[error("more than {CALLS_MAX} templates inside each other")]
+    #[error("more than {CALLS_MAX} nested template calls")]
     TooManyCalls,
     #[error("'break' or 'continue' outside of a range")]
     NoLoop,
@@ -69,7 +69,7 @@ pub enum Problem {
     MissingEnd,
     #[error("can't evaluate field {field} in {of}")]
     NoField { field: String, of: &'static str },
-    #[error("'{function}' cannot work on {of}")]
+    #[error("'{function}' cannot be applied to {of}")]
     WrongKind { function: &'static str, of: &'static str },
     #[error("no element {0}")]
     NoElement(String),

@@ -102,7 +102,7 @@ fn renders_as_go_does() {
     }
 }
 
-/// Each result is that of Go's text/template with docker's functions.
+/// The expected results come from Go's text/template with Docker's functions.
 #[test]
 fn renders_all_that_docker_takes() {
     for (template, expected) in [
@@ -179,7 +179,7 @@ fn renders_all_that_docker_takes() {
     assert!(!render("{{json .}}").unwrap().contains("\"label\""), "a method is in no JSON");
 }
 
-/// Each result is that of Go's `fmt.Sprintf`.
+/// The expected results come from Go's `fmt.Sprintf`.
 #[test]
 fn printf_formats_as_go_does() {
     for (arguments, expected) in [
@@ -227,7 +227,7 @@ fn mistakes_are_named_with_their_position() {
         ("{{.name}", "character 8: unexpected '}'"),
         (
             "{{foo .}}",
-            "character 3: unknown function 'foo'; known are json, join, split, lower, upper, title, pad, truncate, print, printf, println, len, index, slice, eq, ne, lt, le, gt, ge, and, or, not, html, js, urlquery",
+            "character 3: unknown function 'foo'; valid functions: json, join, split, lower, upper, title, pad, truncate, print, printf, println, len, index, slice, eq, ne, lt, le, gt, ge, and, or, not, html, js, urlquery",
         ),
         ("{{.name .pid}}", "character 3: '.name' is not a function and takes no arguments"),
         ("{{.pid | .name}}", "character 10: '.name' is not a function and takes no arguments"),
@@ -242,24 +242,24 @@ fn mistakes_are_named_with_their_position() {
         ("{{break}}", "character 1: 'break' or 'continue' outside of a range"),
         (
             "{{range .args}}{{define \"x\"}}{{break}}{{end}}{{end}}",
-            "character 16: 'define' inside of another block; move it to the outside",
+            "character 16: 'define' inside another block; move it to the top level",
         ),
         ("{{define x}}{{end}}", "character 10: unexpected 'x'"),
         ("{{define \"x\"}}", "character 1: a block without '{{end}}'"),
-        ("{{template}}", "character 1: the name of a template is wanted, as a string"),
+        ("{{template}}", "character 1: expected a template name in quotes"),
         ("{{template \"x\"}}", "character 1: no template 'x' is defined"),
         (
             "{{define \"x\"}}{{template \"x\"}}{{end}}{{template \"x\"}}",
-            "character 15: more than 32 templates inside each other",
+            "character 15: more than 32 nested template calls",
         ),
         ("{{define \"x\"}}{{$y}}{{end}}{{$y := 1}}", "character 17: undefined variable '$y'"),
         ("{{/* a }}", "character 1: a comment without '*/}}'"),
         ("{{nil}}", "character 3: unexpected 'nil'"),
         ("{{$x = 1}}", "character 1: undefined variable '$x'"),
         ("{{if $x := 1}}{{end}}{{$x}}", "character 24: undefined variable '$x'"),
-        ("{{printf 3}}", "character 3: 'printf' cannot work on a number"),
-        ("{{eq .pid \"7\"}}", "character 3: 'eq' cannot work on a string"),
-        ("{{lt .args 1}}", "character 3: 'lt' cannot work on a list"),
+        ("{{printf 3}}", "character 3: 'printf' cannot be applied to a number"),
+        ("{{eq .pid \"7\"}}", "character 3: 'eq' cannot be applied to a string"),
+        ("{{lt .args 1}}", "character 3: 'lt' cannot be applied to a list"),
         ("{{slice .name 2 1}}", "character 3: no element 2"),
         ("{{slice .name 9}}", "character 3: no element 9"),
         ("{{pad .name -1 0}}", "character 3: no element -1"),
@@ -291,11 +291,11 @@ fn mistakes_are_named_with_their_position() {
         ("{{.nope}}", "character 3: can't evaluate field nope in an object"),
         ("{{.name.x}}", "character 3: can't evaluate field x in a string"),
         ("{{.labels.a.b}}", "character 3: can't evaluate field b in <no value>"),
-        ("{{range .name}}{{end}}", "character 9: 'range' cannot work on a string"),
-        ("{{upper .pid}}", "character 3: 'upper' cannot work on a number"),
-        ("{{len .tty}}", "character 3: 'len' cannot work on a boolean"),
+        ("{{range .name}}{{end}}", "character 9: 'range' cannot be applied to a string"),
+        ("{{upper .pid}}", "character 3: 'upper' cannot be applied to a number"),
+        ("{{len .tty}}", "character 3: 'len' cannot be applied to a boolean"),
         ("{{index .args 9}}", "character 3: no element 9"),
-        ("{{index .args \"x\"}}", "character 3: 'index' cannot work on a list"),
+        ("{{index .args \"x\"}}", "character 3: 'index' cannot be applied to a list"),
         ("{{end .x}}", "character 7: unexpected '.x'"),
         ("{{\u{1b}}}", "character 3: unexpected '\\u{1b}'"),
     ] {
@@ -357,7 +357,7 @@ fn bounds_hold() {
     );
     assert_eq!(problem(nested("{{with .tty}}", "{{end}}", 2000)), Problem::TooDeep);
     assert_eq!(problem(nested("{{block \"x\" .}}", "{{end}}", 2000)), Problem::TooDeep);
-    // 2^30 iterations are asked for.
+    // This template would need 2^30 iterations.
     assert_eq!(problem(nested("{{range $.args}}", "{{end}}", 30)), Problem::TooExpensive);
     assert_eq!(
         problem(format!("{}x{}", "{{range $.args}}".repeat(30), "{{end}}".repeat(30))),
@@ -390,7 +390,7 @@ fn mutilated_templates_never_panic() {
     assert!(parsed > 50, "most mutations left no valid template: {parsed}");
 }
 
-/// Random sequences of the parts of templates parse or fail, and render within the bounds.
+/// Random sequences of template fragments either parse or return an error, and render within the limits.
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of templates")]
 fn random_templates_never_panic() {

@@ -1,4 +1,4 @@
-//! Functions on strings, as Go and docker define them.
+//! String functions that behave like their Go and Docker counterparts.
 
 use std::fmt::Write;
 
@@ -22,13 +22,13 @@ pub(crate) fn title(text: &str) -> String {
     out
 }
 
-/// Cuts a text to at most `length` bytes, between characters.
+/// Truncates a string to at most `length` bytes, at a character boundary.
 pub(crate) fn truncate(text: &str, length: usize) -> &str {
     let end = (0..=length.min(text.len())).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
     &text[..end]
 }
 
-/// Adds spaces on both sides of a text, unless it is empty.
+/// Pads a string with spaces on both sides, unless it is empty.
 pub(crate) fn pad(text: &str, prefix: usize, suffix: usize) -> String {
     if text.is_empty() {
         String::new()
@@ -37,7 +37,7 @@ pub(crate) fn pad(text: &str, prefix: usize, suffix: usize) -> String {
     }
 }
 
-/// Splits a text at each separator; between all characters if the separator is empty.
+/// Splits a string at each separator. An empty separator splits it into characters.
 pub(crate) fn split<'a>(text: &'a str, separator: &str) -> Vec<&'a str> {
     if separator.is_empty() {
         text.char_indices().map(|(at, c)| &text[at..at + c.len_utf8()]).collect()

@@ -52,11 +52,11 @@ pub(crate) struct Pipeline {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Target {
     pub name: String,
-    /// `=`, which changes an existing variable, instead of `:=`, which declares one.
+    /// True for `=`, which changes an existing variable, and false for `:=`, which declares a new one.
     pub assigns: bool,
 }
 
-/// Variables of a range.
+/// The loop variables of a `range` action.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Loop {
     pub key: Option<String>,
@@ -79,7 +79,7 @@ impl Expr {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Kind {
     Literal(Value),
-    /// Fields of a base. With arguments, the last field is a method.
+    /// A chain of field accesses that starts at `base`. If there are arguments, the last field is a method.
     Path {
         base: Base,
         fields: Vec<String>,

@@ -14,7 +14,7 @@ type Entries = Arc<[(Arc<str>, Value)]>;
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
     Null,
-    /// An empty field that is omitted from the JSON, or a missing entry of a map. Prints nothing, has no elements.
+    /// An empty field that is omitted from the JSON, or a missing map entry. It prints as nothing and has no elements.
     Unset,
     /// An empty map that is omitted from the JSON.
     UnsetMap,
@@ -22,21 +22,21 @@ pub enum Value {
     Number(Number),
     String(Arc<str>),
     List(Arc<[Value]>),
-    /// Fields in the order of their declaration.
+    /// A struct's fields, in declaration order.
     Struct(Entries),
-    /// Entries in the order of their keys.
+    /// A map's entries, sorted by key.
     Map(Entries),
     /// A [`Lookup`]; omitted from the JSON.
     Lookup(Entries),
 }
 
-/// A method with one argument, such as docker's `.Label "key"`. Templates see it as a field; JSON output omits it.
+/// A method with one argument, such as Docker's `.Label "key"`. Templates see it as a field; JSON output omits it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Lookup(pub BTreeMap<String, String>);
 
-/// Further names of fields: `.Name` is `.Names` in an object that has only that. Templates may use either.
+/// Aliases for field names. For example, `.Name` resolves to `.Names` in an object that has no `.Name`.
 const OTHER_NAMES: &[(&str, &str)] = &[
-    // Go's names of fields that have another one in JSON.
+    // Go field names that differ from their JSON keys.
     ("ID", "Id"),
     ("AuxAddress", "AuxiliaryAddresses"),
     ("NanoCPUs", "NanoCpus"),
@@ -46,7 +46,7 @@ const OTHER_NAMES: &[(&str, &str)] = &[
     ("DNS", "Dns"),
     ("DNSOptions", "DnsOptions"),
     ("DNSSearch", "DnsSearch"),
-    // Names of the same thing in listings and in details.
+    // Fields that have different names in list output and in inspect output.
     ("Name", "Names"),
     ("Names", "Name"),
     ("CreatedAt", "Created"),
@@ -69,12 +69,12 @@ const OTHER_NAMES: &[(&str, &str)] = &[
 ];
 
 impl Value {
-    /// Converts a finite number; `None` for any other.
+    /// Converts a floating-point number. Returns `None` if it is not finite.
     pub(crate) fn decimal(number: f64) -> Option<Value> {
         Number::from_f64(number).map(Value::Number)
     }
 
-    /// Go's truth: false for zero, nil and everything empty.
+    /// Whether Go treats this value as true. Zero, nil and empty values are false.
     pub fn is_truthy(&self) -> bool {
         match self {
             Value::Null | Value::Unset | Value::UnsetMap => false,
@@ -85,7 +85,7 @@ impl Value {
         }
     }
 
-    /// Length in bytes of a string, or in elements of a list or a map.
+    /// Returns the length of a string in bytes, or the number of elements in a list or map.
     pub(crate) fn len(&self) -> Option<usize> {
         match self {
             Value::String(text) => Some(text.len()),
@@ -96,7 +96,7 @@ impl Value {
         }
     }
 
-    /// Name of the kind of value, for error messages.
+    /// Describes the type of this value, for error messages.
     pub fn kind(&self) -> &'static str {
         match self {
             Value::Null => "<no value>",
@@ -111,8 +111,8 @@ impl Value {
         }
     }
 
-    /// The field of a struct, by its own name or by one that docker has for it, or the entry of a map. A name may be spelled as in
-    /// Go or as in JSON: `.NetworkID` is `.network_id`.
+    /// Looks up a struct field or a map entry. A field can be named by its own name or by Docker's name for it, in either Go or
+    /// JSON spelling: `.NetworkID` matches `.network_id`.
     pub fn entry(&self, key: &str) -> Option<&Value> {
         match self {
             Value::Struct(fields) => {
@@ -151,7 +151,7 @@ impl Value {
     }
 }
 
-/// Letters of a name, without the difference between Go's spelling and that of JSON.
+/// Normalizes a field name for comparison, so that its Go and JSON spellings are equal.
 fn letters(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
 }
@@ -184,8 +184,8 @@ impl FromIterator<Value> for Value {
     }
 }
 
-/// Go's format for `{{.}}`: `map[a:1 b:2]`, `[a b]`, `{a b}`. One exception: a map of objects prints its keys, so that
-/// `.NetworkSettings.Networks` prints `[bridge isolated_nw]`, where Go prints memory addresses.
+/// Formats a value as Go formats `{{.}}`: `map[a:1 b:2]`, `[a b]`, `{a b}`. The exception is a map of objects, for which Go
+/// prints memory addresses. It prints its keys instead, so `.NetworkSettings.Networks` prints `[bridge isolated_nw]`.
 impl Display for Value {
     fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
         match self {
@@ -233,7 +233,7 @@ fn row<T: Display>(
     f.write_str(close)
 }
 
-/// Go's format for a decimal: `1.5`, `1`, `1e+21`.
+/// Formats a floating-point number as Go does: `1.5`, `1`, `1e+21`.
 pub(crate) fn decimal_text(number: f64) -> String {
     let plain = format!("{number}");
     let text = format!("{number:e}");

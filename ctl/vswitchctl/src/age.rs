@@ -1,19 +1,19 @@
-//! Times and durations as docker shows them, in the time zone of who reads them.
+//! Formats times and durations as Docker does, in the user's time zone.
 
 use jiff::tz::{Offset, TimeZone};
 use jiff::{Timestamp, Zoned};
 
-/// Current time, in the time zone of this process.
+/// Returns the current time in this process's time zone.
 pub fn now() -> Zoned {
     Zoned::now()
 }
 
-/// Time of a number of milliseconds since the Unix epoch; the last one that can be shown if it is later.
+/// Converts milliseconds since the Unix epoch to a timestamp. Values that are too large are clamped to the maximum timestamp.
 pub fn at_ms(epoch_ms: u64) -> Timestamp {
     i64::try_from(epoch_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::MAX)
 }
 
-/// Formats a time as docker's events have it: RFC 3339 with milliseconds.
+/// Formats a time as in Docker's events: RFC 3339 with milliseconds.
 pub fn rfc3339_ms(time: Timestamp, zone: &TimeZone) -> String {
     match zone.to_offset(time) {
         Offset::UTC => format!("{time:.3}"),
@@ -21,12 +21,12 @@ pub fn rfc3339_ms(time: Timestamp, zone: &TimeZone) -> String {
     }
 }
 
-/// Formats a time as docker's listings have it: `2015-05-12 11:51:30.5 +0000 UTC`.
+/// Formats a time as in Docker's listings: `2015-05-12 11:51:30.5 +0000 UTC`.
 pub fn as_docker(time: Timestamp, zone: &TimeZone) -> String {
     time.to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M:%S%.f %z %Z").to_string()
 }
 
-/// Formats a duration as docker does: `About an hour`, `3 days`.
+/// Formats a duration as Docker does: `About an hour`, `3 days`.
 pub fn duration(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = (seconds + 1800) / 3600;
@@ -45,7 +45,7 @@ pub fn duration(seconds: i64) -> String {
     }
 }
 
-/// Formats the time since a moment: `3 minutes ago`.
+/// Formats the time elapsed since `time`, such as `3 minutes ago`.
 pub fn ago(time: Timestamp, now: &Zoned) -> String {
     format!("{} ago", duration(now.timestamp().as_second() - time.as_second()))
 }

@@ -1,4 +1,4 @@
-//! The daemon's client, with errors and warnings worded for the terminal.
+//! Wraps the API client, and turns its errors and warnings into messages for the user.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -30,12 +30,12 @@ impl Client {
         self.0.fetch_bytes(call).await.map(Into::into).map_err(|error| self.failure(error))
     }
 
-    /// Sends a request without a response body. Warnings are ignored.
+    /// Sends a request that returns no data. Warnings are ignored.
     pub async fn perform(&self, call: Call) -> Result<(), Failure> {
         self.0.perform(call).await.map(drop).map_err(|error| self.failure(error))
     }
 
-    /// As [`Client::perform`], but prints warnings.
+    /// Sends a request like [`Client::perform`], and prints the daemon's warnings.
     pub async fn perform_warned(&self, call: Call) -> Result<(), Failure> {
         let warnings = self.0.perform(call).await.map_err(|error| self.failure(error))?;
         warnings.iter().for_each(warn);
@@ -71,7 +71,7 @@ impl Client {
         Events::between(self.0.clone(), since_ms, until_ms).await.map_err(|error| self.failure(error))
     }
 
-    /// Adds the socket and a remedy to an error.
+    /// Converts a client error to a failure whose message names the socket and suggests a fix.
     pub fn failure(&self, error: Error) -> Failure {
         let path = self.0.socket().display();
         let (code, message) = match error {
@@ -81,15 +81,15 @@ impl Client {
                 let (cause, remedy) = match cause.kind() {
                     ErrorKind::NotFound => (
                         "there is no such socket".into(),
-                        "start vswitchd, or name its socket with -H".into(),
+                        "start vswitchd, or specify its socket with -H".into(),
                     ),
                     ErrorKind::PermissionDenied => {
                         ("permission denied".into(), without_access(self.0.socket()))
                     }
                     ErrorKind::ConnectionRefused => {
-                        ("connection refused".into(), "start vswitchd, or name its socket with -H".into())
+                        ("connection refused".into(), "start vswitchd, or specify its socket with -H".into())
                     }
-                    _ => (cause.to_string(), "name the socket of vswitchd with -H".into()),
+                    _ => (cause.to_string(), "specify the socket of vswitchd with -H".into()),
                 };
                 (UNREACHABLE, format!("cannot reach the daemon at unix://{path}: {cause}; {remedy}"))
             }
@@ -113,12 +113,12 @@ impl Client {
     }
 }
 
-/// Remedy for a user who may not use a socket.
+/// Returns advice for a user who lacks permission to use the socket.
 fn without_access(socket: &Path) -> String {
     let group = std::fs::metadata(socket).map_or(0, |found| found.gid());
     match Group::from_gid(Gid::from_raw(group)) {
         Ok(Some(Group { name, .. })) if group != 0 => {
-            format!("use sudo, or join its group and log in again: sudo usermod -aG {name} $USER")
+            format!("use sudo, or join the socket's group and log in again: sudo usermod -aG {name} $USER")
         }
         _ => "use sudo".into(),
     }
@@ -147,8 +147,7 @@ mod tests {
             (
                 Error::Connect(io::ErrorKind::NotFound.into()),
                 UNREACHABLE,
-                "cannot reach the daemon at unix:///run/d.sock: there is no such socket; start vswitchd, or name its \
-                 socket with -H",
+                "cannot reach the daemon at unix:///run/d.sock: there is no such socket; start vswitchd, or specify its socket with -H",
             ),
             (
                 Error::Closed,

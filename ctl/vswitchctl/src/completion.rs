@@ -1,12 +1,12 @@
-//! Completion of a command line that is being typed. Pure: the definition of the command line and the words up to the cursor in,
-//! what may stand there out.
+//! Shell completion. This module does no I/O: given the clap definition and the words up to the cursor, it returns what may come
+//! next.
 //!
-//! The name of an argument's value says what completes it: an argument whose value is called `CONTAINER`, `NETWORK`, `NODE` or
-//! `FILE` needs nothing else, see [`by_name`].
+//! An argument's value name determines how it is completed. An argument whose value is named `CONTAINER`, `NETWORK`, `NODE` or
+//! `FILE` needs no further setup; see [`by_name`].
 //!
-//! The scripts for the shells ask `vswitchctl __complete -- WORD...` at each key. They are installed as files and may be older or
-//! newer than the program, so what passes between them stays as it is: the first line of the answer is `files`, or `words` with
-//! one candidate in each further line, and its description after a tab. The scripts never evaluate a candidate.
+//! The shell scripts run `vswitchctl __complete -- WORD...` on every Tab press. They are installed as files and may be older or
+//! newer than the program, so the output format must stay stable. The first line is `files` or `words`. After `words`, each line
+//! holds a candidate, a tab and a description. The scripts never evaluate a candidate.
 #![deny(clippy::disallowed_methods)]
 
 use std::any::TypeId;
@@ -17,29 +17,29 @@ use crate::filter::{ContainerFilter, EventFilter, NetworkFilter};
 use crate::listing::{ItemFormat, ListFormat};
 use crate::prune::PruneFilter;
 
-/// Scripts that make the shells ask.
+/// The completion scripts for bash, fish and zsh.
 pub const BASH: &str = include_str!("completion/vswitchctl.bash");
 pub const FISH: &str = include_str!("completion/vswitchctl.fish");
 pub const ZSH: &str = include_str!("completion/_vswitchctl");
 
-/// Where candidates come from.
+/// A source of completion candidates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     Containers(Phase),
     Networks,
-    /// Interfaces, each after its container and a colon.
+    /// Container interfaces, written as `CONTAINER:INTERFACE`.
     Interfaces,
     Nodes,
     /// Nodes of labs.
     LabNodes,
-    /// Files of this host, which the shell knows itself.
+    /// Local files, which the shell completes by itself.
     Files,
     Words(&'static [&'static str]),
-    /// Keys of `--filter`, each with its values.
+    /// The keys of `--filter`, each with the source of its values.
     Keys(&'static [(&'static str, Option<Source>)]),
 }
 
-/// Containers that a command can work on.
+/// The container states that a command applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     Any,
@@ -54,18 +54,18 @@ pub struct Candidate {
     pub help: String,
 }
 
-/// Candidates for the place of the last word, as far as the definition knows them.
+/// The possible completions of the last word, as far as they can be determined without the daemon.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Expected {
-    /// Commands and flags that begin with the word.
+    /// Subcommands and flags that start with the typed word.
     pub candidates: Vec<Candidate>,
-    /// Sources of a value.
+    /// Sources from which to fetch candidates for a value.
     pub sources: Vec<Source>,
-    /// Part of the word before the value, such as `--network=`.
+    /// The part of the word that precedes the value, such as `--network=`.
     pub before: String,
-    /// The value as far as it is typed.
+    /// The part of the value that has been typed so far.
     pub value: String,
-    /// Values of `--host` among the words.
+    /// The value of `--host`, if the command line has one.
     pub host: Option<String>,
 }
 
@@ -122,7 +122,7 @@ const EVENT_KEYS: &[(&str, Option<Source>)] = &[
 
 const PRUNE_KEYS: &[(&str, Option<Source>)] = &[("label", None), ("label!", None), ("until", None)];
 
-/// Sources of a value that is called so in the help.
+/// Returns the source of candidates for an argument, based on its value name in the help.
 fn by_name(name: &str, phase: Phase) -> Option<Source> {
     Some(match name {
         "CONTAINER" | "SOURCE" | "DESTINATION" => Source::Containers(phase),
@@ -136,7 +136,7 @@ fn by_name(name: &str, phase: Phase) -> Option<Source> {
     })
 }
 
-/// Sources of the values of a type.
+/// Returns the source of candidates for an argument, based on its Rust type.
 fn by_type(argument: &Arg) -> Option<Source> {
     let id = argument.get_value_parser().type_id();
     let is = |other: TypeId| id == other;
@@ -151,20 +151,21 @@ fn by_type(argument: &Arg) -> Option<Source> {
     })
 }
 
-/// The words before the last one, as far as they matter for it.
+/// The parser state after reading all words before the one being completed.
 struct TypedWords<'a> {
     command: &'a Command,
-    /// Number of words that are neither commands nor flags nor their values.
+    /// Number of positional arguments read so far.
     positionals: usize,
-    /// Flag whose value comes next.
+    /// The flag that is waiting for its value, if any.
     pending: Option<&'a Arg>,
-    /// Whether no further word is a flag.
+    /// Whether flag parsing has ended, so that all remaining words are positional.
     is_over: bool,
     is_forced: bool,
     host: Option<String>,
 }
 
-/// Finds what may stand at the place of the last of `words`, which come after the name of the program. `root` is built.
+/// Determines the possible completions of the last of `words`. `words` excludes the program name, and `root` must already be
+/// built.
 pub fn expected(root: &Command, words: &[String]) -> Expected {
     let Some((last, before)) = words.split_last() else { return Expected::default() };
     let mut typed = TypedWords {
@@ -209,12 +210,12 @@ impl<'a> TypedWords<'a> {
             self.command = below;
             return;
         }
-        // Flags after it are those of the container's command.
+        // Any flags after this word belong to the container's command.
         self.is_over |= self.positional().is_some_and(Arg::is_trailing_var_arg_set);
         self.positionals += 1;
     }
 
-    /// Reads flags such as `-it`, the last of which may have a value.
+    /// Reads a group of short flags such as `-it`. The last flag may take a value.
     fn push_short(&mut self, letters: &str) {
         for (at, letter) in letters.char_indices() {
             let Some(flag) = self.command.get_arguments().find(|flag| flag.get_short() == Some(letter))
@@ -251,7 +252,7 @@ impl<'a> TypedWords<'a> {
         self.command.get_arguments().find(is_called)
     }
 
-    /// The argument that the next word is for, unless that is a flag.
+    /// Returns the positional argument that the next non-flag word belongs to.
     fn positional(&self) -> Option<&'a Arg> {
         let mut all = self.command.get_positionals();
         let takes_all = |last: &&Arg| last.get_num_args().is_some_and(|count| count.max_values() > 1);
@@ -290,7 +291,8 @@ impl<'a> TypedWords<'a> {
         begun.map(|(flag, spelling)| Candidate::new(&spelling, flag.get_help())).collect()
     }
 
-    /// Candidates for the value of an argument of which `value` is typed, after `before` in the same word.
+    /// Returns the completions for an argument's value. `value` is the part typed so far, and `before` is what precedes it in the
+    /// same word.
     fn value_of(&self, argument: &Arg, before: &str, value: &str) -> Expected {
         let names = argument.get_value_names().unwrap_or_default();
         let named =
@@ -304,11 +306,11 @@ impl<'a> TypedWords<'a> {
             sources = known.and_then(|(_, values)| *values).into_iter().collect();
             begin = key.len() + 1;
         }
-        // It is called as the nodes of a cluster are.
+        // Lab nodes need a special case, because they have the same value name as cluster nodes.
         if argument.get_id() == "lab_node" {
             sources = vec![Source::LabNodes];
         }
-        // `run --network` also takes the network of a container.
+        // `run --network` also accepts `container:NAME`.
         if argument.get_id() == "networks" && !argument.is_positional() {
             match value.strip_prefix("container:") {
                 Some(name) => {
@@ -330,7 +332,7 @@ impl<'a> TypedWords<'a> {
         }
     }
 
-    /// Containers that docker offers to this command.
+    /// Returns the container states that Docker's completion offers for the current command.
     fn phase(&self) -> Phase {
         match self.command.get_name() {
             "start" => Phase::Stopped,
@@ -341,7 +343,7 @@ impl<'a> TypedWords<'a> {
     }
 }
 
-/// Whether the word after a flag is its value.
+/// Whether a flag takes the next word as its value.
 fn takes_value(flag: &Arg) -> bool {
     flag.get_action().takes_values() && !flag.is_require_equals_set()
 }
@@ -357,7 +359,7 @@ mod tests {
     use super::*;
     use crate::args::definition;
 
-    /// Formats what may follow: words, and sources with the part before the value.
+    /// Returns the completions for a line: the candidate words, the sources, and the prefix and value of the last word.
     fn after(line: &str) -> (Vec<String>, Vec<Source>, String) {
         let words: Vec<String> = line.split(' ').map(String::from).collect();
         let Expected { candidates, sources, before, value, .. } = expected(&definition(), &words);
@@ -413,10 +415,10 @@ mod tests {
         assert_eq!(expected(&definition(), &[]), Expected::default());
     }
 
-    /// The filters themselves say what they know.
+    /// The error message for an unknown filter lists the valid keys, so compare against that.
     #[test]
     fn all_keys_of_filters_are_offered() {
-        let known = |error: String| error.rsplit("known are ").next().unwrap().to_owned();
+        let known = |error: String| error.rsplit("valid filters: ").next().unwrap().to_owned();
         let keys =
             |keys: &[(&str, Option<Source>)]| keys.iter().map(|(key, _)| *key).collect::<Vec<_>>().join(", ");
         let unknown = "nope=1";

@@ -1,9 +1,9 @@
-//! Detach keys: the sequence that leaves an attached terminal, ctrl-p ctrl-q unless `--detach-keys` sets another.
+//! The key sequence that detaches from a container's terminal. It is ctrl-p ctrl-q unless `--detach-keys` overrides it.
 #![deny(clippy::disallowed_methods)]
 
 use std::str::FromStr;
 
-/// Longest sequence, in keys.
+/// Maximum number of keys in a detach sequence.
 const KEYS_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ impl Default for DetachKeys {
 impl FromStr for DetachKeys {
     type Err = String;
 
-    /// Parses keys separated by commas. An empty text gives the default sequence.
+    /// Parses a comma-separated list of keys. An empty string selects the default sequence.
     fn from_str(text: &str) -> Result<DetachKeys, String> {
         if text.is_empty() {
             return Ok(DetachKeys::default());
@@ -45,19 +45,19 @@ fn key(text: &str) -> Result<u8, String> {
     }
 }
 
-/// Finds the sequence in typed input. Bytes that may start the sequence are held back until the next byte.
+/// Detects the detach sequence in keyboard input. Bytes that could start the sequence are held back until the next byte arrives.
 #[derive(Debug)]
 pub struct Watcher {
     keys: Vec<u8>,
-    /// Number of `keys` that match the last input.
+    /// Number of leading `keys` that the most recent input has matched.
     held: usize,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Typed {
-    /// Input for the process.
+    /// The input to forward to the process.
     pub passed: Vec<u8>,
-    /// Whether the sequence is complete. Input after it is dropped.
+    /// Whether the detach sequence was typed. Any input after it is discarded.
     pub detached: bool,
 }
 
@@ -83,7 +83,7 @@ impl Watcher {
         Typed { passed, detached: false }
     }
 
-    /// Returns the bytes held back, at the end of the input.
+    /// Returns the bytes that are still held back when the input ends.
     pub fn finish(&mut self) -> Vec<u8> {
         let held = self.keys[..self.held].to_vec();
         self.held = 0;
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!(vec!["a"; KEYS_MAX + 1].join(",").parse::<DetachKeys>(), Err("more than 16 keys".into()));
     }
 
-    /// Feeds the bytes in every way of cutting them in two.
+    /// Feeds the input to a watcher in two pieces, trying every possible split.
     fn watch(keys: &str, typed: &[u8]) -> (Vec<u8>, bool) {
         let run = |cut: usize| {
             let mut watcher = Watcher::new(&keys.parse().unwrap());

@@ -13,7 +13,7 @@ pub const CONFLICT: u8 = 4;
 pub const NO_QUORUM: u8 = 5;
 pub const UNREACHABLE: u8 = 6;
 
-/// Characters that are shown of each end of a long message.
+/// Number of characters kept at each end of an overlong message.
 const END_CHARS: usize = 1000;
 
 /// The reason why a command ends early.
@@ -69,7 +69,7 @@ pub fn print(data: impl AsRef<[u8]>) -> Result<(), Failure> {
     out.write_all(data.as_ref()).and_then(|()| out.flush()).map_err(output_failure)
 }
 
-/// Converts an error of standard output.
+/// Converts an error from writing to standard output into a failure.
 pub fn output_failure(error: io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::OutputClosed,
@@ -89,7 +89,7 @@ fn line(message: &str) -> String {
     message.trim_end().chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// Leaves out the middle of a message that is too long to be read, as one about a long argument.
+/// Shortens an overlong message, such as one that quotes a huge argument, by omitting its middle.
 fn readable(message: String) -> String {
     let count = message.chars().count();
     if count <= 2 * END_CHARS {

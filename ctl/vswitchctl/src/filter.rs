@@ -1,6 +1,7 @@
-//! `--filter KEY=VALUE`, as docker has it. Different keys must all match; several values of one key are alternatives, except
-//! for labels. Names and ids are regular expressions that match any part. Unlike in docker, an invalid expression is an
-//! error.
+//! Docker-compatible `--filter KEY=VALUE` conditions.
+//!
+//! An object must match every key. If a key is repeated, one of its values must match, except that all labels must match. Names
+//! and IDs are unanchored regular expressions. Unlike in Docker, an invalid expression is an error.
 #![deny(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ mod events;
 
 pub use events::{EventFilter, event_matches, scope};
 
-/// Largest compiled expression, bytes.
+/// Maximum size of a compiled regular expression, in bytes.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
 /// A filter with a key of type `K`.
@@ -25,7 +26,7 @@ const PATTERN_BYTES_MAX: usize = 1 << 20;
 pub struct Condition<K> {
     key: K,
     value: String,
-    /// Compiled value, for names and ids.
+    /// The value compiled as a regular expression, for name and ID filters.
     pattern: Option<Regex>,
 }
 
@@ -58,9 +59,9 @@ pub enum ContainerKey {
 pub type NetworkFilter = Condition<NetworkKey>;
 pub type ContainerFilter = Condition<ContainerKey>;
 
-/// Splits a filter as docker does: the key in any case, white space around both parts ignored.
+/// Splits a filter into key and value. As in Docker, the key is case-insensitive and surrounding whitespace is ignored.
 fn split(text: &str) -> Result<(String, &str), String> {
-    let (key, value) = text.split_once('=').ok_or("a filter is KEY=VALUE")?;
+    let (key, value) = text.split_once('=').ok_or("a filter must be KEY=VALUE")?;
     Ok((key.trim().to_ascii_lowercase(), value.trim()))
 }
 
@@ -68,7 +69,7 @@ fn parse_key<K: ValueEnum>(name: &str) -> Result<K, String> {
     K::from_str(name, false).map_err(|_| {
         let names = K::value_variants().iter().filter_map(ValueEnum::to_possible_value);
         let known = names.map(|name| name.get_name().to_owned()).collect::<Vec<_>>().join(", ");
-        format!("unknown filter '{name}'; known are {known}")
+        format!("unknown filter '{name}'; valid filters: {known}")
     })
 }
 
@@ -77,7 +78,7 @@ fn one_of(key: &str, value: &str, values: &[&str]) -> Result<(), String> {
 }
 
 fn unknown_value(key: &str, value: &str, known: &str) -> String {
-    format!("'{value}' is not a valid {key}; known are {known}")
+    format!("'{value}' is not a valid value for the filter '{key}'; valid values: {known}")
 }
 
 fn refused<T>(key: &str, reason: &str) -> Result<T, String> {
@@ -141,12 +142,12 @@ impl FromStr for ContainerFilter {
 }
 
 impl<K> Condition<K> {
-    /// Whether a name or id equals the value, or matches it as an expression.
+    /// Whether a name or ID equals the filter's value, or matches it as a regular expression.
     fn finds(&self, text: &str) -> bool {
         self.value == text || self.pattern.as_ref().is_some_and(|pattern| pattern.is_match(text))
     }
 
-    /// Value of a boolean filter.
+    /// Returns the value of a boolean filter.
     fn is_true(&self) -> bool {
         matches!(self.value.as_str(), "1" | "true")
     }
@@ -163,7 +164,7 @@ fn all_keys<K: Copy + PartialEq>(
     })
 }
 
-/// Whether there is a label `KEY`, or `KEY=VALUE`.
+/// Whether `labels` contains the wanted label, which is written as `KEY` or `KEY=VALUE`.
 pub fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
     match wanted.split_once('=') {
         Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
@@ -179,12 +180,12 @@ fn has_labels<K: Copy + PartialEq>(
     conditions.iter().filter(|c| c.key == key).all(|c| has_label(labels, &c.value))
 }
 
-/// Whether a network is one of the three that always exist.
+/// Whether a network is one of the three built-in networks.
 pub fn is_builtin(network: &Network) -> bool {
     matches!(network.name.as_str(), "bridge" | "none" | "host")
 }
 
-/// Rejects contradictory filters, as docker does.
+/// Rejects contradictory filters, as Docker does.
 ///
 /// # Errors
 /// When `dangling` is given with different values.
@@ -219,7 +220,7 @@ pub fn network_matches(network: &Network, conditions: &[NetworkFilter]) -> bool 
 pub struct Named {
     /// Names of the networks in `network` conditions.
     pub networks: Vec<String>,
-    /// Creation times of the containers in `before` conditions, as in their rows.
+    /// Creation times of the containers in `before` conditions, in the same format as in the container list.
     pub before: Vec<String>,
     /// Creation times of the containers in `since` conditions.
     pub since: Vec<String>,
@@ -237,7 +238,7 @@ pub fn container_matches(
         && all_keys(conditions, |key, condition| match key {
             ContainerKey::Before => named.before.iter().all(|other| created < other),
             ContainerKey::Exited => exit_code(container).is_some_and(|code| code == condition.value),
-            // There are no health checks.
+            // vswitch has no health checks.
             ContainerKey::Health => condition.value == "none",
             ContainerKey::Id => condition.finds(&container.id),
             ContainerKey::Label | ContainerKey::Expose | ContainerKey::Publish => true,
@@ -250,8 +251,8 @@ pub fn container_matches(
         })
 }
 
-/// Whether a port satisfies one of the conditions for ports, if there are any: docker takes `publish` and `expose` as
-/// alternatives.
+/// Whether any port satisfies any `publish` or `expose` condition. Docker treats these two keys as alternatives. True if there
+/// are no such conditions.
 fn has_ports(conditions: &[ContainerFilter], ports: &[ListedPort]) -> bool {
     let is_about_ports = |c: &&ContainerFilter| matches!(c.key, ContainerKey::Expose | ContainerKey::Publish);
     let mut wanted = conditions.iter().filter(is_about_ports).peekable();
@@ -270,12 +271,12 @@ fn exit_code(container: &ContainerSummary) -> Option<&str> {
     container.status.strip_prefix("Exited (")?.split(')').next()
 }
 
-/// Values of all conditions with a key.
+/// Returns the values of all conditions with the given key.
 pub fn references(conditions: &[ContainerFilter], key: ContainerKey) -> Vec<&str> {
     conditions.iter().filter(|c| c.key == key).map(|c| c.value.as_str()).collect()
 }
 
-/// Whether there is a condition for the status, which implies that stopped containers are listed, too.
+/// Whether there is a `status` condition, which implies that stopped containers are also listed.
 pub fn asks_for_status(conditions: &[ContainerFilter]) -> bool {
     conditions.iter().any(|c| c.key == ContainerKey::Status)
 }
@@ -419,29 +420,44 @@ mod tests {
     #[test]
     fn bad_filters_say_what_is_known() {
         for (text, message) in [
-            ("name", "a filter is KEY=VALUE"),
-            ("", "a filter is KEY=VALUE"),
-            ("nope=1", "unknown filter 'nope'; known are dangling, driver, id, label, name, scope, type"),
-            ("scope=odd", "'odd' is not a valid scope; known are global, local, swarm"),
-            ("dangling=maybe", "'maybe' is not a valid dangling; known are false, true"),
+            ("name", "a filter must be KEY=VALUE"),
+            ("", "a filter must be KEY=VALUE"),
+            (
+                "nope=1",
+                "unknown filter 'nope'; valid filters: dangling, driver, id, label, name, scope, type",
+            ),
+            (
+                "scope=odd",
+                "'odd' is not a valid value for the filter 'scope'; valid values: global, local, swarm",
+            ),
+            (
+                "dangling=maybe",
+                "'maybe' is not a valid value for the filter 'dangling'; valid values: false, true",
+            ),
             ("name=a(", "'a(' is not a regular expression: found open group without closing ')'"),
             ("id=[z-a]", "'[z-a]' is not a regular expression: invalid range in character class"),
-            ("type=odd", "'odd' is not a valid type; known are builtin, custom"),
+            ("type=odd", "'odd' is not a valid value for the filter 'type'; valid values: builtin, custom"),
         ] {
             assert_eq!(text.parse::<NetworkFilter>().unwrap_err(), message);
         }
         for (text, message) in [
             (
                 "status=odd",
-                "'odd' is not a valid status; known are created, restarting, running, removing, paused, exited, dead",
+                "'odd' is not a valid value for the filter 'status'; valid values: created, restarting, running, removing, paused, exited, dead",
             ),
-            ("exited=x", "'x' is not a valid exited; known are exit codes"),
-            ("publish=x", "'x' is not a valid publish; known are ports such as 80 or 8000-8010/udp"),
-            ("health=well", "'well' is not a valid health; known are starting, healthy, unhealthy, none"),
+            ("exited=x", "'x' is not a valid value for the filter 'exited'; valid values: exit codes"),
+            (
+                "publish=x",
+                "'x' is not a valid value for the filter 'publish'; valid values: ports such as 80 or 8000-8010/udp",
+            ),
+            (
+                "health=well",
+                "'well' is not a valid value for the filter 'health'; valid values: starting, healthy, unhealthy, none",
+            ),
             ("ancestor=busybox", "the filter 'ancestor' is not supported: there are no images"),
             (
                 "driver=bridge",
-                "unknown filter 'driver'; known are before, exited, expose, health, id, label, name, network, publish, since, status",
+                "unknown filter 'driver'; valid filters: before, exited, expose, health, id, label, name, network, publish, since, status",
             ),
         ] {
             assert_eq!(text.parse::<ContainerFilter>().unwrap_err(), message);

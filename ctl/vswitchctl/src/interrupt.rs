@@ -1,4 +1,4 @@
-//! Signals by which the user interrupts a command that has something to complete.
+//! Handles interrupt signals for commands that must finish or clean up before they exit.
 
 use std::fs;
 
@@ -7,13 +7,13 @@ use tokio::sync::watch;
 
 use crate::failure::{FAILED, Failure};
 
-/// Exit code of an interrupted command: 128 and the number of SIGINT.
+/// Exit code of an interrupted command: 128 plus the number of SIGINT.
 const INTERRUPTED: u8 = 130;
 
-/// Becomes true when the user interrupts.
+/// A flag that becomes true when the user interrupts the command.
 pub type Stop = watch::Receiver<bool>;
 
-/// Catches the signals that would end this process in the middle of a step. The second one ends it.
+/// Catches the signals that would otherwise kill this process in the middle of a step. A second signal exits immediately.
 pub fn catch_signals() -> Result<Stop, Failure> {
     let (sender, stop) = watch::channel(false);
     let hangup = (!ignores_hangup()).then(SignalKind::hangup);
@@ -32,12 +32,12 @@ pub fn catch_signals() -> Result<Stop, Failure> {
     Ok(stop)
 }
 
-/// Whether this process is to go on when its terminal is closed, as with nohup(1).
+/// Whether this process ignores SIGHUP, as it does under nohup(1).
 fn ignores_hangup() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let signals = ignored.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
-    // The lowest bit is that of SIGHUP.
+    // The lowest bit of the mask is SIGHUP.
     signals.is_some_and(|signals| signals & 1 == 1)
 }
 
@@ -45,12 +45,12 @@ fn ignores_hangup() -> bool {
 pub async fn stopped(mut stop: Stop) {
     let is_stopped = stop.wait_for(|stop| *stop).await.is_ok();
     if !is_stopped {
-        // Without a sender, no interrupt can come.
+        // The sender was dropped, so no interrupt can arrive.
         std::future::pending::<()>().await;
     }
 }
 
-/// For what the user cannot interrupt.
+/// Returns a stop flag that never becomes true, for work that must not be interrupted.
 pub fn never() -> Stop {
     watch::channel(false).1
 }

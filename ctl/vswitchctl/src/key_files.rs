@@ -1,5 +1,5 @@
-//! Files of `--env-file` and `--label-file`, with docker's syntax: `KEY=VALUE` or `KEY` on each line, without quoting.
-//! Empty lines and lines that begin with `#` are skipped.
+//! Reads the files for `--env-file` and `--label-file`. As in Docker, each line is `KEY=VALUE` or `KEY`, without quoting. Empty
+//! lines and lines that begin with `#` are skipped.
 
 use std::fs::File;
 use std::io::Read;
@@ -9,7 +9,7 @@ use vswitch_proto::text::decode;
 
 use crate::failure::Failure;
 
-/// Largest file, bytes. Requests to the daemon have a lower limit; comments do not count for it.
+/// Maximum file size, in bytes. Requests to the daemon have a lower limit, but comments do not count toward that limit.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Reads the lines of a file. `flag` is used in error messages.
@@ -33,7 +33,7 @@ fn parse(bytes: &[u8]) -> Result<Vec<String>, String> {
     let mut found = Vec::new();
     for (at, line) in text.split('\n').enumerate() {
         let number = at + 1;
-        // docker trims only the start of a line.
+        // Docker trims only the start of a line.
         let line = line.strip_suffix('\r').unwrap_or(line).trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;

@@ -1,7 +1,7 @@
-//! `vswitchctl`, the command line of vswitch.
+//! `vswitchctl`, the command-line client of vswitch.
 //!
 //! `args` defines the command line, `commands` implements it. `client` sends requests to the daemon; `session`, `output` and
-//! `terminal` handle attached processes. Invalid templates, filters and subnets are found before a
+//! `terminal` handle attached processes. Invalid templates, filters and subnets are detected before a
 //! request is sent.
 #![forbid(unsafe_code)]
 
@@ -33,7 +33,7 @@ use std::process::ExitCode;
 use args::Cli;
 use failure::{FAILED, Failure, complain};
 
-/// Runs the command that the arguments of this process name.
+/// Parses this process's arguments and runs the command.
 pub fn main() -> ExitCode {
     let code = match args::parse_from(std::env::args_os()) {
         Ok(cli) => run(cli),

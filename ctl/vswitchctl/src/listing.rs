@@ -1,4 +1,4 @@
-//! `--format` of lists and single objects.
+//! Implements `--format` for lists and for single objects.
 #![deny(clippy::disallowed_methods)]
 
 use std::str::FromStr;
@@ -9,14 +9,14 @@ use vswitch_template::{Problem, Template, TemplateError, Value};
 
 use crate::table;
 
-/// Format of a list.
+/// The output format of a list.
 #[derive(Debug, Clone, Default)]
 pub enum ListFormat {
     #[default]
     Table,
-    /// `table TEMPLATE`, its columns separated by tabs.
+    /// `table TEMPLATE`, where tabs in the template separate the columns.
     TableOf(Template),
-    /// One object per line.
+    /// One JSON object per line.
     Json,
     /// `key: value` lines.
     Raw,
@@ -39,7 +39,7 @@ impl FromStr for ListFormat {
     }
 }
 
-/// Format of a single object.
+/// The output format of a single object.
 #[derive(Debug, Clone, Default)]
 pub enum ItemFormat {
     #[default]
@@ -59,20 +59,21 @@ impl FromStr for ItemFormat {
     }
 }
 
-/// Definition of a list.
+/// The columns and template fields of a list command.
 pub struct Listing {
-    /// Columns of the default table, as heading and template.
+    /// The columns of the default table, as pairs of heading and template.
     pub columns: &'static [(&'static str, &'static str)],
-    /// Fields of a row, for `table TEMPLATE`.
+    /// Space-separated names of the fields that `table TEMPLATE` can use.
     pub fields: &'static str,
-    /// Headings of those fields that are not called like them.
+    /// Headings for the fields whose heading cannot be derived from the field name.
     pub headings: &'static [(&'static str, &'static str)],
     /// Template for `-q`.
     pub quiet: &'static str,
 }
 
 impl Listing {
-    /// Finds unknown fields in a template before rows are fetched. Other errors are ignored, since `row` is empty.
+    /// Checks a template for unknown fields before any rows are fetched. Other errors are ignored, because `row` is only an empty
+    /// placeholder.
     ///
     /// # Errors
     /// When the template uses a field that rows do not have.
@@ -129,7 +130,8 @@ impl Listing {
         }
     }
 
-    /// Template of `raw`: a line for each column and an empty line; if `quiet`, only the line of that column.
+    /// Builds the template for `--format raw`: one line per column, followed by an empty line. If `quiet` is set, it has only the
+    /// column that `-q` prints.
     fn raw(&self, quiet: bool) -> String {
         let line = |(heading, template): &(&str, &str)| {
             format!("{}: {template}", heading.to_lowercase().replace(' ', "_"))
@@ -150,7 +152,7 @@ impl Listing {
     }
 }
 
-/// Heading of a field: that of `engine_version` and of `EngineVersion` is `ENGINE VERSION`.
+/// Derives a column heading from a field name. Both `engine_version` and `EngineVersion` become `ENGINE VERSION`.
 fn heading(field: &str) -> String {
     let mut heading = String::new();
     for c in field.chars() {
@@ -166,7 +168,8 @@ fn builtin(template: &str) -> Template {
     template.parse().expect("templates of the program itself are valid")
 }
 
-/// Escapes the control characters in all strings of a value. Those in the template itself, such as tabs between columns, stay.
+/// Escapes the control characters in all strings of a value. Control characters in the template itself, such as tabs between
+/// columns, are not affected.
 fn escaped(value: &Value) -> Value {
     let entries = |entries: &[(Arc<str>, Value)]| {
         entries.iter().map(|(key, value)| (table::escaped(key).into(), escaped(value))).collect()
@@ -198,7 +201,7 @@ fn json_line(value: &Value) -> String {
     serde_json::to_string(value).expect("a value is JSON") + "\n"
 }
 
-/// Formats a single object; without a format by `for_people`.
+/// Formats a single object. If no format is given, uses `for_people`.
 ///
 /// # Errors
 /// When the template fails.
@@ -215,7 +218,7 @@ pub fn show<T: Serialize>(
     }
 }
 
-/// Formats JSON with docker's indentation of four spaces, and a newline.
+/// Formats JSON with Docker's indentation of four spaces, and a newline.
 pub fn pretty(value: &Value) -> String {
     let mut out = Vec::new();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");

@@ -1,4 +1,4 @@
-//! Moments as users write them, with the meaning that docker gives them (its `GetTimestamp`).
+//! Parses the times that users pass to flags such as `--since`, with the same meaning as Docker's `GetTimestamp`.
 #![deny(clippy::disallowed_methods)]
 
 use std::str::FromStr;
@@ -7,19 +7,19 @@ use jiff::civil::DateTime;
 use jiff::tz::{Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp, Zoned};
 
-/// Forms of a local time. Docker leaves out smaller units, too.
+/// The accepted formats of a local time. As in Docker, the smaller units can be omitted.
 const FORMS: [&str; 4] = ["%Y-%m-%d", "%Y-%m-%dT%H", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S%.f"];
 
-/// Longest duration, seconds: no network is older than a century.
+/// Maximum duration in seconds, about one century.
 const DURATION_MAX_S: f64 = 3.2e9;
 
-/// A moment, which depends on the current time or on the time zone of the user.
+/// A point in time, which may be relative to the current time or to the user's time zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
     At(Timestamp),
-    /// Time on the clocks of the user.
+    /// A time in the user's local time zone.
     Local(DateTime),
-    /// So long before now; after now if it is negative.
+    /// A time this long before now. A negative duration is in the future.
     Ago(SignedDuration),
 }
 
@@ -36,12 +36,12 @@ impl FromStr for Moment {
 }
 
 impl Moment {
-    /// Milliseconds since the Unix epoch; 0 for what was before.
+    /// Returns the time in milliseconds since the Unix epoch. Earlier times give 0.
     pub fn epoch_ms(self, now: &Zoned) -> u64 {
         u64::try_from(self.timestamp(now).as_millisecond()).unwrap_or(0)
     }
 
-    /// Nanoseconds since the Unix epoch; 0 for what was before, and the largest number for what is later.
+    /// Returns the time in nanoseconds since the Unix epoch, clamped to the range of `u64`.
     pub fn epoch_ns(self, now: &Zoned) -> u64 {
         let time_ns = self.timestamp(now).as_nanosecond();
         u64::try_from(time_ns).unwrap_or(if time_ns < 0 { 0 } else { u64::MAX })
@@ -64,7 +64,7 @@ fn unix(text: &str) -> Option<Moment> {
     if !is_number(seconds) || !is_number(fraction) {
         return None;
     }
-    // Digits after the ninth are less than a nanosecond.
+    // Ignore digits beyond nanosecond precision.
     let nanoseconds = format!("{fraction:0<9}")[..9].parse().ok()?;
     Timestamp::new(seconds.parse().ok()?, nanoseconds).ok().map(Moment::At)
 }
@@ -121,13 +121,14 @@ fn duration(text: &str) -> Option<SignedDuration> {
 mod tests {
     use super::*;
 
-    /// Seconds that a text stands for when it is 2015-05-12 12:51:30 UTC in a time zone of POSIX's notation.
+    /// Parses `text` as if the current time were 2015-05-12 12:51:30 UTC, and returns Unix seconds. `zone` is a POSIX time zone
+    /// string.
     fn seconds(text: &str, zone: &str) -> Option<f64> {
         let now = Timestamp::from_second(1_431_435_090).unwrap().to_zoned(TimeZone::posix(zone).unwrap());
         text.parse::<Moment>().ok().map(|moment| moment.epoch_ms(&now) as f64 / 1000.0)
     }
 
-    /// The first ones are those of docker's own test.
+    /// The first cases come from Docker's own tests.
     #[test]
     fn moments_are_dockers() {
         for (text, expected) in [
@@ -189,7 +190,7 @@ mod tests {
         assert_eq!(seconds("2015-05-12T20:51", "JST-9"), Some(1_431_431_460.0));
         assert_eq!(seconds("2015-05-12", "JST-9"), Some(1_431_356_400.0));
         assert_eq!(seconds("2015-05-12T20:51:30+09:00", "EST5"), Some(1_431_431_490.0));
-        // Winter time counts for a day in winter.
+        // A date in winter uses standard time, even though the current date is in summer.
         assert_eq!(seconds("2015-01-12T13:00", "CET-1CEST,M3.5.0,M10.5.0/3"), Some(1_421_064_000.0));
     }
 }

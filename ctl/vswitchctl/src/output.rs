@@ -1,4 +1,4 @@
-//! Output of containers' processes on standard output and error.
+//! Writes the output of container processes to standard output and standard error.
 
 use std::io::{self, Write};
 use std::thread;
@@ -8,7 +8,7 @@ use vswitch_proto::api::stream::Frame;
 
 use crate::failure::{FAILED, Failure, output_failure};
 
-/// Number of blocks that may wait to be written.
+/// Maximum number of output blocks that can wait to be written.
 pub const OUTPUT_QUEUE: usize = 4;
 
 /// A frame from the daemon, decoded for display.
@@ -20,8 +20,10 @@ pub enum Shown {
 }
 
 impl Shown {
+    /// Decodes a frame from the daemon.
+    ///
     /// # Errors
-    /// When the frame reports an error, or is one that only clients send.
+    /// When the frame reports an error, or is of a type that only clients send.
     pub fn of(frame: Frame) -> Result<Shown, Failure> {
         match frame {
             Frame::Stdout(data) => Ok(Shown::Out(data)),
@@ -39,10 +41,10 @@ impl Shown {
         }
     }
 
-    /// Writes output; an exit code is ignored.
+    /// Writes the data to standard output or standard error. Does nothing for an exit code.
     ///
     /// # Errors
-    /// When standard output or error cannot be written.
+    /// When the write fails.
     pub fn write(&self) -> io::Result<()> {
         match self {
             Shown::Out(data) => write(io::stdout().lock(), data),
@@ -56,10 +58,10 @@ fn write(mut out: impl Write, data: &[u8]) -> io::Result<()> {
     out.write_all(data).and_then(|()| out.flush())
 }
 
-/// Writes output in a thread of its own, so that a slow reader of it does not delay input and signals.
+/// Writes output on a separate thread, so that a slow reader does not delay input and signals.
 pub struct Output {
     queue: mpsc::Sender<Shown>,
-    /// The writer's result; `None` once it was taken.
+    /// Receives the writer thread's result. `None` once the result has been taken.
     written: Option<oneshot::Receiver<io::Result<()>>>,
 }
 
@@ -69,7 +71,7 @@ impl Output {
         let (done, written) = oneshot::channel();
         thread::spawn(move || {
             let result = std::iter::from_fn(|| blocks.blocking_recv()).try_for_each(|block| block.write());
-            // Without a receiver the process is about to exit.
+            // If the receiver was dropped, the process is about to exit anyway.
             let _ = done.send(result);
         });
         Output { queue, written: Some(written) }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use vswitch_proto::api::Pool;
 
-/// Flags of `network create` that concern addresses.
+/// The address-related flags of `network create`.
 #[derive(Debug, Clone, Default)]
 pub struct Requested<'a> {
     pub subnets: &'a [IpNet],
@@ -18,15 +18,18 @@ pub struct Requested<'a> {
     pub aux_addresses: &'a [(String, IpAddr)],
 }
 
-/// Builds the pools.
+/// Builds one address pool per subnet.
 ///
 /// # Errors
-/// When an address is in no subnet, a subnet has two gateways or ranges, or subnets overlap.
+/// When an address is not in any subnet, a subnet has two gateways or ranges, or subnets overlap.
 pub fn assemble(requested: &Requested<'_>) -> Result<Vec<Pool>, String> {
     let mut pools: Vec<Pool> = Vec::new();
     for subnet in requested.subnets {
         if let Some(other) = pools.iter().find(|pool| overlap(&pool.subnet, subnet)) {
-            return Err(format!("the subnets {} and {subnet} overlap; give disjoint ones", other.subnet));
+            return Err(format!(
+                "the subnets {} and {subnet} overlap; use subnets that do not overlap",
+                other.subnet
+            ));
         }
         pools.push(Pool { subnet: *subnet, gateway: None, ip_range: None, aux_addresses: BTreeMap::new() });
     }
@@ -48,7 +51,7 @@ pub fn assemble(requested: &Requested<'_>) -> Result<Vec<Pool>, String> {
     for (name, address) in requested.aux_addresses {
         let pool = containing(&mut pools, *address, "--aux-address", address)?;
         if pool.aux_addresses.insert(name.clone(), *address).is_some() {
-            return Err(format!("--aux-address {name} is given twice; each needs a name of its own"));
+            return Err(format!("--aux-address {name} is given twice; each address needs a unique name"));
         }
     }
     Ok(pools)
@@ -59,7 +62,7 @@ fn multiple(what: &str, first: impl Display, second: impl Display, subnet: IpNet
 }
 
 fn no_match(flag: &str, value: impl Display) -> String {
-    format!("no matching subnet for {flag} {value}; give a --subnet that contains it")
+    format!("no matching subnet for {flag} {value}; add a --subnet that contains it")
 }
 
 fn containing<'a>(
@@ -125,7 +128,7 @@ mod tests {
             (try_assemble(&[], &["10.1.0.1"], &[], &[]), "--gateway needs a --subnet that contains it"),
             (
                 try_assemble(&["10.1.0.0/16"], &["10.2.0.1"], &[], &[]),
-                "no matching subnet for --gateway 10.2.0.1; give a --subnet that contains it",
+                "no matching subnet for --gateway 10.2.0.1; add a --subnet that contains it",
             ),
             (
                 try_assemble(&["10.1.0.0/16"], &["10.1.0.1", "10.1.0.2"], &[], &[]),
@@ -133,7 +136,7 @@ mod tests {
             ),
             (
                 try_assemble(&["10.1.0.0/16"], &[], &["10.1.0.0/15"], &[]),
-                "no matching subnet for --ip-range 10.1.0.0/15; give a --subnet that contains it",
+                "no matching subnet for --ip-range 10.1.0.0/15; add a --subnet that contains it",
             ),
             (
                 try_assemble(&["10.1.0.0/16"], &[], &["10.1.1.0/24", "10.1.2.0/24"], &[]),
@@ -141,15 +144,15 @@ mod tests {
             ),
             (
                 try_assemble(&["10.1.0.0/16", "10.1.2.0/24"], &[], &[], &[]),
-                "the subnets 10.1.0.0/16 and 10.1.2.0/24 overlap; give disjoint ones",
+                "the subnets 10.1.0.0/16 and 10.1.2.0/24 overlap; use subnets that do not overlap",
             ),
             (
                 try_assemble(&["10.1.0.0/16"], &[], &[], &[("a", "10.1.0.1"), ("a", "10.1.0.2")]),
-                "--aux-address a is given twice; each needs a name of its own",
+                "--aux-address a is given twice; each address needs a unique name",
             ),
             (
                 try_assemble(&["10.1.0.0/16"], &[], &[], &[("a", "fd00::1")]),
-                "no matching subnet for --aux-address fd00::1; give a --subnet that contains it",
+                "no matching subnet for --aux-address fd00::1; add a --subnet that contains it",
             ),
         ] {
             assert_eq!(result, Err(message.into()));

@@ -1,4 +1,4 @@
-//! Published ports as docker prints them.
+//! Formats published ports as Docker does.
 #![deny(clippy::disallowed_methods)]
 
 use vswitch_proto::api::ListedPort;
@@ -24,17 +24,17 @@ impl Group<'_> {
     }
 }
 
-/// Address with a port; an IPv6 address is in brackets.
+/// Joins an IP address and a port, putting an IPv6 address in brackets.
 pub fn join(ip: &str, port: &str) -> String {
     if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
 }
 
-/// Column PORTS of `ps`: `0.0.0.0:8080->80/tcp, 443/tcp`. Consecutive ports with the same numbers on both sides are shown
-/// as a range, the others one by one after them.
+/// Formats the PORTS column of `ps`, such as `0.0.0.0:8080->80/tcp, 443/tcp`. Consecutive ports that have the same number on the
+/// host and in the container are shown as a range. The remaining ports follow individually.
 pub fn displayed(ports: &[ListedPort]) -> String {
     let mut sorted: Vec<&ListedPort> = ports.iter().collect();
     sorted.sort_by_key(|port| (port.private_port, &port.ip, port.public_port, &port.protocol));
-    // The latest group of each address and protocol, in the order of their first ports.
+    // The most recent group for each address and protocol, ordered by first port.
     let mut latest: Vec<Group<'_>> = Vec::new();
     let mut shown = Vec::new();
     let mut mapped = Vec::new();
@@ -70,7 +70,7 @@ mod tests {
         }
     }
 
-    /// The cases are those of docker's own test.
+    /// The cases come from Docker's own tests.
     #[test]
     fn ports_are_shown_as_docker_does() {
         let any = "0.0.0.0";

@@ -1,4 +1,5 @@
-//! Files that are written as a whole. Only their owner can read them, tokens and snapshots, unless they are pictures.
+//! Reads and atomically writes whole files. Tokens and snapshots are readable only by their owner; diagrams get normal
+//! permissions.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -15,7 +16,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     put(path, bytes, 0o600, None).map_err(|error| failed("write", path, &error))
 }
 
-/// As [`write`], but with the mode that the file has, or that new files usually have.
+/// Writes a file like [`write`], but keeps the mode of an existing file. A new file gets the default mode.
 ///
 /// # Errors
 /// As [`write`].
@@ -24,12 +25,12 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     put(path, bytes, 0o666, present).map_err(|error| failed("write", path, &error))
 }
 
-/// `kept` replaces the mode of a new file.
+/// Writes a temporary file and renames it to `path`. If `kept` is given, it overrides `mode`.
 fn put(path: &Path, bytes: &[u8], mode: u32, kept: Option<Permissions>) -> io::Result<()> {
     if path.symlink_metadata().is_ok_and(|there| !there.is_file()) {
         return Err(io::Error::other("it exists and is not a regular file"));
     }
-    let Some(name) = path.file_name() else { return Err(io::Error::other("it names no file")) };
+    let Some(name) = path.file_name() else { return Err(io::Error::other("the path has no file name")) };
     let mut draft = name.to_owned();
     draft.push(format!(".{:016x}", rand::random::<u64>()));
     let draft = path.with_file_name(draft);
@@ -58,7 +59,7 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     read_from(file, path, bytes_max)
 }
 
-/// Reads an open file; as [`read`]. `path` is its name in error messages.
+/// Reads an open file, with the same limit as [`read`]. `path` is used in error messages.
 ///
 /// # Errors
 /// As [`read`].
@@ -69,7 +70,7 @@ pub fn read_from(from: impl Read, path: &Path, bytes_max: usize) -> Result<Vec<u
     if bytes.len() > bytes_max {
         let path = path.display();
         return Err(Failure::usage(format_args!(
-            "{path} has more than {bytes_max} bytes; check which file it is"
+            "{path} has more than {bytes_max} bytes; check that it is the right file"
         )));
     }
     Ok(bytes)
@@ -78,7 +79,7 @@ pub fn read_from(from: impl Read, path: &Path, bytes_max: usize) -> Result<Vec<u
 fn failed(what: &str, path: &Path, error: &io::Error) -> Failure {
     Failure::new(
         FAILED,
-        format_args!("cannot {what} {}: {error}; check the path and its rights", path.display()),
+        format_args!("cannot {what} {}: {error}; check the path and its permissions", path.display()),
     )
 }
 

@@ -1,4 +1,4 @@
-//! `--filter` of `network prune`, as docker has it: until, label and label!.
+//! The `--filter` flag of the prune commands. As in Docker, the keys are `until`, `label` and `label!`.
 #![deny(clippy::disallowed_methods)]
 
 use std::str::FromStr;
@@ -19,7 +19,7 @@ impl FromStr for PruneFilter {
     type Err = String;
 
     fn from_str(text: &str) -> Result<PruneFilter, String> {
-        let (key, value) = text.split_once('=').ok_or("a filter is KEY=VALUE")?;
+        let (key, value) = text.split_once('=').ok_or("a filter must be KEY=VALUE")?;
         let value = value.trim();
         match key.trim().to_ascii_lowercase().as_str() {
             "until" => match value.parse() {
@@ -29,7 +29,7 @@ impl FromStr for PruneFilter {
             "label" if !value.is_empty() => Ok(PruneFilter::Label(value.into())),
             "label!" if !value.is_empty() => Ok(PruneFilter::LabelAbsent(value.into())),
             "label" | "label!" => Err("expected the name of a label".into()),
-            other => Err(format!("unknown filter '{other}'; known are label, label!, until")),
+            other => Err(format!("unknown filter '{other}'; valid filters: label, label!, until")),
         }
     }
 }
@@ -46,7 +46,7 @@ pub fn assemble(filters: &[PruneFilter], now: &Zoned) -> Result<NetworkPrune, &'
             PruneFilter::LabelAbsent(label) => prune.labels_absent.push(label.clone()),
             PruneFilter::Until(until) => {
                 if prune.until_ms.replace(until.epoch_ms(now)).is_some() {
-                    return Err("until is given twice; give one");
+                    return Err("the filter 'until' can be given only once");
                 }
             }
         }

@@ -22,7 +22,7 @@ use crate::terminal::{self, RawMode};
 
 const INPUT_QUEUE: usize = 4;
 const READ_BYTES: usize = 16 << 10;
-/// Number of signals after which the session ends, as in docker.
+/// Number of signals after which vswitchctl stops forwarding them and exits, as Docker does.
 const SIGNALS_MAX: u32 = 3;
 
 /// How a session ended.
@@ -38,21 +38,21 @@ pub enum End {
 
 #[derive(Debug)]
 pub struct Options {
-    /// Forward standard input.
+    /// Whether to forward standard input.
     pub stdin: bool,
-    /// The process has a terminal.
+    /// Whether the process has a TTY.
     pub tty: bool,
     pub detach_keys: DetachKeys,
     /// Destination of the signals that this process receives while its terminal is not in raw mode.
     pub signals_to: SignalsTo,
-    /// Make the program in the container redraw its screen.
+    /// Whether to make the program in the container redraw its screen.
     pub redraw: bool,
 }
 
-/// Destination of signals.
+/// Where the signals that vswitchctl receives are delivered.
 #[derive(Debug)]
 pub enum SignalsTo {
-    /// This process, which they end.
+    /// Signals are not forwarded, so they terminate vswitchctl itself.
     ThisProcess,
     Container(String),
     /// A command run by exec, identified by its number.
@@ -63,7 +63,7 @@ pub enum SignalsTo {
 }
 
 impl SignalsTo {
-    /// The request that forwards a signal.
+    /// Returns the request that forwards a signal, or `None` if signals are not forwarded.
     fn call(&self, signal: &str) -> Option<Call> {
         let call = match self {
             SignalsTo::ThisProcess => return None,
@@ -84,12 +84,14 @@ pub struct Session {
     signals: Signals,
 }
 
-/// Handlers of the signals that are forwarded, with name and number.
+/// The handlers for the forwarded signals, each with the signal's name and number.
 struct Signals(Vec<(&'static str, i32, Signal)>);
 
 impl Session {
+    /// Sets up the terminal and the signal handlers.
+    ///
     /// # Errors
-    /// When the terminal or the signal handlers cannot be set up.
+    /// When either cannot be set up.
     pub fn new(options: Options) -> Result<Session, Failure> {
         terminal::check_tty(options.stdin, options.tty)?;
         let cannot = |e: io::Error| Failure::new(FAILED, format_args!("cannot catch signals: {e}"));
@@ -171,7 +173,7 @@ async fn receive(mut reader: FrameReader) -> Result<End, Failure> {
             Ok(Shown::Exit(code)) => break End::Exit(code),
             Ok(block) => output.push(block).await?,
             Err(failure) => {
-                // Earlier output is written first. Of two failures the first is reported.
+                // Flush the earlier output first. If that also fails, report the original failure.
                 let _ = output.finish().await;
                 return Err(failure);
             }
@@ -204,7 +206,7 @@ impl Sending<'_> {
             tokio::select! {
                 block = next_input(&mut self.input) => {
                     if self.forward(block).await {
-                        // Tells an exec from a client that hangs up.
+                        // This lets the daemon distinguish a deliberate detach from an exec from a lost client.
                         self.send(&[Frame::Detach]).await;
                         return Ok(End::Detached);
                     }
@@ -262,7 +264,7 @@ impl Sending<'_> {
         }
     }
 
-    /// Whether a signal failed because the command of an exec has ended. Its last output is still to come.
+    /// Whether forwarding a signal failed because the exec'd command has already exited. Its remaining output has yet to arrive.
     fn has_ended(&self, failure: &Failure) -> bool {
         matches!(self.options.signals_to, SignalsTo::Exec { .. })
             && [CONFLICT, NOT_FOUND].contains(&failure.code())

@@ -1,5 +1,5 @@
-//! Tables with docker's layout: that of Go's text/tabwriter with a minimum width of 10 and a padding of 3. Every cell but
-//! the last of a row is padded to the width of its column.
+//! Lays out tables like Docker, which uses Go's text/tabwriter with a minimum width of 10 and a padding of 3. Every cell except
+//! the last in a row is padded to the width of its column.
 #![deny(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
@@ -13,13 +13,13 @@ pub fn layout(rows: &[Vec<String>]) -> String {
     aligned(rows, WIDTH_MIN)
 }
 
-/// As [`layout`], with another smallest width of a column.
+/// Lays out rows like [`layout`], but with a different minimum column width.
 pub fn aligned(rows: &[Vec<String>], width_min: usize) -> String {
     let rows = rows.iter().map(|row| row.iter().map(|cell| escaped(cell)).collect());
     pad(&rows.collect::<Vec<_>>(), width_min)
 }
 
-/// As [`layout`], but keeps control characters, for cells that the user's own template produced.
+/// Lays out rows like [`layout`], but keeps control characters. Used for cells that the user's own template produced.
 pub fn layout_verbatim(rows: &[Vec<String>]) -> String {
     pad(rows, WIDTH_MIN)
 }
@@ -61,7 +61,7 @@ fn pad(rows: &[Vec<String>], width_min: usize) -> String {
     out
 }
 
-/// Cuts a text to `width` characters, the last of which is an ellipsis if something was cut.
+/// Truncates text to `width` characters, ending it with an ellipsis if it was too long.
 pub fn ellipsis(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.into();
@@ -69,12 +69,12 @@ pub fn ellipsis(text: &str, width: usize) -> String {
     text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
 }
 
-/// The first 12 digits of an id.
+/// Returns the first 12 digits of an ID.
 pub fn short_id(id: &str) -> String {
     id.chars().take(12).collect()
 }
 
-/// Formats labels as docker's listings do: `a=1,b=2`.
+/// Formats labels as Docker's listings do: `a=1,b=2`.
 pub fn labels_text(labels: &BTreeMap<String, String>) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<String>>().join(",")
 }

@@ -1,4 +1,4 @@
-//! The terminal of this process.
+//! Controls the terminal that this process runs in.
 
 use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
@@ -8,16 +8,18 @@ use vswitch_proto::api::stream::Frame;
 
 use crate::failure::{FAILED, Failure};
 
-/// Guard of the terminal's raw mode, in which every key is forwarded unchanged. Dropping it restores the terminal, also on
-/// a panic. The session that holds it must catch signals that would end the process.
+/// A guard that keeps the terminal in raw mode, in which every key is forwarded unchanged. Dropping it restores the terminal,
+/// even on a panic. The session that holds it must catch any signals that would kill the process.
 #[derive(Debug)]
 pub struct RawMode {
     before: Termios,
 }
 
 impl RawMode {
+    /// Switches the terminal to raw mode.
+    ///
     /// # Errors
-    /// When standard input is not a terminal, or refuses.
+    /// When standard input is not a terminal, or its mode cannot be changed.
     pub fn enter() -> Result<RawMode, Failure> {
         let cannot =
             |e: nix::Error| Failure::new(FAILED, format_args!("cannot set the terminal to raw mode: {e}"));
@@ -37,7 +39,7 @@ impl Drop for RawMode {
     }
 }
 
-/// Checks, as docker does, that standard input is a terminal if the process in the container gets its input from one.
+/// Checks, as Docker does, that standard input is a terminal when both `-i` and `-t` are in effect.
 ///
 /// # Errors
 /// When standard input is not a terminal.
@@ -48,15 +50,15 @@ pub fn check_tty(stdin: bool, tty: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Size of the terminal in rows and columns, if there is one.
+/// Returns the terminal's size in rows and columns, or `None` if there is no terminal.
 pub fn size() -> Option<(u16, u16)> {
     let of = |fd: std::os::fd::BorrowedFd<'_>| terminal_size::terminal_size_of(fd);
     let (columns, rows) = of(io::stdout().as_fd()).or_else(|| of(io::stdin().as_fd()))?;
     Some((rows.0, columns.0))
 }
 
-/// Frames that set the size of the terminal in the container to that of this one. With `redraw` the size changes twice,
-/// which makes most programs redraw their screen; otherwise a second attach would show no prompt.
+/// Returns the frames that resize the container's terminal to match the local terminal. With `redraw`, the size changes twice,
+/// which makes most programs redraw their screen. Otherwise, a second attach would show no prompt.
 pub fn resize_frames(redraw: bool) -> Vec<Frame> {
     let Some((rows, columns)) = size() else { return Vec::new() };
     let other = redraw.then_some(Frame::Resize { rows: rows.saturating_add(1), columns });

@@ -1,4 +1,4 @@
-//! Help and usage errors. Usage errors are one line, as all errors.
+//! Prints help and usage errors. Like all other errors, a usage error is a single line.
 
 use std::io;
 
@@ -32,12 +32,12 @@ pub fn report(error: &clap::Error) -> u8 {
     }
 }
 
-/// Arguments of this process. Names of commands are text, whatever the others are.
+/// Returns this process's arguments, converted lossily to UTF-8. That is enough for finding subcommand names.
 fn arguments() -> impl Iterator<Item = String> {
     std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned())
 }
 
-/// Prints the help of a command, from the definition in which boolean flags have no optional value.
+/// Prints a command's help. It uses the plain clap definition, so that boolean flags are not shown with an optional value.
 fn print_help(arguments: impl Iterator<Item = String>) -> io::Result<()> {
     let mut root = Cli::command();
     root.build();
@@ -50,7 +50,7 @@ fn print_help(arguments: impl Iterator<Item = String>) -> io::Result<()> {
     command.print_help()
 }
 
-/// Shortens an error of clap to its first paragraph, and adds what was probably meant and where the help is.
+/// Shortens a clap error to its first paragraph, and appends a suggestion and a pointer to `--help`.
 fn one_line(error: &clap::Error, arguments: impl Iterator<Item = String>) -> String {
     let rendered = error.render().to_string();
     let first = rendered.split("\n\n").next().unwrap_or_default();
@@ -60,7 +60,7 @@ fn one_line(error: &clap::Error, arguments: impl Iterator<Item = String>) -> Str
     format!("{}{suggestion}; see '{typed} --help'", first.strip_prefix("error: ").unwrap_or(&first))
 }
 
-/// Finds the command that was typed, and its name without unknown words: `vswitchctl network ls`.
+/// Finds the subcommand that was typed, ignoring other words. Also returns its full name, such as `vswitchctl network ls`.
 fn command_of(arguments: impl Iterator<Item = String>) -> (String, Command) {
     let mut typed = String::from("vswitchctl");
     let mut command = Cli::command();
@@ -73,7 +73,7 @@ fn command_of(arguments: impl Iterator<Item = String>) -> (String, Command) {
     (typed, command)
 }
 
-/// Suggests a command, a flag or a value instead of an unknown one, if one is near.
+/// Suggests a similar subcommand, flag or value in place of an unknown one.
 fn suggestion(error: &clap::Error, command: &Command) -> Option<String> {
     let text = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.as_str()),

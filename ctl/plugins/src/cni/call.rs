@@ -1,4 +1,4 @@
-//! The part of a request that is in the environment (CNI 1.1, section 2, "Parameters").
+//! The parameters that the runtime passes in environment variables (CNI 1.1, section 2, "Parameters").
 
 use std::collections::BTreeMap;
 use std::env::{self, VarError};
@@ -10,20 +10,20 @@ use super::failure::Failure;
 use super::version::Step;
 use crate::switch::{container_id, container_name};
 
-/// A step for a container. Variables that the step does not have are empty.
+/// One invocation of the plugin. Fields that the CNI command does not use are empty.
 pub(super) struct Call {
     pub(super) step: Step,
-    /// The runtime's id of the container.
+    /// The container ID assigned by the runtime.
     pub(super) container: String,
     pub(super) netns: String,
     pub(super) interface: Option<InterfaceName>,
-    /// Additional arguments, from `K=V;K=V`.
+    /// The extra arguments from `CNI_ARGS`, which has the form `K=V;K=V`.
     pub(super) arguments: BTreeMap<String, String>,
-    /// The configuration as it was given, for delegated plugins.
+    /// The unmodified configuration, for passing to delegated plugins.
     pub(super) config: Vec<u8>,
 }
 
-/// Reads the step.
+/// Reads the CNI command from `CNI_COMMAND`.
 pub(super) fn step() -> Result<Step, Failure> {
     let command = env::var("CNI_COMMAND").unwrap_or_default();
     let found = Step::ALL.into_iter().find(|(name, _)| *name == command).map(|(_, step)| step);
@@ -55,7 +55,7 @@ impl Call {
             && container.bytes().next().is_none_or(|b| b.is_ascii_alphanumeric());
         if !is_id {
             return Err(invalid(format!(
-                "CNI_CONTAINERID is {container:?}, which is not the id of a container"
+                "CNI_CONTAINERID is {container:?}, which is not a valid container ID"
             )));
         }
         let netns = required("CNI_NETNS", matches!(step, Step::Add | Step::Check))?;
@@ -66,7 +66,7 @@ impl Call {
             let parsed = interface.parse::<InterfaceName>();
             Some(parsed.map_err(|error| invalid(format!("CNI_IFNAME is {interface:?}: {error}")))?)
         };
-        // Some are for other plugins, and may be any bytes.
+        // Some arguments are meant for other plugins, and need not be UTF-8.
         let arguments = env::var_os("CNI_ARGS").unwrap_or_default();
         let arguments = arguments.to_string_lossy();
         let pairs = arguments.split(';').filter_map(|pair| pair.split_once('='));
@@ -74,23 +74,23 @@ impl Call {
         Ok(Call { step, container, netns, interface, arguments, config: config.into() })
     }
 
-    /// The daemon's id of the container.
+    /// Returns the ID under which the daemon knows the container.
     pub(super) fn id(&self) -> ContainerId {
         container_id(&self.container)
     }
 
-    /// Name of the container: that of its pod, where the runtime tells it.
+    /// Returns the name for the container, which is the pod name if the runtime provides one.
     pub(super) fn name(&self) -> Name {
         container_name(self.arguments.get("K8S_POD_NAME").map_or("", String::as_str), &self.id())
     }
 
-    /// Program that runs the container. Podman 4 names the container like a pod, but no namespace of Kubernetes.
+    /// Returns the runtime that runs the container. Podman 4 is recognized by passing a pod name without a Kubernetes namespace.
     pub(super) fn runtime(&self) -> Runtime {
         let has = |argument: &str| self.arguments.contains_key(argument);
         if has("K8S_POD_NAME") && !has("K8S_POD_NAMESPACE") { Runtime::Podman } else { Runtime::Cni }
     }
 
-    /// Name of the interface that the step is about.
+    /// Returns the name of the interface that the command applies to.
     pub(super) fn interface_name(&self) -> &str {
         self.interface.as_ref().map_or("", InterfaceName::as_str)
     }

@@ -1,7 +1,7 @@
-//! The configuration of a network, as a file in `/etc/cni/net.d` has it, and what the runtime adds to it.
+//! Parses a network configuration from `/etc/cni/net.d`, including the values that the runtime adds.
 //!
-//! Each key is taken out of the configuration where it is understood. What is left at the end is not, and refused by name: a
-//! misspelt key would otherwise be a setting without effect.
+//! Each key is removed from the configuration as it is parsed. Any key that remains at the end is rejected by name, because a
+//! misspelled key would otherwise be silently ignored.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -24,37 +24,37 @@ const OWN_TYPES: [&str; 2] = ["vswitch", "vswitch-cni"];
 
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
-/// A configuration without mistakes.
+/// A validated network configuration.
 pub(super) struct Config {
     pub(super) version: Version,
     /// Name of the network in the runtime.
     pub(super) name: String,
     pub(super) socket: Option<PathBuf>,
-    /// The daemon's network, for the case that it has to be made.
+    /// The request that creates the vswitch network if it does not exist.
     pub(super) network: NetworkCreate,
     pub(super) may_create: bool,
-    /// Whether the host itself is to be connected to the network. Not to one whose addresses other plugins put on interfaces.
+    /// Whether to connect the host itself to the network. Always false when this plugin only does IPAM for another plugin.
     pub(super) has_host: bool,
-    /// Settings that the network must not have.
+    /// Settings that the configuration turns off, and that an existing network therefore must not have.
     pub(super) absent: Vec<&'static str>,
     pub(super) addresses: Addresses,
     pub(super) runtime: RuntimeConfig,
-    /// Resolver settings for the result, in the place of the gateway.
+    /// DNS settings to return in the result, instead of the gateway's DNS server.
     pub(super) dns: Option<Value>,
-    /// Result of the plugins before this one, or of `ADD`.
+    /// `prevResult`: the result of the previous plugins in the chain, or of the earlier `ADD`.
     pub(super) previous: Option<Map<String, Value>>,
-    /// Containers with their interfaces that the runtime still has.
+    /// For `GC`, the container interfaces that the runtime still uses.
     pub(super) valid: Option<Vec<ValidAttachment>>,
 }
 
-/// Allocator of the addresses.
+/// Who allocates the container's addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Addresses {
-    /// The daemon, for an interface that it makes.
+    /// The daemon allocates the addresses and creates the interface.
     Own,
-    /// The daemon, for an interface that the plugin makes which has named this one as its `ipam.type`.
+    /// The daemon only allocates the addresses. Another plugin, which names this one as its `ipam.type`, creates the interface.
     Allocator,
-    /// Another plugin.
+    /// The named IPAM plugin allocates the addresses.
     Delegated(String),
 }
 
@@ -79,7 +79,7 @@ pub(super) struct RuntimeConfig {
     pub(super) egress: Option<Rate>,
 }
 
-/// Keys that tell what a container had, and from whom.
+/// The keys that `DEL` and `GC` need in order to find a container's interfaces and its IPAM plugin.
 const KEPT_FOR_REMOVAL: [&str; 8] = [
     "type",
     "name",
@@ -91,9 +91,9 @@ const KEPT_FOR_REMOVAL: [&str; 8] = [
     "cni.dev/attachments",
 ];
 
-/// Keys that were not understood yet.
+/// The keys of a JSON object that have not been parsed yet.
 struct Keys {
-    /// Key that has the object, with a dot, for messages.
+    /// Path of the object for error messages, with a trailing dot, such as `ipam.`.
     place: &'static str,
     left: Map<String, Value>,
 }
@@ -126,7 +126,7 @@ impl Config {
     ) -> Result<Config, Failure> {
         let is_removal = matches!(step, Step::Del | Step::Gc);
         if is_removal {
-            // What `ADD` has refused for another key can be removed all the same.
+            // Ignore all other keys, so that cleanup works even for a configuration that `ADD` rejected.
             object.retain(|key, _| KEPT_FOR_REMOVAL.contains(&key.as_str()));
             if let Some(ipam) = object.get_mut("ipam").and_then(Value::as_object_mut) {
                 ipam.retain(|key, _| KEPT_FOR_REMOVAL.contains(&key.as_str()));
@@ -150,11 +150,12 @@ impl Config {
         let mut settings = RuntimeConfig::parse(&mut runtime, &name)?;
         settings.add_config_arguments(keys.left.get("args"))?;
         if addresses == Addresses::Own {
-            // Runtimes give what the capabilities in the file ask for. Those for other plugins are theirs.
+            // The runtime passes only the keys that the file's `capabilities` request, so unknown keys are errors. If another
+            // plugin is involved, they may be meant for that plugin.
             runtime.end()?;
         }
         let previous = keys.take("prevResult")?;
-        // An empty list is written as null by some.
+        // Some runtimes write an empty list as null.
         let lists = ["cni.dev/valid-attachments", "cni.dev/attachments"];
         let is_null = lists.iter().any(|key| keys.left.get(*key).is_some_and(Value::is_null));
         let valid = keys.take("cni.dev/valid-attachments")?.or(is_null.then(Vec::new));
@@ -163,7 +164,7 @@ impl Config {
         let is_bare = addresses == Addresses::Allocator;
         let own = if is_bare { &mut ipam } else { &mut keys };
         let (network, may_create, absent) = match network(own, &name) {
-            // `ADD` has refused it.
+            // `ADD` rejected this configuration, so the network does not matter for cleanup.
             Err(_) if is_removal => {
                 (NetworkCreate::named("none".parse().expect("it is a name")), false, Vec::new())
             }
@@ -191,10 +192,10 @@ impl Config {
     }
 }
 
-/// Checks the keys that are left in a configuration, and in its `ipam`.
+/// Rejects any unknown keys that remain in the configuration and in its `ipam` section.
 fn check_others(addresses: &Addresses, mut keys: Keys, ipam: Keys) -> Result<(), Failure> {
     if *addresses == Addresses::Allocator {
-        // The other keys are the other plugin's.
+        // The top-level keys belong to the plugin that called this one.
         return ipam.end();
     }
     if *addresses == Addresses::Own {
@@ -208,12 +209,16 @@ fn check_others(addresses: &Addresses, mut keys: Keys, ipam: Keys) -> Result<(),
     keys.end()
 }
 
-/// The daemon's network, whether to make it if it is absent, and settings that it must not have.
+/// Parses the network settings. Returns the request that creates the network, whether creating it is allowed, and the settings
+/// that the network must not have.
 fn network(keys: &mut Keys, name: &str) -> Result<(NetworkCreate, bool, Vec<&'static str>), Failure> {
     let network: Option<Name> = keys.take("network")?;
     let from_name = || {
-        let message =
-            |error| format!("name is {name:?}, which cannot be a network's here: {error}; add \"network\"");
+        let message = |error| {
+            format!(
+                "name is {name:?}, which is not a valid vswitch network name: {error}; set \"network\" to a valid name"
+            )
+        };
         name.parse().map_err(|error| Failure::config(message(error)))
     };
     let mut create = NetworkCreate::named(network.map_or_else(from_name, Ok)?);
@@ -234,7 +239,7 @@ fn network(keys: &mut Keys, name: &str) -> Result<(NetworkCreate, bool, Vec<&'st
         }
         None if gateway.is_some() || ip_range.is_some() => {
             return Err(Failure::config(format!(
-                "{0}subnet is missing, which {0}gateway and {0}ipRange belong to",
+                "{0}subnet is missing; {0}gateway and {0}ipRange require it",
                 keys.place
             )));
         }
@@ -271,7 +276,7 @@ struct Bandwidth {
     egress_burst: u64,
 }
 
-/// Aliases as the conventions have them, or as Podman gives them: by network.
+/// DNS aliases: either a plain list, as in the CNI conventions, or one list per network, as Podman passes them.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Aliases {
@@ -337,23 +342,30 @@ impl RuntimeConfig {
             IpAddr::V4(ip) => self.ipv4.replace(ip).is_some_and(|other| other != ip),
             IpAddr::V6(ip) => self.ipv6.replace(ip).is_some_and(|other| other != ip),
         };
-        let message = || format!("{place} is a second address of its family: an interface has one of each");
+        let message = || {
+            format!(
+                "{place} adds a second address of the same family; an interface can have one IPv4 and one IPv6 address"
+            )
+        };
         if is_second { Err(Failure::config(message())) } else { Ok(()) }
     }
 }
 
-/// Request for a port. `None` for a port that is only named.
+/// Converts a port mapping to a publish request. Returns `None` if the mapping has no host port.
 fn port_request(mapping: &PortMapping) -> Result<Option<PortRequest>, Failure> {
     let PortMapping { host_port, container_port, protocol, host_ip } = mapping;
     let invalid = |what: &str| Failure::config(format!("runtimeConfig.portMappings has {what}"));
     let protocol = match protocol.to_ascii_lowercase().as_str() {
         "" | "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
-        other => return Err(invalid(&format!("the protocol {other:?}: there are tcp and udp"))),
+        other => return Err(invalid(&format!("the protocol {other:?}; only tcp and udp are supported"))),
     };
     let host_ip = match host_ip.as_str() {
         "" => None,
-        ip => Some(address::ip(ip).map_err(|_| invalid(&format!("the hostIP {ip:?}")))?),
+        ip => Some(
+            address::ip(ip)
+                .map_err(|_| invalid(&format!("the hostIP {ip:?}, which is not an IP address")))?,
+        ),
     };
     let host_ports = (*host_port > 0).then_some(PortRange::one(*host_port));
     let request = PortRequest {
@@ -450,6 +462,6 @@ mod tests {
             assert!(failure.message.contains(part), "{failure:?}");
         }
         let failure = parse(json!({ "type": "vswitch" })).err().unwrap();
-        assert!(failure.message.contains("add \"network\""), "{failure:?}");
+        assert!(failure.message.contains("set \"network\""), "{failure:?}");
     }
 }

@@ -6,7 +6,7 @@ use vswitch_proto::api::ErrorKind;
 
 use super::version::Version;
 
-/// Reason why a step failed.
+/// The error of a failed CNI command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Failure {
     pub(super) code: u64,
@@ -26,14 +26,14 @@ impl Failure {
     pub(super) const NOT_AVAILABLE: u64 = 50;
     /// `ADD` cannot succeed, and existing containers may lack connectivity.
     pub(super) const LIMITED: u64 = 51;
-    /// First code of a plugin's own errors.
+    /// The first error code that the specification leaves to plugins.
     pub(super) const OWN: u64 = 100;
 
     pub(super) fn new(code: u64, message: impl Into<String>) -> Failure {
         Failure { code, message: message.into() }
     }
 
-    /// Error in the configuration.
+    /// Creates an error for an invalid configuration.
     pub(super) fn config(message: impl Into<String>) -> Failure {
         Failure::new(Failure::CONFIG, message)
     }
@@ -44,12 +44,12 @@ impl Failure {
 }
 
 impl From<Error> for Failure {
-    /// Error of a request to the daemon.
+    /// Converts the error of a daemon request to a CNI error.
     fn from(error: Error) -> Failure {
         let code = match &error {
             Error::Refused(refused) => match refused.kind {
                 ErrorKind::Invalid | ErrorKind::NotFound => Failure::CONFIG,
-                // What is taken now may be free in a moment: an address or a name of a container that is ending.
+                // A conflict may be temporary: a stopping container may still hold the address or name.
                 ErrorKind::NoQuorum | ErrorKind::Busy | ErrorKind::Conflict => Failure::TRY_AGAIN,
                 ErrorKind::Failed => Failure::OWN,
             },

@@ -1,4 +1,5 @@
-//! Allocation of addresses by another plugin (CNI 1.1, section 4): it is called with the same environment and configuration.
+//! Delegates address allocation to an IPAM plugin (CNI 1.1, section 4), which is called with the same environment and
+//! configuration.
 
 use std::env;
 use std::io::Write;
@@ -14,7 +15,7 @@ use super::call::Call;
 use super::failure::Failure;
 use crate::input;
 
-/// Addresses from another plugin.
+/// The result returned by an IPAM plugin.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 pub(super) struct Allocated {
     #[serde(default)]
@@ -42,7 +43,7 @@ struct Refusal {
     details: String,
 }
 
-/// Has another plugin carry out a step, and returns its output.
+/// Runs a CNI command in another plugin, and returns its output.
 pub(super) fn delegate(plugin: &str, call: &Call, command: &str) -> Result<Vec<u8>, Failure> {
     let failed = |reason: String| Failure::new(Failure::OWN, format!("ipam.type {plugin}: {reason}"));
     let program = find(plugin)?;
@@ -53,16 +54,16 @@ pub(super) fn delegate(plugin: &str, call: &Call, command: &str) -> Result<Vec<u
         .spawn()
         .map_err(|error| failed(error.to_string()))?;
     if let Some(mut input) = child.stdin.take() {
-        // A plugin that does not read all of it says why by its exit code.
+        // Ignore write errors. If the plugin stops reading early, its exit status reports the problem.
         let _ = input.write_all(&call.config);
     }
     let answer = child.stdout.take().map_or(Ok(Vec::new()), input::read);
     if answer.is_err() {
-        // It may write without end.
+        // Kill the plugin, because it may never stop writing.
         let _ = child.kill();
     }
     let status = child.wait().map_err(|error| failed(error.to_string()))?;
-    let answer = answer.map_err(|error| failed(format!("its answer cannot be read: {error}")))?;
+    let answer = answer.map_err(|error| failed(format!("cannot read its output: {error}")))?;
     if status.success() {
         return Ok(answer);
     }
@@ -71,34 +72,33 @@ pub(super) fn delegate(plugin: &str, call: &Call, command: &str) -> Result<Vec<u
             let details = if details.is_empty() { details } else { format!("; {details}") };
             Err(Failure::new(code, format!("ipam.type {plugin}: {msg}{details}")))
         }
-        Err(_) => Err(failed(format!("it ended with {status} and without an error"))),
+        Err(_) => Err(failed(format!("it failed with {status} but returned no error message"))),
     }
 }
 
-/// Asks another plugin for addresses.
+/// Requests addresses from an IPAM plugin.
 pub(super) fn allocate(plugin: &str, call: &Call) -> Result<Allocated, Failure> {
     let output = delegate(plugin, call, "ADD")?;
     let decoded = serde_json::from_slice::<Allocated>(&output);
-    let allocated = decoded.map_err(|e| {
-        Failure::new(Failure::DECODING, format!("the result of {plugin} is not understood: {e}"))
-    });
+    let allocated = decoded
+        .map_err(|e| Failure::new(Failure::DECODING, format!("cannot parse the result of {plugin}: {e}")));
     let checked =
         allocated.and_then(|allocated| match allocated.routes.iter().find(|r| r.dst.prefix_len() > 0) {
             Some(Route { dst }) => {
                 let message =
-                    format!("ipam.routes has {dst}: containers have a default route only; remove it");
+                    format!("ipam.routes has {dst}, but only a default route is supported there; remove it");
                 Err(Failure::config(message))
             }
             None => Ok(allocated),
         });
     if checked.is_err() {
-        // The first failure is reported.
+        // Ignore cleanup errors, so that the original failure is reported.
         let _ = delegate(plugin, call, "DEL");
     }
     checked
 }
 
-/// Finds a plugin in the directories that the runtime names.
+/// Finds a plugin in the directories of `CNI_PATH`.
 fn find(plugin: &str) -> Result<PathBuf, Failure> {
     let directories = env::var_os("CNI_PATH").unwrap_or_default();
     let is_name = !plugin.contains('/');
@@ -111,7 +111,7 @@ fn find(plugin: &str) -> Result<PathBuf, Failure> {
     })
 }
 
-/// Whether a result has an interface of this name with this MAC address, in the form of any version.
+/// Whether a CNI result, of any version, has an interface with the given name and MAC address.
 pub(super) fn has_interface(result: &Map<String, Value>, name: &str, mac: &str) -> bool {
     let interfaces = result.get("interfaces").and_then(Value::as_array);
     interfaces.into_iter().flatten().any(|interface| {

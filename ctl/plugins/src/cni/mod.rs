@@ -1,19 +1,19 @@
-//! The plugin for runtimes with the Container Network Interface (CNI), versions 0.4.0, 1.0.0 and 1.1.0 of the specification:
-//! containerd, CRI-O, nerdctl, Podman 4.
+//! The Container Network Interface (CNI) plugin, for containerd, CRI-O, nerdctl and Podman 4. It supports versions 0.4.0, 1.0.0
+//! and 1.1.0 of the specification.
 //!
-//! The runtime names the step in `CNI_COMMAND` and the container in further variables, and gives the configuration on standard
-//! input. The result, or an error with its code, goes to standard output.
+//! The runtime passes the command (called a step in this code) in `CNI_COMMAND`, the container in other variables, and the
+//! configuration on standard input. The plugin writes the result, or an error with its code, to standard output.
 //!
-//! | step | |
+//! | Command | Action |
 //! | --- | --- |
-//! | `ADD` | gives a container an interface, and makes the network if it is absent |
-//! | `DEL` | takes it away; succeeds whatever is gone already |
+//! | `ADD` | adds an interface to a container, and creates the network if necessary |
+//! | `DEL` | removes the interface; succeeds even if it no longer exists |
 //! | `CHECK` | compares the interface with the result of `ADD` |
-//! | `GC` | takes away what the runtime does not list as valid |
-//! | `STATUS` | whether `ADD` can succeed |
-//! | `VERSION` | versions of the specification |
+//! | `GC` | removes the interfaces that the runtime does not list as valid |
+//! | `STATUS` | reports whether `ADD` can succeed |
+//! | `VERSION` | reports the supported versions of the specification |
 //!
-//! Another plugin can name this one as its `ipam.type`. Then it only allocates addresses.
+//! Another plugin can name this one as its `ipam.type`. This plugin then only allocates addresses.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -35,7 +35,7 @@ mod reply;
 mod steps;
 mod version;
 
-/// Carries out the step that the environment names.
+/// Runs the CNI command given in the environment.
 pub fn run() -> ExitCode {
     let (version, done) = match input::read(std::io::stdin().lock()) {
         Ok(config) => answer(&config),
@@ -49,7 +49,7 @@ pub fn run() -> ExitCode {
     if written.is_ok() { code } else { ExitCode::FAILURE }
 }
 
-/// Result of the step, and the version that it has.
+/// Runs the command, and returns its result along with the specification version to report it in.
 fn answer(config: &[u8]) -> (Version, Result<Option<Value>, Failure>) {
     let step = match call::step() {
         Ok(Step::Version) => return (Version::NEWEST, Ok(Some(VERSIONS.clone()))),

@@ -1,4 +1,4 @@
-//! Results in the form of the specification (CNI 1.1, section 5, "Success").
+//! Builds results in the format of the specification (CNI 1.1, section 5, "Success").
 
 use serde_json::{Value, json};
 use vswitch_proto::api::{Interface, InterfaceAddress};
@@ -7,7 +7,7 @@ use super::config::Config;
 use super::version::Version;
 use crate::switch::Given;
 
-/// Result of `ADD`, after that of the plugins before this one.
+/// Builds the result of `ADD` by extending the result of the previous plugins in the chain.
 pub(super) fn added(config: &Config, netns: &str, given: &Given) -> Value {
     let mut result = Value::Object(config.previous.clone().unwrap_or_default());
     result["cniVersion"] = config.version.text().into();
@@ -35,7 +35,7 @@ pub(super) fn added(config: &Config, netns: &str, given: &Given) -> Value {
     result
 }
 
-/// Result of `ADD` as an allocator of addresses.
+/// Builds the result of `ADD` when this plugin only does IPAM.
 pub(super) fn allocated(config: &Config, given: &Given) -> Value {
     let addresses = &given.interface.addresses;
     let ips: Vec<Value> = addresses.iter().map(|address| ip(config.version, address)).collect();
@@ -46,12 +46,12 @@ pub(super) fn allocated(config: &Config, given: &Given) -> Value {
         "cniVersion": config.version.text(),
         "ips": ips,
         "routes": routes.collect::<Vec<_>>(),
-        // Only containers of the switch reach its gateway.
+        // Do not offer the gateway as the DNS server, because only containers attached to the switch can reach it.
         "dns": config.dns.clone().unwrap_or_else(|| json!({})),
     })
 }
 
-/// Appends to a list of the result, and returns the position.
+/// Appends a value to a list in the result, and returns its index.
 fn append(result: &mut Value, key: &str, value: Value) -> usize {
     if !result[key].is_array() {
         result[key] = json!([]);
@@ -72,7 +72,7 @@ fn ip(version: Version, InterfaceAddress { address, gateway }: &InterfaceAddress
     ip
 }
 
-/// The configured resolver settings, or the gateway, which knows the names of containers.
+/// Returns the configured DNS settings. The default is the gateway, which resolves container names.
 fn dns(config: &Config, given: &Given) -> Value {
     let gateway = || match given.name_server {
         Some(gateway) => json!({ "nameservers": [gateway] }),

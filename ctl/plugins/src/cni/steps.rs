@@ -1,4 +1,4 @@
-//! The steps, each a function.
+//! Implements the CNI commands, one function each.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,10 +15,10 @@ use super::reply;
 use super::version::Step;
 use crate::switch::{Given, Switch, Wanted, container_id};
 
-/// Label with the runtime's id of the container.
+/// Label that holds the container ID assigned by the runtime.
 const CONTAINER_LABEL: &str = "cni.container";
 
-/// Carries out a step. `None` for no result.
+/// Runs a CNI command. Returns `None` if the command produces no result.
 pub(super) fn carry_out(call: &Call, config: Config) -> Result<Option<Value>, Failure> {
     let switch = Switch::at(config.socket.clone())?;
     match call.step {
@@ -40,12 +40,12 @@ fn add(switch: &Switch, call: &Call, mut config: Config) -> Result<Value, Failur
         Addresses::Delegated(plugin) => Some(plugin.clone()),
         Addresses::Own | Addresses::Allocator => None,
     };
-    // What follows from the addresses of another plugin is not asked for.
+    // Save the settings before the IPAM result adds to them. An existing network only has to match what the user configured.
     let asked = config.network.clone();
     if let Some(plugin) = &delegate {
         let allocated = ipam::allocate(plugin, call)?;
         take_over(&mut config, &allocated).inspect_err(|_| {
-            // The first failure is reported.
+            // Ignore cleanup errors, so that the original failure is reported.
             let _ = ipam::delegate(plugin, call, "DEL");
         })?;
     }
@@ -54,7 +54,7 @@ fn add(switch: &Switch, call: &Call, mut config: Config) -> Result<Value, Failur
         Ok(given) => Ok(reply::added(&config, &call.netns, &given)),
         Err(failure) => {
             if let Some(plugin) = &delegate {
-                // The first failure is reported.
+                // Ignore cleanup errors, so that the original failure is reported.
                 let _ = ipam::delegate(plugin, call, "DEL");
             }
             Err(failure)
@@ -62,7 +62,7 @@ fn add(switch: &Switch, call: &Call, mut config: Config) -> Result<Value, Failur
     }
 }
 
-/// Asks for the addresses that another plugin has allocated, and for a network that has them.
+/// Adds the addresses from an IPAM plugin to the configuration, along with their subnets if none are configured.
 fn take_over(config: &mut Config, allocated: &Allocated) -> Result<(), Failure> {
     let knows_subnets = !config.network.pools.is_empty();
     for ip in &allocated.ips {
@@ -77,14 +77,14 @@ fn take_over(config: &mut Config, allocated: &Allocated) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Finds or makes the network, checks that it has what was asked for, and gives the container a place in it.
+/// Finds or creates the network, checks that it has the requested settings, and connects the container to it.
 fn attach(switch: &Switch, call: &Call, config: &Config, asked: &NetworkCreate) -> Result<Given, Failure> {
     let made = switch.network(&config.network, config.may_create)?;
     switch.compare(asked)?;
     for (key, is_set) in [("internal", made.internal), ("ipv6", made.enable_ipv6)] {
         if is_set && config.absent.contains(&key) {
             return Err(Failure::config(format!(
-                "{key} is false, and network {} of vswitch was made with --{key}: leave it out, or remove that network first",
+                "{key} is false, but the vswitch network {} was created with --{key}; omit the key, or remove that network first",
                 made.name
             )));
         }
@@ -123,7 +123,7 @@ fn attach(switch: &Switch, call: &Call, config: &Config, asked: &NetworkCreate) 
     Ok(switch.attach(wanted)?)
 }
 
-/// Whether an interface is the one that a step is about.
+/// Returns a predicate that matches the interface that the command applies to.
 fn is_it<'a>(call: &'a Call, config: &'a Config) -> impl Fn(&Interface) -> bool + 'a {
     |interface| {
         let is_bare = config.addresses == Addresses::Allocator;
@@ -133,9 +133,9 @@ fn is_it<'a>(call: &'a Call, config: &'a Config) -> impl Fn(&Interface) -> bool 
 
 fn del(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     let detached = match switch.detach(&call.id(), is_it(call, config)) {
-        // The daemon removes a container whose namespace is gone when it is back.
+        // When the daemon is back, it removes any container whose network namespace no longer exists.
         Err(error) if error.is_unreachable() => {
-            eprintln!("vswitch-cni: {error}; it takes the interface away when it is back");
+            eprintln!("vswitch-cni: {error}; vswitchd will remove the interface when it is running again");
             Ok(())
         }
         done => done.map_err(Failure::from),
@@ -148,7 +148,7 @@ fn del(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
 
 fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     let Some(previous) = &config.previous else {
-        return Err(Failure::config("prevResult is missing, with which CHECK compares"));
+        return Err(Failure::config("prevResult is missing, but CHECK requires it"));
     };
     let wrong = |message: String| Failure::new(Failure::OWN, message);
     let found = switch.interfaces(&call.id(), true).map_err(|error| match error.is_not_found() {
@@ -156,7 +156,10 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
         false => error.into(),
     })?;
     if !found.running || found.sandbox != call.netns {
-        return Err(wrong(format!("the container is not in {} for vswitch", call.netns)));
+        return Err(wrong(format!(
+            "vswitch does not have the container running in the network namespace {}",
+            call.netns
+        )));
     }
     let is_it = is_it(call, config);
     let Some(interface) = found.interfaces.iter().find(|interface| is_it(interface)) else {
@@ -174,7 +177,10 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     for address in &interface.addresses {
         let address = address.address.to_string();
         if !told.contains(&address.as_str()) {
-            return Err(wrong(format!("{} has the address {address}, prevResult does not", interface.name)));
+            return Err(wrong(format!(
+                "{} has the address {address}, which is missing from prevResult",
+                interface.name
+            )));
         }
     }
     match &config.addresses {
@@ -183,7 +189,8 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     }
 }
 
-/// Takes away the interfaces in this network that the runtime does not list. Goes on after a failure, and reports the first.
+/// Implements `GC`: removes this network's interfaces that the runtime does not list as valid. Continues after a failure, and
+/// reports the first one.
 fn collect(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     let Some(valid) = &config.valid else {
         let message = "cni.dev/valid-attachments is missing: without it, GC would remove every interface";
@@ -202,7 +209,7 @@ fn collect_invalid(switch: &Switch, config: &Config, valid: &[ValidAttachment]) 
         valid.any(|valid| container_id(&valid.container).to_string() == container)
     };
     let mut outcome = Ok(());
-    // Podman has no GC, and its networks may have the same names.
+    // Skip Podman's containers. Podman does not use GC, and its networks may have the same names.
     for container in switch.containers()?.iter().filter(|container| container.kind == Runtime::Cni.name()) {
         let Ok(id) = container.id.parse() else { continue };
         let is_left =
@@ -214,7 +221,7 @@ fn collect_invalid(switch: &Switch, config: &Config, valid: &[ValidAttachment]) 
             })
         });
         match removed {
-            // It has ended meanwhile.
+            // The container was removed in the meantime.
             Err(error) if error.is_not_found() => {}
             removed => outcome = outcome.and(removed.map_err(Failure::from)),
         }
@@ -224,7 +231,7 @@ fn collect_invalid(switch: &Switch, config: &Config, valid: &[ValidAttachment]) 
 
 fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     let info = switch.info().map_err(|error| {
-        let message = format!("{error}; start vswitchd: containers are cut off meanwhile");
+        let message = format!("{error}; containers have no connectivity until you start vswitchd");
         Failure::new(Failure::LIMITED, message)
     })?;
     let is_shared = || match switch.network(&config.network, false) {
@@ -234,7 +241,8 @@ fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> 
     let cluster = &info.cluster;
     if cluster.state != "alone" && !cluster.has_quorum && is_shared() {
         let message = format!(
-            "network {} is the cluster's, which has no quorum, so no address can be leased: see vswitchctl cluster health",
+            "network {} is an overlay network and the cluster has no quorum, so no address can be allocated; see vswitchctl \
+             cluster health",
             config.network.name
         );
         return Err(Failure::new(Failure::NOT_AVAILABLE, message));

@@ -1,4 +1,4 @@
-//! Versions of the specification, and the steps that each has.
+//! The supported versions of the CNI specification, and the commands in each.
 
 use std::sync::LazyLock;
 
@@ -32,7 +32,7 @@ impl Version {
     }
 }
 
-/// Step in the life of a container or of a network.
+/// A CNI command, as given in `CNI_COMMAND`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Add,
@@ -53,7 +53,7 @@ impl Step {
         ("VERSION", Step::Version),
     ];
 
-    /// First version that has the step.
+    /// Returns the oldest supported version that has this command.
     const fn since(self) -> Version {
         match self {
             Step::Add | Step::Del | Step::Check | Step::Version => Version::V0_4,
@@ -62,7 +62,7 @@ impl Step {
     }
 }
 
-/// Decodes a configuration, and finds its version.
+/// Parses a configuration as JSON, and checks that its `cniVersion` supports the command.
 pub(super) fn of(config: &[u8], step: Step) -> Result<(Version, Map<String, Value>), Failure> {
     let decoded = serde_json::from_slice::<Map<String, Value>>(config);
     let object = decoded.map_err(|e| {
@@ -74,7 +74,7 @@ pub(super) fn of(config: &[u8], step: Step) -> Result<(Version, Map<String, Valu
     let message = || {
         let since = Version::ALL.into_iter().filter(|known| *known >= step.since()).map(Version::text);
         let since = since.collect::<Vec<_>>().join(", ");
-        format!("cniVersion is {version:?}, and this step exists in {since}")
+        format!("cniVersion is {version:?}, but this command requires one of {since}")
     };
     let version = usable.ok_or_else(|| Failure::new(Failure::VERSION, message()))?;
     Ok((version, object))

@@ -10,7 +10,7 @@ use crate::client::{Call, Client};
 use crate::failure::{Failure, print};
 use crate::table::aligned;
 
-/// Smallest width of a column in `docker top`.
+/// Minimum column width in the output of `docker top`.
 const COLUMN_WIDTH_MIN: usize = 20;
 
 pub async fn restart(client: &Client, args: StopArgs) -> Result<u8, Failure> {
@@ -38,7 +38,7 @@ pub async fn update(client: &Client, args: UpdateArgs) -> Result<u8, Failure> {
 pub async fn top(client: &Client, args: TopArgs) -> Result<u8, Failure> {
     if !matches!(args.options.as_slice(), [] | [_] if args.options.first().is_none_or(|option| option == "-ef"))
     {
-        return Err(Failure::usage("options of ps are not supported: top shows the columns of ps -ef"));
+        return Err(Failure::usage("ps options are not supported; top always shows the columns of ps -ef"));
     }
     let Top { titles, processes } = client.fetch(Call::get(&["containers", &args.container, "top"])).await?;
     print(aligned(&[vec![titles], processes].concat(), COLUMN_WIDTH_MIN))?;

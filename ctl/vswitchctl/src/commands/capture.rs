@@ -20,8 +20,8 @@ use crate::output::{self, Shown};
 
 pub async fn execute(client: &Client, args: CaptureArgs) -> Result<u8, Failure> {
     if args.write.is_none() && stdout().is_terminal() {
-        let remedy = "write it to a file with -w FILE, or to a program: | wireshark -k -i -";
-        return Err(Failure::usage(format_args!("a capture is not text for a terminal; {remedy}")));
+        let remedy = "save it with -w FILE, or pipe it to a program: | wireshark -k -i -";
+        return Err(Failure::usage(format_args!("cannot write a binary capture to a terminal; {remedy}")));
     }
     let mut call = Call::get(&["capture"]);
     let milliseconds = args.duration.map(|seconds| seconds.saturating_mul(1000));
@@ -37,7 +37,7 @@ pub async fn execute(client: &Client, args: CaptureArgs) -> Result<u8, Failure> 
     }
     let mut capture = client.capture(call).await?;
     let mut output = CaptureOutput::open(args.write.as_deref())?;
-    // Not earlier: a signal is to end the wait for the reader of a named pipe.
+    // Catch signals only after the output is open, so that a signal can still interrupt the wait for the reader of a named pipe.
     let stop = catch_signals()?;
     let number = capture.number().map(String::from);
     let mut tally = Tally::default();
@@ -53,7 +53,7 @@ pub async fn execute(client: &Client, args: CaptureArgs) -> Result<u8, Failure> 
     written.map(|()| 0)
 }
 
-/// Writes a capture up to its end. What is written is whole, whenever that is.
+/// Copies the capture to the output until it ends. Only complete blocks are written, so the output is valid at any point.
 async fn copy(
     client: &Client,
     capture: &mut Capture,
@@ -66,15 +66,15 @@ async fn copy(
     Ok(())
 }
 
-/// Has the daemon end the capture when the user interrupts: then its last frames arrive, and so does the end. Returns only if an
-/// earlier daemon cannot do so.
+/// Waits for the user to interrupt, then asks the daemon to stop the capture. The daemon then sends the remaining frames and
+/// closes the stream. This function returns only if the daemon is too old to support that request.
 async fn end(client: &Client, number: Option<String>, stop: Stop) {
     stopped(stop).await;
     let Some(number) = number else {
-        return complain("vswitchd is of an earlier version: frames that it had yet to send are missing");
+        return complain("vswitchd is an older version, so the last frames of the capture may be missing");
     };
     let ended = client.perform(Call::delete(&["capture", &number])).await;
-    // It may have ended by itself.
+    // The capture may have already ended by itself.
     if let Err(failure) = ended
         && !failure.is_not_found()
     {
@@ -83,7 +83,8 @@ async fn end(client: &Client, number: Option<String>, stop: Stop) {
     pending::<()>().await;
 }
 
-/// Waits until the program that reads standard output has exited: without frames, no write would tell. Never returns for a file.
+/// Waits until the program that reads standard output has exited. While no frames arrive, there is no failing write to reveal
+/// that. Never returns if standard output is a file.
 #[expect(deprecated, reason = "nobody closes standard output while it is watched")]
 async fn reader_is_gone() {
     match AsyncFd::with_interest(stdout(), Interest::ERROR) {
@@ -92,16 +93,16 @@ async fn reader_is_gone() {
     }
 }
 
-/// Frames of a capture.
+/// Counts of the captured and lost frames.
 #[derive(Default)]
 struct Tally {
     frames: usize,
-    /// Number of frames that it lacks, by the numbers of their interfaces.
+    /// Number of frames lost from the capture, by interface number.
     lost: BTreeMap<u32, u64>,
 }
 
 impl Tally {
-    /// Counts what is in whole blocks.
+    /// Adds the captured and lost frames in a sequence of complete pcapng blocks.
     fn add(&mut self, mut blocks: &[u8]) {
         while let Some((length, kind)) = next_block(blocks) {
             self.frames += usize::from(kind == FRAME_BLOCK);
@@ -115,8 +116,8 @@ impl Tally {
         match self.lost.values().sum::<u64>() {
             0 => complain(format_args!("{frames} frames captured")),
             lost => complain(format_args!(
-                "{frames} frames captured, and {lost} lost, which came faster than they were written: --snaplen 100 \
-                 keeps the headers only"
+                "{frames} frames captured, and {lost} lost because they arrived faster than they could be written; use \
+                 --snaplen 100 to capture only the headers"
             )),
         }
     }
@@ -128,19 +129,19 @@ enum CaptureOutput {
 }
 
 impl CaptureOutput {
-    /// Others must not read what containers send, so only its owner may read a new file.
+    /// Opens the output. A new file is readable only by its owner, because it contains the containers' traffic.
     fn open(path: Option<&Path>) -> Result<CaptureOutput, Failure> {
         let Some(path) = path else { return Ok(CaptureOutput::Standard(output::Output::start())) };
         let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
         opened.map(CaptureOutput::File).map_err(|error| {
             Failure::new(
                 FAILED,
-                format_args!("cannot write {}: {error}; check the path and its rights", path.display()),
+                format_args!("cannot write {}: {error}; check the path and its permissions", path.display()),
             )
         })
     }
 
-    /// Writes whole blocks, and counts their frames.
+    /// Writes complete pcapng blocks and counts their frames.
     async fn write(&mut self, blocks: Vec<u8>, tally: &mut Tally) -> Result<(), Failure> {
         match self {
             CaptureOutput::Standard(out) => {
@@ -166,11 +167,11 @@ impl CaptureOutput {
     }
 }
 
-/// Appends whole blocks to a file, or nothing if the disk is full: a part of a block would make the file invalid.
+/// Appends complete blocks to a file. If the disk is full, the write is undone, because a partial block would corrupt the file.
 fn append(file: &mut File, blocks: &[u8]) -> io::Result<()> {
     let before = file.stream_position();
     let written = file.write_all(blocks);
-    // A pipe has no position, and nothing can be taken back.
+    // A pipe has no position, and a write to it cannot be undone.
     if written.is_err()
         && let Ok(before) = before
     {

@@ -1,4 +1,4 @@
-//! `vswitchctl __complete`, which the scripts of `vswitchctl completion` run at each key: quick, and silent about every error.
+//! `vswitchctl __complete`, which the shell completion scripts run on every Tab press. It must be fast, and it prints no errors.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::client::{Call, Client};
 use crate::completion::{Candidate, Phase, Source, expected};
 use crate::failure::{Failure, print};
 
-/// Time that a person waits for names, if the daemon does not answer.
+/// Maximum time to wait for the daemon to return names.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Owner of the host's own interfaces, by which commands call the host as well.
+/// The `owner` of the host's own interfaces. Commands also use this name to refer to the host.
 const HOST: &str = "host";
 
 pub async fn complete(client: Client, words: &[OsString]) -> Result<u8, Failure> {
@@ -43,7 +43,7 @@ pub async fn complete(client: Client, words: &[OsString]) -> Result<u8, Failure>
 }
 
 fn line(Candidate { word, help }: &Candidate) -> String {
-    // Of longer descriptions, the first line says enough.
+    // Use only the first line of a long description.
     let help: String = help.lines().next().unwrap_or_default().chars().filter(|c| !c.is_control()).collect();
     format!("{word}\t{help}\n")
 }
@@ -96,7 +96,7 @@ async fn interfaces(client: &Client) -> Vec<Candidate> {
     ports.map(shown).collect()
 }
 
-/// Lists things by name and description.
+/// Fetches a list of objects from the daemon, and returns their names and descriptions as candidates.
 async fn named<T: DeserializeOwned>(
     client: &Client,
     path: &[&str],
@@ -112,7 +112,7 @@ async fn named<T: DeserializeOwned>(
         .collect()
 }
 
-/// Whether a shell may get a word from the daemon: only names.
+/// Whether a word from the daemon is safe to pass to the shell. Only valid names are.
 fn is_safe(word: &str) -> bool {
     word.parse::<Name>().is_ok()
 }

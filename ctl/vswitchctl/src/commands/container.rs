@@ -19,7 +19,7 @@ use crate::listing::Listing;
 use crate::ports::displayed;
 use crate::table::{ellipsis, labels_text, short_id};
 
-/// Width at which commands are cut, characters.
+/// Width in characters at which `ps` truncates commands.
 const COMMAND_WIDTH: usize = 20;
 
 const LISTING: Listing = Listing {
@@ -39,7 +39,7 @@ const LISTING: Listing = Listing {
     quiet: "{{.ID}}",
 };
 
-/// A row of docker's `ps`, whose fields are all strings, and the owner.
+/// A row of `ps`: the fields of `docker ps`, all of which are strings, plus the owner.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ContainerRow {
@@ -47,30 +47,30 @@ struct ContainerRow {
     created_at: String,
     #[serde(rename = "ID")]
     id: String,
-    /// Empty: there are no images.
+    /// Always empty, because vswitch has no images.
     image: String,
-    /// docker's `.Label "key"`.
+    /// Implements Docker's `.Label "key"` in templates.
     label: Lookup,
     labels: String,
     local_volumes: String,
     mounts: String,
     names: String,
     networks: String,
-    /// Program that runs the container.
+    /// The program that runs the container.
     owner: String,
     ports: String,
     running_for: String,
     size: String,
     state: String,
     status: String,
-    /// Reasons for which the container waits.
+    /// The reasons why the container is waiting.
     waits_for: String,
 }
 
 pub async fn ps(client: &Client, args: PsArgs) -> Result<u8, Failure> {
     LISTING.check(&args.format, &ContainerRow::default())?;
     let named = named(client, &args.filters).await?;
-    // As in docker, the number counts if both are given.
+    // As in Docker, `--last` takes precedence over `--latest`.
     let last = if args.latest && args.last == -1 { 1 } else { usize::try_from(args.last).unwrap_or(0) };
     let all = args.all || last > 0 || asks_for_status(&args.filters);
     let call = Call::get(&["containers"]).query("all", &all.to_string());
@@ -85,7 +85,7 @@ pub async fn ps(client: &Client, args: PsArgs) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Time at which a container was created, in whole seconds as docker has it.
+/// Returns a container's creation time, truncated to whole seconds as in Docker.
 fn created_at(container: &ContainerSummary) -> Timestamp {
     let time: Timestamp = container.created_at.parse().unwrap_or_default();
     Timestamp::from_second(time.as_second()).unwrap_or_default()
@@ -125,7 +125,7 @@ async fn named(client: &Client, filters: &[ContainerFilter]) -> Result<Named, Fa
     })
 }
 
-/// Creation times of containers.
+/// Fetches the creation times of the given containers.
 async fn created(client: &Client, references: &[&str]) -> Result<Vec<String>, Failure> {
     let mut times = Vec::new();
     for reference in references {
@@ -135,7 +135,7 @@ async fn created(client: &Client, references: &[&str]) -> Result<Vec<String>, Fa
     Ok(times)
 }
 
-/// Names of networks that are given by name, id or prefix of the id. Unknown networks are skipped: they match nothing.
+/// Resolves network names, IDs and ID prefixes to network names. Unknown networks are skipped, so they match nothing.
 async fn network_names(client: &Client, wanted: &[&str]) -> Result<Vec<String>, Failure> {
     let mut names = Vec::new();
     for reference in wanted.iter().filter(|reference| !reference.is_empty()) {
@@ -152,8 +152,8 @@ pub async fn stop(client: &Client, args: StopArgs) -> Result<u8, Failure> {
     each(client, args.references.containers, |container| stop_call(container, "stop", args.time)).await
 }
 
-/// A request that may last until the container has stopped. Without `time_s` the container's own stop timeout applies,
-/// which is unknown here, so the request has no time limit.
+/// Builds a stop or restart request, which may block until the container has stopped. Without `time_s`, the container's own stop
+/// timeout applies. That timeout is unknown here, so the request then has no time limit.
 pub fn stop_call(container: &str, verb: &str, time_s: Option<u32>) -> Call {
     let call = Call::post(&["containers", container, verb]);
     match time_s {

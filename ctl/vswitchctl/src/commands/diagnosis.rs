@@ -8,7 +8,7 @@ use crate::client::{Call, Client};
 use crate::failure::{FAILED, Failure, print};
 use crate::listing::show;
 
-/// Prints what `GET /v1/PATH` finds. The exit code is 1 if something does not work or could not be checked.
+/// Prints the findings returned by `GET /v1/PATH`. The exit code is 1 if there is an error or if something could not be checked.
 pub async fn execute(client: &Client, path: &str, args: DiagnosisArgs) -> Result<u8, Failure> {
     let found: Diagnosis = client.fetch(Call::get(&[path])).await?;
     print(show(args.format.as_ref(), &found, for_people)?)?;
@@ -32,7 +32,7 @@ fn for_people(found: &Diagnosis) -> String {
     text
 }
 
-/// One line for each message, with all nodes that it is about.
+/// Formats the findings of one severity. Each distinct message gets one line, which lists all the nodes that it applies to.
 fn lines(findings: &[Finding], severity: Severity) -> String {
     let mut told: Vec<(&str, Vec<&str>)> = Vec::new();
     for Finding { node, message, .. } in findings.iter().filter(|finding| finding.severity == severity) {

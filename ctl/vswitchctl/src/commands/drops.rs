@@ -1,4 +1,4 @@
-//! `vswitchctl drops`. Rows are types of the API, whose fields templates use.
+//! `vswitchctl drops`. The rows are API types, so templates use the API's field names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::failure::{Failure, print};
 use crate::listing::{ListFormat, Listing};
 use crate::table::layout;
 
-/// Pause between two questions for new drops.
+/// Interval at which `drops -f` polls for new drops.
 const PAUSE: Duration = Duration::from_millis(500);
 
 const DROPS: Listing = Listing {
@@ -28,14 +28,14 @@ const DROPS: Listing = Listing {
     quiet: "{{.number}}",
 };
 
-/// Things that `drops -f` has told.
+/// Tracks what `drops -f` has already printed.
 #[derive(Debug, Default)]
 struct Told {
-    /// Reasons whose meaning was told.
+    /// Drop reasons whose explanation has been printed.
     explained: BTreeSet<String>,
-    /// Reasons of which frames were told, one by one.
+    /// Drop reasons for which individual frames have been printed.
     noted: BTreeSet<String>,
-    /// Totals of all reasons, as they were last.
+    /// The total for each drop reason at the previous poll.
     totals: BTreeMap<String, u64>,
 }
 
@@ -63,7 +63,7 @@ pub async fn execute(client: &Client, args: DropsArgs) -> Result<u8, Failure> {
     }
 }
 
-/// The latest drops, then what each reason means.
+/// Formats the latest drops as a table, followed by an explanation of each drop reason.
 fn table(list: &DropList, zone: &TimeZone) -> String {
     let mut rows = vec![["TIME", "REASON", "PLACE", "FRAME"].map(String::from).to_vec()];
     rows.extend(list.drops.iter().map(|drop| {
@@ -74,8 +74,8 @@ fn table(list: &DropList, zone: &TimeZone) -> String {
     layout(&rows) + &reasons.map(|reason| format!("\n{}", explanation(reason))).collect::<String>()
 }
 
-/// One line for each drop, and for each reason whose frames are only counted, if there are more. The first one of a reason comes with
-/// what that means.
+/// Formats the output of `drops -f`: one line per dropped frame. A reason whose frames are only counted gets a line whenever its
+/// total grows. Each reason is explained the first time it appears.
 fn lines(list: &DropList, zone: &TimeZone, told: &mut Told) -> String {
     let mut text = String::new();
     for drop in &list.drops {
@@ -96,7 +96,7 @@ fn lines(list: &DropList, zone: &TimeZone, told: &mut Told) -> String {
         if told.explained.insert(reason.clone()) {
             text += &explanation(total);
         } else {
-            text += &format!("{reason}, {frames} up to now\n");
+            text += &format!("{reason}, {frames} dropped so far\n");
         }
     }
     text
@@ -104,7 +104,7 @@ fn lines(list: &DropList, zone: &TimeZone, told: &mut Told) -> String {
 
 fn explanation(total: &DropTotal) -> String {
     let DropTotal { reason, frames, cause, remedy } = total;
-    format!("{reason}, {frames} up to now: {cause}\n  {remedy}\n")
+    format!("{reason}, {frames} dropped so far: {cause}\n  {remedy}\n")
 }
 
 fn time(drop: &DroppedFrame, zone: &TimeZone) -> String {
@@ -139,7 +139,7 @@ mod tests {
             "TIME                       REASON    PLACE            FRAME\n\
              1970-01-01T00:00:01.000Z   runt      from eth0 of a   ping\n\
              1970-01-01T00:00:02.000Z   runt      from eth0 of a   -\n\
-             \nrunt, 7 up to now: Too short.\n  Send more.\n"
+             \nrunt, 7 dropped so far: Too short.\n  Send more.\n"
         );
         let mut told = Told::default();
         let text = lines(&list, &TimeZone::UTC, &mut told);
@@ -151,8 +151,8 @@ mod tests {
             lines(&DropList { drops: Vec::new(), reasons }, &TimeZone::UTC, &mut told)
         };
         assert_eq!(more(3), "", "these were there before");
-        assert_eq!(more(4), "queue_full, 4 up to now: Too short.\n  Send more.\n");
+        assert_eq!(more(4), "queue_full, 4 dropped so far: Too short.\n  Send more.\n");
         assert_eq!(more(4), "");
-        assert_eq!(more(9), "queue_full, 9 up to now\n");
+        assert_eq!(more(9), "queue_full, 9 dropped so far\n");
     }
 }

@@ -1,4 +1,4 @@
-//! `vswitchctl flow ls`. Rows are types of the API, whose fields templates use.
+//! `vswitchctl flow ls`. The rows are API types, so templates use the API's field names.
 
 use vswitch_proto::api::FlowList;
 
@@ -40,7 +40,10 @@ pub async fn execute(client: &Client, command: FlowCommand) -> Result<u8, Failur
     let list: FlowList = client.fetch(call).await?;
     print(FLOWS.print(&format, quiet, &list.flows)?)?;
     if list.more > 0 {
-        warn(format_args!("{} flows are left out; choose a container with --container", list.more));
+        warn(format_args!(
+            "{} more flows are not shown; use --container to list the flows of one container",
+            list.more
+        ));
     }
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! `vswitchctl forward`: listeners of this machine whose connections lead into a container.
+//! `vswitchctl forward`: listens on local ports and forwards each connection into a container.
 
 use std::future::pending;
 use std::io::{self, ErrorKind};
@@ -13,10 +13,11 @@ use crate::args::{ForwardArgs, Forwarded, Local, flatten};
 use crate::client::{Call, Client};
 use crate::failure::{CONFLICT, FAILED, Failure, complain, print};
 
-/// Port of this machine for a port of the container that only root may listen on here: 8080 for 80, 8443 for 443.
+/// Offset added to the local port when the user may not bind the container's port number, so 80 becomes 8080 and 443 becomes
+/// 8443.
 const BESIDE: u16 = 8000;
 
-/// Pause after a connection could not be accepted, as when this process has no descriptors left.
+/// Delay before retrying a failed `accept`, for example when the process has run out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn execute(client: &Client, args: ForwardArgs) -> Result<u8, Failure> {
@@ -34,7 +35,7 @@ pub async fn execute(client: &Client, args: ForwardArgs) -> Result<u8, Failure> 
         }
     }
     if listeners.is_empty() {
-        return Err(Failure::usage("--address is empty; leave it out, or give an address of this machine"));
+        return Err(Failure::usage("--address is empty; omit it, or specify an address of this host"));
     }
     for (listener, port) in listeners {
         let place = listener.local_addr().map_err(|error| Failure::new(FAILED, error))?;
@@ -44,12 +45,12 @@ pub async fn execute(client: &Client, args: ForwardArgs) -> Result<u8, Failure> 
     pending().await
 }
 
-/// Listens on the addresses that a value of `--address` stands for. One of several may be missing on this machine.
+/// Listens on the addresses of one `--address` value. If it stands for several addresses, they need not all exist on this host.
 async fn listen(local: Local, forwarded: Forwarded) -> Result<Vec<TcpListener>, Failure> {
     let mut listeners: Vec<TcpListener> = Vec::new();
     let mut failed = None;
     for ip in local.ips() {
-        // The same port at each.
+        // Use the same port on every address.
         let chosen = listeners.first().and_then(|first| first.local_addr().ok()).map(|place| place.port());
         let bound = match chosen {
             Some(port) => {
@@ -59,7 +60,7 @@ async fn listen(local: Local, forwarded: Forwarded) -> Result<Vec<TcpListener>, 
         };
         match bound {
             Ok(listener) => listeners.push(listener),
-            // A client of localhost would reach another service.
+            // Fail if any address is in use: clients that connect to localhost could reach the other service.
             Err((place, error)) if error.kind() == ErrorKind::AddrInUse => {
                 return Err(refused(place, forwarded.port, &error));
             }
@@ -89,8 +90,8 @@ async fn bind(ip: IpAddr, forwarded: Forwarded) -> Result<TcpListener, (SocketAd
 
 fn refused(place: SocketAddr, port: u16, error: &io::Error) -> Failure {
     let remedy = match error.kind() {
-        ErrorKind::AddrNotAvailable => "give an address of this machine with --address".into(),
-        _ => format!("give another port of this machine, as in 18080:{port}, or :{port} for any free one"),
+        ErrorKind::AddrNotAvailable => "use --address to specify an address of this host".into(),
+        _ => format!("choose another local port, such as 18080:{port}, or use :{port} for any free port"),
     };
     Failure::new(CONFLICT, format_args!("cannot listen on {place}: {error}; {remedy}"))
 }
@@ -117,7 +118,7 @@ async fn serve(client: Client, listener: TcpListener, container: String, port: u
 
 async fn pass(client: &Client, mut connection: TcpStream, container: &str, port: u16) -> Result<(), Failure> {
     let mut inside = client.forward(container, port).await?;
-    // An error is the end of one side, which the other one notices.
+    // An error means that one side closed the connection, which the other side will notice.
     _ = copy_bidirectional(&mut connection, &mut inside).await;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `vswitchctl graph`: a picture of hosts, networks and containers.
+//! `vswitchctl graph`: draws a diagram of hosts, networks and containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,10 +19,11 @@ use crate::failure::{Failure, UNREACHABLE, complain, print};
 use crate::graph::{self, Diagram, Edge, Host, Network, Node};
 use crate::private_file;
 
-/// Time without a change after which there is a new picture: one command often makes several.
+/// How long events must pause before the diagram is redrawn. A single command often causes several events.
 const SETTLING: Duration = Duration::from_millis(300);
 
-/// Longest time between two looks. Other hosts report no events of their containers here.
+/// Maximum interval between two polls of the topology. Polling is needed because container events on other hosts are not reported
+/// here.
 const LOOK: Duration = Duration::from_secs(5);
 
 pub async fn execute(client: &Client, args: GraphArgs) -> Result<u8, Failure> {
@@ -30,7 +31,7 @@ pub async fn execute(client: &Client, args: GraphArgs) -> Result<u8, Failure> {
         print(draw(client, &args).await?)?;
         return Ok(0);
     };
-    // Before the first look, so that no change is missed.
+    // Subscribe before the first drawing, so that no change is missed.
     let events = if args.watch { Some(client.events(None, None).await?) } else { None };
     let picture = draw(client, &args).await?;
     private_file::write_public(path, picture.as_bytes())?;
@@ -50,7 +51,7 @@ async fn draw(client: &Client, args: &GraphArgs) -> Result<String, Failure> {
     })
 }
 
-/// Writes the picture whenever it is another one.
+/// Rewrites the output file whenever the diagram changes.
 async fn watch(
     client: &Client,
     args: &GraphArgs,
@@ -62,14 +63,14 @@ async fn watch(
         match timeout(LOOK, events.next()).await {
             Ok(Ok(Some(_))) => settle(&mut events).await,
             Ok(Ok(None)) => {
-                complain("the connection to the daemon broke; connecting again");
+                complain("lost the connection to the daemon; reconnecting");
                 events.resume().await.map_err(|error| client.failure(error))?;
             }
             Ok(Err(error)) => return Err(client.failure(error)),
             Err(_) => {}
         }
         let picture = match draw(client, args).await {
-            // The end of the events tells of it, too.
+            // The event stream also ends when the daemon is unreachable, and that case is handled above.
             Err(failure) if failure.code() == UNREACHABLE => continue,
             picture => picture?,
         };
@@ -80,17 +81,18 @@ async fn watch(
     }
 }
 
-/// Reads events until there is none for a moment, but not for ever.
+/// Discards events until they pause briefly, or until a time limit is reached.
 async fn settle(events: &mut Events) {
     let reading = async { while let Ok(Ok(Some(_))) = timeout(SETTLING, events.next()).await {} };
-    // Whatever has ended the events ends them again.
+    // Errors can be ignored here, because the next read of the stream runs into them again.
     let _ = timeout(LOOK, reading).await;
 }
 
-/// Networks in a diagram, by the host that has them. Hosts made from one disk image may have networks of one id.
+/// Maps a host index (`None` for cluster-wide networks) and a network ID to the network's index in the diagram. The host is part
+/// of the key because hosts cloned from one disk image may have networks with the same ID.
 type Places = BTreeMap<(Option<usize>, NetworkId), usize>;
 
-/// Makes a diagram of hosts with their containers.
+/// Converts the daemon's topology to a diagram.
 fn diagram(topology: &Topology) -> Diagram {
     let members: BTreeSet<NetworkId> =
         topology.hosts.iter().flat_map(used).map(|interface| interface.network).collect();
@@ -106,7 +108,7 @@ fn diagram(topology: &Topology) -> Diagram {
         let shown = add_host(&mut diagram, &mut places, host, at);
         diagram.hosts.push(shown);
     }
-    // A network of the cluster without containers is on all hosts, and shown on the first one.
+    // A cluster-wide network without containers exists on every host, but is drawn only on the first.
     let empty = networks.iter().filter(|network| !members.contains(&network.id));
     let empty: Vec<usize> = empty.map(|network| places[&(None, network.id)]).collect();
     if let Some(first) = diagram.hosts.first_mut() {
@@ -132,7 +134,7 @@ fn used(host: &TopologyHost) -> impl Iterator<Item = &TopologyInterface> {
 
 fn add_host(diagram: &mut Diagram, places: &mut Places, host: &TopologyHost, at: usize) -> Host {
     let members: BTreeSet<NetworkId> = used(host).map(|interface| interface.network).collect();
-    // Those that every host has are shown when they are used.
+    // The built-in networks exist on every host, so they are shown only if a container uses them.
     let is_shown = |network: &&TopologyNetwork| {
         members.contains(&network.id) || !matches!(network.name.as_str(), "bridge" | "host")
     };
@@ -178,7 +180,7 @@ fn node(container: &TopologyContainer, place: impl Fn(NetworkId) -> Option<usize
             .collect();
         let label = addresses.first().unwrap_or(&interface.name).clone();
         let detail = format!("{} {}", interface.name, addresses.join(" "));
-        // One that was created a moment ago may be missing.
+        // A network that was just created may be missing from the topology.
         Some(Edge { network: place(interface.network)?, label, detail: detail.trim().into() })
     };
     let shared = container.network_of.as_ref();
@@ -190,18 +192,18 @@ fn node(container: &TopologyContainer, place: impl Fn(NetworkId) -> Option<usize
     }
 }
 
-/// A published port. Those that follow each other are sorted so.
+/// A published port. The field order makes consecutive ports sort next to each other.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PortMapping<'a> {
     protocol: &'a str,
-    /// Address of the host; empty for all of them.
+    /// The host address, or an empty string for all addresses.
     address: &'a str,
     public: u16,
     private: u16,
 }
 
 impl<'a> PortMapping<'a> {
-    /// The port, unless it is only exposed.
+    /// Returns the mapping of a published port, or `None` if the port is only exposed.
     fn of(port: &'a ListedPort) -> Option<PortMapping<'a>> {
         let address = port.ip.as_deref().filter(|ip| !matches!(*ip, "0.0.0.0" | "::")).unwrap_or_default();
         let public = port.public_port?;
@@ -216,7 +218,7 @@ impl<'a> PortMapping<'a> {
     }
 }
 
-/// Published ports such as `8080→80`, each once, with ranges in one piece.
+/// Formats published ports, such as `8080→80`. Duplicates are removed, and consecutive ports are merged into ranges.
 fn published(ports: &[ListedPort]) -> Vec<String> {
     let mut places: Vec<PortMapping<'_>> = ports.iter().filter_map(PortMapping::of).collect();
     places.sort_unstable();

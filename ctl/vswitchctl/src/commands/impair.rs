@@ -1,4 +1,4 @@
-//! `vswitchctl impair` and `vswitchctl link`. Rows are types of the API, whose fields templates use.
+//! `vswitchctl impair` and `vswitchctl link`. The rows are API types, so templates use the API's field names.
 
 use vswitch_proto::api::Impaired;
 
@@ -52,7 +52,7 @@ pub async fn link(client: &Client, command: LinkCommand) -> Result<u8, Failure> 
     each(client, links.links, |link| Call::post(&path(link, "link")).query("up", up)).await
 }
 
-/// Segments of the path to a part of a link.
+/// Returns the API path segments for a subresource of a link, such as `impairment`.
 fn path<'a>(link: &'a str, part: &'a str) -> [&'a str; 5] {
     let (container, interface) = link_parts(link);
     ["containers", container, "interfaces", interface, part]

@@ -19,7 +19,7 @@ pub async fn info(client: &Client, args: InfoArgs) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Lines of `key: value`, indented by level.
+/// Builds the output as indented `key: value` lines.
 #[derive(Default)]
 struct Lines(String);
 
@@ -69,7 +69,7 @@ fn for_people(info: &Info) -> String {
     lines.0
 }
 
-/// Lists actions that are not possible yet, and when they are tried again.
+/// Lists the pending actions, with the reason and the time of the next retry.
 fn waiting(lines: &mut Lines, info: &Info) {
     if info.waiting_count == 0 {
         return;
@@ -77,8 +77,8 @@ fn waiting(lines: &mut Lines, info: &Info) {
     lines.add(1, "Waiting", info.waiting_count);
     for wait in &info.waiting {
         let next = match wait.next_attempt_s {
-            Some(s) => format!("tried again in {s} s"),
-            None => "tried just now".into(),
+            Some(s) => format!("retrying in {s} s"),
+            None => "retrying now".into(),
         };
         let key = [wait.container.as_str(), wait.wanted.as_str()].join(" ");
         lines.add(2, key.trim_start(), format_args!("{} ({next})", wait.reason));
@@ -112,8 +112,8 @@ fn data_plane(lines: &mut Lines, info: &Info) {
         "Forwarding Table",
         format_args!("{} of {} entries", plane.forwarding_entries, plane.forwarding_capacity),
     );
-    lines.add(2, "Flows Beyond Networks", plane.flows);
-    lines.add_text(2, "Gateways Stand For", &plane.host_addresses.join(" "));
+    lines.add(2, "Gateway Flows", plane.flows);
+    lines.add_text(2, "Host Addresses Behind Gateways", &plane.host_addresses.join(" "));
 }
 
 fn cluster(lines: &mut Lines, cluster: &ClusterInfo) {
@@ -184,10 +184,10 @@ mod tests {
         for line in [
             " Containers: 3\n  Running: 2\n",
             "  bridge: 2\n",
-            " Waiting: 1\n  web start: no disk (tried again in 4 s)\n",
+            " Waiting: 1\n  web start: no disk (retrying in 4 s)\n",
             "  Engine: epoll (asked for)\n",
             "  Storm Limit: none\n",
-            "  Flows Beyond Networks: 0\n  Gateways Stand For: 192.0.2.1 2001:db8::1\n",
+            "  Gateway Flows: 0\n  Host Addresses Behind Gateways: 192.0.2.1 2001:db8::1\n",
             " Cluster: alone\n Docker Plugin: off\n",
             " Kernel Features: io_uring yes, tun no\n",
             " Name: lab-one\n",

@@ -1,4 +1,4 @@
-//! `inspect` and `network inspect`: objects on standard output, then an error for each name that was not found.
+//! `inspect` and `network inspect`. Both print the objects to standard output, then an error for each name that was not found.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,7 +24,7 @@ pub async fn inspect(client: &Client, args: InspectArgs) -> Result<u8, Failure> 
     show(&args.format, results)
 }
 
-/// Looks up a container, then a network, as docker does.
+/// Looks up a name as a container first and then as a network, as Docker does.
 async fn object(client: &Client, name: &str) -> Result<Value, Failure> {
     Ok(match client.fetch(Call::get(&["objects", name])).await? {
         Object::Container(container) => value(&container),

@@ -1,4 +1,4 @@
-//! The commands: each sends requests to the daemon and prints the responses.
+//! Implementation of the commands. Each command sends requests to the daemon and prints the responses.
 
 mod amend;
 mod capture;

@@ -36,7 +36,7 @@ const LISTING: Listing = Listing {
     quiet: "{{.ID}}",
 };
 
-/// A row of docker's `network ls`, whose fields are all strings.
+/// A row of `network ls`. As in Docker, all fields are strings.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NetworkRow {
@@ -49,7 +49,7 @@ struct NetworkRow {
     #[serde(rename = "IPv6")]
     ipv6: String,
     internal: String,
-    /// docker's `.Label "key"`.
+    /// Implements Docker's `.Label "key"` in templates.
     label: Lookup,
     labels: String,
     name: String,
@@ -101,7 +101,7 @@ fn row(network: Network, no_trunc: bool, zone: &TimeZone) -> NetworkRow {
 
 async fn create(client: &Client, args: NetworkCreateArgs) -> Result<u8, Failure> {
     if args.name.as_str() == "default" {
-        let message = "'default' stands for the network bridge; give another name";
+        let message = "'default' is reserved as an alias for the bridge network; choose another name";
         return Err(Failure::new(CONFLICT, message));
     }
     let nets = |given| flatten(given).into_iter().map(|Subnet(net)| net).collect::<Vec<_>>();
@@ -137,7 +137,7 @@ async fn create(client: &Client, args: NetworkCreateArgs) -> Result<u8, Failure>
     print_created(&created)
 }
 
-/// Checks docker's `--scope`, which must match that of the driver.
+/// Checks that Docker's `--scope` flag matches the scope of the driver.
 fn check_scope(scope: Option<&str>, driver: &str) -> Result<(), Failure> {
     let fits = match scope {
         None | Some("") => true,
@@ -175,9 +175,9 @@ async fn connect(client: &Client, args: NetworkConnectArgs) -> Result<u8, Failur
     Ok(0)
 }
 
-/// Prints the host's address in a network, and how its resolver learns the names there.
+/// Prints the host's address on a network, and the commands that let the host resolve the network's DNS names.
 async fn print_host(client: &Client, network: &str) -> Result<(), Failure> {
-    // A container may have this name.
+    // `host` may be the name of an ordinary container.
     let connected: Container = client.fetch(Call::get(&["containers", "host"])).await?;
     if connected.kind != "host" {
         return Ok(());
@@ -196,7 +196,7 @@ async fn print_host(client: &Client, network: &str) -> Result<(), Failure> {
     let mut text = format!("The host has the address {} on {name}.\n", addresses.join(" and "));
     if let Some(server) = interface.name_server {
         text += &format!(
-            "For names such as web.{domain} on the host, with systemd-resolved:\n  \
+            "To resolve names such as web.{domain} on the host with systemd-resolved, run:\n  \
              resolvectl dns {name} {server}\n  resolvectl domain {name} '~{domain}'\n"
         );
     }

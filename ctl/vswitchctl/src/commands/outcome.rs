@@ -1,19 +1,22 @@
-//! Results of commands that create an object or work on several.
+//! Reports the results of commands that create an object or operate on several objects.
 
 use vswitch_proto::api::Created;
 
 use crate::client::{Call, Client};
 use crate::failure::{Failure, UNREACHABLE, complain, print, warn};
 
-/// Collects the results for several objects: prints each error, continues, and keeps the first exit code that is not 0.
+/// Collects the results of a command that operates on several objects. It prints each error and keeps the first nonzero exit
+/// code.
 #[derive(Debug, Default)]
 pub struct Outcomes {
     code: u8,
 }
 
 impl Outcomes {
+    /// Records the result for one object.
+    ///
     /// # Errors
-    /// When it is pointless to continue: the output is closed or the daemon unreachable.
+    /// When the command should stop, because the output is closed or the daemon is unreachable.
     pub fn note(&mut self, result: Result<(), Failure>) -> Result<(), Failure> {
         match result {
             Ok(()) => Ok(()),
@@ -45,7 +48,7 @@ pub async fn each(client: &Client, names: Vec<String>, call: impl Fn(&str) -> Ca
     Ok(outcomes.code())
 }
 
-/// Prints the id of a new object to standard output, and warnings to standard error.
+/// Prints the ID of a new object to standard output, and warnings to standard error.
 pub fn print_created(created: &Created) -> Result<u8, Failure> {
     created.warnings.iter().for_each(warn);
     print(format!("{}\n", created.id))?;

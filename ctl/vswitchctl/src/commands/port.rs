@@ -1,4 +1,4 @@
-//! The command port: published ports of a container, or the ports of the switch.
+//! `vswitchctl port`: shows a container's published ports, or the switch's ports.
 
 use vswitch_proto::api::{Container, PortBinding};
 use vswitch_proto::command::ContainerPort;
@@ -17,12 +17,12 @@ pub async fn execute(client: &Client, args: PortArgs) -> Result<u8, Failure> {
     published(client, &container.unwrap_or_default(), port).await
 }
 
-/// Prints the published ports of a container, or the places that lead to one of its ports.
+/// Prints a container's published ports. With `port`, prints only the host addresses on which that port is published.
 pub async fn published(client: &Client, reference: &str, port: Option<ContainerPort>) -> Result<u8, Failure> {
     let container: Container = client.fetch(Call::get(&["containers", reference])).await?;
     let mut places = Vec::new();
     for (name, bindings) in &container.network_settings.ports {
-        // The daemon writes them as it reads them.
+        // The daemon always writes these keys in a form that parses.
         let Ok(from) = crate::args::container_port(name) else { continue };
         if port.is_none_or(|port| port == from) {
             places.extend(bindings.iter().flatten().map(|binding| (from, binding)));

@@ -1,4 +1,4 @@
-//! `network prune`, `container prune` and `system prune`: removal of what is not used.
+//! `network prune`, `container prune` and `system prune`, which remove unused objects.
 
 use std::io::{self, BufRead, Read, Write};
 
@@ -13,10 +13,10 @@ use crate::failure::{CONFLICT, FAILED, Failure, print};
 use crate::filter::has_label;
 use crate::prune::{PruneFilter, assemble};
 
-/// Longest line that is read as an answer.
+/// Maximum length of the user's reply to the confirmation prompt, in bytes.
 const ANSWER_BYTES_MAX: u64 = 1024;
 
-/// Containers that this daemon runs itself.
+/// The `kind` of the containers that vswitchd runs itself.
 const OWN: &str = "lab";
 
 pub async fn networks(client: &Client, args: PruneArgs) -> Result<u8, Failure> {
@@ -47,7 +47,7 @@ async fn remove_containers(client: &Client, wanted: &NetworkPrune) -> Result<u8,
     for container in listed.into_iter().filter(|container| is_unused(container, wanted)) {
         match client.perform(Call::delete(&["containers", &container.id]).query("unclaimed", "true")).await {
             Ok(()) => removed.push(container.id),
-            // It was started or removed just now.
+            // The container was started or removed after it was listed.
             Err(failure) if failure.is_not_found() || failure.code() == CONFLICT => {}
             Err(failure) => {
                 print_removed("Containers", removed.iter().map(String::as_str))?;
@@ -70,7 +70,7 @@ fn is_unused(container: &ContainerSummary, wanted: &NetworkPrune) -> bool {
         && !wanted.labels_absent.iter().any(has)
 }
 
-/// Prints what was removed as docker does, or nothing.
+/// Prints the removed objects in Docker's format. Prints nothing if there are none.
 fn print_removed<'a>(what: &str, names: impl Iterator<Item = &'a str>) -> Result<u8, Failure> {
     let names: String = names.map(|name| format!("{name}\n")).collect();
     if !names.is_empty() {
@@ -79,7 +79,7 @@ fn print_removed<'a>(what: &str, names: impl Iterator<Item = &'a str>) -> Result
     Ok(0)
 }
 
-/// Returns the combined filters, once the user has agreed.
+/// Asks the user for confirmation unless `--force` is given, and returns the combined filters.
 fn confirmed(args: PruneArgs, command: &str, what: &str) -> Result<NetworkPrune, Failure> {
     let PruneArgs { force, filters } = args;
     let wanted = wanted(&filters)?;
@@ -93,7 +93,7 @@ fn wanted(filters: &[PruneFilter]) -> Result<NetworkPrune, Failure> {
     assemble(filters, &now()).map_err(|error| Failure::usage(format_args!("--filter: {error}")))
 }
 
-/// Asks on standard error, and reads the answer from standard input, which may be a pipe.
+/// Prints the confirmation prompt to standard error, and reads the reply from standard input, which may be a pipe.
 fn is_answered_yes(what: &str) -> Result<bool, Failure> {
     let space = if what.starts_with(':') { "" } else { " " };
     // If the question cannot be printed, the answer will be no.

@@ -24,12 +24,13 @@ use crate::session::{End, Options, Session, SignalsTo};
 use crate::table::short_id;
 use crate::terminal;
 
-/// Exit code of a command that does not exist.
+/// Exit code when the command is not found.
 const NO_PROGRAM: u8 = 127;
-/// Maximum wait for the start of a detached command. The shims of earlier versions do not signal it.
+/// Maximum time to wait for a detached command to start. Shims from older versions do not signal the start.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVAL_POLL: Duration = Duration::from_millis(20);
-/// One minute, after which a container that has ended should have been removed, also on a busy machine.
+/// Maximum number of polls for the removal of an exited container. They add up to one minute, which is enough even on a busy
+/// host.
 const REMOVAL_POLLS_MAX: u32 = 3000;
 
 pub async fn run(client: &Client, args: RunArgs) -> Result<u8, Failure> {
@@ -54,7 +55,8 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<u8, Failure> {
     let (session, stream) = match start_attached(client, &id, detach_keys, sig_proxy, &request).await {
         Ok(started) => started,
         Err(failure) => {
-            // The name of a container whose program does not exist, perhaps since it is an image's, stays free.
+            // Remove the container if its program was not found, so that its name stays free. The user may have given an image
+            // name by mistake.
             if rm || failure.code() == NO_PROGRAM {
                 discard(client, &id).await;
             }
@@ -70,7 +72,7 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<u8, Failure> {
     Ok(code)
 }
 
-/// Sends the request for a new container, with the size of the terminal that it may have.
+/// Sends the request that creates a container. It includes the terminal size if the container has a TTY.
 async fn make(client: &Client, request: &Run) -> Result<Created, Failure> {
     let size = terminal::size().filter(|_| request.tty);
     client.fetch(Call::post(&["containers"]).terminal(size).body(request)).await
@@ -80,7 +82,7 @@ async fn make(client: &Client, request: &Run) -> Result<Created, Failure> {
 pub async fn create(client: &Client, args: RunArgs) -> Result<u8, Failure> {
     if args.detach {
         return Err(Failure::usage(
-            "create takes no --detach: the container is not started; see 'vswitchctl start'",
+            "create does not accept --detach, because it does not start the container; see 'vswitchctl start'",
         ));
     }
     let cidfile = IdFile::wanted(&args)?;
@@ -126,7 +128,8 @@ pub async fn request(client: &Client, args: RunArgs) -> Result<Run, Failure> {
     })
 }
 
-/// Networks that the flags ask for. `default` stands for `bridge`, as in docker, unless there is a network of that name.
+/// Returns the networks requested by the flags. As in Docker, `default` means `bridge`. It is an error if a network is actually
+/// named `default`.
 pub async fn networks(client: &Client, args: &NetworkArgs) -> Result<Vec<RunNetwork>, Failure> {
     let mut networks = args.attachments().map_err(Failure::usage)?;
     for wanted in networks.iter_mut().filter(|wanted| wanted.network == "default") {
@@ -136,7 +139,8 @@ pub async fn networks(client: &Client, args: &NetworkArgs) -> Result<Vec<RunNetw
             Ok(network) => {
                 let id = short_id(&network.id);
                 return Err(Failure::usage(format_args!(
-                    "--network default is ambiguous: it stands for bridge, and a network is called so; give bridge or {id}"
+                    "--network default is ambiguous: it is an alias for bridge, but a network also has that name; use bridge or \
+                     {id}"
                 )));
             }
         }
@@ -144,7 +148,7 @@ pub async fn networks(client: &Client, args: &NetworkArgs) -> Result<Vec<RunNetw
     Ok(networks)
 }
 
-/// The file of `--cidfile`, for the id of the new container. Removed on drop if no container was created.
+/// The `--cidfile` file, which receives the ID of the new container. It is removed on drop if no container was created.
 struct IdFile {
     path: PathBuf,
     file: File,
@@ -152,7 +156,7 @@ struct IdFile {
 }
 
 impl IdFile {
-    /// Makes the file if one is asked for.
+    /// Creates the file if `--cidfile` was given.
     fn wanted(args: &RunArgs) -> Result<Option<IdFile>, Failure> {
         let path = args.settings.cidfile.clone().filter(|path| !path.as_os_str().is_empty());
         path.map(IdFile::new).transpose()
@@ -177,7 +181,7 @@ impl IdFile {
         self.file.write_all(id.as_bytes()).map_err(|error| {
             Failure::new(
                 FAILED,
-                format_args!("cannot write the id of {id} to {}: {error}", self.path.display()),
+                format_args!("cannot write the container ID {id} to {}: {error}", self.path.display()),
             )
         })
     }
@@ -186,7 +190,7 @@ impl IdFile {
 impl Drop for IdFile {
     fn drop(&mut self) {
         if !self.is_written {
-            // The error that prevented the container is the one to report.
+            // Ignore a failure here: the error to report is the one that prevented the container's creation.
             let _ = std::fs::remove_file(&self.path);
         }
     }
@@ -213,7 +217,7 @@ async fn start_attached(
     Ok((session, stream))
 }
 
-/// Removes a container that could not be started. That error was reported already.
+/// Removes a container that failed to start. The caller reports the start error.
 async fn discard(client: &Client, id: &str) {
     match client.perform(Call::delete(&["containers", id]).query("force", "true")).await {
         Err(failure) if !failure.is_not_found() => complain(failure),
@@ -221,8 +225,8 @@ async fn discard(client: &Client, id: &str) {
     }
 }
 
-/// Returns the exit code: that of the container, or 0 after detaching. If the connection broke, the exit code is fetched
-/// separately; it is never 0 then, because the last output may be missing.
+/// Returns the container's exit code, or 0 if the user detached. If the connection was lost, the exit code is fetched separately.
+/// The result is then never 0, because some output may be missing.
 async fn finish(client: &Client, id: &str, end: End) -> Result<u8, Failure> {
     match end {
         End::Exit(code) => Ok(exit_code(code)),
@@ -241,7 +245,7 @@ fn detached() -> u8 {
     0
 }
 
-/// The lowest 8 bits, which is all that a parent process sees of an exit code.
+/// Truncates an exit code to its lowest 8 bits, which is all that a parent process sees.
 fn exit_code(code: i32) -> u8 {
     (code & 0xff) as u8
 }
@@ -280,7 +284,7 @@ pub async fn attach(client: &Client, args: AttachArgs) -> Result<u8, Failure> {
         redraw: true,
     };
     terminal::check_tty(options.stdin, options.tty)?;
-    // The daemon waits for a slow interactive client, but drops a slow spectator.
+    // The daemon waits for a slow client if it is interactive, and disconnects it otherwise.
     let is_interactive = options.stdin && options.tty;
     let stream = client.attach(&container.id, is_interactive).await?;
     let end = Session::new(options)?.run(stream, client).await?;
@@ -323,12 +327,12 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
     }
 }
 
-/// Detaches from a command once it runs, which the shim signals by closing the connection.
+/// Detaches from a command once it is running. The shim signals that by closing the connection.
 ///
 /// # Errors
-/// When its program cannot be started.
+/// When the command cannot be started.
 async fn leave_running(mut stream: Stream) -> Result<u8, Failure> {
-    // This fails if the command has ended already, which the frames below show.
+    // Sending fails if the command has already exited. The frames read below report that case.
     let _ = stream.writer.send(&[Frame::Detach]).await;
     let outcome = async {
         let mut last_error = Vec::new();
@@ -337,7 +341,7 @@ async fn leave_running(mut stream: Stream) -> Result<u8, Failure> {
                 Shown::Out(_) => {}
                 Shown::Err(data) => last_error = data,
                 Shown::Exit(code) => {
-                    // The exit code of a program that did run is not reported, as in Docker.
+                    // As in Docker, only a failure to start is reported, not the exit code of a program that ran.
                     if let (126 | 127, Some(reason)) = (code, last_error.strip_prefix(b"vswitch: ")) {
                         return Err(Failure::new(exit_code(code), String::from_utf8_lossy(reason)));
                     }
@@ -349,7 +353,7 @@ async fn leave_running(mut stream: Stream) -> Result<u8, Failure> {
     tokio::time::timeout(DETACH_TIMEOUT, outcome).await.unwrap_or(Ok(0))
 }
 
-/// Variables from files, then those from `--env`, which take precedence.
+/// Returns the environment variables from `--env-file`, followed by those from `--env`, which take precedence.
 fn all_environment(files: &[PathBuf], given: Vec<String>) -> Result<Vec<String>, Failure> {
     let mut entries = Vec::new();
     for path in files {
@@ -359,7 +363,7 @@ fn all_environment(files: &[PathBuf], given: Vec<String>) -> Result<Vec<String>,
     Ok(environment(entries))
 }
 
-/// Completes a `KEY` without a value from this process's environment; omits it if it is not set there.
+/// Fills in each bare `KEY` from this process's environment. A variable that is not set there is omitted.
 fn environment(entries: Vec<String>) -> Vec<String> {
     let resolve = |entry: String| {
         if entry.contains('=') {
@@ -371,7 +375,7 @@ fn environment(entries: Vec<String>) -> Vec<String> {
     entries.into_iter().filter_map(resolve).collect()
 }
 
-/// Makes a path absolute, since the daemon has another working directory.
+/// Makes a path absolute, because the daemon has a different working directory.
 fn absolute(path: PathBuf) -> Result<String, Failure> {
     let absolute = std::path::absolute(&path).map_err(|e| Failure::usage(format_args!("--rootfs: {e}")))?;
     Ok(from_bytes(absolute.as_os_str().as_bytes()))

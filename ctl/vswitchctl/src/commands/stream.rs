@@ -1,4 +1,4 @@
-//! Commands that run until they are ended: logs and events.
+//! The streaming commands, `logs` and `events`.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub async fn logs(client: &Client, args: LogsArgs) -> Result<u8, Failure> {
     }
     let now = now();
     for (key, moment) in [("since_ns", args.since.0), ("until_ns", args.until.0)] {
-        // As in docker, 0 stands for no limit.
+        // As in Docker, 0 means no limit.
         if let Some(time_ns) = moment.map(|moment| moment.epoch_ns(&now)).filter(|time_ns| *time_ns > 0) {
             call = call.query(key, &time_ns.to_string());
         }
@@ -60,16 +60,16 @@ pub async fn events(client: &Client, args: EventsArgs) -> Result<u8, Failure> {
                 print(line(&event, args.format.as_ref(), begun.time_zone())?)?;
             }
         }
-        // The daemon ends the stream at this time.
+        // The daemon closes the stream when the `--until` time is reached.
         if until_ms.is_some_and(|until_ms| at_ms(until_ms) <= now().timestamp()) {
             return Ok(0);
         }
-        complain("the connection to the daemon broke; connecting again");
+        complain("lost the connection to the daemon; reconnecting");
         events.resume().await.map_err(|error| client.failure(error))?;
     }
 }
 
-/// An event with docker's keys beside its own.
+/// An event as it is printed, with both vswitch's keys and Docker's keys.
 #[derive(Serialize)]
 struct EventRow<'a> {
     seq: u64,
@@ -88,7 +88,7 @@ struct EventRow<'a> {
     #[serde(rename = "Actor")]
     actor: Actor<'a>,
     scope: &'static str,
-    /// Docker's older name of the action of a container; empty for other types.
+    /// Docker's legacy field for the action of a container event. It is empty for other event types.
     #[serde(skip_serializing_if = "str::is_empty")]
     status: &'a str,
     /// Seconds since the Unix epoch.
@@ -102,7 +102,7 @@ struct EventRow<'a> {
 struct Actor<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
-    /// Attributes of the event, among them the name.
+    /// The event's attributes, including the object's name.
     attributes: BTreeMap<&'a str, &'a str>,
 }
 
@@ -138,7 +138,7 @@ fn line(event: &Event, format: Option<&ItemFormat>, zone: &TimeZone) -> Result<S
     })
 }
 
-/// Formats an event as docker does.
+/// Formats an event as Docker does.
 fn for_people(row: &EventRow<'_>, zone: &TimeZone) -> String {
     let facts: Vec<String> =
         row.actor.attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();

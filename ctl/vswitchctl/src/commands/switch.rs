@@ -1,4 +1,4 @@
-//! Commands for ports, the forwarding table and counters. Rows are types of the API, whose fields templates use.
+//! Commands for ports, the forwarding table and counters. The rows are API types, so templates use the API's field names.
 
 use serde::Serialize;
 use vswitch_proto::api::PUBLISHED_MAX;
@@ -80,7 +80,7 @@ pub async fn ports(client: &Client, command: PortCommand) -> Result<u8, Failure>
             let Migrated { containers, left } = client.fetch(call).await?;
             print(containers.iter().map(|name| format!("{name}\n")).collect::<String>())?;
             for name in left {
-                warn(format_args!("{name} keeps its interface until its runtime starts it again"));
+                warn(format_args!("{name} keeps its old interface until its container runtime restarts it"));
             }
         }
     }
@@ -91,7 +91,7 @@ fn change(ports: Vec<Published>) -> Result<PortChange, Failure> {
     Ok(PortChange { ports: port_requests(ports)? })
 }
 
-/// The single ports of `--publish` values.
+/// Flattens `--publish` values into one request per port, and checks the number of ports.
 pub(super) fn port_requests(ports: Vec<Published>) -> Result<Vec<PortRequest>, Failure> {
     let ports: Vec<PortRequest> = ports.into_iter().flat_map(|published| published.0).collect();
     check_port_count(ports.len(), PUBLISHED_MAX).map_err(Failure::usage)?;
@@ -129,7 +129,7 @@ pub async fn fdb(client: &Client, command: FdbCommand) -> Result<u8, Failure> {
 struct Report {
     #[serde(flatten)]
     stats: Stats,
-    /// Not named `ports`, which is their number in [`Stats`].
+    /// The counters of each port. The name `ports` is already taken by the port count in [`Stats`].
     by_port: Vec<Port>,
 }
 
@@ -145,7 +145,7 @@ pub async fn stats(client: &Client, args: StatsArgs) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// The tables of a report, with the explanations of `reasons`. Counters that are 0 are left out unless `all` are asked for.
+/// Formats a report as tables, using `reasons` to explain the drops. Counters that are zero are omitted unless `all` is set.
 fn tables(report: &Report, reasons: &[DropTotal], all: bool) -> String {
     let Report { stats, by_port: ports } = report;
     let row = |cells: &[&dyn ToString]| cells.iter().map(|cell| cell.to_string()).collect::<Vec<String>>();
@@ -179,12 +179,12 @@ fn tables(report: &Report, reasons: &[DropTotal], all: bool) -> String {
     if !all {
         without_empty_columns(&mut by_port);
     }
-    // A table without rows says nothing.
+    // Omit empty tables.
     let tables = [totals, tunnels, gateways, drops, by_port].into_iter().filter(|table| table.len() > 1);
     std::iter::once(facts).chain(tables.map(|table| layout(&table))).collect::<Vec<String>>().join("\n")
 }
 
-/// Removes the columns of a table in which there are only zeros.
+/// Removes the columns that contain only zeros.
 fn without_empty_columns(table: &mut [Vec<String>]) {
     let columns = table.first().map_or(0, Vec::len);
     for column in (0..columns).rev() {
@@ -194,7 +194,8 @@ fn without_empty_columns(table: &mut [Vec<String>]) {
     }
 }
 
-/// One row for each label: its number of frames, datagrams or events, and of bytes if those are counted too.
+/// Builds a table with one row per counter label. A row shows the number of frames, datagrams or events, and the byte count if
+/// there is one.
 fn by_label(headings: [&str; 3], (counters, values): (&[Counter], &[u64]), all: bool) -> Vec<Vec<String>> {
     let mut rows = vec![headings.map(str::to_owned).to_vec()];
     for (counter, value) in counters.iter().zip(values) {

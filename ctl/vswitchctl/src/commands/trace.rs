@@ -26,7 +26,7 @@ pub async fn execute(client: &Client, args: TraceArgs) -> Result<u8, Failure> {
     Ok(if trace.drop.is_some() { FAILED } else { 0 })
 }
 
-/// The steps, with their nodes if there are several, and what follows from them.
+/// Formats the steps as a table, followed by the outcome. The NODE column is omitted if only one node is involved.
 fn table(trace: &Trace) -> String {
     let nodes: BTreeSet<&Name> = trace.steps.iter().map(|step| &step.node).collect();
     let mut rows = vec![["NODE", "STEP", "RESULT"].map(String::from).to_vec()];
@@ -40,7 +40,10 @@ fn table(trace: &Trace) -> String {
     if let Some(TraceDrop { cause, remedy, .. }) = &trace.drop {
         text.push_str(&format!("\n{cause}\n{remedy}\n"));
     } else if !trace.may_drop.is_empty() {
-        text.push_str(&format!("\nMay still be dropped for: {}\n", trace.may_drop.join(", ")));
+        text.push_str(&format!(
+            "\nThe packet could still be dropped because of: {}\n",
+            trace.may_drop.join(", ")
+        ));
     }
     text
 }
@@ -65,7 +68,7 @@ mod tests {
             "STEP      RESULT\n\
              ingress   eth0 of a, port 1\n\
              verdict   eth0 of b gets it\n\
-             \nMay still be dropped for: rate_limit, tap_full\n"
+             \nThe packet could still be dropped because of: rate_limit, tap_full\n"
         );
         let mut far = passed.clone();
         far.steps[1].node = "far".parse().unwrap();

@@ -1,8 +1,8 @@
-# Completion of vswitchctl in bash, which asks vswitchctl itself what may follow.
+# Completion of vswitchctl in bash. The candidates come from `vswitchctl __complete`.
 
 _vswitchctl() {
     local words=() part joined='' at kind='' word rest before
-    # bash splits words at = and :, which are parts of words here.
+    # bash splits words at = and :, so join them again.
     for ((at = 1; at <= COMP_CWORD; at++)); do
         part=${COMP_WORDS[at]}
         if ((${#words[@]})) && [[ -n $joined || $part == [=:]* ]]; then

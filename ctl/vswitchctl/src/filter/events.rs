@@ -1,4 +1,4 @@
-//! `--filter` of `events`. As in docker, a name or an id is given by its beginning, and matches events of any type.
+//! The `--filter` flag of `events`. As in Docker, a name or ID filter matches by prefix, and applies to events of any type.
 
 use std::str::FromStr;
 
@@ -27,14 +27,14 @@ impl FromStr for EventFilter {
         let (name, value) = split(text)?;
         match name.as_str() {
             "image" | "plugin" | "volume" => {
-                return refused(&name, "there are no images, plugins and volumes");
+                return refused(&name, "there are no images, plugins or volumes");
             }
             "config" | "secret" | "service" => return refused(&name, "there is no swarm"),
-            "daemon" => return refused(&name, "all events are those of this daemon; see -H"),
+            "daemon" => return refused(&name, "all events come from one daemon; use -H to select it"),
             _ => {}
         }
         let key = parse_key(&name)?;
-        // Scripts may also name types that docker only has.
+        // Also accept event types that only Docker has, because scripts may use them.
         let is_dockers = ["daemon", "image", "plugin", "service", "volume"].contains(&value);
         match key {
             EventKey::Scope => one_of(&name, value, &["local", "swarm"])?,
@@ -45,12 +45,12 @@ impl FromStr for EventFilter {
     }
 }
 
-/// Docker's scope of an event.
+/// Returns the scope that Docker would report for an event.
 pub fn scope(event: &Event) -> &'static str {
     if event.kind == "node" { "swarm" } else { "local" }
 }
 
-/// Whether an event satisfies all conditions. One about the stream itself always does, since it says that others are missing.
+/// Whether an event satisfies all conditions. A `stream` event always matches, because it reports that other events were lost.
 pub fn event_matches(event: &Event, conditions: &[EventFilter]) -> bool {
     if event.kind == "stream" {
         return true;

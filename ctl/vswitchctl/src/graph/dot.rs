@@ -1,11 +1,11 @@
-//! Diagrams in the language of Graphviz.
+//! Renders diagrams in Graphviz's DOT language.
 
 use std::fmt::{self, Write};
 
 use super::text::{Escaped, add_line};
 use super::{Diagram, Network};
 
-/// Writes a diagram: each network is a node at each of its hosts, and one between them if there are several.
+/// Renders a diagram as DOT. A network gets one graph node on each of its hosts. If it spans hosts, another node connects them.
 pub fn dot(diagram: &Diagram) -> String {
     let mut out = String::from(
         "graph vswitch {\n  rankdir=LR\n  fontname=\"sans-serif\"\n  node [shape=box, style=rounded, fontname=\"sans-serif\"]\n  \
@@ -49,12 +49,12 @@ pub fn dot(diagram: &Diagram) -> String {
     out
 }
 
-/// Links have no name, and are as good as invisible.
+/// Returns the shape for a network. A link has no name, so it is drawn as a barely visible point.
 fn shape(network: &Network) -> &'static str {
     if network.name.is_empty() { "point" } else { "ellipse" }
 }
 
-/// A quoted text of several lines, of which empty ones are left out.
+/// A quoted multi-line label. Empty lines are omitted.
 struct Label<'a>(&'a [&'a str]);
 
 impl fmt::Display for Label<'_> {
@@ -68,7 +68,7 @@ impl fmt::Display for Label<'_> {
     }
 }
 
-/// Graphviz reads backslashes and the entities of HTML in its labels.
+/// Escapes a character for a Graphviz label, in which backslashes and HTML entities are special.
 fn write_quoted(c: char, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match c {
         '"' | '\\' => write!(f, "\\{c}"),

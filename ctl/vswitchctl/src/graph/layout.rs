@@ -1,11 +1,12 @@
-//! The places of everything in a picture.
+//! Computes the position of every element in an SVG diagram.
 //!
-//! Each host is a card. Its nodes stand below each other, those of a network below its heading. Each network is a wire on their left,
-//! with a dot at every connection, so a node in several networks is there once. Wires of networks that are on several hosts leave the
-//! cards at the top and meet in a line. A host with very many nodes has them in several columns, whose wires meet below its name.
+//! Each host is drawn as a card. Its nodes are stacked vertically, grouped under a heading for each network. Each network is a
+//! vertical line (a wire) to the left of the nodes, with a dot at every connection, so a node on several networks is drawn only
+//! once. The wires of a network that spans hosts leave the cards at the top and join a horizontal line (a bus). A host with many
+//! nodes has several columns, whose wires join below the host's name.
 //!
-//! Wires have lanes, as few as possible: those of networks that follow each other share one. All letters are equally wide, so the width
-//! of a text is known without its font.
+//! Wires are assigned to as few lanes as possible: wires that do not overlap vertically share a lane. The font is monospaced, so
+//! text widths can be computed without font metrics.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,28 +22,28 @@ const LANE: i32 = 12;
 const HEADING: i32 = 28;
 const LINE: i32 = 18;
 const NODE_GAP: i32 = 6;
-/// Distance between the lines in which wires meet.
+/// Distance between adjacent buses, the horizontal lines that join wires.
 const BUS: i32 = 9;
 
-/// Height above which the nodes of a host have several columns.
+/// Maximum height of a column. A host with more nodes is split into several columns.
 const COLUMN_HEIGHT_MAX: i32 = 900;
 
-// Longer texts are cut.
+// Maximum text lengths, in characters. Longer text is truncated.
 const HOST_LETTERS_MAX: i32 = 32;
 const NAME_LETTERS_MAX: i32 = 26;
 const LABEL_LETTERS_MAX: i32 = 24;
 const PORT_LETTERS_MAX: i32 = 24;
 
-/// Lines for the ports of a node.
+/// Maximum number of lines for a node's published ports.
 const PORTS_MAX: usize = 6;
 
-/// Wanted width of a picture in relation to its height.
+/// Preferred ratio of the picture's width to its height.
 const ASPECT: f64 = 1.8;
 
-/// Position or size.
+/// A position or a size, in pixels.
 pub type Point = (i32, i32);
 
-/// Everything in a picture. What comes later is drawn above the rest.
+/// All elements of a picture. Later fields are drawn on top of earlier ones.
 #[derive(Debug, Default)]
 pub struct Picture {
     pub size: Point,
@@ -76,10 +77,10 @@ pub struct Dot {
 #[derive(Debug)]
 pub struct Text {
     pub style: Style,
-    /// Left end of the base line.
+    /// Left end of the text's baseline.
     pub at: Point,
     pub text: String,
-    /// For readers who point at it; may be empty.
+    /// Tooltip text. May be empty.
     pub title: String,
 }
 
@@ -95,7 +96,7 @@ pub enum Style {
 }
 
 impl Style {
-    /// Size of its letters.
+    /// Returns the font size of this style, in pixels.
     pub const fn font_size(self) -> i32 {
         match self {
             Style::Host => 15,
@@ -104,7 +105,8 @@ impl Style {
         }
     }
 
-    /// Width of a text in a font whose letters have 0.61 of its size, as the widest usual ones do.
+    /// Returns the width of a text with `letters` characters. A character is assumed to be 0.61 times the font size, as in the
+    /// widest common monospaced fonts.
     pub fn width(self, letters: i32) -> i32 {
         (letters * self.font_size() * 61 + 99) / 100
     }
@@ -120,7 +122,7 @@ pub fn lay_out(diagram: &Diagram) -> Picture {
     painter.picture
 }
 
-/// Part of a column.
+/// One row of a column: a network heading or a node.
 #[derive(Debug, Clone, Copy)]
 enum Row<'a> {
     Heading { network: usize, is_repeated: bool },
@@ -136,13 +138,13 @@ impl Row<'_> {
     }
 }
 
-/// Height of a node: each connection has a line, and so has each port.
+/// Returns the height of a node, which needs one line per connection and one line per port, side by side.
 fn node_height(node: &Node) -> i32 {
     let lines = node.edges.len().max(node.ports.len().min(PORTS_MAX)).max(1);
     lines as i32 * LINE + 2
 }
 
-/// Nodes below each other, with the wires on their left. Heights are from its top on.
+/// A vertical stack of nodes, with wires to their left. Vertical positions are relative to the top of the column.
 #[derive(Debug, Default)]
 struct Column<'a> {
     rows: Vec<(i32, Row<'a>)>,
@@ -150,13 +152,13 @@ struct Column<'a> {
     strands: BTreeMap<usize, Strand>,
 }
 
-/// Part of a wire that is in one column.
+/// The segment of a wire that lies within one column.
 #[derive(Debug)]
 struct Strand {
-    /// `None` if it comes from above the column.
+    /// The top of the segment, or `None` if the wire comes from above the column.
     top: Option<i32>,
     bottom: i32,
-    /// Lane 0 is beside the nodes.
+    /// The segment's lane. Lane 0 is closest to the nodes.
     lane: i32,
 }
 
@@ -166,7 +168,7 @@ impl<'a> Column<'a> {
         self.height += row.height();
     }
 
-    /// Connections with their heights.
+    /// Returns the network and the vertical position of each connection in the column.
     fn joints(&self) -> impl Iterator<Item = (usize, i32)> {
         self.rows.iter().flat_map(|(top, row)| {
             let (heading, node) = match row {
@@ -178,7 +180,8 @@ impl<'a> Column<'a> {
         })
     }
 
-    /// Gives each wire the lane that is nearest to the nodes and free. `rises` tells whether it goes on above the column.
+    /// Assigns each wire to the free lane that is closest to the nodes. `rises` returns whether a network's wire continues above
+    /// the column.
     fn add_strands(&mut self, rises: impl Fn(usize) -> bool) {
         let mut spans: BTreeMap<usize, (i32, i32)> = BTreeMap::new();
         for (network, height) in self.joints() {
@@ -189,7 +192,8 @@ impl<'a> Column<'a> {
             .into_iter()
             .map(|(network, (top, bottom))| (Some(top).filter(|_| !rises(network)), bottom, network))
             .collect();
-        // Those from above come first. In the order of their ends, none crosses the connections of another one.
+        // Place wires that come from above first. Sorting them by their lower end keeps them from crossing each other's
+        // connections.
         spans.sort_unstable_by_key(|(top, bottom, network)| (top.is_some(), *bottom, *network));
         let mut ends: Vec<i32> = Vec::new();
         for (top, bottom, network) in spans {
@@ -203,17 +207,17 @@ impl<'a> Column<'a> {
     }
 }
 
-/// Middle of a node's line.
+/// Returns the vertical center of one of a node's text lines.
 fn line_middle(top: i32, line: usize) -> i32 {
     top + 1 + LINE * line as i32 + LINE / 2
 }
 
-/// A host with its columns.
+/// The card of one host, with its columns.
 #[derive(Debug)]
 struct Card<'a> {
     host: &'a Host,
     columns: Vec<Column<'a>>,
-    /// Networks of this host alone that are in several columns.
+    /// Networks that exist only on this host and appear in more than one column.
     buses: Vec<usize>,
 }
 
@@ -235,7 +239,7 @@ impl<'a> Card<'a> {
         Card { host, columns, buses }
     }
 
-    /// Height of what is above the columns.
+    /// Returns the height of the card's header, above the columns.
     fn head(&self) -> i32 {
         let lines = [&self.host.detail, &self.host.problem].into_iter().filter(|line| !line.is_empty());
         let buses = if self.buses.is_empty() { 0 } else { self.buses.len() as i32 * BUS + 4 };
@@ -247,8 +251,8 @@ impl<'a> Card<'a> {
     }
 }
 
-/// Nodes of a host below the headings of their networks, each with its section: networks of several hosts come first, and nodes
-/// without a network last.
+/// Returns a host's rows, each with the network of its section. A section is a network heading followed by its nodes. Networks
+/// that span hosts come first, and nodes without a network come last.
 fn sections<'a>(diagram: &Diagram, host: &'a Host, spanning: &[bool]) -> Vec<(Option<usize>, Row<'a>)> {
     let mut networks = host.all_networks();
     networks.retain(|network| !diagram.networks[*network].name.is_empty());
@@ -278,7 +282,7 @@ fn split<'a>(rows: &[(Option<usize>, Row<'a>)]) -> Vec<Column<'a>> {
     let mut columns = vec![Column::default()];
     for (section, row) in rows {
         let is_heading = matches!(row, Row::Heading { .. });
-        // A heading has the first of its nodes below it.
+        // Keep a heading in the same column as its first node.
         let needed = if is_heading { HEADING + LINE } else { 0 };
         let filled = columns.last().map_or(0, |column| column.height);
         if filled + needed > height_max && columns.len() < columns_max {
@@ -293,15 +297,15 @@ fn split<'a>(rows: &[(Option<usize>, Row<'a>)]) -> Vec<Column<'a>> {
     columns
 }
 
-/// Widths that all columns of a picture have.
+/// The widths that all columns of a picture share.
 #[derive(Debug, Clone, Copy)]
 struct Widths {
-    /// Wires beside the nodes.
+    /// Width of the area for wires, to the left of the nodes.
     wires: i32,
-    /// Names of nodes.
+    /// Width of a node's name.
     name: i32,
     node: i32,
-    /// Published ports, beside the nodes.
+    /// Width of the published ports, to the right of the nodes.
     ports: i32,
 }
 
@@ -334,7 +338,7 @@ impl Widths {
     }
 }
 
-/// Distributes cards over rows in their order, such that the picture has about the wanted shape.
+/// Splits the cards into rows, keeping their order, so that the picture comes close to the preferred aspect ratio.
 fn arrange(cards: &[Card<'_>], widths: Widths) -> Vec<Range<usize>> {
     let places = |row: &Range<usize>| cards[row.clone()].iter().map(|card| card.columns.len()).sum::<usize>();
     let rows = |columns_max: usize| {
@@ -347,7 +351,7 @@ fn arrange(cards: &[Card<'_>], widths: Widths) -> Vec<Range<usize>> {
         }
         rows
     };
-    // Deviation from the wanted shape, and the part of all places that is empty.
+    // The cost of a layout is its deviation from the preferred aspect ratio plus a penalty for empty space.
     let misfit = |rows: &[Range<usize>]| {
         let widest = rows.iter().map(places).max().unwrap_or(1);
         let used = rows.iter().map(places).sum::<usize>() as f64 / (widest * rows.len().max(1)) as f64;
@@ -357,12 +361,12 @@ fn arrange(cards: &[Card<'_>], widths: Widths) -> Vec<Range<usize>> {
         (f64::from(width) / f64::from(height.max(1)) / ASPECT).ln().abs() + 2.0 * (1.0 - used)
     };
     let widest = cards.iter().map(|card| card.columns.len()).max().unwrap_or(1);
-    // More columns than this are too wide for any screen.
+    // Layouts with more columns than this would be too wide for any screen.
     let arrangements = (widest..=widest + 12).map(rows);
     arrangements.min_by(|a, b| misfit(a).total_cmp(&misfit(b))).unwrap_or_default()
 }
 
-/// Draws cards at their places.
+/// Draws the cards into a picture.
 struct Painter<'a> {
     diagram: &'a Diagram,
     widths: Widths,
@@ -379,7 +383,7 @@ impl Painter<'_> {
             networks.retain(|network| spanning[*network]);
             networks
         };
-        // Wires of networks that are in several rows meet on the left of them.
+        // A network that appears in several rows is joined by a vertical trunk on the left.
         let mut in_rows: BTreeMap<usize, usize> = BTreeMap::new();
         rows.iter().flat_map(networks_of).for_each(|network| *in_rows.entry(network).or_default() += 1);
         in_rows.retain(|_, rows| *rows > 1);
@@ -418,7 +422,7 @@ impl Painter<'_> {
         self.picture.size = (right + MARGIN, top - CARD_GAP + MARGIN);
     }
 
-    /// Draws the line in which wires meet that come up at these places.
+    /// Draws the horizontal bus that joins the wires at the x positions in `places`.
     fn draw_bus(&mut self, network: usize, height: i32, mut places: Vec<i32>) {
         places.sort_unstable();
         let [first, between @ .., last] = &places[..] else { return };
@@ -426,7 +430,8 @@ impl Painter<'_> {
         between.iter().for_each(|x| self.dot(network, (*x, height)));
     }
 
-    /// Draws a host. `above` has the heights at which wires meet above the card; `ends` gets the places at which they come up.
+    /// Draws a host's card. `above` holds the y position of each network's bus above the card. The x positions of the wires that
+    /// leave the card are added to `ends`.
     fn draw_card(
         &mut self,
         card: &Card<'_>,
@@ -529,7 +534,7 @@ impl Painter<'_> {
         }
     }
 
-    /// Writes a text, and cuts it if it is wider than this. Then all of it is its title, unless it has another one.
+    /// Draws text, truncated to `width`. If it is truncated and `title` is empty, the full text becomes the tooltip.
     fn text(&mut self, style: Style, at: Point, text: &str, width: i32, title: &str) {
         let shown = cut(text, width * 100 / (style.font_size() * 61));
         let title = if title.is_empty() && shown != text { text } else { title };

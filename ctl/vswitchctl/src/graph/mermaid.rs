@@ -1,17 +1,17 @@
-//! Diagrams as flowcharts of Mermaid, which GitHub, GitLab and many wikis draw.
+//! Renders diagrams as Mermaid flowcharts, which GitHub, GitLab and many wikis can display.
 
 use std::fmt::{self, Write};
 
 use super::Diagram;
 use super::text::{Escaped, add_line};
 
-/// Writes a diagram, with the same parts as [`dot`](super::dot).
+/// Renders a diagram as Mermaid, with the same structure as [`dot`](super::dot).
 pub fn mermaid(diagram: &Diagram) -> String {
     let mut out = String::from("flowchart LR\n");
     let spanning = diagram.spanning();
     let mut edges = String::new();
     for (host, at) in diagram.hosts.iter().zip(0..) {
-        // There is room for one line only.
+        // A subgraph title only has space for one line.
         let texts = [&*host.name, &host.detail, &host.problem];
         let title = texts.into_iter().filter(|text| !text.is_empty()).collect::<Vec<&str>>().join(", ");
         add_line(&mut out, format_args!("  subgraph h{at}[{}]", QuotedText(&[&title])));
@@ -46,7 +46,7 @@ pub fn mermaid(diagram: &Diagram) -> String {
     out + &edges
 }
 
-/// A quoted text of several lines, of which empty ones are left out. Mermaid knows no empty text.
+/// A quoted multi-line label. Empty lines are omitted. An empty label becomes a space, because Mermaid rejects empty strings.
 struct QuotedText<'a>(&'a [&'a str]);
 
 impl fmt::Display for QuotedText<'_> {
@@ -60,7 +60,7 @@ impl fmt::Display for QuotedText<'_> {
     }
 }
 
-/// Mermaid reads HTML and Markdown in its labels. It has codes for characters, with which these stay text.
+/// Escapes a character with Mermaid's entity codes, because Mermaid interprets HTML and Markdown in labels.
 fn write_coded(c: char, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match c {
         c if c.is_alphanumeric() || " .,:/-→".contains(c) => f.write_char(c),

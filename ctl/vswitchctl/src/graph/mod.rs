@@ -1,6 +1,6 @@
-//! Pictures of networks: a [`Diagram`] as SVG to look at, as dot for Graphviz, and as Mermaid for pages that draw it.
+//! Renders a network [`Diagram`] as SVG, as Graphviz DOT, or as Mermaid.
 //!
-//! All three are pure functions of the diagram and keep its order, so that two pictures can be compared.
+//! All three renderers are pure functions that preserve the diagram's order, so their outputs can be diffed.
 #![deny(clippy::disallowed_methods)]
 
 mod dot;
@@ -13,7 +13,7 @@ pub use dot::dot;
 pub use mermaid::mermaid;
 pub use svg::svg;
 
-/// Hosts with nodes, such as containers, that are connected by networks.
+/// A set of hosts whose nodes, such as containers, are connected by networks.
 #[derive(Debug, Clone, Default)]
 pub struct Diagram {
     pub hosts: Vec<Host>,
@@ -23,11 +23,11 @@ pub struct Diagram {
 #[derive(Debug, Clone, Default)]
 pub struct Host {
     pub name: String,
-    /// Further line about it, such as its address.
+    /// A second line of text about the host, such as its address.
     pub detail: String,
-    /// Fault of it, or of the knowledge about it; empty without one.
+    /// A problem with the host or with the information about it. Empty if there is none.
     pub problem: String,
-    /// Networks that are shown there even if no node is in them, as indices.
+    /// Indices of the networks to draw on this host even if none of its nodes uses them.
     pub networks: Vec<usize>,
     pub nodes: Vec<Node>,
 }
@@ -42,9 +42,9 @@ pub struct Network {
 #[derive(Debug, Clone, Default)]
 pub struct Node {
     pub name: String,
-    /// Text beside its name, if it has no connections.
+    /// Text shown next to the node's name if it has no connections.
     pub detail: String,
-    /// Ports of the host that lead to it, such as `8080→80`.
+    /// The node's published ports, such as `8080→80`.
     pub ports: Vec<String>,
     pub edges: Vec<Edge>,
 }
@@ -54,14 +54,14 @@ pub struct Node {
 pub struct Edge {
     /// Index of the network.
     pub network: usize,
-    /// Text beside it, such as an address.
+    /// Text shown next to the connection, such as an address.
     pub label: String,
-    /// Further text for readers who point at it.
+    /// Additional text, shown as a tooltip.
     pub detail: String,
 }
 
 impl Host {
-    /// Networks that the host has, in their order.
+    /// Returns the sorted indices of all networks on this host.
     fn all_networks(&self) -> Vec<usize> {
         let used = self.nodes.iter().flat_map(|node| &node.edges).map(|edge| edge.network);
         let mut networks: Vec<usize> = used.chain(self.networks.iter().copied()).collect();
@@ -72,7 +72,7 @@ impl Host {
 }
 
 impl Diagram {
-    /// Whether each network is on several hosts, so that there are tunnels between them.
+    /// Returns, for each network, whether it spans several hosts and therefore uses tunnels.
     fn spanning(&self) -> Vec<bool> {
         let mut hosts = vec![0; self.networks.len()];
         self.hosts.iter().flat_map(Host::all_networks).for_each(|network| hosts[network] += 1);

@@ -1,4 +1,4 @@
-//! Diagrams as SVG, for light and dark surroundings.
+//! Renders diagrams as SVG, with a light and a dark color scheme.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -7,7 +7,7 @@ use super::layout::{Block, Picture, Style, Text, lay_out};
 use super::text::{Escaped, add_line};
 use super::{Diagram, Network};
 
-/// Colours of networks on light and on dark ground, with enough contrast for text.
+/// Network colors for light and dark backgrounds. All have enough contrast for text.
 const COLORS: [(&str, &str); 8] = [
     ("#0969da", "#58a6ff"),
     ("#bc4c00", "#f0883e"),
@@ -19,7 +19,7 @@ const COLORS: [(&str, &str); 8] = [
     ("#cf222e", "#ff7b72"),
 ];
 
-/// Other colours: of a class, the property, on light and on dark ground.
+/// The remaining colors, as CSS selector, property, light color and dark color.
 const GROUNDS: [(&str, &str, &str, &str); 11] = [
     (".ground", "fill", "#f6f8fa", "#0d1117"),
     (".card", "fill", "#ffffff", "#161b22"),
@@ -64,7 +64,7 @@ pub fn svg(diagram: &Diagram) -> String {
     out
 }
 
-/// Content of the picture in words, for those who do not see it.
+/// Summarizes the diagram in words, for screen readers.
 fn summary(diagram: &Diagram) -> String {
     let nodes: usize = diagram.hosts.iter().map(|host| host.nodes.len()).sum();
     let count = |number: usize, what: &str| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
@@ -72,8 +72,8 @@ fn summary(diagram: &Diagram) -> String {
     [count(diagram.hosts.len(), "host"), count(networks, "network"), count(nodes, "node")].join(", ")
 }
 
-/// Chooses a colour for each network by its name, so that it has the same one on all hosts, and in the next picture unless others
-/// have it.
+/// Chooses a color for each network by hashing its name. A network has the same color on all hosts, and keeps it in later
+/// diagrams unless another network takes that color first.
 fn colors(networks: &[Network]) -> Vec<usize> {
     let mut uses = [0; COLORS.len()];
     let mut known = BTreeMap::new();

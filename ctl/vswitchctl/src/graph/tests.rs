@@ -2,7 +2,7 @@ use super::layout::{Picture, Point, Text, lay_out};
 use super::text::{columns, cut};
 use super::*;
 
-/// Names that mean something in each of the formats.
+/// A name with characters that are special in each of the output formats.
 const HOSTILE: &str = "a<b>&\"c\\l`#\u{1b}\u{7f}";
 
 fn network(name: &str, detail: &str) -> Network {
@@ -23,7 +23,8 @@ fn node(name: &str, networks: &[usize], ports: &[&str]) -> Node {
     }
 }
 
-/// Hosts with this many containers each. The first networks are on all hosts, and each host has a further one.
+/// Builds a diagram with the given number of containers on each host. The first `shared` networks span all hosts, and each host
+/// also has a network of its own.
 fn cluster(containers: &[usize], shared: usize) -> Diagram {
     let mut diagram = Diagram::default();
     let own = (0..containers.len()).map(|host| network("bridge", &format!("172.17.{host}.0/24")));
@@ -47,7 +48,7 @@ fn cluster(containers: &[usize], shared: usize) -> Diagram {
     diagram
 }
 
-/// Diagrams from small to large, and odd ones.
+/// Returns diagrams from small to large, and some edge cases.
 fn diagrams() -> Vec<Diagram> {
     let mut silent = cluster(&[3, 0], 1);
     silent.hosts[1].problem =
@@ -77,7 +78,7 @@ fn diagrams() -> Vec<Diagram> {
     ]
 }
 
-/// Place of a text, with the height of its letters.
+/// Returns the bounding box of a text.
 fn area(text: &Text) -> (Point, Point) {
     let (x, y) = text.at;
     ((x, y - text.style.font_size()), (x + text.style.width(columns(&text.text)), y + 2))
@@ -96,7 +97,7 @@ fn texts_are_apart_and_within_the_picture() {
             let later = areas[at + 1..].iter().position(|other| overlap(*area, *other));
             assert_eq!(later, None, "{:?} and {:?}", texts[at], later.map(|n| &texts[at + 1 + n]));
             assert!(area.0.0 >= 0 && area.0.1 >= 0 && area.1.0 <= size.0 && area.1.1 <= size.1);
-            // No text is partly on a block or a card.
+            // No text partially overlaps a block or a card.
             for block in blocks.iter().chain(&cards) {
                 let (from, to) = (block.at, (block.at.0 + block.size.0, block.at.1 + block.size.1));
                 let is_within = area.0.0 >= from.0 && area.1.0 <= to.0;
@@ -129,7 +130,7 @@ fn each_connection_ends_at_a_dot() {
     let headings: usize = diagram.hosts.iter().map(|host| host.all_networks().len()).sum();
     assert!(picture.dots.len() >= edges + headings);
     for network in 0..5 {
-        // All wires of a network are one piece: each touches another one.
+        // The wires of a network are connected: each one touches another.
         let wires: Vec<_> = picture.wires.iter().filter(|wire| wire.network == network).collect();
         let contains = |wire: &super::layout::Wire, at: Point| {
             let (from, to) = (wire.from.min(wire.to), wire.from.max(wire.to));

@@ -1,13 +1,13 @@
-//! Names and other users' text in pictures.
+//! Escapes, measures and truncates user-supplied text for diagrams.
 
 use std::fmt::{self, Display, Write};
 
-/// Text in which a format writes some characters in its own way.
+/// Text that is displayed through a format-specific function that escapes each character.
 pub struct Escaped<'a>(pub &'a str, pub fn(char, &mut fmt::Formatter<'_>) -> fmt::Result);
 
 impl Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // XML has no place for these, and the other formats no use.
+        // XML does not allow these characters, and the other formats have no use for them.
         let is_text = |c: &char| !c.is_control() && !matches!(c, '\u{fffe}' | '\u{ffff}');
         self.0.chars().filter(is_text).try_for_each(|c| (self.1)(c, f))
     }
@@ -18,7 +18,7 @@ pub fn add_line(out: &mut String, line: fmt::Arguments<'_>) {
     writeln!(out, "{line}").expect("a String takes what it is given");
 }
 
-/// Places that a text takes in a font whose letters are equally wide. Those of East Asia and symbols take two.
+/// Returns the width of text in monospace columns. East Asian characters and symbols take two columns.
 pub fn columns(text: &str) -> i32 {
     text.chars().map(columns_of).sum()
 }
@@ -27,7 +27,7 @@ fn columns_of(c: char) -> i32 {
     if c < '\u{1100}' || matches!(c, '\u{2000}'..='\u{22ff}') { 1 } else { 2 }
 }
 
-/// The beginning of a text that fits into so many places, with a sign that there is more.
+/// Truncates text to `columns_max` columns, ending it with an ellipsis if it was too long.
 pub fn cut(text: &str, columns_max: i32) -> String {
     if columns(text) <= columns_max {
         return text.into();

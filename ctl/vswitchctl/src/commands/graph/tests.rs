@@ -1,6 +1,7 @@
 use super::*;
 
-/// Two hosts as another version's JSON has them: `web` spans them, and each has a `bridge` of the same id.
+/// The topology of two hosts, in the JSON of a different version. `web` spans both hosts, and their `bridge` networks have the
+/// same ID.
 const TOPOLOGY: &str = r#"{
     "networks": [
         {"id": "ID2", "name": "web", "driver": "overlay", "subnets": ["10.0.0.0/24"], "remotes": ["198.51.100.7"]},
