@@ -150,6 +150,7 @@ impl fmt::Display for Vni {
 
 /// ID of a port on this node's switch. IDs are never reused, so a delayed frame cannot reach the wrong port.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PortId(pub u32);
 
 impl fmt::Display for PortId {
@@ -160,6 +161,7 @@ impl fmt::Display for PortId {
 
 /// ID of a host that runs vswitchd. A standalone daemon is node 1.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeId(pub u64);
 
 fn write_hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -193,6 +195,17 @@ macro_rules! serde_as_text {
                 } else {
                     <$raw>::deserialize(d).map($name)
                 }
+            }
+        }
+
+        #[cfg(feature = "schema")]
+        impl schemars::JsonSchema for $name {
+            fn schema_name() -> alloc::borrow::Cow<'static, str> {
+                stringify!($name).into()
+            }
+
+            fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+                String::json_schema(generator)
             }
         }
     };
@@ -251,6 +264,7 @@ serde_as_text!(MacAddr, [u8; 6]);
 /// Name of a network, container or alias. It uses the same characters as Docker's names, and has at most 63 bytes like a DNS
 /// label.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct Name(String);
 
@@ -291,6 +305,7 @@ impl core::borrow::Borrow<str> for Name {
 /// Name of a network interface. It must be valid for the kernel (`dev_valid_name` in net/core/dev.c) and be ASCII. It must not
 /// contain `%`, because the kernel would treat the name as a pattern.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct InterfaceName(String);
 

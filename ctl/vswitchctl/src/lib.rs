@@ -30,7 +30,7 @@ mod usage;
 
 use std::process::ExitCode;
 
-use args::Cli;
+pub use args::Cli;
 use failure::{FAILED, Failure, complain};
 
 /// Parses this process's arguments and runs the command.

@@ -1,28 +1,4 @@
 //! API types of a cluster and its nodes.
-//!
-//! | method and path | request | response |
-//! | --- | --- | --- |
-//! | `GET /v1/cluster?stale=true` | | [`ClusterStatus`] |
-//! | `POST /v1/cluster/init` | [`ClusterInit`] | [`ClusterFounded`] |
-//! | `POST /v1/cluster/join` | [`ClusterJoin`] | [`ClusterJoined`] |
-//! | `POST /v1/cluster/leave?force=true` | | |
-//! | `GET /v1/nodes` | | `[`[`Node`]`]` |
-//! | `POST /v1/nodes/{ref}/promote`, `POST /v1/nodes/{ref}/demote` | | |
-//! | `PUT /v1/nodes/{ref}/address` | [`NodeAddress`] | |
-//! | `DELETE /v1/nodes/{ref}?force=true` | | |
-//! | `POST /v1/cluster/transfer-leader` | [`TransferLeader`] | |
-//! | `GET /v1/cluster/token?role=voter` | | [`ClusterToken`] |
-//! | `POST /v1/cluster/token/rotate?role=voter` | | [`ClusterToken`] |
-//! | `POST /v1/cluster/ca/rotate?finish=true` | | [`AuthorityRotation`] |
-//! | `GET /v1/cluster/upgrade` | | [`ClusterLevels`] |
-//! | `POST /v1/cluster/upgrade` | | [`ClusterLevels`], after the level was raised |
-//! | `GET /v1/cluster/health` | | [`ClusterHealth`] |
-//! | `GET /v1/cluster/hash` | | [`ClusterHash`] |
-//! | `GET /v1/cluster/snapshot` | | the bytes of a snapshot |
-//! | `POST /v1/cluster/snapshot/inspect` | the bytes of a snapshot | [`SnapshotSummary`] |
-//! | `POST /v1/cluster/snapshot/restore` | the bytes of a snapshot | [`ClusterFounded`] |
-//!
-//! `{ref}` is the name or the ID of a node.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -39,9 +15,11 @@ use crate::id::{ClusterId, Name, NodeId};
 pub const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterInit {}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterFounded {
     pub cluster: ClusterId,
     pub node: NodeId,
@@ -53,6 +31,7 @@ pub struct ClusterFounded {
 
 /// Token that authorizes a node to join the cluster. It is hidden in debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct JoinToken(pub String);
 
@@ -63,6 +42,7 @@ impl fmt::Debug for JoinToken {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterJoin {
     /// Addresses of existing cluster nodes, tried in this order.
@@ -75,6 +55,7 @@ pub struct ClusterJoin {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterJoined {
     pub cluster: ClusterId,
     pub node: NodeId,
@@ -86,12 +67,14 @@ pub struct ClusterJoined {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NodeAddress {
     pub address: SocketAddr,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TransferLeader {
     /// Name or ID of the new leader. If absent, any other voter is chosen.
@@ -99,6 +82,7 @@ pub struct TransferLeader {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterToken {
     pub role: Role,
     pub token: JoinToken,
@@ -111,6 +95,7 @@ pub struct ClusterToken {
 /// A request with `finish` does not start a new rotation. It ends trust in the previous CA, and the nodes listed in `waiting`
 /// must then join the cluster again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AuthorityRotation {
     /// Generation number of the CA, which increases with every rotation.
     pub generation: u64,
@@ -123,6 +108,7 @@ pub struct AuthorityRotation {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Membership {
     /// The node is not in a cluster.
@@ -134,6 +120,7 @@ pub enum Membership {
 
 /// State of the cluster as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterStatus {
     pub membership: Membership,
     /// Reason why the node is fenced (removed from the cluster), or why there is no leader.
@@ -156,6 +143,7 @@ pub struct ClusterStatus {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
     Ready,
@@ -166,6 +154,7 @@ pub enum NodeState {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Node {
     pub id: NodeId,
     pub name: Name,
@@ -193,6 +182,7 @@ pub struct Node {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterHealth {
     pub has_quorum: bool,
     pub voters: u64,
@@ -215,6 +205,7 @@ pub struct ClusterHealth {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterHash {
     /// Whether all nodes responded with the same hash.
     pub is_equal: bool,
@@ -228,6 +219,7 @@ impl ClusterHash {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeHash {
     pub node: NodeId,
     pub name: Name,
@@ -239,6 +231,7 @@ pub struct NodeHash {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SnapshotSummary {
     pub cluster: ClusterId,
     /// Index of the last log entry included in the snapshot.
@@ -252,6 +245,7 @@ pub struct SnapshotSummary {
 
 /// Progress of a cluster upgrade. A protocol level is a version of the cluster's disk and network formats.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterLevels {
     /// Protocol level that the cluster currently uses.
     pub level: u8,
@@ -264,6 +258,7 @@ pub struct ClusterLevels {
 
 /// Range of protocol levels that a node supports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeLevels {
     pub id: NodeId,
     pub name: Name,

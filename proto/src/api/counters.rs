@@ -32,6 +32,7 @@ macro_rules! counters {
     }) => {
         $(#[$about])*
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
         #[serde(default)]
         pub struct $Table {
             $($(#[doc = $help])+ pub $name: u64,)*

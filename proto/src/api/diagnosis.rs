@@ -10,6 +10,7 @@ use crate::id::Name;
 
 /// Response of `GET /v1/verify` and `GET /v1/doctor`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Diagnosis {
     /// Nodes that were checked.
     pub nodes: Vec<Name>,
@@ -20,6 +21,7 @@ pub struct Diagnosis {
 
 /// Problem that a check found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Finding {
     /// Node on which the problem was found. Absent if the problem concerns the whole cluster.
     pub node: Option<Name>,

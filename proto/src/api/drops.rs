@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Response of `GET /v1/drops`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DropList {
     /// Recently dropped frames, oldest first. This is a sample for each drop reason, not a complete record.
     pub drops: Vec<DroppedFrame>,
@@ -16,6 +17,7 @@ pub struct DropList {
 
 /// A frame that was dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DroppedFrame {
     /// Sequence number of the drop. Pass it as `after` to list only later drops.
     pub number: u64,
@@ -30,6 +32,7 @@ pub struct DroppedFrame {
 
 /// Drop reason, with the number of frames dropped for it since the daemon started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DropTotal {
     pub reason: String,
     pub frames: u64,

@@ -14,6 +14,7 @@ pub const FLOWS_LISTED_MAX: usize = 10_000;
 
 /// Response of `GET /v1/flows`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FlowList {
     /// Flows, sorted by container, protocol and address. A response contains at most 10,000.
     pub flows: Vec<Flow>,
@@ -24,6 +25,7 @@ pub struct FlowList {
 /// Flow between a container and a host outside its network. A flow is either proxied through a host socket or offloaded to the
 /// kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Flow {
     /// Protocol of the flow: `tcp`, `udp`, `icmp` or `icmpv6`.
     pub protocol: String,

@@ -10,6 +10,7 @@ use crate::id::{ContainerId, Name, NetworkId};
 
 /// Interface that is impaired, or whose link is down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Impaired {
     /// Name of the container as commands accept it, or `host` for the host itself.
     pub container: Name,

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct Info {
     /// Name of the node.
@@ -53,6 +54,7 @@ pub struct Info {
 
 /// Pending operation that cannot be completed yet. It is retried with increasing delays until it succeeds or is no longer needed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct Waiting {
     /// Description of the operation, for example `start` or `published ports`.
@@ -69,6 +71,7 @@ pub struct Waiting {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct DataPlaneInfo {
     /// I/O engine that reads and writes frames: `epoll` or `uring`.
@@ -114,6 +117,7 @@ pub struct DataPlaneInfo {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct ClusterInfo {
     /// Cluster membership of the node: `alone`, `member` or `fenced` (removed from the cluster).
@@ -136,6 +140,7 @@ pub struct ClusterInfo {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct DockerInfo {
     /// State of the connection to Docker Engine: `off` (the plugin is disabled), `waiting` (not reached yet), `connected` or
@@ -151,6 +156,7 @@ pub struct DockerInfo {
 
 /// Resource limits of the daemon and current usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct LimitsInfo {
     pub descriptors: u64,

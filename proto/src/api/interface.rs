@@ -12,6 +12,7 @@ use crate::id::{EndpointId, MacAddr, Name, NetworkId};
 
 /// Response of `GET /v1/containers/{ref}/interfaces`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Interfaces {
     /// Whether the container is running.
     pub running: bool,
@@ -24,6 +25,7 @@ pub struct Interfaces {
 
 /// Interface of a container in one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Interface {
     /// Name of the interface inside the container.
     pub name: String,
@@ -53,6 +55,7 @@ pub struct Interface {
 
 /// Address of an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct InterfaceAddress {
     /// Address with the prefix length of its subnet.
     pub address: IpNet,

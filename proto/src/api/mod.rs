@@ -1,80 +1,7 @@
 //! HTTP API of the daemon, version 1: JSON over a unix socket, with all paths below `/v1`.
 //!
-//! | method and path | request | response |
-//! | --- | --- | --- |
-//! | `GET /v1/version` | | [`Version`] |
-//! | `GET /v1/info` | | [`Info`] |
-//! | `GET /v1/networks` | | `[`[`Network`]`]` |
-//! | `POST /v1/networks` | [`NetworkCreate`] | [`Created`] |
-//! | `POST /v1/networks/prune` | [`NetworkPrune`] | [`Pruned`] |
-//! | `GET /v1/networks/{ref}` | | [`Network`] |
-//! | `DELETE /v1/networks/{ref}?force=true` | | |
-//! | `POST /v1/networks/{ref}/compare` | [`NetworkCreate`] | empty if the network has all of these settings |
-//! | `POST /v1/networks/{ref}/connect` | [`Connect`] | [`Warned`] |
-//! | `POST /v1/networks/{ref}/disconnect?unclaimed=true` | [`Disconnect`] | |
-//! | `GET /v1/containers?all=true` | | `[`[`ContainerSummary`]`]` |
-//! | `POST /v1/containers` | [`Run`] | [`Created`]; the process is started unless `start` is false |
-//! | `POST /v1/containers/adopt` | [`Adopt`] | [`Created`] |
-//! | `GET /v1/containers/{ref}` | | [`Container`] |
-//! | `DELETE /v1/containers/{ref}?force=true&unclaimed=true` | | |
-//! | `POST /v1/containers/{ref}/start` | | |
-//! | `POST /v1/containers/{ref}/stop?timeout_s=10` | | |
-//! | `POST /v1/containers/{ref}/restart?timeout_s=10` | | |
-//! | `POST /v1/containers/{ref}/rename?name=NAME` | | |
-//! | `POST /v1/containers/{ref}/update` | [`Update`] | |
-//! | `POST /v1/containers/{ref}/ports` | [`PortChange`] with the ports to publish | [`Warned`] |
-//! | `DELETE /v1/containers/{ref}/ports` | [`PortChange`] with the ports to unpublish | |
-//! | `GET /v1/containers/{ref}/interfaces?check=true` | | [`Interfaces`] |
-//! | `PUT /v1/containers/{ref}/interfaces/{place}/impairment` | [`Impairment`](crate::command::Impairment) | |
-//! | `DELETE /v1/containers/{ref}/interfaces/{place}/impairment` | | |
-//! | `POST /v1/containers/{ref}/interfaces/{place}/link?up=true` | | |
-//! | `GET /v1/containers/{ref}/top` | | [`Top`] |
-//! | `POST /v1/containers/{ref}/kill?signal=KILL` | | |
-//! | `POST /v1/containers/{ref}/wait` | | [`Exit`], once the container has exited |
-//! | `GET /v1/containers/{ref}/logs?follow=true&tail=N&timestamps=true&since_ns=N&until_ns=N` | | a stream of [`stream`] frames |
-//! | `POST /v1/containers/{ref}/attach?foreground=true` | `Upgrade: vswitch-stream` | 101, then [`stream`] frames both ways |
-//! | `POST /v1/containers/{ref}/exec` | [`Exec`], `Upgrade: vswitch-stream` | 101 with [`EXEC_HEADER`], then [`stream`] frames both ways |
-//! | `POST /v1/containers/{ref}/exec/{number}/kill?signal=KILL` | | |
-//! | `POST /v1/containers/{ref}/forward?port=80` | `Upgrade: vswitch-stream` | 101, then a bidirectional byte stream to this TCP port of the container |
-//! | `GET /v1/objects/{ref}` | | [`Object`] |
-//! | `GET /v1/ports` | | `[`[`Port`]`]` |
-//! | `POST /v1/ports/migrate?container={ref}` | | [`Migrated`] |
-//! | `GET /v1/fdb?network={ref}` | | `[`[`FdbEntry`]`]` |
-//! | `POST /v1/fdb`, `DELETE /v1/fdb` | [`FdbChange`] | |
-//! | `POST /v1/fdb/flush` | [`FdbFlush`] | [`Flushed`] |
-//! | `GET /v1/flows?container={ref}` | | [`FlowList`] |
-//! | `GET /v1/impairments` | | `[`[`Impaired`]`]` |
-//! | `GET /v1/capture?of={ref}&frame_bytes_max=N&frames_max=N&duration_ms=N` | | a [capture file](crate::wire::pcapng) of a container or network, streamed until the client disconnects; without `of`, the first bytes of dropped frames |
-//! | `DELETE /v1/capture/{number}` | | empty; stops the capture with this number (see [`CAPTURE_HEADER`]) once its client has read the frames captured so far |
-//! | `GET /v1/drops?after=N` | | [`DropList`] with the drops whose sequence number is greater than N |
-//! | `GET /v1/stats` | | [`Stats`] |
-//! | `GET /v1/topology?local=true` | | [`Topology`]: this host, and the other cluster nodes unless `local` is true |
-//! | `GET /v1/trace?from={ref}&to={ref}&tcp=80` | | [`Trace`]; `to` is a container, a DNS name or an IP address; use `udp=53` for UDP, or no port for a ping; alternatively, `frame=` specifies a whole frame in hexadecimal |
-//! | `GET /v1/verify` | | [`Diagnosis`]: differences between the actual and the desired configuration of every node |
-//! | `GET /v1/doctor` | | [`Diagnosis`] of all nodes and the network between them |
-//! | `GET /metrics` | | counters in Prometheus's text format |
-//! | `GET /v1/problems` | | `[`[`Problem`]`]` |
-//! | `/v1/cluster...`, `/v1/nodes...` | see [`ClusterStatus`] and its module | |
-//! | `GET /v1/events?since_ms=N&until_ms=N` | | server-sent events, each with an [`Event`] as its data |
-//!
-//! Times are relative to the Unix epoch. The daemon keeps the latest 4096 events; `since_ms` replays them. The event stream ends at
-//! `until_ms`.
-//!
-//! With `unclaimed=true`, the request is rejected if a container runtime such as Podman still runs the container. `vswitchctl` sets
-//! this parameter, but the runtime's own plugin does not.
-//!
-//! Streams never lose data silently. A client that attaches with `foreground`, or the client of an exec,
-//! blocks the process while it does not read; a container has at most one such client at a time. Any other
-//! client that reads too slowly is disconnected with an [`Error`](stream::Frame::Error) frame. If the client
-//! of an exec closes the connection without a [`Detach`](stream::Frame::Detach) frame, the process group
-//! receives SIGHUP.
-//!
-//! `{ref}` is a name, an ID or a unique prefix of an ID. As a container reference, `host` means the host itself,
-//! unless a container has this name; [`HOST_NAMESPACE`](crate::command::HOST_NAMESPACE) always means the host.
-//! `{place}` is the name of an interface or of its network.
-//!
-//! A request may have an `Idempotency-Key` header of 32 hexadecimal digits. Requests with the same key are applied only once.
-//! Errors are returned as [`Error`], with the HTTP status of their [`ErrorKind`].
+//! This module defines the request and response types. `docs/api.md` lists the routes and conventions, and `docs/openapi.json` is
+//! generated from these types, so their doc comments are written for users of the API.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -132,6 +59,7 @@ pub const RUN_PORTS_MAX: usize = 1024;
 pub const PUBLISHED_MAX: usize = 2 * RUN_PORTS_MAX;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Version {
     pub version: String,
     /// Newest supported API version.
@@ -142,6 +70,7 @@ pub struct Version {
 
 /// Container or network that matches a reference. Containers take precedence over networks, and names over ID prefixes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Object {
     Container(Box<Container>),
@@ -150,6 +79,7 @@ pub enum Object {
 
 /// Response to a request that creates a network or container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Created {
     /// ID of the new object, as 64 hexadecimal digits.
     pub id: String,
@@ -159,11 +89,13 @@ pub struct Created {
 
 /// Response to a successful request, with warnings about anything that keeps the change from taking effect.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Warned {
     pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Error {
     pub kind: ErrorKind,
     /// Single line that states the problem and how to fix it.
@@ -175,6 +107,7 @@ pub struct Error {
 
 /// Kind of error, which determines the HTTP status and the exit code of `vswitchctl`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorKind {
     Failed,
@@ -214,6 +147,7 @@ impl ErrorKind {
 
 /// Port of the switch and its counters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Port {
     pub id: PortId,
     pub network: Name,
@@ -260,6 +194,7 @@ pub struct Port {
 
 /// Result of migrating containers to the type of interface that the daemon currently creates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Migrated {
     /// Containers whose interfaces were replaced.
     pub containers: Vec<Name>,
@@ -268,6 +203,7 @@ pub struct Migrated {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FdbEntry {
     pub network: Name,
     pub mac: MacAddr,
@@ -282,6 +218,7 @@ pub struct FdbEntry {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum FdbKind {
     /// The entry is the MAC address of a registered endpoint.
@@ -292,6 +229,7 @@ pub enum FdbKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FdbChange {
     pub network: String,
     pub mac: MacAddr,
@@ -300,17 +238,20 @@ pub struct FdbChange {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FdbFlush {
     /// Network to flush; all networks if absent.
     pub network: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Flushed {
     pub entries: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Stats {
     pub uptime_s: u64,
     pub workers: u32,
@@ -344,6 +285,7 @@ pub struct Stats {
 
 /// Event that reports a change to a network, container or node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Event {
     /// Position in the stream, and the `id` of the server-sent event. A client that reconnects with
     /// `Last-Event-ID` receives the events that it missed if the daemon still has them, and otherwise a
@@ -368,6 +310,7 @@ pub struct Event {
 
 /// Subnet and its reserved addresses, as used in requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Pool {
     #[serde(deserialize_with = "crate::address::prefix")]
     pub subnet: IpNet,

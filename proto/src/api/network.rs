@@ -14,6 +14,7 @@ use crate::command::Rate;
 use crate::id::{InterfaceName, MacAddr, Name};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkCreate {
     pub name: Name,
@@ -77,6 +78,7 @@ fn is_false(value: &bool) -> bool {
 
 /// Filter that selects the unused networks to remove. By default, all unused networks are removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct NetworkPrune {
     /// Removes only networks created before this time, in milliseconds since the Unix epoch.
@@ -88,6 +90,7 @@ pub struct NetworkPrune {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Connect {
     /// Name, ID or unique ID prefix of the container.
     pub container: String,
@@ -97,6 +100,7 @@ pub struct Connect {
 
 /// Requested settings for a container's connection to one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndpointConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv4: Option<Ipv4Addr>,
@@ -128,6 +132,7 @@ pub struct EndpointConfig {
 
 /// Route in a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Route {
     pub destination: IpNet,
@@ -137,6 +142,7 @@ pub struct Route {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Disconnect {
     pub container: String,
@@ -145,12 +151,14 @@ pub struct Disconnect {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Pruned {
     /// Names of the removed networks.
     pub networks: Vec<Name>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct Network {
     pub name: String,
@@ -186,12 +194,14 @@ pub struct Network {
 
 /// Configuration-only network from which a network was created. The name is empty if there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct ConfigFrom {
     pub network: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct Ipam {
     pub driver: String,
@@ -200,6 +210,7 @@ pub struct Ipam {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct IpamConfig {
     #[serde(rename = "Subnet")]
     pub subnet: String,
@@ -212,6 +223,7 @@ pub struct IpamConfig {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkContainer {
     #[serde(rename = "Name")]
     pub name: String,

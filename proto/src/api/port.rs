@@ -12,6 +12,7 @@ pub type PortMap = BTreeMap<String, Option<Vec<PortBinding>>>;
 
 /// Host address and port that forward to a container port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct PortBinding {
     /// IP address on the host. In a requested binding, an empty string means all addresses.
@@ -22,10 +23,12 @@ pub struct PortBinding {
 
 /// Empty object. Docker encodes a set as a JSON object whose values are empty objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Empty {}
 
 /// Port of a container as listed by `ps`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct ListedPort {
     /// IP address on the host. Absent for a port that is exposed but not published.

@@ -17,6 +17,7 @@ pub const PROBLEM_CHARS_MAX: usize = 512;
 
 /// Report that a component of the node has failed or is degraded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self")]
 pub struct Problem {
     pub area: ProblemArea,
@@ -29,6 +30,7 @@ pub struct Problem {
 ///
 /// Problems are sent to other nodes, so adding a component requires a new protocol level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemArea {
     /// UDP sockets of the VXLAN tunnels to other hosts.
@@ -52,6 +54,7 @@ pub enum ProblemArea {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// The node works with a limitation, such as lower speed, a smaller MTU, or an unreachable part of the host's VPN.

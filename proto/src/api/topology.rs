@@ -12,6 +12,7 @@ use crate::id::{Name, NetworkId};
 
 /// Response of `GET /v1/topology`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Topology {
     /// Cluster-wide (overlay) networks.
     pub networks: Vec<TopologyNetwork>,
@@ -20,6 +21,7 @@ pub struct Topology {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TopologyNetwork {
     pub id: NetworkId,
     pub name: Name,
@@ -31,6 +33,7 @@ pub struct TopologyNetwork {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TopologyHost {
     pub name: Name,
     /// IP address of the host's VXLAN tunnel endpoint. Absent if the host is not in a cluster.
@@ -48,6 +51,7 @@ pub struct TopologyHost {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TopologyContainer {
     pub name: Name,
     /// Whether this entry represents the host itself, connected to networks like a container.
@@ -63,6 +67,7 @@ pub struct TopologyContainer {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TopologyInterface {
     pub network: NetworkId,
     /// Name of the interface inside the container. Empty if unknown.

@@ -9,6 +9,7 @@ use crate::id::Name;
 
 /// Response of `GET /v1/trace`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Trace {
     /// Steps on the packet's path, in order.
     pub steps: Vec<TraceStep>,
@@ -21,6 +22,7 @@ pub struct Trace {
 
 /// One step on a packet's path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TraceStep {
     /// Node on which the step takes place.
     pub node: Name,
@@ -31,6 +33,7 @@ pub struct TraceStep {
 
 /// Explanation of why a traced packet would be dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TraceDrop {
     /// Name of the drop reason. If the switch counts such drops, this is the name used in statistics.
     pub reason: String,

@@ -12,6 +12,7 @@ use super::rate::scaled;
 
 /// Impairment of the frames that an interface sends. A value of 0 disables that kind of impairment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Impairment {
     /// Delay added to each frame, in microseconds.

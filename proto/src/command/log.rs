@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Size and number of a container's log files (`--log-opt`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct LogLimits {
     /// Maximum size of a log file in bytes, or 0 for no limit. The default is 20 MB.

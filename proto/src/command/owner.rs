@@ -51,6 +51,7 @@ impl fmt::Display for Orchestrator {
 
 /// Container runtime whose plugin connects containers by having vswitch adopt their network namespaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Runtime {
     /// Any runtime that uses the Container Network Interface (CNI).

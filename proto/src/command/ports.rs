@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// Transport protocol of a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
     #[default]
@@ -35,6 +36,7 @@ impl fmt::Display for Protocol {
 
 /// Hosts that listen on a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum PublishMode {
     /// Only the container's host listens on the port.
@@ -46,6 +48,7 @@ pub enum PublishMode {
 
 /// Port on which a container listens.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct ContainerPort {
     pub port: u16,
@@ -62,6 +65,7 @@ impl fmt::Display for ContainerPort {
 
 /// Request to publish one port of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct PortRequest {
     pub container_port: u16,
@@ -86,6 +90,7 @@ impl PortRequest {
 
 /// Inclusive range of ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct PortRange {
     pub first: u16,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Rate limit for one direction of an interface's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Rate {
     /// Rate in bits per second. 0 means no limit, and overrides the network's limit.
     pub bits_per_s: u64,

@@ -13,6 +13,7 @@ use super::{ContainerPort, LogLimits, PortRequest};
 
 /// Optional settings of a container that vswitch runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Settings {
     /// Entrypoint: the program and arguments that are placed before the command. May be empty.
@@ -75,6 +76,7 @@ impl Settings {
 
 /// Bind mount: a directory or file of the host inside the container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Bind {
     /// Absolute path on the daemon's host.
@@ -90,6 +92,7 @@ pub struct Bind {
 
 /// In-memory file system (tmpfs) mounted in the container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct TmpfsMount {
     pub target: String,
@@ -100,6 +103,7 @@ pub struct TmpfsMount {
 
 /// Resource limit that applies to each process in the container; see `setrlimit(2)`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Ulimit {
     /// Name of the resource, for example `nofile`.
@@ -111,6 +115,7 @@ pub struct Ulimit {
 
 /// Additional entry in the container's /etc/hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct ExtraHost {
     pub name: String,
@@ -120,6 +125,7 @@ pub struct ExtraHost {
 
 /// DNS settings for the container's /etc/resolv.conf.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Dns {
     pub servers: Vec<IpAddr>,
@@ -136,6 +142,7 @@ impl Dns {
 
 /// Policy that decides whether a container is restarted after its process exits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
     #[default]
@@ -184,6 +191,7 @@ impl RestartPolicy {
 
 /// Resource limits (cgroup) that apply to all of a container's processes together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Limits {
     pub memory_bytes: Option<u64>,

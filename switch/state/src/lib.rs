@@ -63,6 +63,7 @@ mod memory;
 mod model;
 pub mod names;
 mod network;
+pub mod options;
 mod owned;
 pub mod plan;
 mod ports;

@@ -16,6 +16,7 @@ use super::configuration::{
     ATTACHABLE_OPTION, CONFIG_FROM_OPTION, CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION,
 };
 use super::ipam::{self, Pool};
+use super::options::OPTIONS;
 use super::rejected::Holder;
 use super::{
     Applied, BIG_TCP_OPTION, Container, FASTPATH_OPTION, IPV6_MTU_MIN, MTU_MIN, MTU_OPTION, NETWORKS_MAX,
@@ -389,14 +390,9 @@ pub(super) fn check_options(request: &CreateNetwork) -> Result<(), Rejected> {
 
 /// Whether an option has any effect in this kind of network. Gateway options have no effect in a network without a gateway.
 fn has_effect(option: &str, kind: NetworkKind) -> bool {
-    let of_kind: &[&str] = match kind {
-        NetworkKind::Addressed => return true,
-        NetworkKind::Unaddressed => &[PORT_SECURITY_OPTION, VXLAN_REMOTE_OPTION, VXLAN_INNER_VLAN_OPTION],
-        NetworkKind::Wire => &[FASTPATH_OPTION],
-    };
-    of_kind.contains(&option)
-        || [MTU_OPTION, RATE_OPTION, CHECKSUMS_OPTION, VXLAN_ID_OPTION].contains(&option)
+    kind == NetworkKind::Addressed
         || [ATTACHABLE_OPTION, CONFIG_FROM_OPTION].contains(&option)
+        || OPTIONS.iter().any(|known| known.name == option && known.also_in.contains(&kind))
 }
 
 fn check_mtu(value: &str, ipv6: bool) -> Result<(), Rejected> {

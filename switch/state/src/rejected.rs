@@ -15,13 +15,13 @@ use vswitch_proto::command::{
 use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId, NodeId, Vni};
 
 use super::docker::POOLS_MAX;
-use super::egress::{EGRESS_ALLOW_OPTION, EGRESS_DENY_OPTION, EGRESS_LOOPBACK_OPTION, EGRESS_OPTION};
 use super::routes::RouteMistake;
 use super::shared::{BINDINGS_MAX, LEASES_MAX, NODES_MAX, VERSION_BYTES_MAX, VOTERS_MAX};
 use super::{
     ALIASES_MAX, AUX_ADDRESSES_MAX, BIG_TCP_OPTION, CONTAINERS_MAX, ENDPOINTS_MAX, FASTPATH_OPTION,
     INTERFACES_MAX, IPV6_MTU_MIN, MTU_MIN, MTU_OPTION, NETWORKS_MAX, PORT_SECURITY_OPTION, PUBLISHED_MAX,
     REMOTES_MAX, SERVERS_OPTION, VXLAN_ID_OPTION, VXLAN_INNER_VLAN_OPTION, VXLAN_REMOTE_OPTION, egress,
+    options,
 };
 
 /// Reason why a command was rejected. A rejected command has no effect.
@@ -49,7 +49,7 @@ pub enum Rejected {
     OneInstance { driver: Driver, existing: Name },
     #[error("driver {} does not support subnets, options, --internal or --ipv6: omit them", driver_name(*.0))]
     DriverTakesNothing(Driver),
-    #[error("unknown driver option {option:?}: {}; use --label for custom metadata", options(*.driver))]
+    #[error("unknown driver option {option:?}: valid options are {}; use --label for custom metadata", options::names(*.driver))]
     UnknownOption { option: String, driver: Driver },
     #[error(
         "invalid {MTU_OPTION} {0:?}: give a number of bytes from {MTU_MIN} to 65535, at least {IPV6_MTU_MIN} with --ipv6"
@@ -505,21 +505,6 @@ fn driver_name(driver: Driver) -> &'static str {
         Driver::None => "null",
         Driver::Host => "host",
         Driver::Overlay => "overlay",
-    }
-}
-
-fn options(driver: Driver) -> String {
-    let all = format!(
-        "valid options are {MTU_OPTION}, {PORT_SECURITY_OPTION}, {SERVERS_OPTION}, {EGRESS_OPTION}, {EGRESS_ALLOW_OPTION}, \
-         {EGRESS_DENY_OPTION}, {EGRESS_LOOPBACK_OPTION}, {FASTPATH_OPTION}, {CHECKSUMS_OPTION}, {RATE_OPTION}, \
-         {ROUTE_OPTION}, {ISOLATE_OPTION}, {GATEWAY_OPTION}"
-    );
-    match driver {
-        Driver::Overlay => {
-            format!("{all}, {VXLAN_ID_OPTION}, {VXLAN_REMOTE_OPTION}, {VXLAN_INNER_VLAN_OPTION}")
-        }
-        Driver::Bridge => format!("{all}, {BIG_TCP_OPTION}"),
-        Driver::None | Driver::Host => all,
     }
 }
 

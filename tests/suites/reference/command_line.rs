@@ -1,6 +1,6 @@
 //! Generates the reference of `vswitchctl` from the definition of its command line.
 
-use clap::{Arg, Command};
+use clap::{Arg, Command, CommandFactory};
 
 use super::{check_file, table, text};
 
@@ -89,7 +89,7 @@ fn write(command: &Command, name: &str, page: &mut String, seen: &mut Vec<(Strin
 
 #[test]
 fn the_page_matches_the_help() {
-    let mut command = vswitch_ctl::definition();
+    let mut command = vswitch_ctl::Cli::command();
     command.build();
     let mut page = String::from("<!-- Generated from the help texts by `make reference`. -->\n\n");
     write(&command, "vswitchctl", &mut page, &mut Vec::new());
