@@ -39,18 +39,13 @@ pub struct LinkSettings {
 }
 
 impl LinkSettings {
-    /// Why a worker has to see all frames of the link, if it has to.
-    pub fn slow_because(&self) -> Option<&'static str> {
-        match self {
-            LinkSettings { is_down: true, .. } => Some("slow: its link is down"),
-            LinkSettings { impairment: Some(_), .. } => Some("slow: it is impaired"),
-            LinkSettings { rates: Rates { to_container: None, from_container: None }, .. } => None,
-            _ => Some("slow: it has a rate limit"),
-        }
+    /// Whether the link's frames must pass through a worker, because the link is down, impaired or rate-limited.
+    pub fn is_slow(&self) -> bool {
+        self.is_down || self.impairment.is_some() || self.rates != Rates::default()
     }
 
     /// Whether a worker has to see all frames from the container, while those to it need none. A limit on these needs one, too.
     pub fn is_slow_one_way(&self) -> bool {
-        self.slow_because().is_some() && !self.is_down && self.rates.to_container.is_none()
+        self.is_slow() && !self.is_down && self.rates.to_container.is_none()
     }
 }

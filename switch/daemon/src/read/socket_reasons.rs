@@ -7,6 +7,7 @@ use vswitch_proto::id::PortId;
 
 use crate::config::Gateway;
 use crate::shared::Daemon;
+use crate::shared::fabric::PortPath;
 use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_state::Network;
 
@@ -54,7 +55,7 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
         _ if network.has_big_tcp() => SocketReason::BigTcp,
         Some(false) => SocketReason::NetworkOption,
         None if daemon.config.gateway == Gateway::Sockets => SocketReason::DaemonOption,
-        _ if fabric.path(port, &tables) != Some("fast") => SocketReason::SlowPath,
+        _ if fabric.path(port, &tables) != Some(PortPath::Fast) => SocketReason::SlowPath,
         _ => SocketReason::Unavailable,
     })
 }

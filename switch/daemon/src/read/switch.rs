@@ -71,7 +71,7 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
         ipv4: interface.ipv4,
         ipv6: interface.ipv6,
         mtu: daemon.settings().mtu_of(view, network),
-        path: path.unwrap_or("tap").into(),
+        path: path.map_or_else(|| "tap".to_owned(), |path| path.to_string()),
         gateway: if is_translated { "kernel" } else { "socket" }.into(),
         gateway_reason: socket_reason.map(|reason| reason.to_string()).unwrap_or_default(),
         rate: rates(network, container.attachment(&network.id)).to_string(),

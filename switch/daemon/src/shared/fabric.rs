@@ -34,11 +34,13 @@ use vswitch_proto::id::PortId;
 use vswitch_sys::netns::{NetNs, NetNsError};
 
 mod crossing;
+mod path;
 mod pin;
 mod readings;
 mod tunnel;
 
 use crossing::Obstacle;
+pub use path::{PortPath, SlowReason};
 pub use pin::{Earlier, file_beside};
 
 /// Index of the host end of port 0; those of others follow. The kernel counts from 1 in each namespace.
@@ -97,7 +99,7 @@ enum Mended {
 struct OpenPort {
     interfaces: PortInterfaces,
     /// Why workers have to see all of its frames, if they have to.
-    slow_because: Option<&'static str>,
+    slow_because: Option<SlowReason>,
     /// See [`LinkSettings::is_slow_one_way`].
     is_slow_one_way: bool,
     /// Frames that were forwarded before this process opened the port.
@@ -259,7 +261,7 @@ impl Fabric {
         let before = fast.counts(new.port).ok().flatten().unwrap_or_default();
         let open = OpenPort {
             interfaces,
-            slow_because: new.settings.slow_because(),
+            slow_because: SlowReason::of_link(&new.settings),
             is_slow_one_way: new.settings.is_slow_one_way(),
             before,
         };
@@ -328,12 +330,12 @@ impl Fabric {
 
     /// Follows new settings of a port's link. Afterwards workers see all of its frames, or the kernel forwards them again.
     pub fn set_link(&self, port: PortId, settings: &LinkSettings, dataplane: &Dataplane) {
-        let is_slow = settings.slow_because().is_some();
+        let is_slow = settings.is_slow();
         if is_slow {
             self.nat().set_kept(port, keeps_connections(settings));
         }
         if let Some(open) = self.ports().get_mut(&port) {
-            open.slow_because = settings.slow_because();
+            open.slow_because = SlowReason::of_link(settings);
             open.is_slow_one_way = settings.is_slow_one_way();
         }
         self.follow_with(Some(port), dataplane);
@@ -516,32 +518,33 @@ impl Fabric {
 
     /// Path of a port's frames to other registered endpoints of this host, and the reason if workers forward them. `None` for a port
     /// without an interface here.
-    pub fn path(&self, port: PortId, tables: &Tables) -> Option<&'static str> {
+    pub fn path(&self, port: PortId, tables: &Tables) -> Option<PortPath> {
         let open = *self.ports().get(&port)?;
-        Some(match (open.slow_because, tables.port(port)) {
-            (Some(reason), _) => reason,
-            (_, Some((_, network))) if network.kind == NetworkKind::Unaddressed => {
-                "slow: its network has no addresses"
+        let network = tables.port(port).map(|(_, network)| network);
+        Some(match (open.slow_because, network) {
+            (Some(reason), _) => PortPath::Slow(reason),
+            (_, Some(network)) if network.kind == NetworkKind::Unaddressed => {
+                PortPath::Slow(SlowReason::Unaddressed)
             }
-            (_, Some((_, network))) if network.is_isolated => "slow: its network is isolated",
-            (_, Some((_, network))) if network.is_slow => "slow: asked for by its network",
-            (_, Some((_, network))) if leads_to_host(network) => "slow: one end is the host",
-            (_, Some((_, network))) if network.kind == NetworkKind::Wire => self.path_of_wire(port, tables),
-            _ => "fast",
+            (_, Some(network)) if network.is_isolated => PortPath::Slow(SlowReason::Isolated),
+            (_, Some(network)) if network.is_slow => PortPath::Slow(SlowReason::NetworkOption),
+            (_, Some(network)) if leads_to_host(network) => PortPath::Slow(SlowReason::WireToHost),
+            (_, Some(network)) if network.kind == NetworkKind::Wire => self.path_of_wire(port, tables),
+            _ => PortPath::Fast,
         })
     }
 
     /// As [`Fabric::path`], for an end of a wire about which there is nothing special.
-    fn path_of_wire(&self, port: PortId, tables: &Tables) -> &'static str {
+    fn path_of_wire(&self, port: PortId, tables: &Tables) -> PortPath {
         match other_end(tables, port).map(|other| (other, self.ports().get(&other).copied())) {
-            None => "slow: its link is down",
-            Some((FAR_END, _)) if self.has_tunnel() => "fast",
-            Some((FAR_END, _)) => "slow: tunnels are the workers'",
-            Some((_, None)) => "slow: the other end is a TAP",
+            None => PortPath::Slow(SlowReason::LinkDown),
+            Some((FAR_END, _)) if self.has_tunnel() => PortPath::Fast,
+            Some((FAR_END, _)) => PortPath::Slow(SlowReason::UserspaceTunnel),
+            Some((_, None)) => PortPath::Slow(SlowReason::OtherEndIsTap),
             Some((_, Some(other))) if other.slow_because.is_some() => {
-                "slow: the other end is impaired or limited"
+                PortPath::Slow(SlowReason::OtherEndIsSlow)
             }
-            Some(_) => "fast",
+            Some(_) => PortPath::Fast,
         }
     }
 

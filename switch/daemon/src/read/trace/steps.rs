@@ -12,7 +12,7 @@ use super::super::places::Places;
 use crate::host::Host;
 use crate::host::examine::{Difference, adapted, differences};
 use crate::shared::Daemon;
-use crate::shared::fabric::Fabric;
+use crate::shared::fabric::{Fabric, PortPath, SlowReason};
 use vswitch_datapath::forward::fdb::Location;
 use vswitch_datapath::forward::tables::Tables;
 use vswitch_datapath::forward::trace::{self, Found, Outcome, closer_look, closer_look_for_host};
@@ -240,25 +240,32 @@ impl<'a> Steps<'a> {
     ) -> String {
         let own = |port| self.daemon.fabric_of(port).and_then(|fabric| fabric.path(port, self.tables));
         let slow = |reason: &str| format!("slow, by a worker: {reason}");
-        let Some(sender) = own(port) else { return slow("the interface is a TAP") };
+        match own(port) {
+            None => return slow("the interface is a TAP"),
+            Some(PortPath::Slow(reason)) => return slow(&reason.to_string()),
+            Some(PortPath::Fast) => {}
+        }
         let receiver = match (way.found, &way.outcome) {
-            (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Delivered(to)) => {
-                own(*to).unwrap_or("slow: the receiver has a TAP")
-            }
+            (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Delivered(to)) => match own(*to) {
+                Some(path) => path,
+                None => return slow("the receiver has a TAP"),
+            },
             (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Tunneled(_)) => {
                 let has_device = self.daemon.fabric.as_ref().is_ok_and(Fabric::has_tunnel);
-                if has_device { "fast" } else { "slow: tunnels are the workers'" }
+                if has_device { PortPath::Fast } else { PortPath::Slow(SlowReason::UserspaceTunnel) }
             }
             (_, Outcome::Forwarded(to, Service::Tcp(_) | Service::Udp(_)))
                 if !self.tables.outside.is_host(*to)
                     && self.daemon.fabric_of(port).is_some_and(|fabric| fabric.has_translated(port)) =>
             {
-                "slow: it decides about the first packet, and the kernel may carry the rest"
+                return slow("it decides about the first packet, and the kernel may carry the rest");
             }
-            _ => "slow: only frames between registered endpoints are forwarded by the kernel",
+            _ => return slow("only frames between registered endpoints are forwarded by the kernel"),
         };
-        let reason = [sender, receiver].into_iter().find_map(|path| path.strip_prefix("slow: "));
-        let reason = reason.or_else(|| closer_look(entry, frame));
+        if let PortPath::Slow(reason) = receiver {
+            return slow(&reason.to_string());
+        }
+        let reason = closer_look(entry, frame);
         match reason.or_else(|| self.closer_look_for_host(entry, frame, &way.outcome)) {
             Some(reason) => slow(reason),
             None => "fast: the kernel forwards it".into(),
