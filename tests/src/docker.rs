@@ -26,8 +26,8 @@ pub const PLUGIN: &str = "/run/docker/plugins/vswitch.sock";
 /// an engine that takes longer to start a container than the daemon waits for it; tests have short waits.
 const LATE: [&str; 4] = [
     "no quorum",
-    "the cluster does not answer in time",
-    "vswitchd did not get to",
+    "the cluster did not respond in time",
+    "vswitchd did not complete",
     "start the container again",
 ];
 

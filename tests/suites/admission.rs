@@ -48,10 +48,13 @@ fn one_client_cannot_take_all_streams() {
     for path in ["/v1/events", "/v1/containers/c/logs"] {
         let refused = lab.http("GET", path, "").error();
         assert_eq!(refused.0, ErrorKind::Busy, "{refused:?}");
-        assert!(refused.1.contains("this session has 8 streams (events, logs, "), "{refused:?}");
+        assert!(
+            refused.1.contains("this session has reached its limit of 8 streams (events, logs, "),
+            "{refused:?}"
+        );
     }
     for command in [&["events"][..], &["wait", "c"], &["exec", "c", "true"]] {
-        assert_says(&lab.fails(command, 1), &["this session has 8 streams "]);
+        assert_says(&lab.fails(command, 1), &["this session has reached its limit of 8 streams "]);
     }
     // Other requests still work, for the same client and for others.
     lab.ok(&["network", "create", "net"]);
@@ -214,7 +217,8 @@ fn half_calls_keep_no_engine_out() {
         idle.push(connect(&socket)?);
         let answer = Request::new("POST", "/Plugin.Activate").body("").send(&socket)?;
         ensure!(
-            answer.status == 429 && answer.body.contains("this session has 24 connections"),
+            answer.status == 429
+                && answer.body.contains("this session has reached its limit of 24 connections"),
             "{answer:?}"
         );
         Ok(())

@@ -64,7 +64,7 @@ fn overlay_networks_work_behind_a_nat(ports: &str) {
     let doctor = || cluster.labs[1].ctl(&["doctor"]).stdout;
     wait_until("the doctor's probes pass", doctor, |shown| {
         shown.starts_with("Nodes: host0, host1, host2\n")
-            && !shown.contains("datagram")
+            && !shown.contains("UDP port")
             && !shown.contains("tunnel")
     });
     if ports == "veth" {
@@ -83,7 +83,10 @@ fn a_private_vtep_that_other_nodes_cannot_reach_is_reported() {
     let mut cluster = Cluster::unjoined(1);
     let nat = add_behind_nat(&mut cluster, &["--listen", PRIVATE, "--vtep", PRIVATE]);
     cluster.join_all();
-    let told = ["node host1: VXLAN packets do not pass between node host0 and 172.31.0.5", "without --vtep"];
+    let told = [
+        "node host1: VXLAN packets are lost between node host0 and this host's --vtep 172.31.0.5",
+        "without --vtep",
+    ];
     wait_for_problem(&cluster.labs[0], &told);
 
     // The same flags are correct once the nodes share a private network for VXLAN.

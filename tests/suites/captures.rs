@@ -93,7 +93,7 @@ fn a_capture_of_many_interfaces_begins() {
 
     // All captures share the places for interfaces, and give them back.
     let running = [(); 3].map(|()| capture(&lab, &["bridge"]));
-    assert!(lab.fails(&["capture", "bridge"], 1).contains("all captures together can have 64 interfaces"));
+    assert!(lab.fails(&["capture", "bridge"], 1).contains("at most 64 interfaces can be captured"));
     let of_one = capture(&lab, &["c0"]);
     running.into_iter().chain([of_one]).for_each(|capture| _ = end(capture));
     eventually("the places are free", || {

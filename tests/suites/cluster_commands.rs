@@ -407,7 +407,7 @@ fn networks_and_the_lans_of_all_hosts_have_different_subnets() {
          ip route add default dev lan0");
     carry_token(first, laptop, "voter");
     let joined = laptop.ctl(&join("10.8.0.1"));
-    let told = "containers of this host do not reach its own LAN: 10.0.0.0/24 overlaps with 10.0.0.0/24 of network old";
+    let told = "containers on this host cannot reach the host's LAN: 10.0.0.0/24 overlaps with 10.0.0.0/24 of network old";
     assert!(joined.code == 0 && joined.stderr.contains(told), "{joined:?}");
     let health = || first.ctl(&["cluster", "health"]).stdout;
     wait_until("every node names it", health, |health| health.contains(told));

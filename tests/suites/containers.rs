@@ -246,7 +246,8 @@ fn a_container_cannot_command_its_daemon_by_whatever_path() {
         (&["sh", "-c", "umount /run && exec \"$@\"", "sh"], "/run/vswitch/vswitchd.sock"),
     ] {
         let refused = ps("box", command, socket);
-        let says = refused.stderr.contains("the container box may not command the vswitchd that runs it");
+        let says =
+            refused.stderr.contains("container box is not allowed to control the vswitchd that runs it");
         assert!(refused.code == 1 && refused.stdout.is_empty() && says, "{command:?} {socket}: {refused:?}");
     }
     // Its data is as far away.

@@ -98,21 +98,21 @@ fn the_network_between_hosts_is_tried() {
 
     let to_two = format!("ip daddr {} udp dport 4789", address(1));
     let one_way = Firewall::new(&cluster, 0, &to_two);
-    wait_for(one, "doctor", &["no datagram to UDP port 4789 arrives from host0 on host1: open the port"]);
+    wait_for(one, "doctor", &["packets to UDP port 4789 are lost from host0 to host1: open the port"]);
     let both_ways = Firewall::new(&cluster, 1, &format!("ip daddr {} udp dport 4789", address(0)));
-    wait_for(three, "doctor", &["arrives from host0 on host1, from host1 on host0: open the port"]);
+    wait_for(three, "doctor", &["are lost from host0 to host1, from host1 to host0: open the port"]);
     drop((one_way, both_ways));
     wait_for_nothing(one, "doctor");
 
     let short = Firewall::new(&cluster, 1, "udp dport 4789 ip length > 1400");
-    let cut = wait_for(one, "doctor", &["packets of 1500 bytes do not arrive", "from host1 on host0"]);
-    assert_says(&cut, &["those of 1400 do", "`--underlay-mtu 1400`"]);
+    let cut = wait_for(one, "doctor", &["packets of 1500 bytes are lost", "from host1 to host0"]);
+    assert_says(&cut, &["packets of 1400 bytes arrive", "`--underlay-mtu 1400`"]);
     drop(short);
 
     // A firewall that lets vswitchd's own sockets pass, and not the kernel's device.
     if one.port("a").path == "fast" {
         let sockets_only = Firewall::new(&cluster, 0, "udp dport 4789 udp sport < 64512");
-        let by_device = "the kernel's VXLAN device do not arrive from host0 on host1, from host0 on host2";
+        let by_device = "the kernel's VXLAN device are lost from host0 to host1, from host0 to host2";
         wait_for(two, "doctor", &[by_device, "from all source ports", "`--ports tap`"]);
         drop(sockets_only);
     }
@@ -121,16 +121,16 @@ fn the_network_between_hosts_is_tried() {
             nft add rule inet own in udp dport 4789 drop");
     let own: &[&str] = if rootless::is_mode() {
         // An ordinary user's daemon does not see what comes to the interface.
-        &["arrives from host0 on host1, from host2 on host1: open the port"]
+        &["are lost from host0 to host1, from host2 to host1: open the port"]
     } else {
-        &["node host1: the firewall of this host drops", "4789", "`nft list ruleset`"]
+        &["node host1: this host's firewall blocks", "4789", "`nft list ruleset`"]
     };
     wait_for(three, "doctor", own);
     two.sh("nft delete table inet own");
     wait_for_nothing(one, "doctor");
 
     set_name_servers(two, &["10.8.0.99".parse().unwrap()]);
-    wait_for(one, "doctor", &["node host1: the name server 10.8.0.99 does not answer", "/etc/resolv.conf"]);
+    wait_for(one, "doctor", &["node host1: DNS server 10.8.0.99 does not answer", "/etc/resolv.conf"]);
 
     three.pause();
     wait_for(
@@ -212,7 +212,7 @@ fn strangers_on_the_network_between_hosts_are_told() {
     wait_for(
         two,
         "doctor",
-        &["node host1: another machine, with the MAC address ", mac.trim(), "give one of them"],
+        &["node host1: another machine (MAC address ", mac.trim(), "change the address of one"],
     );
 }
 
@@ -227,15 +227,15 @@ fn a_source_address_that_is_rewritten_is_told() {
              nft add rule ip own out udp dport 4789 snat to 10.8.0.77");
     cluster.labs.push(daemon(host, 1, &[]));
     cluster.join_all();
-    let told = "node host1: datagrams of this host come from 10.8.0.77 and not from 10.8.0.2";
+    let told = "node host1: this host's VXLAN packets have source address 10.8.0.77 instead of its tunnel endpoint 10.8.0.2";
     let rewritten = wait_for(&cluster.labs[0], "doctor", &[told]);
-    assert_says(&rewritten, &["exempt UDP port 4789 from address translation", "`--vtep 10.8.0.77`"]);
+    assert_says(&rewritten, &["exempt UDP port 4789 from NAT", "`--vtep 10.8.0.77`"]);
 
     cluster.labs[1].term();
     cluster.labs[1].start_with(&["--listen=10.8.0.2:7946", "--node-name=host1", "--vtep=10.8.0.77"]);
     let doctor = || cluster.labs[0].ctl(&["doctor"]).stdout;
     wait_until("it helps", doctor, |shown| {
-        shown.starts_with("Nodes: host0, host1\n") && !shown.contains("datagram")
+        shown.starts_with("Nodes: host0, host1\n") && !shown.contains("UDP port")
     });
 }
 
@@ -261,7 +261,7 @@ fn changes_in_a_container_are_told_with_commands_that_mend_them() {
         ("route del default", "there is no default route via 172.17.0.1 on eth0"),
         (
             "neighbour replace 172.17.0.3 lladdr 02:00:00:00:00:08 dev eth0",
-            "it takes 02:00:00:00:00:08 for the MAC address of 172.17.0.3, which has",
+            "the neighbor table has 02:00:00:00:00:08 for 172.17.0.3, but the correct MAC address is",
         ),
         ("link set eth0 down", "eth0 is down"),
     ] {
@@ -296,7 +296,7 @@ fn changes_in_a_container_are_told_with_commands_that_mend_them() {
         lab.sh("ip netns add 'two words'");
         lab.ok(&["adopt", "--netns=/run/netns/two words", "--name=words"]);
         lab.sh("nsenter --net='/run/netns/two words' ip link set eth0 down");
-        wait_for(&lab, "verify", &["words: eth0 is down: start it again"]);
+        wait_for(&lab, "verify", &["words: eth0 is down: restart the container"]);
     }
 }
 
@@ -317,16 +317,12 @@ fn name_servers_of_containers_are_told_only_if_they_do_not_answer() {
     lab.run_idle("skipped", &["--net=net", "--dns=10.1.0.1", "--dns=127.0.0.1", &dns]);
 
     let server = NameServer::start_within(&lab.netns("server"), address.parse().unwrap());
-    let silent = |shown: &str| shown.matches("the name server ").count();
+    let silent = |shown: &str| shown.matches("DNS server ").count();
     wait_until("all answer", || lab.ctl(&["doctor"]).stdout, |shown| silent(shown) == 0);
     wait_for_nothing(&lab, "verify");
     drop(server);
-    wait_for(
-        &lab,
-        "doctor",
-        &[&format!("the name server {address} in /etc/resolv.conf of own does not answer")],
-    );
-    wait_for(&lab, "doctor", &[&format!("the name server {address} of given does not answer"), "`--dns`"]);
+    wait_for(&lab, "doctor", &[&format!("DNS server {address} in /etc/resolv.conf of own does not answer")]);
+    wait_for(&lab, "doctor", &[&format!("DNS server {address}, used by given, does not answer"), "`--dns`"]);
     assert_eq!(silent(&lab.ctl(&["doctor"]).stdout), 2);
     wait_for_nothing(&lab, "verify");
 }
@@ -345,8 +341,8 @@ fn name_servers_that_answer_in_vain_are_told() {
     ];
     for (manner, told) in manners {
         server.set_manners(manner);
-        wait_for(&lab, "doctor", &[&format!("the name server {address} {told}, so"), "/etc/resolv.conf"]);
-        wait_for(&lab, "doctor", &[&format!("the name server {address} of given {told}: "), "`--dns`"]);
+        wait_for(&lab, "doctor", &[&format!("DNS server {address} {told}, so"), "/etc/resolv.conf"]);
+        wait_for(&lab, "doctor", &[&format!("DNS server {address}, used by given, {told}: "), "`--dns`"]);
     }
     // A forwarder without a way to the internet, which knows what is in its own /etc/hosts.
     server.set_manners(|name| if name == "localhost" { Manner::Code(0) } else { Manner::Code(5) });
@@ -465,7 +461,7 @@ fn frames_that_a_container_may_not_send_are_told() {
     wait_for(
         &lab,
         "doctor",
-        &["1 of 2 ports are down, among them eth0 of container a: its interface could not"],
+        &["1 of 2 ports are down, including eth0 of container a: the interface could not"],
     );
 
     lab.ok(&["network", "create", "--internal", "inside"]);
@@ -474,18 +470,22 @@ fn frames_that_a_container_may_not_send_are_told() {
     assert_eq!(unreachable.code, 1, "{unreachable:?}");
     assert_says(
         &unreachable.stdout,
-        &["has no route to 192.0.2.1", "Connect it to a network with a way out"],
+        &["has no route to 192.0.2.1", "Connect the container to a network that is not internal"],
     );
 }
 
 #[test]
 fn limits_of_the_host_are_told() {
     let few = Lab::with_descriptors(1024, &[]);
-    wait_for(&few, "doctor", &["vswitchd may open only 1024 descriptors", "set LimitNOFILE= in its unit"]);
+    wait_for(
+        &few,
+        "doctor",
+        &["is limited to 1024 file descriptors", "raise LimitNOFILE= in its systemd unit"],
+    );
     // An ordinary user's daemon has no programs in the kernel anyway.
     if !rootless::is_mode() {
         let slow = Lab::on_kernel_without("bpf", Host::new(), &[]);
-        wait_for(&slow, "doctor", &["workers forward all frames, which is slower: "]);
+        wait_for(&slow, "doctor", &["all frames are forwarded in userspace, which is slower: "]);
     }
 }
 
@@ -507,11 +507,7 @@ fn faults_of_the_cluster_are_told() {
     wait_for(one, "doctor", &["node host2: no tunnels", "10.8.77.1 is not an address of this host; give"]);
     // An address that this host has, and no other one reaches.
     cluster.labs[2].sh("ip address add 10.8.77.1/32 dev lo");
-    wait_for(
-        one,
-        "doctor",
-        &["nothing can be sent to 10.8.77.1, the tunnel endpoint of node host2", "`--vtep`"],
-    );
+    wait_for(one, "doctor", &["cannot send to 10.8.77.1, the tunnel endpoint of node host2", "`--vtep`"]);
 
     assert_eq!(cluster.labs[1].term(), 0);
     cluster.labs[1].start_with_clock_ahead(24 * 60 * 60);

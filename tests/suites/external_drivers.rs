@@ -366,7 +366,7 @@ fn a_driver_that_fails_costs_its_own_network_only() {
         &lab.fails(&["run", "-d", "--net=ext", "sleep", "1"], 1),
         &["/run/docker/plugins/kernel.sock"],
     );
-    assert!(lab.fails(&["network", "rm", "ext"], 1).contains("with -f"));
+    assert!(lab.fails(&["network", "rm", "ext"], 1).contains("use -f"));
     lab.ok(&["network", "rm", "-f", "ext"]);
 }
 

@@ -49,7 +49,7 @@ fn a_root_on_a_file_system_that_does_not_answer() {
     wait_for_status(&lab, "first", "created");
     others_go_on(&lab, "a");
     assert_eq!(first.wait(), 1, "{}", first.output());
-    assert!(first.output().contains("does the file system of its root answer?"), "{}", first.output());
+    assert!(first.output().contains("check that its root file system is responding"), "{}", first.output());
     lab.wait_until_gone("first");
     let shims = || lab.run(&["pgrep", "-f", "[v]switch-shim"]);
     wait_until("its shim gives up", shims, |shims| shims.stdout.is_empty());
@@ -74,7 +74,7 @@ fn a_namespace_on_a_file_system_that_does_not_answer() {
     let mut adopting = Process::spawn(&lab, &["vswitchctl", "adopt", &netns, "--name=outside"]);
     others_go_on(&lab, "a");
     assert_eq!(adopting.wait(), 1, "{}", adopting.output());
-    assert!(adopting.output().contains("does not answer"), "{}", adopting.output());
+    assert!(adopting.output().contains("is not responding"), "{}", adopting.output());
     assert_eq!(lab.ok(&["ps", "-aq"]), "");
     let _adopting = Process::spawn(&lab, &["vswitchctl", "adopt", &netns, "--name=outside"]);
     assert_eq!(lab.term(), 0, "{}", lab.log());
@@ -216,7 +216,7 @@ fn end_soon(lab: &Lab, ending: &[&str], container: &str, starting: &mut Process)
     lab.ok(&[ending, &[container]].concat());
     assert_ne!(starting.wait(), 0, "{}", starting.output());
     assert!(
-        starting.output().contains("stopped or removed before its command began"),
+        starting.output().contains("stopped or removed before its command started"),
         "{}",
         starting.output()
     );

@@ -92,13 +92,16 @@ fn a_tunnel_address_that_is_not_the_hosts_is_told() {
     two.sh("ip address add 10.8.77.1/32 dev u0");
     wait_for_no_problem(one);
     two.sh("ip address del 10.8.77.1/32 dev u0");
-    wait_for_problem(one, &["node host1: no tunnels", "not an address of this host any more"]);
+    wait_for_problem(one, &["node host1: no tunnels", "no longer assigned to this host"]);
 }
 
 #[test]
 fn a_network_between_hosts_that_takes_less_than_was_said_is_told() {
     let cluster = pair("ip link set u0 mtu 1400", &["--underlay-mtu=1500"]);
-    wait_for_problem(&cluster.labs[0], &["node host1: ", "--underlay-mtu 1500 is more than the 1400"]);
+    wait_for_problem(
+        &cluster.labs[0],
+        &["node host1: ", "--underlay-mtu 1500 exceeds the MTU", "(1400 bytes)"],
+    );
     let cluster = pair("ip link set u0 mtu 1280", &[]);
     eventually("it works with fewer features", || {
         let shown = cluster.labs[0].ctl(&["cluster", "health"]);
@@ -114,7 +117,7 @@ fn a_host_without_the_device_for_interfaces_is_told() {
     let [one, two] = &cluster.labs[..] else { panic!("there are two") };
     wait_for_no_problem(one);
     two.sh("mount -t tmpfs tmpfs /dev/net");
-    wait_for_problem(one, &["node host1: no interface can be made", "/dev/net/tun"]);
+    wait_for_problem(one, &["node host1: cannot create container interfaces", "/dev/net/tun"]);
     two.sh("umount /dev/net");
     wait_for_no_problem(one);
 }

@@ -43,7 +43,7 @@ fn the_host_reaches_a_network_until_it_is_disconnected() {
     for line in ["  resolvectl dns vsw-blue 10.7.0.1\n", "  resolvectl domain vsw-blue '~blue'\n"] {
         assert!(connected.stdout.contains(line), "{connected:?}");
     }
-    assert!(connected.stderr.contains("reach all services of this host"), "{connected:?}");
+    assert!(connected.stderr.contains("every service that listens on all addresses"), "{connected:?}");
     assert_eq!(fetch(&lab, "10.7.0.2"), "web\n");
     lab.assert_reaches("web", "10.7.0.3");
     assert!(!lab.sh("ip route").contains("default"), "the way out of the host stays its own");
@@ -83,7 +83,7 @@ fn networks_that_the_host_cannot_join_say_why() {
     lab.ok(&["network", "create", "--subnet", "10.7.0.0/24", "blue"]);
     lab.sh("ip link add lan type bridge; ip link set lan up; ip addr add 10.7.0.200/25 dev lan");
     let refused = lab.fails(&["network", "connect", "blue", "host"], 4);
-    assert!(refused.contains("10.7.0.128/25 leads elsewhere") && refused.contains("--subnet"), "{refused}");
+    assert!(refused.contains("route to 10.7.0.128/25 overlaps") && refused.contains("--subnet"), "{refused}");
     lab.sh("ip link del lan");
     for network in ["host", "none"] {
         assert!(lab.fails(&["network", "connect", network, "host"], 4).contains("cannot be connected"));

@@ -106,7 +106,7 @@ fn no_frame_is_early(ports: &str) {
     assert!(shown.stats.mean_delay_us().unwrap() >= 40_000, "{shown:?}");
     let list = pair.lab.ok(&["impair", "ls"]);
     assert_says(&list, &["a:eth0", "net", "delay 40ms", "ACHIEVED"]);
-    let paths = if ports == "tap" { ["tap", "tap"] } else { ["slow: it is impaired", "fast"] };
+    let paths = if ports == "tap" { ["tap", "tap"] } else { ["slow: the link is impaired", "fast"] };
     assert_eq!(["a", "b"].map(|name| pair.lab.port(name).path), paths);
 
     // Transfers go on in large frames, and arrive whole.

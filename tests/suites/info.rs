@@ -38,7 +38,7 @@ fn info_counts_containers_and_networks() {
     let text = lab.ok(&["info"]);
     for line in [
         " Containers: 3\n  Running: 2\n",
-        "  Engine: epoll (asked for, with --engine or --no-uring)\n",
+        "  Engine: epoll (set by --engine or --no-uring)\n",
         " Cluster: alone\n",
         " Docker Plugin: off\n",
         " Name: lab-one\n",
@@ -80,7 +80,7 @@ fn info_warns_of_faults() {
     let shown = lab.ctl(&["info"]);
     assert_eq!(shown.code, 0);
     assert!(shown.stdout.contains(" Docker Plugin: away\n  Socket: /run/docker/plugins/"), "{shown:?}");
-    assert!(shown.stderr.starts_with("vswitchctl: warning: the Docker engine does not answer"), "{shown:?}");
+    assert!(shown.stderr.starts_with("vswitchctl: warning: Docker Engine does not respond"), "{shown:?}");
 }
 
 #[test]

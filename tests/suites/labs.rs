@@ -485,7 +485,7 @@ fn links_lead_to_interfaces_of_the_host_and_no_further() {
     let other = "name: y\ntopology: {nodes: {c: {}}, links: [{endpoints: ['c:eth1', 'host:lan']}]}\n";
     fs::write(lab.path("/tmp/y.clab.yml"), other).unwrap();
     let refused = lab.fails(&["lab", "up", "/tmp/y.clab.yml"], 4);
-    assert_says(&refused, &["node host: ", "this host has another interface lan"]);
+    assert_says(&refused, &["node host: ", "this host already has an interface named lan"]);
 
     lab.ok(&["lab", "down", "/tmp/x.clab.yml"]);
     assert_eq!(look(&lab), untouched);
@@ -550,7 +550,7 @@ mod with_users {
         fs::write(host.path(&file), text).unwrap();
         let refused = user.run(&["/mnt/vswitchctl", "lab", "up", &file]);
         assert_eq!(refused.code, 4, "{refused:?}");
-        assert_says(&refused.stderr, &["node host: ", "by a vswitchd of root only"]);
+        assert_says(&refused.stderr, &["node host: ", "requires vswitchd to run as root"]);
         assert_eq!(user.ok(&["ps", "-aq"]), "");
     }
 }

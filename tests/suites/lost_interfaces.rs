@@ -26,7 +26,7 @@ fn inside(lab: &Lab, container: &str, command: &str) -> String {
 fn wait_until_moved(lab: &Lab) {
     let rows = || lab.ok(&["port", "ls"]);
     wait_until("port ls reports it", rows, |rows| {
-        rows.contains("down: its interface was moved to another network namespace")
+        rows.contains("down: the interface was moved to another network namespace")
     });
 }
 
@@ -44,7 +44,7 @@ fn addresses_and_routes(lab: &Lab, container: &str) -> String {
 /// Waits until the interface exists again with its previous configuration.
 fn wait_until_repaired(lab: &Lab, before: &str, addresses: impl Fn() -> String) {
     wait_until("the interface is restored", addresses, |now| *now == before);
-    lab.wait_for_log("was deleted inside of the container");
+    lab.wait_for_log("was deleted inside the container");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn a_deleted_interface_whose_name_is_taken_is_reported() {
     );
     let rows = || lab.ok(&["port", "ls"]);
     wait_until("port ls reports it as down", rows, |rows| {
-        rows.contains("down: its interface could not be made")
+        rows.contains("down: the interface could not be created")
     });
     inside(&lab, "victim", "ip link del eth0");
     wait_until_up(&lab, "victim", "bridge");
@@ -155,7 +155,7 @@ fn an_interface_that_is_set_down_and_up_again_goes_on() {
         wait_until(
             "port ls reports it",
             || lab.ok(&["port", "ls"]),
-            |rows| rows.contains("down: its interface is down inside of the container"),
+            |rows| rows.contains("down: the interface is down inside the container"),
         );
         let address = lab.address("victim", "bridge");
         lab.assert_cannot_reach("beside", &address);

@@ -99,7 +99,10 @@ fn prometheus_reads_them() {
 #[test]
 fn an_address_for_them_may_come_late() {
     let lab = Lab::with(Host::new(), &["--metrics-listen=192.0.2.9:9469"]);
-    assert_says(&lab.ok(&["info"]), &["address for metrics: ", "192.0.2.9:9469", "does not have yet"]);
+    assert_says(
+        &lab.ok(&["info"]),
+        &["address for metrics: ", "192.0.2.9:9469", "does not have that address yet"],
+    );
     lab.sh("ip addr add 192.0.2.9/32 dev lo");
     eventually("they are served there", || {
         let found = lab.run(&["busybox", "wget", "-q", "-O", "-", "http://192.0.2.9:9469/metrics"]);

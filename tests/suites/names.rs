@@ -138,7 +138,7 @@ fn a_reader_never_sees_half_a_file() {
         done.store(true, Ordering::Relaxed);
         let versions = reader.join().unwrap();
         assert!(versions.len() > 8, "the reader saw {} versions only", versions.len());
-        let kept_open = "the names file was changed while a process had it open";
+        let kept_open = "the hosts file was changed while a process had it open";
         for file in versions {
             let rest = file.strip_prefix(&own_line).and_then(|rest| rest.strip_prefix(LOCALHOST));
             let rest = rest.unwrap_or_else(|| panic!("it does not begin as it should: {file:?}"));

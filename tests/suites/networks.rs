@@ -224,8 +224,7 @@ fn networks_are_made_from_configurations() {
     );
     assert!(lab.fails(&["network", "create", "--config-from=none-such", "x"], 3).contains("none-such"));
     assert!(
-        lab.fails(&["network", "create", "--config-from=plan", "--label=c", "x"], 2)
-            .contains("leave them out")
+        lab.fails(&["network", "create", "--config-from=plan", "--label=c", "x"], 2).contains("omit them")
     );
     assert!(
         lab.fails(&["network", "create", "-o", "vswitch.config-from=plan", "x"], 2).contains("--config-from")

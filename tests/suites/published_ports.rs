@@ -127,7 +127,8 @@ fn a_container_without_a_way_out_has_no_ports() {
     lab.ok(&["network", "create", "--internal", "closed"]);
     let inside = run(&["--net=closed", "--name=inside"]);
     assert!(
-        inside.code == 0 && inside.stderr.contains("none of the container's networks has a way out"),
+        inside.code == 0
+            && inside.stderr.contains("none of the container's networks has external connectivity"),
         "{inside:?}"
     );
     assert_eq!((ports(&lab, "host").as_str(), ports(&lab, "inside").as_str()), ("", "80/tcp"));
@@ -191,11 +192,14 @@ fn ports_are_added_and_removed_while_a_container_runs() {
     for (port, told) in [
         ("9000:80", "port 9000 is published by container other"),
         ("8090:80", "port 8090 is in use by process "),
-        ("8080:80", "8080:80/tcp is published by web already"),
+        ("8080:80", "8080:80/tcp is already published by web"),
     ] {
         assert!(lab.fails(&["port", "add", "web", "8082:82", port], 4).contains(told));
     }
-    assert!(lab.fails(&["port", "add", "web", "8080:82"], 2).contains("port 8080 is given to two ports"));
+    assert!(
+        lab.fails(&["port", "add", "web", "8080:82"], 2)
+            .contains("port 8080 is mapped to two container ports")
+    );
     assert_eq!(
         (ports(&lab, "web").as_str(), listening(&lab, "8082").len()),
         (all, 0),

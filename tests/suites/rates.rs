@@ -57,7 +57,7 @@ fn invalid_limits_are_refused_by_name() {
     assert!(create("100").contains("less than 1kbit"));
     let run = |options: &[&str]| refused(&[&["run", "-d"], options, &["--", "sleep", "1"]].concat());
     assert!(run(&["--rate=fast"]).contains("such as 100mbit"));
-    assert!(run(&["--rate=1mbit", "--net=host"]).contains("limits no traffic there"));
+    assert!(run(&["--rate=1mbit", "--net=host"]).contains("cannot limit traffic in network host"));
     assert!(run(&["--rate=1mbit", "--net=container:x"]).contains("conflicting options"));
     lab.run_idle("c", &[]);
     lab.ok(&["network", "create", "net"]);

@@ -200,7 +200,7 @@ fn volumes_file_systems_in_memory_and_a_read_only_root() {
         (&["-v", "/tmp/data:/a", "--tmpfs=/a"], "duplicate mount point"),
         (&["--tmpfs=/a:huge"], "invalid tmpfs option \"huge\""),
         (&["--mount", "type=bind,source=/tmp/none,target=/srv"], "cannot take /tmp/none"),
-        (&["-v", &format!("{DATA_DIR}/containers:/srv")], "vswitchd's own"),
+        (&["-v", &format!("{DATA_DIR}/containers:/srv")], "vswitchd's data directory"),
     ] {
         refused(&lab, flags, said);
     }

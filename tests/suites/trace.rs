@@ -43,7 +43,7 @@ fn the_way_within_a_network_is_that_of_a_packet() {
         (&["a", &lab.address("b", "bridge")], "ping"),
     ] {
         let trace = trace(&lab, args);
-        assert_eq!(step(&trace, "verdict"), "eth0 of b gets it", "{trace:?}");
+        assert_eq!(step(&trace, "verdict"), "delivered to eth0 of b", "{trace:?}");
         assert!(step(&trace, "packet").starts_with(packet), "{trace:?}");
     }
     let path = lab.port("a").path;
@@ -53,7 +53,7 @@ fn the_way_within_a_network_is_that_of_a_packet() {
     let shown = lab.ok(&["trace", "a", "b", "--tcp=80"]);
     assert_says(
         &shown,
-        &["STEP ", "RESULT\n", "eth0 of b gets it\n", "\nThe packet could still be dropped because of: "],
+        &["STEP ", "RESULT\n", "delivered to eth0 of b\n", "\nThe packet could still be dropped because of: "],
     );
     assert_eq!(lab.ok(&["trace", "a", "b", "--format={{len .steps}}"]), "8\n");
 }
@@ -77,17 +77,17 @@ fn a_dropped_packet_ends_with_what_helps() {
     lab.assert_cannot_reach("a", &lab.address("b", "other"));
     let to_published = trace(&lab, &["a", "web", "--tcp=80"]);
     assert_eq!(reason(&to_published), "egress_isolated");
-    assert!(to_published.drop.unwrap().remedy.contains("host.vswitch.internal:8080 for port 80"));
+    assert!(to_published.drop.unwrap().remedy.contains("host.vswitch.internal:8080 to reach port 80"));
     let by_host = trace(&lab, &["a", "172.17.0.1", "--tcp=8080"]);
-    assert_eq!(step(&by_host, "verdict"), "port 8080 of this host leads to port 80 of web");
+    assert_eq!(step(&by_host, "verdict"), "port 8080 of this host is forwarded to port 80 of web");
 
     assert_eq!(reason(&trace(&lab, &["c", "d"])), "isolated");
     lab.assert_cannot_reach("c", &lab.address("d", "apart"));
     assert_eq!(reason(&trace(&lab, &["e", "192.0.2.1"])), "no_route");
     assert_eq!(reason(&trace(&lab, &["a", "172.17.99.99"])), "no_neighbor");
     let outside = trace(&lab, &["a", "192.0.2.1", "--tcp=443"]);
-    assert_eq!(step(&outside, "verdict"), "the gateway sends it on to 192.0.2.1:443, from this host");
-    let may_be_fast = step(&outside, "path").ends_with("the kernel may carry the rest");
+    assert_eq!(step(&outside, "verdict"), "the gateway forwards the packet from this host to 192.0.2.1:443");
+    let may_be_fast = step(&outside, "path").ends_with("may offload the rest to the kernel");
     assert_eq!(may_be_fast, lab.port("a").gateway == "kernel", "{outside:?}");
 
     let shown = lab.ctl(&["trace", "a", "b"]);
@@ -147,14 +147,14 @@ fn impairments_and_links_that_are_down_are_said() {
     );
     assert_eq!(
         step(&trace(&lab, &["b", "a"]), "verdict"),
-        "eth0 of a gets it",
+        "delivered to eth0 of a",
         "the other direction is not impaired"
     );
     for end in ["b", "a"] {
         lab.ok(&["link", "down", &format!("{end}:eth0")]);
         let dropped = trace(&lab, &["a", "b"]);
         assert_eq!((reason(&dropped), step(&dropped, "verdict")), ("link_down", "dropped: link_down"));
-        assert_eq!(step(&dropped, "link"), format!("that of eth0 of {end} is down"));
+        assert_eq!(step(&dropped, "link"), format!("the link of eth0 of {end} is down"));
         lab.ok(&["link", "up", &format!("{end}:eth0")]);
     }
 }
@@ -169,8 +169,8 @@ fn a_wire_looks_at_no_address() {
     }
     for args in [&["r1", "192.0.2.2"][..], &["r1", "--frame=0180c200000e02000000000188cc0000"]] {
         let found = trace(&lab, args);
-        assert_eq!(step(&found, "verdict"), "eth0 of r2 gets it", "{found:?}");
-        assert!(step(&found, "destination").contains("the network is a wire"), "{found:?}");
+        assert_eq!(step(&found, "verdict"), "delivered to eth0 of r2", "{found:?}");
+        assert!(step(&found, "destination").contains("a wire delivers every frame"), "{found:?}");
     }
 }
 
@@ -181,12 +181,12 @@ fn a_frame_is_traced_and_invalid_ones_are_refused() {
     lab.run_idle("b", &[]);
     let mac = |name: &str| lab.mac(name, "bridge").to_string();
     let frame = format!("{}{}88b50000", mac("b"), mac("a"));
-    assert_eq!(step(&trace(&lab, &["a", "--frame", &frame]), "verdict"), "eth0 of b gets it");
+    assert_eq!(step(&trace(&lab, &["a", "--frame", &frame]), "verdict"), "delivered to eth0 of b");
     let stolen = format!("{}{}88b50000", mac("a"), mac("b"));
     let link_local = format!("0180c2000003{}88b50000", mac("a"));
     let drops = lab.stats().drops;
     for (frame, dropped, source) in
-        [(&stolen, "guard_mac", "is refused"), (&link_local, "link_local", "is not looked at")]
+        [(&stolen, "guard_mac", "is rejected"), (&link_local, "link_local", "is not checked")]
     {
         let found = trace(&lab, &["a", "--frame", frame]);
         assert_eq!(reason(&found), dropped);
@@ -198,7 +198,7 @@ fn a_frame_is_traced_and_invalid_ones_are_refused() {
     assert!(lab.fails(&["trace", "a", "nothing"], 3).contains("no such container: nothing"));
     lab.run_idle("ended", &[]);
     lab.ok(&["stop", "-t=0", "ended"]);
-    assert!(lab.fails(&["trace", "ended", "b"], 4).contains("no interface of the switch"));
+    assert!(lab.fails(&["trace", "ended", "b"], 4).contains("no vswitch interface"));
     for (args, message) in [
         (&["trace", "a"][..], "DESTINATION"),
         (&["trace", "a", "b", "--tcp=0"], "--tcp"),
@@ -222,10 +222,10 @@ fn the_way_to_another_host_is_told_by_both() {
     cluster.wait_until_equal();
     here.wait_until_reaches("a", "b");
     let found = trace(here, &["a", "b", "--tcp=80"]);
-    assert_eq!(step(&found, "verdict"), "eth0 of b gets it", "{found:?}");
+    assert_eq!(step(&found, "verdict"), "delivered to eth0 of b", "{found:?}");
     let nodes: BTreeSet<&str> = found.steps.iter().map(|step| step.node.as_str()).collect();
     assert_eq!(nodes.len(), 2, "{found:?}");
-    assert!(found.steps.iter().any(|step| step.result.ends_with("in VXLAN")), "{found:?}");
+    assert!(found.steps.iter().any(|step| step.result.ends_with("over VXLAN")), "{found:?}");
 
     let other = found.steps.last().map(|step| step.node.to_string()).unwrap_or_default();
     let refused = here.fails(&["trace", "b", "a"], 3);

@@ -134,7 +134,7 @@ fn containers_wait_for_what_comes_after_the_daemon() {
 
     let waiting = [
         ("vpn", "start", "/tmp/disk/data does not exist: mount its disk"),
-        ("guest", "start", "cannot join the network of vpn, which does not run"),
+        ("guest", "start", "cannot join the network of vpn, which is not running"),
         ("web", "start", "port 8080 is in use by process "),
     ];
     eventually("all wait, each for its own reason", || {

@@ -444,7 +444,7 @@ fn networks_without_addresses_say_so() {
     assert_says(&refused, &["r1-r2 is a wire"]);
     for (arguments, told) in [
         (&["--wire", "--subnet=10.1.0.0/24", "x"][..], "--subnet"),
-        (&["--wire", "-d=host", "x"], "only one network of the driver host"),
+        (&["--wire", "-d=host", "x"], "only one network with the driver host"),
         (&["--ipam-driver=null", "--subnet=10.1.0.0/24", "x"], "has no subnets"),
         (&["--wire", "-o=vswitch.egress=off", "x"], "the option vswitch.egress has no effect"),
     ] {

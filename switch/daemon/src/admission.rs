@@ -1,8 +1,8 @@
-//! Admission: bounds for connections to a socket, and for what their requests keep while they are answered.
+//! Admission control: limits the connections to a socket, and the resources that their requests hold.
 //!
-//! A client is a session (`setsid(2)`): everything that was started from one terminal, one service or one script. It may take a
-//! part of the places only, so one that takes all of its own leaves some for others. A request beyond a bound is answered with
-//! status 429 and one line that names the bound. A connection without a complete request gives way to a new one.
+//! A client is a session (`setsid(2)`): all processes started from one terminal, service or script. Each client may use only a
+//! share of the slots, so it cannot lock out others. A request over a limit gets status 429 and a one-line message that names the
+//! limit. A connection that has not sent a complete request can be evicted to make way for a new one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -16,21 +16,21 @@ use crate::control::CHANGES_OF_CLIENT_MAX;
 use vswitch_sys::lock;
 use vswitch_sys::process;
 
-/// Request bodies beyond this many bytes are large.
+/// Size in bytes above which a request body counts as large.
 pub const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
 
-/// Time before a client is told that it has reached a bound. One that tries again at once, without end, then takes little time
-/// from others.
+/// Delay before a client is told that it has reached a limit. This keeps a client that retries in a tight loop from slowing down
+/// others.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(10);
 
-/// Time for a connection that is refused to send its request and to read the answer.
+/// Timeout for a rejected connection to send its request and read the response.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Class of things that are counted.
+/// A kind of resource that has its own limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
     Connection,
-    /// Requests whose answer lasts: events, logs, attach, exec, wait and stop.
+    /// Long-lived requests: events, logs, attach, exec, wait and stop.
     Stream,
     /// Requests with a large body.
     Body,
@@ -50,7 +50,7 @@ impl Class {
     }
 }
 
-/// Places of a class: for one client, and for all together.
+/// The limits for one class: per client, and across all clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Bound {
     client: usize,
@@ -69,18 +69,19 @@ impl Bound {
 pub struct Bounds([Bound; CLASSES.len()]);
 
 impl Bounds {
-    /// Bounds of the API: connections take half of the daemon's descriptors. A quarter of them can be streams, each of which
-    /// takes further descriptors; so some are left for containers, and other requests always have a place.
+    /// Returns the limits for the API socket. Connections may use half of the daemon's file descriptors. Only a quarter of them
+    /// may be streams, which need additional descriptors. This leaves descriptors for containers, and slots for short requests.
     pub fn of_api(descriptors_max: u64) -> Bounds {
         let connections = (descriptors_max / 2).clamp(16, 2048) as usize;
-        // A client that saves a snapshot has it verified at once, when the first request may not have ended.
+        // Allow two snapshots per client: a client verifies a snapshot right after saving it, possibly before the first request
+        // has ended.
         let bodies = Bound { client: 8, all: 32 };
         let snapshots = Bound { client: 2, all: 4 };
         Bounds([Bound::quarter_of(connections), Bound::quarter_of(connections / 4), bodies, snapshots])
     }
 
-    /// Bounds of the plugin socket. One engine is the only expected client, and takes one connection for each of its calls that
-    /// are under way.
+    /// Returns the limits for the plugin socket. The only expected client is Docker Engine, which uses one connection per
+    /// concurrent call.
     pub fn of_plugin(descriptors_max: u64) -> Bounds {
         let connections = (descriptors_max / 8).clamp(16, 256) as usize;
         let bodies = Bound { client: 6, all: 8 };
@@ -90,21 +91,21 @@ impl Bounds {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("this session has {max} {} at vswitchd, as many as one may have; end some of them, or try again later", class.noun())]
+    #[error("this session has reached its limit of {max} {} at vswitchd; close some of them, or try again later", class.noun())]
     Client { class: Class, max: usize },
-    #[error("vswitchd has {max} {}, as many as it serves; try again later, or raise its descriptor limit", class.noun())]
+    #[error("vswitchd has reached its limit of {max} {}; try again later, or raise its file descriptor limit", class.noun())]
     All { class: Class, max: usize },
 }
 
 type Semaphores = [Arc<Semaphore>; CLASSES.len()];
 
-/// A permit from the semaphore of the client, and one from that of all.
+/// One permit from the client's semaphore, and one from the global semaphore.
 type Permits = [OwnedSemaphorePermit; 2];
 
 #[derive(Debug, Clone)]
 struct Client {
     places: Semaphores,
-    /// Changes that may be under way. They go on when their connection has ended.
+    /// Limits the client's concurrent changes, which continue after their connection has closed.
     changes: Arc<Semaphore>,
 }
 
@@ -118,16 +119,16 @@ impl Client {
 pub struct Gate {
     bounds: Bounds,
     all: Semaphores,
-    /// Connections that are being told of their refusal. More are closed without a response.
+    /// Limits how many connections are being sent a rejection. Beyond that, connections are closed without a response.
     refusing: Semaphore,
     table: Mutex<Table>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
-    /// Clients by user and session.
+    /// The clients, keyed by user ID and session ID.
     clients: HashMap<(u32, i32), Client>,
-    /// Connections that give way, the oldest first.
+    /// Connections that may be evicted, oldest first.
     yielding: BTreeMap<u64, (Permits, Arc<Notify>)>,
     accepted: u64,
     refusals: u64,
@@ -141,7 +142,7 @@ impl Gate {
         Arc::new(Gate { bounds, all, refusing, table: Mutex::default() })
     }
 
-    /// The next connection, and its place if it has one.
+    /// Accepts the next connection, and returns it with its slot or the reason for rejecting it.
     pub async fn accept(
         self: &Arc<Self>,
         listener: &UnixListener,
@@ -149,9 +150,9 @@ impl Gate {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    // One that gave way closes its descriptor before more come.
+                    // Let an evicted connection close its file descriptor before more connections are accepted.
                     tokio::task::yield_now().await;
-                    // Without credentials it belongs to no certain client.
+                    // Connections without credentials all count as one client.
                     let peer = stream.peer_cred().ok();
                     let pid = peer.and_then(|peer| peer.pid()).unwrap_or(0);
                     let user = peer.map_or(u32::MAX, |peer| peer.uid());
@@ -166,11 +167,11 @@ impl Gate {
         }
     }
 
-    /// Runs `answer`, which refuses a client, after a pause, if not too many are being refused.
+    /// Runs `answer`, which sends a rejection, after a short delay. Does nothing if too many rejections are in progress.
     pub async fn turn_away(&self, answer: impl Future<Output = ()>) {
         if let Ok(_place) = self.refusing.try_acquire() {
             tokio::time::sleep(REFUSAL_PAUSE).await;
-            // One that does not listen is not told.
+            // A client that does not read in time misses the response.
             let _ = tokio::time::timeout(REFUSAL_TIMEOUT, answer).await;
         }
     }
@@ -215,39 +216,40 @@ impl Gate {
     }
 }
 
-/// A connection. Its place is taken until this is dropped.
+/// An admitted connection, which holds its slot until it is dropped.
 #[derive(Debug)]
 pub struct Connection {
     gate: Arc<Gate>,
     client: Client,
     number: u64,
-    /// The connection's place unless it may give way, then that of its latest request.
+    /// The permits held: first the connection's own (unless it is evictable), then that of its latest request.
     kept: Mutex<Vec<Permits>>,
     evicted: Arc<Notify>,
 }
 
 impl Connection {
-    /// Changes that the client may have under way.
+    /// Returns the semaphore that limits the client's concurrent changes.
     pub fn changes(&self) -> Arc<Semaphore> {
         Arc::clone(&self.client.changes)
     }
 
-    /// Lets the connection give way to others until its first request is complete.
+    /// Marks the connection as evictable until its first request is complete.
     pub fn gives_way(&self) {
         if let Some(place) = lock(&self.kept).pop() {
             lock(&self.gate.table).yielding.insert(self.number, (place, Arc::clone(&self.evicted)));
         }
     }
 
-    /// Waits until the place is needed for another connection.
+    /// Waits until this connection is evicted in favor of another.
     pub async fn evicted(&self) {
         self.evicted.notified().await;
     }
 
-    /// Begins to answer a request, which counts in a class until the next one begins or the connection ends.
+    /// Admits a request. It counts against its class until the next request begins or the connection closes.
     ///
     /// # Errors
-    /// When a bound is reached, or the connection gave way while its request arrived: its end would cut off the answer.
+    /// Fails if a limit is reached, or if the connection was evicted while the request arrived, since closing it would cut off
+    /// the response.
     pub async fn begin(&self, class: Option<Class>) -> Result<(), Refusal> {
         let begun = self.keep(class);
         if begun.is_err() {
@@ -269,7 +271,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends the latest request of a connection that may be idle for long.
+    /// Releases the slot of the latest request, for a connection that may stay idle for a long time.
     pub fn end(&self) {
         lock(&self.kept).truncate(1);
     }
@@ -300,7 +302,7 @@ mod tests {
     const A: (u32, i32) = (0, 1);
     const B: (u32, i32) = (0, 2);
 
-    /// 32 connections, 8 for a client; 8 streams, 2 for a client.
+    /// Returns a gate for 32 connections (8 per client) and 8 streams (2 per client).
     fn gate() -> Arc<Gate> {
         Gate::new(Bounds::of_api(64))
     }
@@ -310,7 +312,7 @@ mod tests {
         for descriptors in [256, 1024, 4096, 524_288, u64::MAX] {
             let gate = Gate::new(Bounds::of_api(descriptors));
             let [connections, streams, ..] = gate.bounds.0;
-            // A stream takes one to the shim and a file of the log, too.
+            // A stream also needs one descriptor for the shim and one for the log file.
             let taken = connections.all + streams.all * 2 + gate.refusing.available_permits();
             assert!(taken as u64 <= descriptors / 16 * 13, "{taken} of {descriptors}");
         }
@@ -330,10 +332,15 @@ mod tests {
             connection.begin(Some(Class::Stream)).await.unwrap();
         }
         let refused = connections[2].begin(Some(Class::Stream)).await.unwrap_err();
-        assert!(refused.to_string().starts_with("this session has 2 streams (events, logs, "), "{refused}");
+        assert!(
+            refused
+                .to_string()
+                .starts_with("this session has reached its limit of 2 streams (events, logs, "),
+            "{refused}"
+        );
         connections[2].begin(None).await.unwrap();
         other.begin(Some(Class::Stream)).await.unwrap();
-        // The next request of a connection ends the former one, and so does the end of the connection.
+        // A request's slot is released by the connection's next request, or when the connection closes.
         connections[0].begin(None).await.unwrap();
         connections[2].begin(Some(Class::Stream)).await.unwrap();
         connections.remove(1);
@@ -354,11 +361,11 @@ mod tests {
         connections[0].begin(None).await.unwrap();
         let next = gate.admit(A).unwrap();
         connections[1].evicted().await;
-        // Its request was complete at the same moment.
+        // The connection's request arrived just as it was evicted.
         let refused = connections[1].begin(Some(Class::Stream)).await.unwrap_err();
         assert_eq!(refused, Refusal::Client { class: Class::Connection, max: 8 });
         next.begin(None).await.unwrap();
-        // Those of others give way when all places are taken.
+        // Other clients' connections are evicted once all slots are taken.
         let others: Vec<_> = (0..24).map(|n| gate.admit((7, n)).unwrap()).collect();
         drop(gate.admit(B).unwrap());
         connections[2].evicted().await;

@@ -1,5 +1,5 @@
-//! The control loop: what follows from events, from changes of the cluster's state, and from the passing of time. Nothing in
-//! it waits for a container, a file system or another node: what may wait is done in tasks and [jobs](crate::control::jobs).
+//! The control loop, which reacts to events, cluster state changes and timers. It never waits for a container, a file system or
+//! another node: work that may block runs in tasks and [jobs](crate::control::jobs).
 
 use std::time::{Duration, Instant};
 
@@ -12,18 +12,18 @@ use crate::control::{Control, ControlEvent};
 use crate::endpoints::lost::{self, port_died};
 use crate::orchestrators::docker::{Docker, ask_engine};
 
-/// Interval at which learned addresses are aged, interfaces and namespaces are looked at, and failures are retried.
+/// Interval for aging learned addresses, checking interfaces and namespaces, and retrying failures.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Pause between two looks at what the cluster changed, each of which may take some milliseconds: it changes by the thousand
-/// when many hosts start.
+/// Minimum interval between applying cluster state changes to the host. Each pass may take several milliseconds, and thousands of
+/// changes arrive when many hosts start.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
 
 pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<ControlEvent>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut cluster = control.daemon.cluster.watch();
-    // Changes since the recovery looked are followed now.
+    // Apply any changes that occurred since recovery read the cluster state.
     cluster.mark_changed();
     let mut due = tokio::time::Instant::now();
     let mut is_due = false;
@@ -63,7 +63,7 @@ fn follow(control: &Control, docker: &Docker, event: ControlEvent) {
             let docker = docker.clone();
             tokio::spawn(async move {
                 let starting = ask_engine(&docker, endpoints).await;
-                // The request may have been given up.
+                // The requester may have stopped waiting.
                 let _ = reply.send(starting);
             });
         }

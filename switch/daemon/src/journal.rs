@@ -15,7 +15,7 @@ pub fn is_standard_error() -> bool {
     stream == format!("{}:{}", stderr.st_dev, stderr.st_ino)
 }
 
-/// Writes each log line to standard error, after its syslog priority.
+/// Writes each log line to standard error, prefixed with its syslog priority.
 pub struct Lines;
 
 impl MakeWriter<'_> for Lines {
@@ -33,7 +33,7 @@ impl MakeWriter<'_> for Lines {
             _ => "<7>",
         };
         let mut stderr = self.make_writer();
-        // If this fails, so does the line itself.
+        // If this fails, writing the line itself fails too.
         let _ = stderr.write_all(prefix.as_bytes());
         stderr
     }

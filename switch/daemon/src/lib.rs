@@ -1,21 +1,21 @@
-//! The daemon: what changes networks and containers, and who may ask for it.
+//! The vswitch daemon, which manages networks and containers and serves the API.
 //!
-//! # Rooms
-//! Each imports only those below it.
+//! # Layers
+//! Each layer imports only the layers below it.
 //!
-//! | room | answers |
+//! | Layer | Responsibility |
 //! | --- | --- |
-//! | [`program`] | the arguments, and which of the others they ask for |
-//! | [`serve`], `events`, `recover`, `journal` | start, end, the log, and what follows from events and ticks |
-//! | `http`, [`orchestrators`] | requests from outside, each a call of the rooms below |
-//! | `read` | queries for the API |
-//! | `containers`, `endpoints`, `networks`, [`cluster`] | the use cases, a file for each |
-//! | `control` | the way that every change takes: asked for, in its turn, committed, followed by the host |
-//! | `host` | interfaces, routes, names files and tunnels on this host |
-//! | `shared` | what the daemon knows at present |
-//! | [`config`], [`rootless`] | settings, and the start by an ordinary user |
+//! | [`program`] | parses the arguments and selects what to run |
+//! | [`serve`], `events`, `recover`, `journal` | startup, shutdown, logging and the control loop |
+//! | `http`, [`orchestrators`] | external requests, each mapped to a call into the layers below |
+//! | `read` | read-only API queries |
+//! | `containers`, `endpoints`, `networks`, [`cluster`] | the use cases, one per file |
+//! | `control` | the pipeline of every change: request, ordering, commit, and application to the host |
+//! | `host` | interfaces, routes, hosts files and tunnels on this host |
+//! | `shared` | the daemon's shared in-memory data |
+//! | [`config`], [`rootless`] | settings, and startup as an unprivileged user |
 //!
-//! `docs/architecture.md` says where what is done.
+//! `docs/architecture.md` describes where each feature is implemented.
 #![forbid(unsafe_code)]
 
 mod admission;

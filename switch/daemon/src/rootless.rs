@@ -1,15 +1,15 @@
-//! Start by an ordinary user.
+//! Rootless mode: starting the daemon as an unprivileged user.
 //!
-//! Interfaces are made inside network namespaces, which needs rights over these. An ordinary user has them in a user namespace
-//! (user_namespaces(7)), so the daemon makes one for itself, with a mount namespace, before it has threads. It stays in the
-//! host's network namespace: its sockets are the host's.
+//! Creating interfaces requires privileges over their network namespaces. An unprivileged user has those privileges inside a user
+//! namespace (user_namespaces(7)), so the daemon creates one, along with a mount namespace, before it starts any threads. It
+//! stays in the host's network namespace, so its sockets are host sockets.
 //!
-//! The user's id becomes 0 inside. The further ids in `/etc/subuid` and `/etc/subgid` are mapped with newuidmap(1) and
-//! newgidmap(1), which only a process outside may call: [`map_ids`] is that process.
+//! The user's ID becomes 0 inside. The subordinate IDs in `/etc/subuid` and `/etc/subgid` are mapped with newuidmap(1) and
+//! newgidmap(1). Only a process outside the namespace may call those, and [`map_ids`] is that process.
 //!
-//! An ordinary user's Docker engine has namespaces of its own, from rootlesskit. As its plugin, the daemon enters these instead,
-//! but not the network namespace: frames that leave the networks do not take the engine's way to the host. The name servers in
-//! the engine's `/etc/resolv.conf` are those of that way, so the host's file is read ([`UserEngine::read_host_file`]).
+//! Rootless Docker has its own namespaces, created by RootlessKit. As its plugin, the daemon enters those instead, except for the
+//! network namespace, so outbound traffic bypasses RootlessKit's network. The DNS servers in Docker's `/etc/resolv.conf` exist
+//! only in that network, so the host's file is read instead ([`UserEngine::read_host_file`]).
 
 use std::env;
 use std::fs;
@@ -30,32 +30,33 @@ use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::text;
 
-/// First argument of the process that maps ids.
+/// First command-line argument of the helper process that maps IDs.
 pub const MAP_IDS: &str = "map-ids";
 
-/// First of the ids that users have besides their own, and their number (login.defs(5), `SUB_UID_MIN`, `SUB_UID_COUNT`).
+/// The first subordinate ID. `IDS` is the number of subordinate IDs per user (`SUB_UID_MIN` and `SUB_UID_COUNT` in
+/// login.defs(5)).
 const FIRST_ID: u32 = 100_000;
 const IDS: u32 = 65_536;
 
-/// Device whose mode decides who can make interfaces.
+/// The device whose permissions determine who can create interfaces.
 const TUN: &str = "/dev/net/tun";
 
-/// Variable that Podman of an ordinary user sets for its own processes, also for `podman unshare`.
+/// Environment variable that rootless Podman sets for its own processes, including `podman unshare`.
 const PODMAN_USER: &str = "_CONTAINERS_ROOTLESS_UID";
 
-/// Whether the daemon makes a user namespace.
+/// Whether the daemon creates a user namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum Rootless {
-    /// Unless it is started by root.
+    /// Create a user namespace unless started as root.
     #[default]
     Auto,
     On,
     Off,
-    /// Enters the namespaces of the user's Docker engine.
+    /// Enter the namespaces of the user's rootless Docker Engine.
     Docker,
 }
 
-/// The Docker engine of an ordinary user, whose other namespaces the daemon has entered.
+/// A rootless Docker Engine whose user and mount namespaces the daemon has entered.
 #[derive(Debug)]
 pub struct UserEngine {
     pub network: Arc<NetNs>,
@@ -71,7 +72,7 @@ impl PartialEq for UserEngine {
 impl Eq for UserEngine {}
 
 impl UserEngine {
-    /// Reads a file of the host. Links in it lead to files of the host, too.
+    /// Reads a file from the host's file system. Symbolic links are resolved on the host too.
     pub fn read_host_file(&self, path: &str) -> std::io::Result<Vec<u8>> {
         let how =
             OpenHow::new().flags(OFlag::O_RDONLY | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
@@ -82,19 +83,19 @@ impl UserEngine {
     }
 }
 
-/// Directories of an ordinary user's daemon, as far as the environment tells them.
+/// Default paths for a rootless daemon. A path is `None` if the environment does not define it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserPaths {
     pub data_dir: Option<PathBuf>,
     pub socket: Option<PathBuf>,
-    /// Configuration file, which may be missing.
+    /// The configuration file, which need not exist.
     pub config: Option<PathBuf>,
-    /// Socket of the user's Docker engine, if the daemon is its plugin.
+    /// Socket of the user's Docker Engine, if the daemon is its plugin.
     pub docker_host: Option<PathBuf>,
 }
 
 impl UserPaths {
-    /// By the XDG Base Directory Specification.
+    /// Returns the paths according to the XDG Base Directory Specification.
     fn of_user() -> UserPaths {
         let below_home =
             |name: &str, usual: &str| variable(name).or_else(|| Some(variable("HOME")?.join(usual)));
@@ -102,7 +103,7 @@ impl UserPaths {
             data_dir: below_home("XDG_DATA_HOME", ".local/share").map(|directory| directory.join("vswitch")),
             config: below_home("XDG_CONFIG_HOME", ".config")
                 .map(|directory| directory.join("vswitch/vswitchd.toml")),
-            // Clients look there, too.
+            // Clients use the same default path.
             socket: variable("XDG_RUNTIME_DIR").map(|directory| directory.join("vswitch/vswitchd.sock")),
             docker_host: None,
         }
@@ -122,7 +123,7 @@ impl Rootless {
         }
     }
 
-    /// Directories of the user; `None` for those of the system.
+    /// Returns the user's default paths, or `None` if the system-wide paths apply.
     pub fn places(self) -> Option<UserPaths> {
         // Users of Podman start the daemon as root of Podman's user namespace.
         let is_inside = || is_in_user_namespace() && env::var_os(PODMAN_USER).is_some();
@@ -132,8 +133,8 @@ impl Rootless {
         is_of_user.then(|| UserPaths { docker_host, ..UserPaths::of_user() })
     }
 
-    /// Makes a user namespace if that is wanted, or enters the one in which containers of this daemon run. To be called before the
-    /// process has threads. Returns the Docker engine, if its namespaces were entered.
+    /// Creates a user namespace if rootless mode requires one, or enters the one in which this daemon's containers already run.
+    /// Call this before starting any threads. Returns the Docker Engine whose namespaces were entered, if any.
     pub fn enter(self, data_dir: &Path) -> anyhow::Result<Option<UserEngine>> {
         if !self.makes_namespace() {
             return Ok(None);
@@ -142,7 +143,7 @@ impl Rootless {
         if let Err(error) = device {
             let is_there = error.kind() == ErrorKind::PermissionDenied;
             let remedy = if is_there { "chmod 0666 /dev/net/tun" } else { "modprobe tun" };
-            bail!("{TUN} cannot be opened, so no interface can be made: as root, run {remedy}: {error}");
+            bail!("cannot create interfaces because {TUN} cannot be opened (as root, run {remedy}): {error}");
         }
         if self == Rootless::Docker {
             return join_engine().map(Some);
@@ -151,7 +152,7 @@ impl Rootless {
             Some(shim) => join(shim).context("cannot enter the user namespace of the running containers")?,
             None => make()?,
         }
-        // Mounts of the host still arrive here; those for containers stay here.
+        // Mounts on the host still propagate into this namespace, but the containers' mounts do not propagate out.
         let none: Option<&str> = None;
         let slave = unshare(CloneFlags::CLONE_NEWNS)
             .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none));
@@ -160,12 +161,15 @@ impl Rootless {
     }
 }
 
-/// Enters the user and mount namespaces of the user's Docker engine.
+/// Enters the user and mount namespaces of the user's Docker Engine.
 fn join_engine() -> anyhow::Result<UserEngine> {
     let file = variable("XDG_RUNTIME_DIR").unwrap_or_default().join("docker.pid");
     let engine = fs::read_to_string(&file).ok().and_then(|text| text.trim().parse().ok());
     let engine: u32 = engine.with_context(|| {
-        format!("{} names no process: start Docker first, with systemctl --user start docker", file.display())
+        format!(
+            "cannot read Docker's PID from {}: start Docker first, with systemctl --user start docker",
+            file.display()
+        )
     })?;
     let join = || -> anyhow::Result<UserEngine> {
         let root = fs::File::open("/")?.into();
@@ -199,7 +203,7 @@ fn make() -> anyhow::Result<()> {
         bail!("{}", why_not(error));
     }
     if let Err(reason) = mapped(mapper) {
-        eprintln!("vswitchd: programs in containers cannot change their user: {reason}");
+        eprintln!("vswitchd: programs in containers cannot switch users: {reason}");
         let mapped = map_one(uid, gid);
         mapped.map_err(|error| {
             anyhow::anyhow!("{}", why_not(Errno::from_raw(error.raw_os_error().unwrap_or(0))))
@@ -208,7 +212,7 @@ fn make() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tells the mapper to begin, and waits for it. An error is its reason.
+/// Signals the ID mapping process to start, and waits for it. On failure, returns its error message.
 fn mapped(mut mapper: Child) -> Result<(), String> {
     let begun = mapper.stdin.take().map(|mut stdin| stdin.write_all(b"\n"));
     let output = mapper.wait_with_output().map_err(|error| error.to_string())?;
@@ -218,11 +222,11 @@ fn mapped(mut mapper: Child) -> Result<(), String> {
     }
 }
 
-/// Maps only the user itself, which needs no help (user_namespaces(7), "Defining user and group ID mappings").
+/// Maps only the user's own IDs, which needs no helper (user_namespaces(7), "Defining user and group ID mappings").
 fn map_one(uid: Uid, gid: Gid) -> std::io::Result<()> {
     fs::write("/proc/self/setgroups", "deny")?;
     for (map, id) in [("/proc/self/uid_map", uid.as_raw()), ("/proc/self/gid_map", gid.as_raw())] {
-        // It can be written once, and the helper may have come that far.
+        // A map can be written only once, and the helper may already have written it.
         if fs::read_to_string(map)?.is_empty() {
             fs::write(map, format!("0 {id} 1"))?;
         }
@@ -230,13 +234,13 @@ fn map_one(uid: Uid, gid: Gid) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Reason why a user namespace cannot be made, or gives no rights.
+/// Explains why a user namespace cannot be created or grants no privileges, and how to fix that.
 fn why_not(error: Errno) -> String {
     let setting = |name: &str| fs::read_to_string(format!("/proc/sys/{name}")).unwrap_or_default();
     let is = |name: &str, value: &str| setting(name).trim() == value;
     let remedy = if is("kernel/apparmor_restrict_unprivileged_userns", "1") {
-        "AppArmor forbids it to this program; start the vswitchd that root has installed with make install, or run, as root, \
-         sysctl kernel.apparmor_restrict_unprivileged_userns=0"
+        "AppArmor blocks it for this executable; use a vswitchd that root installed with make install or, as root, run sysctl \
+         kernel.apparmor_restrict_unprivileged_userns=0"
     } else if is("kernel/unprivileged_userns_clone", "0") {
         "the kernel forbids it; as root, run sysctl kernel.unprivileged_userns_clone=1"
     } else if is("user/max_user_namespaces", "0") {
@@ -244,12 +248,12 @@ fn why_not(error: Errno) -> String {
     } else {
         "start vswitchd as root"
     };
-    format!("an ordinary user needs a user namespace ({error}): {remedy}")
+    format!("rootless mode needs a user namespace ({error}): {remedy}")
 }
 
-/// Maps the ids of the calling user into the user namespace of a process, as soon as a byte comes on standard input.
+/// Maps the calling user's IDs into the user namespace of `process`, once a byte arrives on standard input.
 pub fn map_ids(process: &str) -> anyhow::Result<()> {
-    // Nothing comes if the process got no user namespace.
+    // No byte arrives if the process failed to create its user namespace.
     if std::io::stdin().read(&mut [0])? == 0 {
         return Ok(());
     }
@@ -263,7 +267,7 @@ pub fn map_ids(process: &str) -> anyhow::Result<()> {
         let first = files.iter().map(|text| first_free(text)).max().unwrap_or(FIRST_ID);
         let range = format!("{first}-{}", first + IDS - 1);
         bail!(
-            "there are no further ids for this user; as root, run usermod --add-subuids {range} --add-subgids {range} {name}"
+            "this user has no subordinate IDs; as root, run usermod --add-subuids {range} --add-subgids {range} {name}"
         );
     }
     let own = [uid.as_raw(), getgid().as_raw()];
@@ -277,8 +281,8 @@ pub fn map_ids(process: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reason why newuidmap(1) or newgidmap(1) has failed. It opens its file also where ids come from a directory service, and up to
-/// version 4.17 of shadow it fails without a word if there is none.
+/// Explains why newuidmap(1) or newgidmap(1) failed. These programs open their file even if the IDs come from a directory
+/// service, and up to shadow 4.17 they fail silently if it is missing.
 fn why_not_mapped(told: &str, file: &str) -> String {
     if told.is_empty() && !Path::new(file).exists() {
         return format!("it needs the file {file}, which may be empty; as root, run touch {file}");
@@ -286,7 +290,7 @@ fn why_not_mapped(told: &str, file: &str) -> String {
     told.into()
 }
 
-/// First id after all ranges of a file, which no user has.
+/// Returns the first ID above all ranges in a subuid(5) file, which is not assigned to any user.
 fn first_free(text: &str) -> u32 {
     let end = |line: &str| {
         let mut numbers = line.split(':').skip(1).map(|field| field.trim().parse::<u32>().ok());
@@ -295,8 +299,8 @@ fn first_free(text: &str) -> u32 {
     text.lines().filter_map(end).max().unwrap_or(FIRST_ID).max(FIRST_ID)
 }
 
-/// Ids that a user has besides its own, from where nsswitch.conf(5) says: files, or a directory service. `None` if it has none
-/// there, or if getsubids(1) is missing, which came with version 4.9 of shadow.
+/// Returns a user's subordinate ID ranges from the source that nsswitch.conf(5) selects: files or a directory service. Returns
+/// `None` if there are none, or if getsubids(1), which was added in shadow 4.9, is missing.
 fn listed(option: &[&str], name: &str) -> Option<Vec<(u32, u32)>> {
     let output = Command::new("getsubids").args(option).arg(name).stdin(Stdio::null()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
@@ -304,7 +308,7 @@ fn listed(option: &[&str], name: &str) -> Option<Vec<(u32, u32)>> {
     (!ranges.is_empty()).then_some(ranges)
 }
 
-/// First id and number of a range, from a line `0: NAME FIRST NUMBER`. The name may have spaces.
+/// Parses the first ID and the count from a line of the form `0: NAME FIRST NUMBER`. The name may contain spaces.
 fn listed_range(line: &str) -> Option<(u32, u32)> {
     let mut words = line.split_whitespace().rev();
     let count = words.next()?.parse().ok()?;
@@ -312,7 +316,7 @@ fn listed_range(line: &str) -> Option<(u32, u32)> {
     Some((first, count))
 }
 
-/// Ids that a user has besides its own by a file: first id and number of each range (subuid(5)).
+/// Returns a user's subordinate ID ranges in a subuid(5) file, each as its first ID and count.
 fn ranges(text: &str, name: &str, uid: Uid) -> Vec<(u32, u32)> {
     let uid = uid.to_string();
     let fields = text.lines().map(|line| line.split(':').collect::<Vec<_>>());
@@ -325,7 +329,7 @@ fn ranges(text: &str, name: &str, uid: Uid) -> Vec<(u32, u32)> {
     fields.filter_map(range).collect()
 }
 
-/// Arguments of newuidmap(1): the user's own id becomes 0, and the others follow.
+/// Builds the arguments for newuidmap(1). The user's own ID maps to 0, followed by the subordinate IDs.
 fn map(own: u32, ranges: &[(u32, u32)]) -> Vec<String> {
     let mut arguments = vec!["0".into(), own.to_string(), "1".into()];
     let mut next = 1_u32;

@@ -1,4 +1,4 @@
-//! One daemon per data directory, one listener per socket.
+//! Locks the data directory and creates Unix sockets, ensuring that only one daemon uses each.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use nix::unistd::{Group, geteuid};
 use tokio::net::{UnixListener, UnixStream};
 use vswitch_sys::features::is_in_user_namespace;
 
-/// Group that may use the socket of the system's daemon, unless another one is given.
+/// Default group that may use the system daemon's socket.
 const USUAL_GROUP: &str = "vswitch";
 
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +22,7 @@ pub struct InUse {
     pub dir: PathBuf,
 }
 
-/// Locks the data directory until the daemon ends, however it ends.
+/// Locks the data directory. The lock is released when the daemon exits, even after a crash.
 pub fn lock_data_dir(dir: &Path) -> anyhow::Result<Flock<File>> {
     std::fs::DirBuilder::new()
         .recursive(true)
@@ -60,14 +60,15 @@ pub async fn refuse_served(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The usual group, if the system's daemon runs and the group exists.
+/// Returns the default socket group, if this is the system daemon and the group exists.
 pub fn usual_group<'a>() -> Option<&'a str> {
     let is_of_system = geteuid().is_root() && !is_in_user_namespace();
     let exists = || matches!(Group::from_name(USUAL_GROUP), Ok(Some(_)));
     (is_of_system && exists()).then_some(USUAL_GROUP)
 }
 
-/// Listens on `path`, for its owner and `group` only. What a crashed daemon left there is replaced.
+/// Listens on a Unix socket at `path` that only its owner and `group` may use. A stale socket left by a crashed daemon is
+/// replaced.
 pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixListener> {
     let gid = group.map(find_group).transpose()?;
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
@@ -82,8 +83,8 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
     let bound = UnixListener::bind(path);
     umask(before);
     let listener = bound.with_context(|| format!("cannot listen on {}", path.display()))?;
-    chown(path, None, gid).with_context(|| format!("cannot give {} to its group", path.display()))?;
-    // The primary group of an ordinary user may have other members.
+    chown(path, None, gid).with_context(|| format!("cannot change the group of {}", path.display()))?;
+    // An unprivileged user's primary group may have other members.
     let mode = if group.is_none() && is_in_user_namespace() { 0o600 } else { 0o660 };
     std::fs::set_permissions(path, Permissions::from_mode(mode))
         .with_context(|| format!("cannot set the mode of {}", path.display()))?;
@@ -92,7 +93,7 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
 
 pub fn remove_socket(path: &Path) {
     if let Err(error) = std::fs::remove_file(path) {
-        tracing::debug!(%error, path = %path.display(), "the socket was gone already");
+        tracing::debug!(%error, path = %path.display(), "the socket was already removed");
     }
 }
 

@@ -67,7 +67,7 @@ fn containers_of_an_engine_with_its_own_mounts_outlive_a_daemon_that_is_killed()
     assert_ne!(docker.run(&["nsenter", &format!("--net={path}"), "true"]).code, 0, "its mounts are seen");
     let diagnose = || docker.ctl(&["doctor"]).stdout;
     wait_until("doctor tells it", diagnose, |told| {
-        told.contains("the Docker engine has mounts of its own") && told.contains("PrivateMounts=no")
+        told.contains("Docker Engine runs in its own mount namespace") && told.contains("PrivateMounts=no")
     });
     wait_until("nothing differs", || docker.ctl(&["verify"]), |verified| verified.code == 0);
     docker.does(&["rm", "-f", "hidden"]);
@@ -130,7 +130,7 @@ fn endpoints_that_an_engine_has_forgotten_are_removed() {
     reclaimed.sort();
     assert_eq!(reclaimed, ["endpoint", "endpoint", "network", "network", "pool"]);
     docker.wait_until_nothing_is_left();
-    docker.wait_for_log("the Docker engine has forgotten it");
+    docker.wait_for_log("removed an orphaned object that Docker Engine no longer lists");
     let networks = docker.ok(&["network", "ls", "--format={{.Name}}"]);
     assert_eq!(networks.lines().count(), 3, "{networks}");
 }

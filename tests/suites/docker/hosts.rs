@@ -151,7 +151,7 @@ fn containers_on_two_hosts_have_a_wire(hosts: &mut [Docker]) {
     let refused = one.refuses(&create);
     assert_says(
         &refused,
-        &["first make it with vswitchctl network create -d overlay --ipam-driver null r1-r2"],
+        &["first create it with vswitchctl network create -d overlay --ipam-driver null r1-r2"],
     );
     one.ok(&["network", "create", "-d", "overlay", "--wire", "r1-r2"]);
     for (host, container, address) in [(&*one, "r1", "10.9.0.1/24"), (&*two, "r2", "10.9.0.2/24")] {
@@ -304,7 +304,7 @@ fn without_a_quorum_what_runs_goes_on() {
         Ok((output.stderr, start.elapsed()))
     });
     println!("docker run without a quorum is refused after {took:?}: {message}");
-    assert!(message.contains("quorum") || message.contains("the cluster does not answer"), "{message}");
+    assert!(message.contains("quorum") || message.contains("the cluster did not respond"), "{message}");
     // Running containers still communicate, through the tunnel and by name.
     hosts[0].assert_pings("c1", "10.0.0.3");
     hosts[0].assert_pings("c1", "c2");
@@ -321,7 +321,7 @@ fn without_a_quorum_what_runs_goes_on() {
     hosts[0].wait_for_ping("l3", "l1");
     let output = hosts[0].docker(&["run", "--rm", "--net=blue", "busybox", "true"]);
     let message = output.stderr;
-    assert!(message.contains("quorum") || message.contains("the cluster does not answer"), "{message}");
+    assert!(message.contains("quorum") || message.contains("the cluster did not respond"), "{message}");
     hosts[0].does(&["rm", "-f", "l1", "l2", "l3"]);
     hosts[0].does(&["network", "rm", "local"]);
     for other in &mut cluster.labs {

@@ -224,7 +224,7 @@ fn limits_routes_and_isolation_are_options_of_the_driver(docker: &Docker) {
     assert!(docker.within("c1", &["ip", "route"]).contains("10.9.0.0/16 via 10.7.0.7"));
     assert_says(
         &docker.refuses(&["network", "connect", "--driver-opt=vswitch.rat=5mbit", "other", "c1"]),
-        &["an endpoint has no option vswitch.rat"],
+        &["unknown endpoint option vswitch.rat"],
     );
     docker.does(&["network", "connect", "--driver-opt=vswitch.rate=5mbit", "other", "c1"]);
     let mut rates: Vec<String> =

@@ -188,7 +188,7 @@ pub fn the_same_call_twice_on_a_shared_network(docker: &Docker) {
     ];
     twice(docker, &calls);
     let late = docker.call("/IpamDriver.RequestAddress", &body);
-    assert!(late["Error"].as_str().is_some_and(|e| e.contains("is gone")), "{late}");
+    assert!(late["Error"].as_str().is_some_and(|e| e.contains("no longer exists")), "{late}");
     docker.wait_until_nothing_is_left();
     docker.ok_again(&["network", "rm", "blue"]);
 }
@@ -285,7 +285,10 @@ fn an_endpoint_is_of_one_network(docker: &Docker) {
     ] {
         let answer = docker.call(&format!("/NetworkDriver.{call}"), &body(&other));
         let message = answer["Err"].as_str().unwrap_or_else(|| panic!("{call}: {answer}"));
-        assert!(message.contains("is of network 8b05faa32aeb, not of 000000000000"), "{call}: {message}");
+        assert!(
+            message.contains("belongs to network 8b05faa32aeb, not to 000000000000"),
+            "{call}: {message}"
+        );
     }
     assert_eq!(shown(docker), before);
     assert_eq!(docker.call("/NetworkDriver.DeleteEndpoint", &body(NETWORK)), json!({}));

@@ -313,7 +313,7 @@ fn workers_forward_where_they_are_asked_to() {
     lab.run_idle("a", &["--net=slow"]);
     lab.run_idle("b", &["--net=slow"]);
     lab.assert_reaches("a", "b");
-    assert_eq!(path(&lab, "a"), "slow: asked for by its network");
+    assert_eq!(path(&lab, "a"), "slow: a network option disables the fast path");
     let pinging = Pinging::start(&lab, "a", &lab.address("b", "slow"));
     lab.pause();
     thread::sleep(Duration::from_millis(200));

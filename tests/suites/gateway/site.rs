@@ -28,7 +28,7 @@ impl Site {
         site.run("c", &["--net=net"]);
         // The way there is prepared beside the container's start. Until then, no network seems to have use for it.
         let reason = || site.lab.ok(&["info", "--format", "{{.DataPlane.GatewayReason}}"]);
-        wait_until("the way out is chosen", reason, |reason| !reason.contains("no network has use"));
+        wait_until("the way out is chosen", reason, |reason| !reason.contains("no network uses kernel NAT"));
         site
     }
 

@@ -123,7 +123,7 @@ fn further_ids_come_from_a_directory_service() {
     let user = User::new(&host);
     host.sh(DIRECTORY_SERVICE);
     let daemon = user.starts_daemon("", &[]);
-    assert!(!daemon.output().contains("cannot change their user"), "{}", daemon.output());
+    assert!(!daemon.output().contains("cannot switch users"), "{}", daemon.output());
     assert!(user.ok(&["run", "--rm", "-u", "1234", "id", "-u"]).starts_with("1234"));
 }
 
@@ -153,12 +153,14 @@ fn a_missing_right_is_named_with_its_remedy() {
     assert!(user.ok(&["run", "--rm", "id", "-u"]).starts_with('0'));
     let warnings = || user.ctl(&["info"]).stderr;
     let missing = warnings();
-    for remedy in ["get further ids", "ip_unprivileged_port_start=80", "ping_group_range=", "enable-linger"] {
+    for remedy in
+        ["get subordinate IDs", "ip_unprivileged_port_start=80", "ping_group_range=", "enable-linger"]
+    {
         assert_eq!(missing.lines().filter(|line| line.contains(remedy)).count(), 1, "{remedy}: {missing}");
     }
     // Who publishes a port below 1024 is told then.
     let found = user.ctl(&["doctor"]).stdout;
-    assert_says(&found, &["Warnings:\n", "get further ids", "ping_group_range=", "enable-linger"]);
+    assert_says(&found, &["Warnings:\n", "get subordinate IDs", "ping_group_range=", "enable-linger"]);
     assert!(!found.contains("ip_unprivileged_port_start"), "{found}");
 
     // With all rights there is nothing to say.

@@ -1,4 +1,4 @@
-//! Adopts a network namespace that another program has made: it gets interfaces, and its processes are not ours.
+//! Adopts a network namespace that another program created. vswitchd adds interfaces to it, but does not manage its processes.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Create
     in_turn(change, subject, move |turn| async move { add(&turn, adoption).await }).await
 }
 
-/// Adds an adopted container. Without a process of ours to start, it runs at once.
+/// Adds an adopted container. It is marked as running immediately, since there is no process to start.
 pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     let control = &turn.control;
     let Adoption { id: container, name, found, labels, attachments, routes, publish, runtime } = adoption;
@@ -90,7 +90,7 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     }
     let start = started_in(turn, &container, command::Start::Asked, reserved.ports());
     if let Err(failure) = commit(control, random_request_id(), start, None).await {
-        // It runs if only the host is late.
+        // If the commit failed only because the host timed out, the container is marked as running, so record its exit first.
         let exited = Command::ContainerExited { container, exit_code: 0, error: failure.message.clone() };
         record(control, exited).await;
         record(control, Command::RemoveContainer { container }).await;
@@ -105,7 +105,7 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     Ok(Created { id: container.to_string(), warnings })
 }
 
-/// Starts an adopted container whose namespace was gone, if there is one under the same path again.
+/// Restarts an adopted container whose namespace had disappeared, if a namespace exists at the same path again.
 pub async fn adopt_again(turn: &Turn, container: &Container) -> Result<(), Error> {
     let control = &turn.control;
     let id = container.id;
@@ -120,10 +120,11 @@ pub async fn adopt_again(turn: &Turn, container: &Container) -> Result<(), Error
     control.host.remember_namespace(id, namespace);
     let start = started_in(turn, &id, command::Start::Asked, reserved.ports());
     if container.kind.is_host() {
-        // An interface whose name is taken waits alone, and the host has the others.
+        // Do not undo on failure. An interface whose name is in use is retried on its own, and the host keeps its other
+        // interfaces.
         let (_, begun) = propose(control, turn.id, start).await?;
         return begun.done().await.inspect_err(|failure| {
-            tracing::warn!(error = %failure.message, "the host lacks one of its interfaces, which is tried again");
+            tracing::warn!(error = %failure.message, "cannot create one of the host's interfaces; will retry");
         });
     }
     let undo = Command::ContainerExited { container: id, exit_code: 0, error: GONE.into() };

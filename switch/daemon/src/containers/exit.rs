@@ -1,7 +1,7 @@
-//! Handles the end of a container: its endpoints are released, and it is removed or restarted if that was asked for.
+//! Handles a container's exit: releases its endpoints, and removes or restarts it if so configured.
 //!
-//! A container with a shim has ended when its shim reports that ([`exited`]). The namespace of an adopted container goes without
-//! a report, so each is looked at every second ([`look_for_vanished`], then [`vanished`]).
+//! A container with a shim has exited when the shim reports it ([`exited`]). Nothing reports that an adopted namespace has
+//! disappeared, so each is checked once a second ([`look_for_vanished`], then [`vanished`]).
 
 use std::sync::Arc;
 
@@ -22,32 +22,32 @@ pub const GONE: &str = "its network namespace is gone";
 
 pub async fn exited(control: &Control, id: ContainerId, shim: &Arc<Shim>, exit: Exit) {
     let _ordered = control.order.turn(Subject::Container(id)).await;
-    // A start after this process has put another shim in its place, or a change was taken back.
+    // Ignore an outdated shim: a later start may have replaced it, or the change may have been rolled back.
     if control.daemon.shim(&id).is_some_and(|current| Arc::ptr_eq(&current, shim)) {
         ended(control, &id, exit).await;
     }
 }
 
-/// Handles the end of an adopted namespace, if it is still absent.
+/// Handles the disappearance of an adopted namespace, after confirming that it is still missing.
 pub async fn vanished(control: &Control, id: ContainerId) {
     let _ordered = control.order.turn(Subject::Container(id)).await;
     let state = control.state();
     let live = state.container(&id).filter(|container| container.is_live());
     let Some(container) = live else { return };
-    // It may have been adopted again meanwhile.
+    // The namespace may have been adopted again in the meantime.
     if control.host.is_gone(container).await {
         ended(control, &id, Exit { exit_code: 0, error: GONE.into() }).await;
     }
 }
 
-/// Records the end of a container, by which its endpoints are released. Then it is removed if it was started with `--rm` or
-/// belongs to a runtime, or restarted if its policy asks for that.
+/// Records a container's exit, which releases its endpoints. The container is then removed if it was started with `--rm` or
+/// belongs to a container runtime, or restarted if its restart policy requires it.
 pub async fn ended(control: &Control, id: &ContainerId, exit: Exit) {
     control.host.forget_namespace(id);
     if control.is_active(id) {
         let Exit { exit_code, error } = exit;
         record(control, Command::ContainerExited { container: *id, exit_code, error }).await;
-        // A look at the namespace may have come in between.
+        // A concurrent namespace check may have recorded the namespace again.
         control.host.forget_namespace(id);
         let state = control.state();
         let goes = state.container(id).is_some_and(Container::goes_with_its_end);
@@ -57,11 +57,11 @@ pub async fn ended(control: &Control, id: &ContainerId, exit: Exit) {
         }
     }
     restart_if_wanted(control, id);
-    // Last, since those who wait for the end look at this.
+    // Do this last, since tasks that wait for the exit watch the shim.
     control.daemon.forget_shim(id);
 }
 
-/// Removes containers of other runtimes that have ended: a crash can come between their end and their removal.
+/// Removes the exited containers of other runtimes. They remain only if the daemon crashed between their exit and their removal.
 pub async fn remove_ended(control: &Control) {
     let state = control.state();
     let of_runtimes = state.containers().filter(|c| c.kind.runtime().is_some());
@@ -70,7 +70,7 @@ pub async fn remove_ended(control: &Control) {
     }
 }
 
-/// Looks at each adopted namespace, in its container's lane. To be called once a second.
+/// Queues a check of each adopted namespace in its container's job lane. Call this once a second.
 pub fn look_for_vanished(control: &Control) {
     let state = control.state();
     let adopted = state.containers().filter(|c| matches!(c.kind, ContainerKind::Adopted(_)));

@@ -1,4 +1,4 @@
-//! Connects the host itself to a network. It is a member like an adopted container, whose namespace is that of vswitchd.
+//! Connects the host itself to a network. The host is represented as an adopted container whose namespace is vswitchd's own.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ pub async fn connect_host(
     check_kind(found)?;
     match (found.kind.has_addresses(), &endpoint.interface) {
         (true, Some(_)) => {
-            let message = "the host's interface is named after the network: leave out --interface";
+            let message = "the host's interface is named after the network: omit --interface";
             return Err(error(ErrorKind::Invalid, message));
         }
         (false, None) => {
@@ -39,7 +39,7 @@ pub async fn connect_host(
     }
     let known = seen.local.host_port();
     if known.is_some_and(|host| host.attachment(&network).is_some()) {
-        let message = format!("the host is connected to network {} already", found.name);
+        let message = format!("the host is already connected to network {}", found.name);
         return Err(error(ErrorKind::Conflict, message));
     }
     let asked = endpoint.interface.clone();
@@ -47,7 +47,7 @@ pub async fn connect_host(
     overlaps::check_host_routes(found).await?;
     let (container, name) = match known {
         Some(host) => (host.id, host.name.clone()),
-        // Two first requests have the same one, so that one waits for the other.
+        // Concurrent first requests derive the same ID, so one waits for the other.
         None => (id_of(&namespace.identity), free_name(&seen.local, &control.daemon.config.node_name)),
     };
     let endpoint = EndpointConfig { interface: Some(interface), ..endpoint };
@@ -75,7 +75,7 @@ pub async fn connect_host(
     .await
 }
 
-/// Id of the host among the containers: unique among hosts by the id of its boot, which is random.
+/// Returns the container ID that represents the host. It includes the random boot ID, which makes it unique among hosts.
 fn id_of(namespace: &NetnsIdentity) -> ContainerId {
     let mut id = [0; 32];
     id[..16].copy_from_slice(&namespace.boot_id.to_be_bytes());
@@ -84,23 +84,23 @@ fn id_of(namespace: &NetnsIdentity) -> ContainerId {
     ContainerId(id)
 }
 
-/// The node's name, or a similar one if a container has that.
+/// Returns the node's name, with a suffix if a container already has that name.
 fn free_name(state: &State, node: &Name) -> Name {
     let is_free = |name: &Name| !state.containers().any(|container| container.name == *name);
     let similar = (1..).map_while(|number: u32| format!("{node}-host{number}").parse().ok());
     std::iter::once(node.clone()).chain(similar).find(is_free).unwrap_or_else(|| node.clone())
 }
 
+/// Checks that the host can be connected to a network.
+///
 /// # Errors
-/// For a network that has no port for the host.
+/// Fails for `none`, `host` and the networks of third-party drivers.
 fn check_kind(network: &Network) -> Result<(), Error> {
     let name = &network.name;
     let reason = match network.driver {
-        _ if network.external_driver().is_some() => {
-            "its driver is another program, which connects containers only"
-        }
-        Driver::None => "it connects nobody",
-        Driver::Host => "it is the host's own",
+        _ if network.external_driver().is_some() => "its third-party driver connects only containers",
+        Driver::None => "it provides no connectivity",
+        Driver::Host => "it is the host's own network",
         Driver::Bridge | Driver::Overlay => return Ok(()),
     };
     let message =
@@ -108,24 +108,25 @@ fn check_kind(network: &Network) -> Result<(), Error> {
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Warning that names the services of the host which containers of the network reach; none where the user sets the host's addresses.
+/// Returns a warning that the network's containers can reach the host's services. There is no warning if the user assigns the
+/// host's addresses.
 fn exposure(control: &Control, container: &ContainerId, network: &NetworkId) -> Option<String> {
     let seen = control.snapshot();
     let network = seen.view().network(network)?;
     let endpoint = seen.local.endpoint_at(container, &network.id).filter(|_| network.kind.has_addresses())?;
     let addresses: Vec<String> = endpoint.interface.as_ref()?.addresses().map(|ip| ip.to_string()).collect();
     Some(format!(
-        "containers of network {} reach all services of this host that listen on all addresses, at {}; the host's firewall \
-         applies",
+        "containers in network {} can reach this host at {}, including every service that listens on all addresses; the \
+         host's firewall applies",
         network.name,
         addresses.join(" and ")
     ))
 }
 
-/// Checks before the host is connected again after a boot that its networks still fit it.
+/// Checks that the host's networks are still usable, before the host is reconnected after a reboot.
 ///
 /// # Errors
-/// When the host has a route to one of them by now.
+/// Fails if the host has acquired a route that overlaps with one of them.
 pub async fn check_again(control: &Control, host: &Container) -> Result<(), Error> {
     let seen = control.snapshot();
     for attachment in &host.attachments {

@@ -1,8 +1,9 @@
-//! Clients that are processes of lab containers.
+//! Rejects API clients that run inside the daemon's own containers.
 //!
-//! Whoever may use a socket of the daemon is as good as root on the host. A lab container sees the files of the host, so it finds a
-//! socket wherever that is: below another mount, or by a hard link. Nothing in the container hides it for good, since root there can
-//! undo every mount. So the daemon refuses such a client, unless its container was given the socket as a volume.
+//! Access to a daemon socket is equivalent to root on the host. A container that vswitchd runs sees the host's files, so it can
+//! find a socket anywhere, for example under another mount or through a hard link. Hiding the socket is not reliable, since root
+//! in the container can undo any mount. The daemon therefore rejects such a client, unless the socket was given to its container
+//! as a volume.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -18,13 +19,13 @@ use vswitch_runtime::path_in;
 use vswitch_state::{Container, Phase};
 use vswitch_sys::peer::{self, PidNsId};
 
-/// Refuses a client that is in a lab container of this daemon.
+/// Rejects a client that runs in one of this daemon's containers.
 ///
 /// # Errors
-/// The answer to the client, also if it cannot be told where that is.
+/// Returns the error to send to the client. A client whose container cannot be determined is rejected too.
 pub fn refuse_inside(control: &Control, client: &UnixStream) -> Result<(), Error> {
     let places = peer::inner_namespaces(client).map_err(|reason| {
-        let message = format!("the process that has made this connection cannot be identified: {reason}");
+        let message = format!("cannot identify the process that opened this connection: {reason}");
         error(ErrorKind::Failed, message)
     })?;
     if places.is_empty() {
@@ -51,12 +52,13 @@ pub fn refuse_inside(control: &Control, client: &UnixStream) -> Result<(), Error
     let name = container.map_or_else(|| id.short(), |container| container.name.to_string());
     let socket = socket.unwrap_or(&control.daemon.config.socket).display();
     let message = format!(
-        "the container {name} may not command the vswitchd that runs it; to allow that, run it with -v {socket}:{socket}"
+        "container {name} is not allowed to control the vswitchd that runs it; to allow this, run the container with -v \
+         {socket}:{socket}"
     );
     Err(error(ErrorKind::Failed, message))
 }
 
-/// Whether one of these volumes is a file or a directory around it, whatever paths they have.
+/// Returns whether one of the volumes is `file` or a directory that contains it. Inodes are compared, so the paths may differ.
 fn shows(volumes: &[Bind], file: &Path) -> bool {
     let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let Ok(file) = fs::canonicalize(file) else { return false };

@@ -1,6 +1,6 @@
-//! The processes of lab containers: made, started and ended by way of their shims.
+//! Creates, starts and kills the processes of the containers that vswitchd runs, through their shims.
 //!
-//! A root file system may not answer, so each step has a deadline.
+//! Each step has a timeout, because a container's root file system may be unresponsive.
 
 use std::sync::{Arc, LazyLock};
 use std::thread::available_parallelism;
@@ -24,27 +24,28 @@ use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup, stop_setting
 use vswitch_state::Container;
 use vswitch_state::names::{self, hosts_file};
 
-/// Time for a container's namespaces and mounts, and for the start of its command. They take milliseconds, unless the
-/// file system of its root is slow.
+/// Timeout for creating a container's namespaces and mounts. `START_TIMEOUT` applies to starting its command. Both steps take
+/// milliseconds unless the root file system is slow.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Containers that are made at the same time: on half of the processors. The kernel shares these out by session, and each
-/// container that is made has two, so many at once would leave little for other processes.
+/// Limits concurrent container creation to half the number of CPUs. The kernel shares CPU time by session, and each container
+/// being created has two sessions, so many at once would starve other processes.
 static MAKERS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(available_parallelism().map_or(1, |processors| processors.get().div_ceil(2)))
 });
 
-/// Time after which a container is made although others still are: their file systems may not answer.
+/// Time after which a container is created even though the concurrency limit is reached. The others may be stuck on unresponsive
+/// file systems.
 const MAKER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time for the end of a process that was killed.
+/// Timeout for a killed process to exit.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// 128 + SIGKILL.
+/// Exit code of a killed process: 128 + `SIGKILL`.
 const KILLED: i32 = 137;
 
-/// Makes the namespaces of a lab container, and the process that waits in them for the start of its command.
+/// Creates a container's namespaces and its init process, which waits until the command is started.
 pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
     let seen = control.snapshot();
     let container = seen.local.container(id).expect("the command that creates it was applied");
@@ -87,7 +88,7 @@ pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
     let launch = prepared.await.map_err(|reason| error(ErrorKind::Failed, reason))?;
     let maker = timeout(MAKER_TIMEOUT, MAKERS.acquire()).await;
     let launched = timeout(LAUNCH_TIMEOUT, vswitch_runtime::create(&launch));
-    let shim = launched.await.map_err(|_| no_answer("it was not made", LAUNCH_TIMEOUT))?;
+    let shim = launched.await.map_err(|_| no_answer("the container was not created", LAUNCH_TIMEOUT))?;
     let shim = shim.map_err(|e| not_launched(&e))?;
     let scope = scope_of(container, &launch, &shim);
     watch(control, *id, shim);
@@ -98,10 +99,10 @@ pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
 
 /// Describes the systemd scope of a container whose command has not started yet.
 fn scope_of(container: &Container, launch: &Launch, shim: &Shim) -> Scope {
-    // A container with limits stays in the control group that enforces them. Its shim stops it all the same.
+    // A container with resource limits stays in the cgroup that enforces them. Its shim still stops it.
     let init = launch.cgroup.is_none().then(|| shim.init_pid());
     Scope {
-        // The scope of the previous run may still exist.
+        // Include the PID, since the scope of the previous run may still exist.
         name: format!("vswitch-{}-{}.scope", container.id.short(), shim.pid()),
         description: format!("vswitch container {}", container.name),
         pids: [shim.pid()].into_iter().chain(init).collect(),
@@ -109,7 +110,7 @@ fn scope_of(container: &Container, launch: &Launch, shim: &Shim) -> Scope {
     }
 }
 
-/// Gives a container the network namespace, host name and names files of `owner`.
+/// Configures a container to share the network namespace, host name, hosts file and `resolv.conf` of `owner`.
 fn share_network(control: &Control, launch: &mut Launch, owner: &ContainerId) -> Result<(), Error> {
     let (owner, shim) = network_owner(control, owner)?;
     launch.network_of = Some(shim.network_owner());
@@ -121,7 +122,7 @@ fn share_network(control: &Control, launch: &mut Launch, owner: &ContainerId) ->
     Ok(())
 }
 
-/// Remembers a shim, and waits for the end of its process in a task.
+/// Registers a container's shim, and spawns a task that handles the container's exit.
 pub fn watch(control: &Control, container: ContainerId, shim: Shim) {
     let shim = Arc::new(shim);
     control.daemon.shims().insert(container, Arc::clone(&shim));
@@ -129,20 +130,20 @@ pub fn watch(control: &Control, container: ContainerId, shim: Shim) {
     let control = control.clone();
     tokio::spawn(async move {
         let exit = shim.wait().await;
-        // What happens after the daemon's end is found by the next one.
+        // If the container exits after the daemon has stopped, the next daemon detects that.
         exited(&control, container, &shim, exit).await;
     });
 }
 
-/// Ends the process behind a container's shim, if there is one, and forgets the shim.
+/// Unregisters a container's shim, if it has one, and kills the container's process.
 pub async fn forget_shim(control: &Control, id: &ContainerId) {
     if let Some(shim) = control.daemon.forget_shim(id) {
-        let failure = error(ErrorKind::Failed, "its process does not end");
+        let failure = error(ErrorKind::Failed, "the container's process did not exit");
         end_process(&shim, &failure).await;
     }
 }
 
-/// Writes the container's files and makes its control group, if it has limits.
+/// Writes the container's files, and creates its cgroup if it has resource limits.
 fn prepare(
     mut launch: Launch,
     hosts: &str,
@@ -158,18 +159,18 @@ fn prepare(
     written.map_err(|e| format!("cannot write {}: {e}", launch.dir.display())).map(|()| launch)
 }
 
-/// Makes the waiting process execute the container's command.
+/// Instructs the waiting init process to execute the container's command.
 pub async fn start_process(shim: &Shim) -> Result<(), Error> {
     match tokio::time::timeout(START_TIMEOUT, shim.start()).await {
         Ok(started) => started.map_err(|failed| not_started(&failed)),
-        Err(_) => Err(no_answer("its command did not begin", START_TIMEOUT)),
+        Err(_) => Err(no_answer("the container's command did not start", START_TIMEOUT)),
     }
 }
 
-/// Kills a container's process, if it has not ended by itself, and waits for its end, for a while.
+/// Kills a container's process if it is still running, and waits up to `END_TIMEOUT` for it to exit.
 pub async fn end_process(shim: &Shim, failure: &Error) -> Exit {
     let ending = async {
-        // It may have ended by itself; then there is nothing to kill.
+        // This fails if the process has already exited.
         let _ = shim.signal(nix::libc::SIGKILL).await;
         shim.wait().await
     };
@@ -177,10 +178,10 @@ pub async fn end_process(shim: &Shim, failure: &Error) -> Exit {
     tokio::time::timeout(END_TIMEOUT, ending).await.unwrap_or_else(|_| left())
 }
 
-/// Error: no answer in time, as a rule because a file system does not answer.
+/// Returns the error for a step that timed out, which is usually caused by an unresponsive file system.
 fn no_answer(what: &str, timeout: Duration) -> Error {
     let message =
-        format!("{what} within {} seconds: does the file system of its root answer?", timeout.as_secs());
+        format!("{what} within {} seconds: check that its root file system is responding", timeout.as_secs());
     error(ErrorKind::Failed, message)
 }
 

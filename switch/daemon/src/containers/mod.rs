@@ -1,6 +1,7 @@
-//! Containers: from `run` to `rm`, and namespaces that another program has made.
+//! The container lifecycle from `run` to `rm`, and the adoption of namespaces that other programs created.
 //!
-//! Stopping, killing and waiting take as long as the container's process does, so no turn waits for them.
+//! Stopping, killing and waiting last as long as the container's process takes, so they run outside the container's turn and
+//! never block other changes.
 
 mod adopt;
 pub mod exit;

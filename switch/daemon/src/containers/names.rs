@@ -1,4 +1,4 @@
-//! Random names, for containers that were given none.
+//! Generates random names for containers that were not given one.
 
 use rand::seq::IteratorRandom as _;
 use vswitch_proto::id::Name;

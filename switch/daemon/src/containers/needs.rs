@@ -1,8 +1,8 @@
-//! Needs of a container before it can start: the network of another one, and the host's directories.
+//! Checks what a container needs before it can start: the container whose network it shares, and its host directories.
 //!
-//! It is looked at before anything changes, so that a container that waits leaves no trace of its attempts. A start by hand makes
-//! a missing directory, as docker does. A restart by policy does not: what was there when the container ran is on a disk that is
-//! not mounted yet, as a rule after a boot, and an empty directory in its place would be taken for the data.
+//! The checks run before anything changes, so failed restart attempts leave no trace. A manual start creates a missing directory,
+//! as Docker does, but an automatic restart does not. A directory that existed earlier is probably on a disk that is not mounted
+//! yet, typically after a reboot, and an empty directory in its place would be mistaken for the data.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use vswitch_runtime::{Shim, path_in};
 use vswitch_state::{Container, Phase};
 use vswitch_sys::mount::awaited_mount;
 
-/// Time for a look at the directories, whose file systems may not answer.
+/// Timeout for checking the directories, whose file systems may be unresponsive.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn check(control: &Control, container: &Container, reason: Reason) -> Result<(), Error> {
@@ -37,16 +37,18 @@ pub async fn check(control: &Control, container: &Container, reason: Reason) -> 
     match looking.await {
         Ok(None) => Ok(()),
         Ok(Some(missing)) => Err(error(ErrorKind::Failed, missing)),
-        Err(_) => Err(error(ErrorKind::Failed, "the file system of its root or of a volume does not answer")),
+        Err(_) => {
+            Err(error(ErrorKind::Failed, "the container's root file system or a volume is not responding"))
+        }
     }
 }
 
-/// The running container whose network is shared, and its shim.
+/// Returns the running container whose network is to be shared, and its shim.
 pub fn network_owner(control: &Control, owner: &ContainerId) -> Result<(Container, Arc<Shim>), Error> {
     let state = control.state();
     let Some(owner) = state.container(owner) else {
         let message = format!(
-            "no such container: {}, whose network is shared: remove this container and make it anew",
+            "no such container: {}, whose network this container shares: remove this container and recreate it",
             owner.short()
         );
         return Err(error(ErrorKind::NotFound, message));
@@ -54,13 +56,13 @@ pub fn network_owner(control: &Control, owner: &ContainerId) -> Result<(Containe
     let shim = control.daemon.shim(&owner.id).filter(|_| owner.phase == Phase::Running);
     let Some(shim) = shim else {
         let message =
-            format!("cannot join the network of {0}, which does not run: start {0} first", owner.name);
+            format!("cannot join the network of {0}, which is not running: start {0} first", owner.name);
         return Err(error(ErrorKind::Conflict, message));
     };
     Ok((owner.clone(), shim))
 }
 
-/// Description of a directory that the container had when it ran and that is not there.
+/// Returns a message if the container's root directory or one of its volumes is missing.
 fn missing_directory(spec: &LabSpec) -> Option<String> {
     let binds = spec.settings.binds.iter().map(|bind| (&bind.source, bind.create_source));
     let mut all = spec.rootfs.iter().map(|root| (root, false)).chain(binds);
@@ -69,15 +71,15 @@ fn missing_directory(spec: &LabSpec) -> Option<String> {
         if let Some(point) = awaited_mount(place) {
             return Some(format!("{path} is on {}, which is not mounted yet", point.display()));
         }
-        // An unreadable one is reported by the start itself.
+        // An unreadable directory is reported by the start itself.
         let is_missing = matches!(place.try_exists(), Ok(false)) && !(may_be_made && is_volatile(place));
         is_missing.then(|| {
-            format!("{path} does not exist: mount its disk, or start the container by hand to have it made")
+            format!("{path} does not exist: mount its disk, or start the container manually to create the directory")
         })
     })
 }
 
-/// Whether a missing directory was in memory, which a boot clears.
+/// Returns whether a missing directory was on a tmpfs, which a reboot clears.
 fn is_volatile(missing: &Path) -> bool {
     let existing = missing.ancestors().find(|path| path.exists());
     existing.is_some_and(|path| statfs(path).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC))

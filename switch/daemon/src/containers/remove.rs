@@ -18,8 +18,8 @@ use crate::shared::{error, find_container, random_request_id};
 use vswitch_runtime::{cgroup, files};
 use vswitch_state::{Container, Phase, View};
 
-/// Removes a container; with `force` also one that runs, or that a lost orchestrator has left. With `unclaimed`, a container is
-/// left to the runtime that runs it.
+/// Removes a container. `force` also removes one that is running or was orphaned by its container engine. With `unclaimed`,
+/// removal is refused while a container runtime still runs the container.
 pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed: bool) -> Result<(), Error> {
     let control = change.control;
     let seen = control.snapshot();
@@ -27,14 +27,14 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
     let container = found.id;
     if force {
         check_removal(control, found, unclaimed).await?;
-        // The end of a process takes as long as it takes, so no turn waits for it.
+        // A process may take a long time to exit, so wait for it outside the container's turn.
         kill_and_wait(control, &container).await?;
     }
     let removed = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let control = &turn.control;
         let state = control.state();
         let found = match find_container(View::alone(&state), &container.to_string()) {
-            // A container started with --rm goes by itself as soon as it is killed.
+            // A container started with --rm is removed automatically as soon as it is killed.
             Err(_) if force => return Ok(()),
             found => found?,
         };
@@ -43,7 +43,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
             (kind, Phase::Running) if !force && kind.runtime().is_some() => {
                 return Err(error(ErrorKind::Conflict, run_elsewhere(found)));
             }
-            // It never began, so there is nothing to lose.
+            // The command never started, so the waiting process can be killed safely.
             (ContainerKind::Lab(_), Phase::Created) => forget_shim(control, &container).await,
             (ContainerKind::Adopted(_), Phase::Running) => {
                 control.host.forget_namespace(&container);
@@ -62,7 +62,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
     removed
 }
 
-/// Removes all endpoints that a lost orchestrator has left of a container.
+/// Removes all orphaned endpoints of a container that its engine no longer has.
 async fn reclaim(control: &Control, container: &Container, id: RequestId) -> Result<(), Error> {
     let state = control.state();
     for endpoint in state.endpoints_of_workload(container).filter(|other| other.id != container.id) {
@@ -77,6 +77,6 @@ pub fn remove_files(control: &Control, id: &ContainerId) {
     cgroup::remove_at_once(id);
     let dir = control.daemon.container_dir(id);
     if let Err(error) = files::remove(&dir) {
-        tracing::warn!(%error, dir = %dir.display(), "cannot remove a container's files; the next start tries again");
+        tracing::warn!(%error, dir = %dir.display(), "cannot remove a container's files; vswitchd will retry at its next start");
     }
 }

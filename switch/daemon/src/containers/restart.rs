@@ -1,8 +1,8 @@
-//! Restarts: by a container's policy when its process has ended, and by `restart`.
+//! Restarts containers, either automatically by restart policy or with the `restart` command.
 //!
-//! After a start of the daemon, every container runs again whose policy asks for it. What it needs may come later: another
-//! container, an address, a disk. So a restart by policy that fails [waits](crate::shared::waits) and is tried again for as
-//! long as the policy asks for it.
+//! When the daemon starts, it restarts every container whose policy requires it. Something that a container needs may appear only
+//! later: another container, an address or a disk. A failed automatic restart is therefore [retried](crate::shared::waits) for as
+//! long as the policy requires it.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::shared::waits::Wanted;
 use crate::shared::{Daemon, find_container};
 use vswitch_state::Container;
 
-/// Schedules the restart of a container that has just ended by itself, if its policy asks for one.
+/// Schedules a restart for a container that has just exited on its own, if its restart policy requires one.
 pub fn restart_if_wanted(control: &Control, id: &ContainerId) {
     let state = control.state();
     let Some(container) = state.container(id) else { return };
@@ -29,12 +29,12 @@ pub fn restart_if_wanted(control: &Control, id: &ContainerId) {
     }
 }
 
-/// Schedules restarts at the start of the daemon: of every container that does not run although its policy asks for it.
+/// At daemon startup, schedules a restart for every stopped container whose restart policy requires one.
 pub fn restart_all(control: &Control) {
     let state = control.state();
     for container in state.containers().filter(|c| c.wants_restart_after_boot() && c.started_at_ms.is_some())
     {
-        // A shutdown does not count against the retries of `on-failure`.
+        // A host shutdown does not count against the retry limit of `on-failure`.
         if vswitch_runtime::was_stopped_at_shutdown(&control.daemon.container_dir(&container.id)) {
             restart_after_boot(control, &container.id);
         } else if container.wants_restart() {
@@ -43,7 +43,7 @@ pub fn restart_all(control: &Control) {
     }
 }
 
-/// Schedules the start of a container that ended with its host, if its policy asks for one whatever happened before the boot.
+/// Schedules the start of a container that stopped because its host went down, if its restart policy applies after a reboot.
 pub fn restart_after_boot(control: &Control, id: &ContainerId) {
     if control.state().container(id).is_some_and(Container::wants_restart_after_boot) {
         control.daemon.waits.remove(&Wanted::Start(*id));
@@ -51,13 +51,13 @@ pub fn restart_after_boot(control: &Control, id: &ContainerId) {
     }
 }
 
-/// Duration of the last run.
+/// Returns how long the container ran the last time.
 fn lived(container: &Container) -> Duration {
     let ended_ms = container.finished_at_ms.unwrap_or(0);
     Duration::from_millis(ended_ms.saturating_sub(container.started_at_ms.unwrap_or(ended_ms)))
 }
 
-/// Starts the container again after a pause, unless that waits already.
+/// Schedules a restart after the backoff delay, unless one is already pending.
 fn schedule(control: &Control, id: ContainerId, lived: Duration, reason: Reason) {
     let wanted = Wanted::Start(id);
     if control.daemon.waits.has(&wanted) {
@@ -69,7 +69,7 @@ fn schedule(control: &Control, id: ContainerId, lived: Duration, reason: Reason)
     control.daemon.wait_for(wanted, "", pauses, control.clone(), again);
 }
 
-/// Starts a container by its policy. An error is the reason why that has to wait.
+/// Attempts an automatic restart. An error gives the reason why it must be retried.
 async fn start_again(control: Control, id: ContainerId, reason: Reason) -> Result<(), String> {
     let wants = match reason {
         Reason::AfterBoot => Container::wants_restart_after_boot,
@@ -89,7 +89,7 @@ async fn start_again(control: Control, id: ContainerId, reason: Reason) -> Resul
     }
 }
 
-/// Whether the container has ended, and its process is not started again yet.
+/// Returns whether the container has exited and is waiting for an automatic restart.
 pub fn is_restarting(daemon: &Daemon, id: &ContainerId) -> bool {
     daemon.waits.has(&Wanted::Start(*id))
 }
@@ -106,7 +106,7 @@ pub async fn restart(control: &Control, reference: &str, timeout: Option<Duratio
     let started = start(Change::new(control), &reference, Reason::ByHand).await;
     drop(kept);
     if started.is_err() && is_auto_removed {
-        // The answer is the reason why it did not start.
+        // Report why the start failed, not a cleanup failure.
         let _ = remove(Change::new(control), &reference, false, false).await;
     }
     started

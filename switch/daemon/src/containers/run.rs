@@ -1,4 +1,4 @@
-//! Makes a container of the lab runner, and starts its command.
+//! The `run` and `create` commands: creates a container that vswitchd manages, and starts its command.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ use crate::host::ports::Publisher;
 use crate::shared::launches::Launching;
 use crate::shared::{error, find_container, random_bytes, random_request_id};
 
-/// Attempts to find a name for a container that was given none.
+/// Maximum number of attempts to find an unused random name.
 const NAME_ATTEMPTS: usize = 16;
 
 /// Exit code of a container whose program does not exist.
@@ -31,7 +31,7 @@ const NO_PROGRAM: u8 = 127;
 struct NewContainer {
     id: ContainerId,
     name: Name,
-    /// Whether the name is a random one, for which another one may be taken.
+    /// Whether the name was generated, so that a different one may be used after a conflict.
     is_random: bool,
     spec: LabSpec,
     attachments: Vec<Attachment>,
@@ -39,7 +39,7 @@ struct NewContainer {
     size: Option<(u16, u16)>,
 }
 
-/// Makes a container, and starts its command if the request says so. `size` has the rows and columns of its terminal.
+/// Creates a container and, if requested, starts its command. `size` gives the rows and columns of its terminal.
 pub async fn run(
     mut change: Change<'_>,
     mut request: api::Run,
@@ -73,7 +73,7 @@ pub async fn run(
     in_turn(change, subject, move |turn| async move { make(&turn, new).await }).await
 }
 
-/// Makes a container with its namespaces and interfaces. If that fails, nothing of it is left.
+/// Creates a container with its namespaces and interfaces. If that fails, the container is removed again.
 async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let control = &turn.control;
     let container = new.id;
@@ -81,7 +81,7 @@ async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let size = new.size;
     note_networks(control, &new.attachments).await?;
     let launching = Launching::new(&control.daemon, container);
-    // Its interfaces wait until it has its namespaces.
+    // Hold back the interface jobs until the container's namespaces exist.
     let hold = control.jobs.hold(container);
     let wanted = new.spec.settings.port_requests();
     let mut warnings = discarded(control, &wanted, &new.attachments);
@@ -107,7 +107,7 @@ async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
         return Err(failure);
     }
     if let (Some((rows, columns)), Some(shim)) = (size, control.daemon.shim(&container)) {
-        // An error does no harm, since clients set the size again.
+        // An error is harmless, since clients set the size again.
         let _ = shim.resize(rows, columns).await;
     }
     if let Some(reserved) = reserved
@@ -122,14 +122,14 @@ async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     Ok(Created { id: container.to_string(), warnings })
 }
 
-/// Removes a container that did not begin, so that its name is free.
+/// Removes a container that failed to start, which frees its name.
 async fn discard(control: &Control, container: &ContainerId) {
     forget_shim(control, container).await;
     record(control, Command::RemoveContainer { container: *container }).await;
     remove_files(control, container);
 }
 
-/// Adds the container to the state. If its random name is taken meanwhile, it gets another one.
+/// Adds the container to the state. If its random name was taken in the meantime, a new one is generated.
 async fn create(turn: &Turn, new: NewContainer) -> Result<Begun, Error> {
     let control = &turn.control;
     let endpoint = |attachment: Attachment| {
@@ -155,7 +155,7 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Begun, Error> {
         create.name = free_name(control);
         id = random_request_id();
     }
-    Err(error(ErrorKind::Conflict, "every name that was made up was taken meanwhile: give one with --name"))
+    Err(error(ErrorKind::Conflict, "cannot find an unused random name: specify one with --name"))
 }
 
 fn free_name(control: &Control) -> Name {
@@ -163,10 +163,10 @@ fn free_name(control: &Control) -> Name {
     random_name(|name| state.containers().any(|container| container.name.as_str() == name))
 }
 
-/// Whether the container is to be in the host's network.
+/// Returns whether the container will use the host's network.
 ///
 /// # Errors
-/// For kernel settings of such a container: the host has its own.
+/// Fails if such a container sets sysctls, because they would change the host.
 fn check_host_network(
     control: &Control,
     attachments: &[Attachment],
@@ -184,7 +184,7 @@ fn check_host_network(
     }
 }
 
-/// Name of the host. A container in its network has the same one, as in Docker.
+/// Returns the host's name. As in Docker, a container on the host network inherits it.
 fn hostname_of_the_host() -> Option<String> {
     let name = nix::unistd::gethostname().ok()?.into_string().ok()?;
     Some(name).filter(|name| is_hostname(name))
@@ -194,33 +194,36 @@ fn check(request: &api::Run) -> Result<(), Error> {
     let invalid = |message: String| Err(error(ErrorKind::Invalid, message));
     let mut texts = request.command.iter().chain(&request.env).chain(request.workdir.as_ref());
     if texts.any(|text| text.contains('\0')) {
-        return invalid("a command, variable or directory cannot hold a NUL byte".into());
+        return invalid("a command, variable or directory cannot contain a NUL byte".into());
     }
     if let Some(variable) = request.env.iter().find(|v| v.find('=').is_none_or(|at| at == 0)) {
         return invalid(format!("{variable:?} is not an environment variable; write it as KEY=VALUE"));
     }
     if let Some(hostname) = request.hostname.as_deref().filter(|name| !is_hostname(name)) {
         return invalid(format!(
-            "{hostname:?} is not a host name; it takes letters, digits, '.', '_' and '-', at most 63 characters"
+            "{hostname:?} is not a host name; use at most 63 characters from letters, digits, '.', '_' and '-'"
         ));
     }
     if request.networks.iter().any(|network| !network.endpoint.routes.is_empty()) {
-        return invalid("routes are for adopted containers: add them inside of the container".into());
+        return invalid(
+            "routes can be specified only for adopted containers: add them inside the container instead"
+                .into(),
+        );
     }
     if let Some(dir) = request.workdir.as_deref().filter(|dir| !Path::new(dir).is_absolute()) {
-        return invalid(format!("the working directory {dir:?} is not absolute; it begins with /"));
+        return invalid(format!("the working directory {dir:?} is not absolute; it must begin with /"));
     }
     match request.rootfs.as_deref().map(Path::new) {
         Some(dir) if !dir.is_absolute() => {
-            invalid(format!("the rootfs {dir:?} is not absolute; it begins with /"))
+            invalid(format!("the rootfs {dir:?} is not absolute; it must begin with /"))
         }
-        // Whether it is a directory is seen by the shim: it may be on a file system that does not answer.
+        // The shim checks that it is a directory, because its file system may be unresponsive.
         _ => Ok(()),
     }
 }
 
-/// Whether a name is a host name by RFC 1123 section 2.1, and no longer than a label, so that it is one word in
-/// /etc/hosts. Underscores are allowed too, as in Docker.
+/// Returns whether `name` is a valid host name (RFC 1123 section 2.1) of at most 63 bytes, and thus a single word in /etc/hosts.
+/// As in Docker, underscores are allowed too.
 fn is_hostname(name: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
     let edges = [name.bytes().next(), name.bytes().last()];

@@ -1,4 +1,4 @@
-//! Checks of a new container's settings, before anything is made.
+//! Validates a new container's settings before anything is created.
 
 use std::path::{Component, Path};
 
@@ -7,20 +7,20 @@ use vswitch_proto::command::{Bind, Limits, PublishMode, RestartPolicy, Settings}
 
 use crate::shared::error;
 
-/// Docker's.
+/// Minimum memory limit, as in Docker.
 const MEMORY_BYTES_MIN: u64 = 6 << 20;
 const NANO_CPUS_MIN: u64 = 10_000_000;
 const NANOS_PER_CPU: u64 = 1_000_000_000;
-/// Mounts of one container.
+/// Maximum number of mounts per container.
 const MOUNTS_MAX: usize = 256;
-/// Lines of its hosts file and of its resolv.conf, and other lists.
+/// Maximum number of entries for each of `--add-host`, `--dns`, `--dns-search` and `--dns-option`.
 const LIST_MAX: usize = 256;
 
 fn refuse<T>(message: impl Into<String>) -> Result<T, Error> {
     Err(error(ErrorKind::Invalid, message))
 }
 
-/// Writes IPv4 addresses as such that are spelled as IPv6 ones, as `::ffff:192.0.2.1`.
+/// Converts IPv4-mapped IPv6 addresses, such as `::ffff:192.0.2.1`, to plain IPv4 addresses.
 pub(super) fn spell_alike(settings: &mut Settings) {
     let hosts = settings.extra_hosts.iter_mut().filter_map(|host| host.address.as_mut());
     let ports = settings.publish.iter_mut().filter_map(|request| request.host_ip.as_mut());
@@ -45,13 +45,15 @@ pub(super) fn check(request: &Run, data_dir: &Path) -> Result<(), Error> {
     check_limits(&settings.limits)?;
     let is_signal = |number: &i32| (1..=64).contains(number);
     match settings.stop_signal.filter(|number| !is_signal(number)) {
-        Some(number) => refuse(format!("{number} is not a signal to stop by; signals are 1 to 64")),
+        Some(number) => refuse(format!("{number} is not a valid stop signal; use a number from 1 to 64")),
         None => Ok(()),
     }
 }
 
+/// Validates the settings of a container that shares another container's network.
+///
 /// # Errors
-/// For settings that belong to the container whose network is shared. The words are Docker's.
+/// Fails for settings that only the other container can have. The messages follow Docker's.
 fn check_shared_network(request: &Run) -> Result<(), Error> {
     let settings = &request.settings;
     let dns = !settings.dns.is_empty();
@@ -77,7 +79,7 @@ fn check_shared_network(request: &Run) -> Result<(), Error> {
 
 fn check_ports(settings: &Settings) -> Result<(), Error> {
     if settings.publish.len() + settings.expose.len() > RUN_PORTS_MAX {
-        return refuse(format!("a container publishes and exposes at most {RUN_PORTS_MAX} ports"));
+        return refuse(format!("a container can publish and expose at most {RUN_PORTS_MAX} ports"));
     }
     let exposed = settings.expose.iter().map(|exposed| exposed.port);
     if settings.publish.iter().map(|request| request.container_port).chain(exposed).any(|port| port == 0) {
@@ -87,7 +89,8 @@ fn check_ports(settings: &Settings) -> Result<(), Error> {
         let is_one_port = request.host_ports.is_some_and(|range| range.first == range.last);
         if request.mode == PublishMode::Cluster && (!is_one_port || request.host_ip.is_some()) {
             return refuse(
-                "mode=cluster needs one port, which all nodes have free: published=PORT,target=PORT,mode=cluster",
+                "mode=cluster needs a single port that is free on all nodes, and no host IP: \
+                 published=PORT,target=PORT,mode=cluster",
             );
         }
         if let Some(range) = request.host_ports.filter(|range| range.first == 0 || range.first > range.last) {
@@ -104,14 +107,14 @@ fn check_texts(settings: &Settings) -> Result<(), Error> {
     let mut texts = settings.entrypoint.iter().chain(&settings.user).chain(&settings.groups);
     let mut more = settings.sysctls.iter().flat_map(|(name, value)| [name, value]);
     if texts.any(|text| text.contains('\0')) || more.any(|text| text.contains('\0')) {
-        return refuse("an entrypoint, user, group or sysctl cannot hold a NUL byte");
+        return refuse("an entrypoint, user, group or sysctl cannot contain a NUL byte");
     }
     let is_domain = |name: &str| {
         name.len() <= 64 && name.split('.').all(|label| !label.is_empty() && label.bytes().all(is_name_byte))
     };
     match settings.domainname.as_deref().filter(|name| !is_domain(name)) {
         Some(name) => refuse(format!(
-            "{name:?} is not a domain name; it takes letters, digits, '.', '_' and '-', at most 64"
+            "{name:?} is not a domain name; use at most 64 characters from letters, digits, '.', '_' and '-'"
         )),
         None => Ok(()),
     }
@@ -124,7 +127,7 @@ fn is_name_byte(byte: u8) -> bool {
 fn check_mounts(settings: &Settings, data_dir: &Path) -> Result<(), Error> {
     let targets = || settings.binds.iter().map(|b| &b.target).chain(settings.tmpfs.iter().map(|t| &t.target));
     if targets().count() > MOUNTS_MAX {
-        return refuse(format!("a container takes at most {MOUNTS_MAX} volumes"));
+        return refuse(format!("a container can have at most {MOUNTS_MAX} volumes"));
     }
     let mut seen = std::collections::BTreeSet::new();
     for target in targets() {
@@ -132,7 +135,9 @@ fn check_mounts(settings: &Settings, data_dir: &Path) -> Result<(), Error> {
         let mut parts = path.components();
         let climbs = parts.any(|part| part == Component::ParentDir);
         if !path.is_absolute() || climbs || target.contains('\0') {
-            return refuse(format!("invalid mount target {target:?}: it is an absolute path without '..'"));
+            return refuse(format!(
+                "invalid mount target {target:?}: it must be an absolute path without '..'"
+            ));
         }
         if path.components().count() < 2 {
             return refuse("invalid mount target: the destination can't be '/'");
@@ -156,13 +161,13 @@ fn check_source(bind: &Bind, data_dir: &Path) -> Result<(), Error> {
     let source = vswitch_runtime::path_in(&bind.source);
     if !source.is_absolute() || bind.source.contains('\0') {
         return refuse(format!(
-            "the volume {:?} is not an absolute path: named volumes are not kept, give a directory of the host",
+            "the volume {:?} is not an absolute path: named volumes are not supported; specify a host directory",
             bind.source
         ));
     }
     if source.components().any(|part| part == Component::ParentDir) || source.starts_with(data_dir) {
         return refuse(format!(
-            "the directory {} cannot be a volume: it is vswitchd's own, or has '..'",
+            "the directory {} cannot be a volume: it is inside vswitchd's data directory, or contains '..'",
             bind.source
         ));
     }
@@ -205,7 +210,9 @@ fn check_resolver(settings: &Settings) -> Result<(), Error> {
     let dns = &settings.dns;
     let lists = [settings.extra_hosts.len(), dns.servers.len(), dns.search.len(), dns.options.len()];
     if lists.iter().any(|count| *count > LIST_MAX) {
-        return refuse(format!("at most {LIST_MAX} of --add-host, --dns, --dns-search and --dns-option"));
+        return refuse(format!(
+            "--add-host, --dns, --dns-search and --dns-option each accept at most {LIST_MAX} values"
+        ));
     }
     let is_word =
         |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control());
@@ -216,9 +223,9 @@ fn check_resolver(settings: &Settings) -> Result<(), Error> {
     let mut words =
         settings.extra_hosts.iter().map(|extra| &extra.name).chain(&dns.search).chain(&dns.options);
     match words.find(|word| !is_word(word)) {
-        Some(word) => {
-            refuse(format!("{word:?} is not a host, domain or option of a resolver: it is one word"))
-        }
+        Some(word) => refuse(format!(
+            "{word:?} is not a valid host name, search domain or DNS option: it must be one word"
+        )),
         None => Ok(()),
     }
 }
@@ -283,7 +290,10 @@ mod tests {
             (refused(|r| r.settings.binds = vec![bind("/srv", "/")]), "can't be '/'"),
             (refused(|r| r.settings.binds = vec![bind("/srv", "/a/../b")]), "without '..'"),
             (refused(|r| r.settings.binds = vec![bind("/srv", "/a"), bind("/x", "/a/")]), "duplicate"),
-            (refused(|r| r.settings.binds = vec![bind("/var/lib/vswitch/x", "/a")]), "vswitchd's own"),
+            (
+                refused(|r| r.settings.binds = vec![bind("/var/lib/vswitch/x", "/a")]),
+                "vswitchd's data directory",
+            ),
             (
                 refused(|r| {
                     r.settings.tmpfs = vec![TmpfsMount { target: "/a".into(), options: "huge".into() }];
@@ -305,7 +315,7 @@ mod tests {
             ),
             (refused(|r| r.settings.sysctls = [("kernel.sem".into(), "1".into())].into()), "network"),
             (refused(|r| r.settings.domainname = Some("a b".into())), "domain name"),
-            (refused(|r| r.settings.stop_signal = Some(65)), "not a signal"),
+            (refused(|r| r.settings.stop_signal = Some(65)), "not a valid stop signal"),
             (refused(|r| r.settings.limits.memory_bytes = Some(1 << 20)), "6MB"),
             (refused(|r| r.settings.limits.nano_cpus = Some(1)), "0.01"),
             (refused(|r| r.settings.limits.nano_cpus = Some(u64::MAX)), "available"),

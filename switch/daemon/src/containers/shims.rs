@@ -1,4 +1,4 @@
-//! The shims behind containers, for requests about their processes: streams, signals, logs.
+//! Finds a container's shim, for requests that concern its processes: streams, signals and logs.
 
 use std::sync::Arc;
 
@@ -13,19 +13,19 @@ use crate::shared::{Daemon, error, find_container};
 use vswitch_runtime::{LogOptions, Shim, processes};
 use vswitch_state::{Container, Phase};
 
-/// Process id of a container's first process; 0 if it does not run, or was adopted by path.
+/// Returns the PID of a container's init process, or 0 if the container has no shim.
 pub fn pid(daemon: &Daemon, id: &ContainerId) -> u32 {
     daemon.shim(id).map_or(0, |shim| shim.init_pid() as u32)
 }
 
-/// Shim of a container that runs or waits to be started.
+/// Returns the shim of a container that is running or waiting to be started.
 pub fn present(daemon: &Daemon, reference: &str) -> Result<Arc<Shim>, Error> {
     let seen = daemon.snapshot();
     let container = find_container(seen.view(), reference)?;
     of_lab(daemon, container)?.ok_or_else(|| not_running(container))
 }
 
-/// Shim of a container whose command has begun.
+/// Returns the shim of a container whose command has started.
 pub fn started(daemon: &Daemon, reference: &str) -> Result<Arc<Shim>, Error> {
     let seen = daemon.snapshot();
     let container = find_container(seen.view(), reference)?;
@@ -33,10 +33,10 @@ pub fn started(daemon: &Daemon, reference: &str) -> Result<Arc<Shim>, Error> {
     if container.phase == Phase::Running { shim } else { None }.ok_or_else(|| not_running(container))
 }
 
-/// Shim of a lab container, if it has one.
+/// Returns the shim of a container that vswitchd runs, if it currently has one.
 ///
 /// # Errors
-/// For a container whose processes belong to another program.
+/// Fails if another program manages the container's processes.
 pub fn of_lab(daemon: &Daemon, container: &Container) -> Result<Option<Arc<Shim>>, Error> {
     let name = &container.name;
     let message = match &container.kind {
@@ -46,20 +46,25 @@ pub fn of_lab(daemon: &Daemon, container: &Container) -> Result<Option<Arc<Shim>
                 Runtime::Podman => ("podman", "podman"),
                 Runtime::Cni => ("cni", "its container runtime, such as crictl or nerdctl,"),
             };
-            format!("{name} is run by {by}: use {remedy} for its processes; only its network is ours")
+            format!("{name} is run by {by}: use {remedy} for its processes; vswitch manages only its network")
         }
         ContainerKind::Adopted(_) => {
-            format!("{name} is adopted: its processes belong to whoever made it; only its network is ours")
+            format!(
+                "{name} is adopted: its processes belong to the program that created it; vswitch manages only its network"
+            )
         }
         ContainerKind::Owned(owner) => {
             let by = owner.orchestrator;
-            format!("{name} is {by}'s: use {} for its processes; only its network is ours", by.command())
+            format!(
+                "{name} is run by {by}: use {} for its processes; vswitch manages only its network",
+                by.command()
+            )
         }
     };
     Err(error(ErrorKind::Invalid, message))
 }
 
-/// Output of a container, as far as it is kept.
+/// Streams a container's retained output.
 pub fn logs(daemon: &Daemon, reference: &str, options: LogOptions) -> Result<mpsc::Receiver<Frame>, Error> {
     let seen = daemon.snapshot();
     let container = find_container(seen.view(), reference)?;

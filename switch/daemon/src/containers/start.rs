@@ -1,4 +1,4 @@
-//! Starts a container that exists: by hand, or by its restart policy.
+//! Starts an existing container, either manually or by its restart policy.
 
 use vswitch_proto::api::{Error, ErrorKind, Exit, Warned};
 use vswitch_proto::command::{self, Command, ContainerKind, NewEndpoint, PublishedPort, Scope};
@@ -22,9 +22,9 @@ use vswitch_state::{Container, Phase, View};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
     ByHand,
-    /// The restart policy starts the container, unless that was cancelled meanwhile.
+    /// An automatic restart, which is skipped if it has been canceled in the meantime.
     ByPolicy,
-    /// The restart policy starts the container after a run that ended with the host, which is not a failure of the container.
+    /// An automatic restart after the host went down, which does not count as a failure of the container.
     AfterBoot,
 }
 
@@ -60,7 +60,7 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
     .await
 }
 
-/// Makes a container run. One that runs already is not an error.
+/// Starts a container. Succeeds without doing anything if it is already running.
 async fn make_running(turn: &Turn, container: ContainerId, reason: Reason) -> Result<(), Error> {
     let control = &turn.control;
     let waits = &control.daemon.waits;
@@ -77,7 +77,7 @@ async fn make_running(turn: &Turn, container: ContainerId, reason: Reason) -> Re
             return Ok(());
         }
         (ContainerKind::Adopted(_), _) => return adopt_again(turn, found).await,
-        // The state refuses it.
+        // The state machine rejects the start command for this kind of container.
         (ContainerKind::Owned(_), _) => {}
         (ContainerKind::Lab(_), Phase::Created) if control.daemon.shim(&container).is_some() => {
             let _launching = Launching::new(&control.daemon, container);
@@ -89,7 +89,7 @@ async fn make_running(turn: &Turn, container: ContainerId, reason: Reason) -> Re
     let launching = Launching::new(&control.daemon, container);
     needs::check(control, found, reason).await?;
     let reserved = reserve(turn, found).await?;
-    // Its interfaces wait until it has its namespaces.
+    // Hold back the interface jobs until the container's namespaces exist.
     let hold = control.jobs.hold(container);
     let (_, begun) =
         propose(control, turn.id, started_in(turn, &container, reason.counted(), reserved.ports())).await?;
@@ -105,11 +105,13 @@ async fn make_running(turn: &Turn, container: ContainerId, reason: Reason) -> Re
     let shim = control.daemon.shim(&container);
     let started = match (followed, &shim) {
         (Ok(()), Some(shim)) => start_process(shim).await,
-        (Ok(()), None) => Err(error(ErrorKind::Failed, "its shim ended early; see vswitchctl logs")),
+        (Ok(()), None) => {
+            Err(error(ErrorKind::Failed, "the container's shim exited early; see vswitchctl logs"))
+        }
         (Err(failure), _) => Err(failure),
     };
     let Err(failure) = started else {
-        // Its end is followed after this turn, and may begin another wait.
+        // An exit is handled only after this turn, and may then schedule a new restart.
         waits.remove(&wanted);
         hasten_guests(control, &container);
         return Ok(());
@@ -119,7 +121,7 @@ async fn make_running(turn: &Turn, container: ContainerId, reason: Reason) -> Re
         None => Exit { exit_code: 128, error: failure.message.clone() },
     };
     ended(control, &container, exit).await;
-    // The answer has the reason. A restart that waited before goes on waiting.
+    // The response reports the reason. Keep a restart scheduled only if one was already pending.
     if !has_waited {
         waits.remove(&wanted);
     }
@@ -136,21 +138,21 @@ fn hasten_guests(control: &Control, owner: &ContainerId) {
     });
 }
 
-/// Binds the ports that a container asks for, here and on the other nodes.
+/// Binds a container's requested ports on this host and, for cluster-wide ports, on the other nodes.
 async fn reserve(turn: &Turn, container: &Container) -> Result<Reserved, Error> {
     let reserved = reserve_again(&turn.control, &container.id).await?;
     publish_in_cluster(turn, &container.id, &container.attachments, &reserved.ports()).await?;
     Ok(reserved)
 }
 
-/// Starts the command of a container whose process waits for that. From then on the container has the reserved ports.
+/// Starts the command of a created container, and assigns the reserved ports to it.
 pub async fn begin(
     control: &Control,
     id: &ContainerId,
     request: RequestId,
     reserved: Reserved,
 ) -> Result<(), Error> {
-    let ended_early = || error(ErrorKind::Failed, "its shim ended early; see vswitchctl logs");
+    let ended_early = || error(ErrorKind::Failed, "the container's shim exited early; see vswitchctl logs");
     let shim = control.daemon.shim(id).ok_or_else(ended_early)?;
     if let Err(failure) = start_process(&shim).await {
         let exit = end_process(&shim, &failure).await;
@@ -161,13 +163,13 @@ pub async fn begin(
     commit(control, request, started(control, id, reserved.ports()), None).await.map(|_| ())
 }
 
-/// Command that marks a container as running which has its endpoints already.
+/// Returns the command that marks a container as running, for a container that already has its endpoints.
 pub fn started(control: &Control, id: &ContainerId, ports: Vec<PublishedPort>) -> Command {
     let new = |_: &NetworkId| EndpointId(random_bytes()).into();
     command(control, id, command::Start::Asked, ports, new)
 }
 
-/// Command that marks a container as running, with the endpoints that were leased for it.
+/// Returns the command that marks a container as running, with the endpoints leased in this turn.
 pub fn started_in(
     turn: &Turn,
     id: &ContainerId,

@@ -1,4 +1,4 @@
-//! Signals to a container, and waiting for its end.
+//! Sends signals to containers, and waits for them to exit.
 
 use std::fs;
 use std::sync::Arc;
@@ -21,13 +21,14 @@ use crate::shared::{error, find_container};
 use vswitch_runtime::{Found, Shim, files, reconnect, stop_settings};
 use vswitch_state::{Container, Phase, View};
 
-/// Keeps the restart policy of a container from starting it, also after a restart of the daemon if the policy asks for that.
+/// Records a manual stop, so that the restart policy does not restart the container. Depending on the policy, this also holds
+/// after the daemon restarts.
 async fn stop_by_hand(control: &Control, id: &ContainerId) -> Result<(), Error> {
     let state = control.state();
     let policy = state.container(id).and_then(Container::lab).map(|spec| spec.settings.restart);
     if policy.is_some_and(|policy| policy != RestartPolicy::No) {
         let container = *id;
-        // It has no subject, since it must not wait for a start that hangs.
+        // Use no subject, so that this does not queue behind a start that hangs.
         in_turn(Change::new(control), None, move |turn| async move {
             turn.control.daemon.waits.remove(&Wanted::Start(container));
             commit(&turn.control, turn.id, Command::StopByHand { container }, None).await
@@ -38,8 +39,8 @@ async fn stop_by_hand(control: &Control, id: &ContainerId) -> Result<(), Error> 
     Ok(())
 }
 
-/// Sends a signal to a container's process. If the container is being started, its command gets the signal as soon as it
-/// runs; SIGKILL ends the start.
+/// Sends a signal to a container's process. If the container is still starting, the signal is delivered once its command runs,
+/// except that `SIGKILL` cancels the start.
 pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(), Error> {
     let id = find_container(control.snapshot().view(), reference)?.id;
     if signal == nix::libc::SIGKILL && control.daemon.launches.end(&id) {
@@ -57,8 +58,8 @@ pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(),
     shim.signal(signal).await.map_err(|e| error(ErrorKind::Failed, e.to_string()))
 }
 
-/// Stops a container: its signal to stop, and SIGKILL if it does not end in time. One that does not run is only kept from
-/// being restarted.
+/// Stops a container by sending its stop signal, and then `SIGKILL` if it does not exit in time. For a container that is not
+/// running, this only cancels automatic restarts.
 pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>) -> Result<(), Error> {
     let seen = control.snapshot();
     let container = find_container(seen.view(), reference)?;
@@ -68,7 +69,7 @@ pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>)
     let (signal, own_timeout) = stop_settings(&spec.settings);
     let timeout = timeout.unwrap_or(own_timeout);
     let id = container.id;
-    // A container that is being started is stopped as soon as its command runs. A start that takes too long is ended.
+    // If the container is still starting, wait until its command runs. Cancel a start that takes too long.
     let began = Instant::now();
     if tokio::time::timeout(timeout, launched(control, &id)).await.is_err() {
         control.daemon.launches.end(&id);
@@ -83,7 +84,7 @@ pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>)
 }
 
 async fn stop_process(shim: &Shim, signal: i32, timeout: Duration) {
-    // If the signal fails, the process has ended meanwhile.
+    // This fails if the process has already exited.
     let _ = shim.signal(signal).await;
     if tokio::time::timeout(timeout, shim.wait()).await.is_err() {
         let _ = shim.signal(nix::libc::SIGKILL).await;
@@ -112,7 +113,7 @@ pub async fn stop_containers_without_scope(config: &Config) {
     stopping.join_all().await;
 }
 
-/// Kills a container's process, or ends its start, and waits until the state knows.
+/// Kills a container's process or cancels its start, and waits until the exit is recorded in the state.
 pub async fn kill_and_wait(control: &Control, id: &ContainerId) -> Result<(), Error> {
     stop_by_hand(control, id).await?;
     control.daemon.launches.end(id);
@@ -123,7 +124,7 @@ pub async fn kill_and_wait(control: &Control, id: &ContainerId) -> Result<(), Er
     Ok(())
 }
 
-/// Waits for the end of a container that is not started again, and returns how it ended.
+/// Waits until a container exits without being restarted, and returns its exit status.
 pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
     let daemon = &control.daemon;
     let mut revision = daemon.revisions();
@@ -134,7 +135,7 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
         let state = control.state();
         let container = match (state.container(&id), last.clone()) {
             (Some(container), _) => container,
-            // It was removed when it had ended.
+            // The container was removed after it exited.
             (None, Some(exit)) => return Ok(exit),
             (None, None) => find_container(View::alone(&state), reference)?,
         };
@@ -143,12 +144,12 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
         let exit = match (&container.phase, shims::of_lab(daemon, container)?) {
             (_, Some(shim)) => ended(control, &id, &shim).await,
             (Phase::Exited { code, error }, None) => Exit { exit_code: *code, error: error.clone() },
-            // It is being started.
+            // The container is still starting.
             (Phase::Running, None) if revision.changed().await.is_ok() => continue,
             (_, None) => return Err(shims::not_running(container)),
         };
         let waits = daemon.waits.has(&Wanted::Start(id));
-        // This comes second: a restart that no longer waits is counted.
+        // Check this second: a restart that is no longer pending has already been counted.
         let is_again = control.state().container(&id).is_some_and(|c| c.restarts > restarts);
         if !waits && !is_again {
             return Ok(exit);
@@ -160,13 +161,13 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
     }
 }
 
-/// Waits until the container is no longer being started: its command runs, or never will.
+/// Waits until a container's launch has succeeded or failed.
 async fn launched(control: &Control, id: &ContainerId) {
     let mut revision = control.daemon.revisions();
     while control.daemon.launches.is_under_way(id) && revision.changed().await.is_ok() {}
 }
 
-/// Waits until the state knows that the process behind `shim` has ended.
+/// Waits until the exit of the process behind `shim` is recorded in the state.
 async fn ended(control: &Control, id: &ContainerId, shim: &Arc<Shim>) -> Exit {
     let exit = shim.wait().await;
     let mut revision = control.daemon.revisions();

@@ -1,4 +1,4 @@
-//! Changes the name, the restart policy and the limits of a container.
+//! Changes a container's name, restart policy and resource limits.
 
 use vswitch_proto::api::{self, Error, ErrorKind};
 use vswitch_proto::command::{Command, ContainerKind, LabSpec, Limits};
@@ -17,8 +17,8 @@ use crate::shared::{error, find_container, random_request_id, rejected};
 use vswitch_runtime::{cgroup, processes};
 use vswitch_state::View;
 
-/// Rounds in which the processes of a running container are moved into its new control group: each may have forked
-/// before it was moved.
+/// Maximum number of passes to move a running container's processes into its new cgroup. Several may be needed, because a process
+/// can fork before it is moved.
 const MOVE_ROUNDS_MAX: u32 = 16;
 
 pub async fn rename(change: Change<'_>, reference: &str, name: Name) -> Result<(), Error> {
@@ -33,7 +33,7 @@ pub async fn rename(change: Change<'_>, reference: &str, name: Name) -> Result<(
     renamed
 }
 
-/// Changes the restart policy and the limits of a container, also while it runs.
+/// Changes a container's restart policy and resource limits, even while it is running.
 pub async fn update(change: Change<'_>, reference: &str, request: api::Update) -> Result<(), Error> {
     let control = change.control;
     let container = find_container(control.snapshot().view(), reference)?.id;
@@ -62,7 +62,7 @@ async fn update_process(
     let default = LabSpec::default();
     let settings = match &found.kind {
         ContainerKind::Lab(spec) => &spec.settings,
-        // The state refuses the command below.
+        // The state machine rejects the update command for other kinds of container.
         _ => &default.settings,
     };
     let old = settings.limits;
@@ -85,7 +85,7 @@ async fn update_process(
     Ok(())
 }
 
-/// Limits after an update: new values replace old ones, and 0 removes a limit.
+/// Returns the limits after an update. New values replace old ones, and 0 removes a limit.
 fn merged(old: &Limits, new: &Limits) -> Limits {
     Limits {
         memory_bytes: new.memory_bytes.or(old.memory_bytes).filter(|bytes| *bytes > 0),

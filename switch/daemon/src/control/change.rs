@@ -1,13 +1,14 @@
-//! The way in for every change, whichever client, runtime or task asks for it.
+//! The entry point for every change, whether a client, a container runtime or a background task requests it.
 //!
-//! A change is one function, in the folder of its noun, that is read from top to bottom:
+//! Each change is a single function in the module of the object that it affects. It follows these steps:
 //!
-//! 1. It is given a [`Change`]. A request that a client may send again gets one from [`Control::once`], which answers it as the
-//!    first time, before any name is looked up.
-//! 2. Names become ids, and in networks of the cluster, addresses are [leased](Change::lease). This may wait for the cluster,
-//!    and delays no other change.
-//! 3. The rest is given to [`in_turn`], which waits until the client may have one more change under way, and for earlier
-//!    changes of the same [`Subject`]. The change goes on if the client leaves. If it fails, its leases are released.
+//! 1. It receives a [`Change`]. A request that the client may retry gets one from [`Control::once`], which replays the original
+//!    response to a retry before any name is looked up.
+//! 2. It resolves names to IDs and [leases](Change::lease) addresses in overlay networks. This may wait for the cluster, but
+//!    blocks no other change.
+//! 3. It passes the remaining work to [`in_turn`]. That waits until the client is below its limit of concurrent changes, and
+//!    until earlier changes with the same [`Subject`] have finished. The change continues if the client disconnects. If it fails,
+//!    its leases are released.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,36 +27,37 @@ use crate::host::drivers::DriverError;
 use crate::shared::{cluster_failed, error, find_network, random_bytes, random_request_id, rejected};
 use vswitch_state::{Applied, LookupError};
 
-/// Time that a request waits for the cluster to say whether a network that is not known here exists.
+/// Timeout for catching up with the cluster when a request names a network that this node does not know.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A change before its turn, and what it has acquired.
+/// A change that has not taken its turn yet, and the resources that it has acquired.
 pub struct Change<'a> {
     pub control: &'a Control,
-    /// Identifies the command that makes the request true. Commands before and after it have random ids.
+    /// ID of the command that fulfills the request. Auxiliary commands before and after it get random IDs.
     pub id: RequestId,
-    /// Lets the same request, sent again, wait until the change is made. `None` for a request that is sent once.
+    /// Guard that blocks a retry of the same request until this change has finished. `None` if the request cannot be retried.
     once: Option<Ordered>,
     /// Endpoints whose addresses were leased for the change.
     endpoints: BTreeMap<NetworkId, NewEndpoint>,
-    /// Keeps these leases until the change is made. Without it they would be released, since no endpoint has them yet.
+    /// Guards that keep the leases until the change has finished. Leases without an endpoint would otherwise be released.
     held: Vec<Held>,
-    /// Addresses that the drivers of other programs have assigned for the change.
+    /// Addresses that third-party IPAM drivers have assigned for the change.
     assigned: Vec<Assigned>,
 }
 
-/// A change in its turn: no other one with the same subject is under way.
+/// A change that is running exclusively: no other change with the same subject is in progress.
 pub struct Turn {
     pub control: Control,
-    /// Identifies the command that makes the request true. Commands before and after it have random ids.
+    /// ID of the command that fulfills the request. Auxiliary commands before and after it get random IDs.
     pub id: RequestId,
     /// Endpoints whose addresses were leased for the change.
     endpoints: BTreeMap<NetworkId, NewEndpoint>,
 }
 
-/// Answer to a request that may be sent again.
+/// The response to a request that the client may retry.
 pub trait Reply: Sized {
-    /// Answer to a repeated request, from the result of the first one's command. `None` if no such request has that result.
+    /// Builds the response to a retried request from the result of the original command. Returns `None` if the result belongs to
+    /// a different kind of request.
     fn again(applied: &Applied) -> Option<Self>;
 }
 
@@ -82,7 +84,7 @@ impl Reply for Created {
     }
 }
 
-/// Each removal is a command with an id of its own, so a repeated request removes what is left.
+/// Pruning is not replayed: each removal is a command with its own ID, so a retry removes whatever remains.
 impl Reply for Pruned {
     fn again(_: &Applied) -> Option<Pruned> {
         None
@@ -90,8 +92,8 @@ impl Reply for Pruned {
 }
 
 impl Control {
-    /// Makes a change that a client may ask for twice. A request with the `id` of an earlier one waits for that, and gets its
-    /// answer.
+    /// Runs a change idempotently. A request with the same `id` as an earlier one waits for that request and gets the same
+    /// response.
     pub async fn once<'a, T: Reply, F>(
         &'a self,
         id: Option<RequestId>,
@@ -105,7 +107,7 @@ impl Control {
         let once = self.order.turn(Subject::Request(id)).await;
         let state = self.state();
         let other = || {
-            let message = "another request had this Idempotency-Key: send this one with a key of its own";
+            let message = "this Idempotency-Key was already used for a different request: use a new key";
             error(ErrorKind::Conflict, message)
         };
         match state.outcome(&id) {
@@ -115,20 +117,21 @@ impl Control {
         }
     }
 
-    /// Finds a network. One that another node may have made a moment ago is waited for, for a while.
+    /// Looks up a network. If it is unknown, this node first catches up with the cluster, in case another node has just created
+    /// it.
     pub async fn find_network(&self, reference: &str) -> Result<NetworkId, Error> {
         let seen = self.snapshot();
         let is_known = !matches!(seen.view().find_network(reference), Err(LookupError::NoNetwork(_)));
         let cluster = &self.daemon.cluster;
         if !is_known && cluster.node().is_some() {
-            // Without an answer the network stays unknown.
+            // If the cluster does not reply, the lookup below fails.
             _ = tokio::time::timeout(CATCH_UP_TIMEOUT, cluster.linearizable_read()).await;
         }
         find_network(self.snapshot().view(), reference).map(|network| network.id)
     }
 }
 
-/// Makes a change, in its turn, and returns the answer.
+/// Runs a change once it is the change's turn, and returns its result.
 pub async fn in_turn<T, F>(
     change: Change<'_>,
     subject: Option<Subject>,
@@ -142,7 +145,7 @@ where
     let has_leases = !change.endpoints.is_empty();
     let container = if let Some(Subject::Container(id)) = subject { Some(id) } else { None };
     let made = in_task(change, subject, make).await;
-    // A new lease lacks the implicit aliases, which should resolve as soon as the request is answered.
+    // A new lease lacks the implicit aliases, which should resolve by the time the response is sent.
     let has_implicit_aliases = || {
         let state = control.state();
         container.and_then(|id| state.container(&id)).is_some_and(|c| c.implicit_aliases().next().is_some())
@@ -153,7 +156,7 @@ where
     made
 }
 
-/// Makes a change in a task of its own, which goes on without the client.
+/// Runs a change in its own task, which continues if the client disconnects.
 async fn in_task<T, F>(
     change: Change<'_>,
     subject: Option<Subject>,
@@ -172,7 +175,7 @@ where
     drop(waiting);
     let turn = Turn { control: control.clone(), id, endpoints };
     let task = tokio::spawn(async move {
-        // These are kept until the change is made, and then dropped, the last one first.
+        // These guards are held until the change has finished, and are then dropped in reverse order.
         let _under_way = (once, under_way);
         let _ordered = match subject {
             Some(subject) => Some(turn.control.order.turn(subject).await),
@@ -187,7 +190,7 @@ where
 fn panicked() -> Error {
     error(
         ErrorKind::Failed,
-        "vswitchd has a defect and could not finish this change; its log has the details",
+        "an internal error kept vswitchd from finishing this change; see its log for details",
     )
 }
 
@@ -196,7 +199,7 @@ fn stopping() -> Error {
 }
 
 impl<'a> Change<'a> {
-    /// A change whose request is sent once.
+    /// Creates a change for a request that cannot be retried.
     pub fn new(control: &'a Control) -> Change<'a> {
         Change {
             control,
@@ -208,7 +211,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Has the driver of another program assign an address: this one, or any. `mac` is for drivers that require it.
+    /// Requests the address `wanted`, or any free address, from a third-party IPAM driver. `mac` is for drivers that require it.
     pub async fn assign(
         &mut self,
         allocator: &Allocator,
@@ -223,8 +226,8 @@ impl<'a> Change<'a> {
         Ok(address)
     }
 
-    /// Leases the addresses that an attachment to a network of the cluster asks for: those of `before`, if they fit and
-    /// are still free.
+    /// Leases addresses for an attachment to an overlay network. The previous addresses in `before` are reused if they match the
+    /// request and are still free.
     pub async fn lease(
         &mut self,
         container: ContainerId,
@@ -265,21 +268,21 @@ impl<'a> Change<'a> {
 }
 
 impl Turn {
-    /// Endpoint for an attachment to a network: the leased one, or a new one without addresses yet.
+    /// Returns the endpoint for an attachment to a network: the leased endpoint, or a new one that has no addresses yet.
     pub fn endpoint(&self, network: &NetworkId) -> NewEndpoint {
         let leased = self.endpoints.get(network).copied();
         leased.unwrap_or_else(|| EndpointId(random_bytes()).into())
     }
 
-    /// Faults that keep other nodes out of reach, if the request gives a container an interface in an overlay network.
-    /// Containers of this node reach each other all the same, and the tunnels are retried, so they are not an error.
+    /// Returns warnings about faults that make other nodes unreachable, if the change connects a container to an overlay network.
+    /// They are not errors, because local containers can still reach each other and the tunnels are retried.
     pub fn warnings(&self) -> Vec<String> {
         if self.endpoints.is_empty() { Vec::new() } else { self.control.daemon.problems.of_overlays() }
     }
 }
 
-/// Address that the driver of another program has assigned for a request. It is given back on drop if the request's command was
-/// not applied. Once the command is applied, the address belongs to the state, and the plan gives it back.
+/// An address that a third-party IPAM driver has assigned for a request. It is released on drop unless the request's command was
+/// applied. After that, the state owns the address and the plan releases it.
 struct Assigned {
     control: Control,
     request: RequestId,
@@ -295,7 +298,7 @@ impl Drop for Assigned {
             let address = self.address;
             tokio::spawn(async move {
                 if let Err(error) = allocator.release(&[address]).await {
-                    tracing::warn!(%error, "a driver was not told that an address is free");
+                    tracing::warn!(%error, "cannot release an address to its IPAM driver");
                 }
             });
         }

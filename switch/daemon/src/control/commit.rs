@@ -1,4 +1,4 @@
-//! Commits commands: each is durable, then applied, then followed by the host.
+//! Commits commands. Each is written to the log, applied to the state, and then applied to the host.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use super::reconcile::bring_host;
 use crate::shared::{error, feed, now_ms, random_request_id};
 use vswitch_state::Applied;
 
-/// Makes a command durable and true, and begins what it means for the host.
+/// Writes a command to the log, applies it to the state, and starts the resulting jobs on the host.
 ///
 /// # Errors
-/// When the command is rejected or cannot be written to the log: then nothing has changed.
+/// Fails without changing anything if the command is rejected or cannot be written to the log.
 pub async fn propose(
     control: &Control,
     id: RequestId,
@@ -26,7 +26,7 @@ pub async fn propose(
     let old = control.snapshot();
     core.replica.set_level(old.level());
     let envelope = Envelope { request_id: id, at_ms: now_ms(), command: command.into() };
-    // The log waits for the disk; other tasks of this thread move elsewhere meanwhile.
+    // Writing the log blocks on the disk, so let this thread's other tasks move to another thread.
     let applied = tokio::task::block_in_place(|| core.replica.propose(&envelope))
         .map_err(|e| error(e.kind(), e.to_string()))?;
     let state = Arc::clone(core.replica.state());
@@ -45,16 +45,16 @@ pub async fn propose(
     Ok((applied, begun))
 }
 
-/// Replaces this node's log by a snapshot, so that its commands are never replayed.
+/// Replaces this node's log with a snapshot, so that its commands are never replayed.
 pub async fn compact(control: &Control) {
     let mut core = control.core.lock().await;
     tokio::task::block_in_place(|| core.replica.compact());
 }
 
-/// Proposes a command and waits for the host.
+/// Proposes a command and waits until it has been applied to the host.
 ///
 /// # Errors
-/// When the command is rejected, or the host cannot follow it. In the second case `undo` takes the command back.
+/// Fails if the command is rejected or cannot be applied to the host. In the latter case, `undo` is committed to roll it back.
 pub async fn commit(
     control: &Control,
     id: RequestId,
@@ -69,13 +69,14 @@ pub async fn commit(
     Err(failure)
 }
 
-/// Commits a command that must not fail: a compensation, or something that has happened already. A failure is logged.
+/// Commits a command whose failure the caller cannot handle: a rollback, or the record of something that has already happened. A
+/// failure is only logged.
 pub async fn record(control: &Control, command: impl Into<Command>) {
     let recorded = match propose(control, random_request_id(), command).await {
         Ok((_, begun)) => begun.done().await,
         Err(error) => Err(error),
     };
     if let Err(error) = recorded {
-        tracing::warn!(error = %error.message, "the host could not follow a change; the next start tries again");
+        tracing::warn!(error = %error.message, "cannot apply a change to the host; vswitchd will retry at its next start");
     }
 }

@@ -1,4 +1,4 @@
-//! The [jobs](super::jobs) on the host: actions of a plan, and checks of what is there.
+//! The [jobs](super::jobs) that run on the host: the actions of a plan, and checks of existing interfaces and namespaces.
 
 use std::mem;
 use std::sync::Arc;
@@ -16,35 +16,35 @@ use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{Daemon, error};
 use vswitch_state::plan::{self, Action, Attach};
 
-/// Time that a change waits for its own actions on the host.
+/// Timeout for a change to wait for its own actions on the host.
 const OWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time that a change waits for the names files of other containers, each of which is a write to the disk, so that they know
-/// its names when it is answered. A lane that has been busy with one file for this long is not waited for.
+/// Timeout for a change to wait for other containers' hosts files, so that its names resolve when the response is sent. Each file
+/// needs a disk write. A lane that has spent this long on one file is not waited for.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Jobs at once. Those that take longer than [`SLOW`] do not count.
+/// Maximum number of concurrent jobs. Jobs that have run longer than [`SLOW`] do not count.
 const AT_ONCE: usize = 32;
 const SLOW: Duration = Duration::from_millis(500);
 
-/// Time that the daemon's start waits for a busy lane: longer than one interface takes on a busy machine.
+/// Time that daemon startup waits for a busy lane. It is longer than creating one interface takes on a busy machine.
 pub const STUCK: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub enum HostJob {
     Act {
         action: Action,
-        /// Whether an interface that is there already was made by an earlier daemon, and is taken over.
+        /// Whether an existing interface is taken over, on the assumption that a previous daemon created it.
         recovering: bool,
-        /// Whether it has failed before. The result then goes to the list of waits.
+        /// Whether the action has failed before. If so, the retry queue handles the result.
         is_retry: bool,
         waiter: Option<Waiter>,
     },
-    /// Removes interfaces with our names that no endpoint of the container has.
+    /// Removes interfaces that look like ours but belong to none of the container's endpoints.
     Clean,
     /// Checks whether an adopted namespace still exists.
     FindNamespace,
-    /// Checks whether interfaces are in their namespace, which costs much more.
+    /// Checks whether the container's interfaces are in the right namespace. This is much more expensive than `FindNamespace`.
     FindInterfaces,
     Renew {
         attach: Attach,
@@ -56,12 +56,12 @@ pub enum HostJob {
 #[derive(Debug)]
 pub struct Waiter {
     reply: oneshot::Sender<Option<String>>,
-    /// Whether a failure is the answer to a client's own change.
+    /// Whether a failure is returned to the client as the result of its change.
     is_own: bool,
 }
 
 impl HostJob {
-    /// Job that replaces an interface, and the receiver of the reason if that fails.
+    /// Creates a job that replaces an interface, and a receiver that yields the reason if the job fails.
     pub fn renew(attach: Attach) -> (HostJob, oneshot::Receiver<Option<String>>) {
         let (reply, answer) = oneshot::channel();
         (HostJob::Renew { attach, waiter: Some(Waiter { reply, is_own: true }) }, answer)
@@ -74,7 +74,7 @@ impl HostJob {
         }
     }
 
-    /// Puts a check into the lane of a container, unless the same one waits there.
+    /// Queues a check in a container's lane, unless the same check is already queued.
     pub fn push_check(self, jobs: &Jobs<HostJob>, container: ContainerId) {
         let kind = mem::discriminant(&self);
         jobs.push_once((container, Part::Interfaces), self, |other| mem::discriminant(other) == kind);
@@ -82,7 +82,8 @@ impl HostJob {
 }
 
 impl Job for HostJob {
-    /// An attachment does not supersede a detachment: the earlier TAP is removed all the same.
+    /// Returns whether this job makes `earlier` unnecessary. Attaching never supersedes detaching, since the old TAP must still
+    /// be removed.
     fn supersedes(&self, earlier: &HostJob) -> bool {
         match (self, earlier) {
             (HostJob::Act { action, .. }, HostJob::Act { action: earlier, .. }) => {
@@ -95,7 +96,7 @@ impl Job for HostJob {
     }
 }
 
-/// Jobs begun for a change. They go on when this is dropped.
+/// The jobs started for a change. They continue if this is dropped.
 #[derive(Debug, Default)]
 pub struct Begun {
     own: Vec<oneshot::Receiver<Option<String>>>,
@@ -105,13 +106,14 @@ pub struct Begun {
 impl Begun {
     pub fn push(&mut self, jobs: &Jobs<HostJob>, action: Action, is_own: bool, recovering: bool) {
         let container = container_of(&action);
-        // A container runs on without a port that another program has taken, and ends without the driver of another program.
+        // These failures do not fail the change: a container can run without a port that is in use, and can exit without its
+        // third-party driver.
         let may_fail = matches!(action, Action::Publish { .. } | Action::Leave(_) | Action::Release { .. });
         let is_link = matches!(action, Action::SetLink { .. });
         let mut job = HostJob::Act { action, recovering, is_retry: false, waiter: None };
         let id = (container, job.part());
-        // When a change is answered, names are known everywhere, and the other end of a wire has or lacks its carrier, but where a lane
-        // hangs or is held.
+        // Wait for other containers' hosts files and wire carriers too, so that they are up to date when the response is sent.
+        // Skip lanes that are stuck or held.
         let is_for_all = is_link || job.part() == Part::Names;
         let is_awaited = is_own || (is_for_all && !jobs.is_stuck(id, OTHERS_TIMEOUT));
         if let (HostJob::Act { waiter, .. }, true) = (&mut job, is_awaited) {
@@ -126,12 +128,12 @@ impl Begun {
     /// Waits until the jobs are done.
     ///
     /// # Errors
-    /// When a job for one of the change's own containers fails, or is not done in time.
+    /// Fails if a job for one of the change's own containers fails or times out.
     pub async fn done(self) -> Result<(), Error> {
         let own = async {
             let mut outcome = Ok(());
             for answer in self.own {
-                // Without an answer it was superseded by a job that another change waits for.
+                // No reply means that the job was superseded by one that another change waits for.
                 if let Ok(Some(reason)) = answer.await {
                     outcome = outcome.and(Err(error(ErrorKind::Failed, reason)));
                 }
@@ -140,7 +142,7 @@ impl Begun {
         };
         let late = || {
             let message = format!(
-                "the host did not follow within {} seconds: see the log of vswitchd",
+                "the change was not applied to the host within {} seconds: see the vswitchd log",
                 OWN_TIMEOUT.as_secs()
             );
             Err(error(ErrorKind::Failed, message))
@@ -148,7 +150,7 @@ impl Begun {
         let outcome = tokio::time::timeout(OWN_TIMEOUT, own).await.unwrap_or_else(|_| late());
         let others = async {
             for answer in self.others {
-                // Failures of others are reported by the lane.
+                // The lanes report failures that concern other containers.
                 _ = answer.await;
             }
         };
@@ -200,13 +202,13 @@ impl HostWorker {
                 let done = self.host.execute(&action, recovering, !is_retry).await;
                 let reason = done.err().map(|error| error.to_string());
                 match reason.as_deref() {
-                    // The list of waits receives the result.
+                    // The retry queue handles the result.
                     _ if is_retry => {}
                     Some(reason) => self.note(jobs, action, recovering, reason, waiter.as_ref()),
                     None => drop(self.daemon.waits.remove(&wanted(&action))),
                 }
                 if let Some(waiter) = waiter {
-                    // The change may no longer wait.
+                    // The change may have stopped waiting.
                     let _ = waiter.reply.send(reason.filter(|_| waiter.is_own));
                 }
             }
@@ -221,7 +223,7 @@ impl HostWorker {
         let state = self.daemon.state();
         let Some(container) = state.container(id) else { return };
         if self.host.is_gone(container).await {
-            // The loop ends before its queue closes.
+            // This fails only if the control loop has already stopped.
             let _ = self.events.send(ControlEvent::Vanished(*id)).await;
         }
     }
@@ -243,19 +245,19 @@ impl HostWorker {
                     plan::attach_again(seen.view(), &endpoint.id, port, &self.daemon.settings())
                 && let Err(error) = self.host.set_up_again(container, attach).await
             {
-                tracing::warn!(%error, "an interface that was moved and is back could not be set up");
+                tracing::warn!(%error, "cannot reconfigure an interface that was moved back into its container");
             }
             let found = is_moved.then_some(Problem::Moved);
             port_problems::report(&self.daemon, container, &interface.name(), port, found);
         }
     }
 
-    /// Replaces an interface. A failure is retried as that of any other attachment.
+    /// Replaces an interface. A failure is retried like any other failed attachment.
     async fn renew(&self, jobs: &Jobs<HostJob>, attach: Attach, waiter: Option<Waiter>) {
         let state = self.daemon.state();
         let Some(container) = state.container(&attach.container) else { return };
         if !self.host.can_make_again(container).await {
-            // The change that waits is told, and a container that has ended is soon forgotten.
+            // Only notify the waiting change. If the container has exited, it is removed soon anyway.
             let reason = format!("{}: its network namespace cannot be opened", container.name);
             drop(waiter.map(|waiter| waiter.reply.send(Some(reason))));
             return;
@@ -273,12 +275,12 @@ impl HostWorker {
             }
         }
         if let Some(waiter) = waiter {
-            // The change may no longer wait.
+            // The change may have stopped waiting.
             let _ = waiter.reply.send(reason);
         }
     }
 
-    /// Has an action that failed tried again, until the host has followed or the state no longer asks for it.
+    /// Schedules retries of a failed action, until it succeeds or the state no longer requires it.
     fn note(
         &self,
         jobs: &Jobs<HostJob>,
@@ -300,11 +302,11 @@ impl HostWorker {
         }
     }
 
-    /// Carries out an action that failed, derived anew from the present state.
+    /// Retries a failed action, after deriving it again from the current state.
     async fn act_again(&self, jobs: &Jobs<HostJob>, failed: &Action, recovering: bool) -> Result<(), String> {
         let (reply, answer) = oneshot::channel();
         {
-            // Held until the job is in its lane, so that it comes before those of the next change.
+            // Hold the lock until the job is queued, so that it runs before the jobs of the next change.
             let core = self.core.lock().await;
             let settings = self.daemon.settings();
             let action = plan::again(core.followed.snapshot.view(), failed, &settings);
@@ -317,7 +319,7 @@ impl HostWorker {
                 |other: &HostJob| matches!(other, HostJob::Act { action, .. } if wanted(action) == target);
             jobs.push_once((container, job.part()), job, is_same);
         }
-        // Without an answer there is a newer job on the same target, which reports its own failure.
+        // No reply means that a newer job has the same target. That job reports its own failure.
         answer.await.unwrap_or_default().map_or(Ok(()), Err)
     }
 }
@@ -336,7 +338,7 @@ pub fn container_of(action: &Action) -> ContainerId {
     }
 }
 
-/// Target of an action: a later action on the same target makes it superfluous.
+/// Returns the target of an action. A later action on the same target supersedes an earlier one.
 pub fn wanted(action: &Action) -> Wanted {
     match action {
         Action::Attach(attach) => Wanted::Interface(attach.container, attach.port),

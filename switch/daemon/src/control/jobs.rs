@@ -1,15 +1,15 @@
-//! Jobs: work that may wait for something outside of the daemon, in order for one container and concurrent between
-//! containers.
+//! Job queues for work that may block on something outside the daemon. Jobs run in order for one container, and concurrently
+//! across containers.
 //!
-//! Each container has two lanes: one for its interfaces, and one for its names file, so that neither waits for the
-//! other. A lane does one job after the other, in a task of its own that ends with the jobs. A job that hangs (a TAP that
-//! another process holds, a namespace that cannot be opened) blocks its own lane and no other.
+//! Each container has two queues, called *lanes*: one for its interfaces and one for its hosts file, so that neither waits for
+//! the other. A lane runs its jobs one at a time, in a task that exits when the lane is empty. A job that hangs (on a TAP that
+//! another process holds, or a namespace that cannot be opened) blocks only its own lane.
 //!
-//! A lane can be [held](Jobs::hold) while its container has no namespaces yet: jobs wait in it meanwhile.
+//! A lane can be [held](Jobs::hold) while its container has no namespaces yet. Its jobs then stay queued.
 //!
-//! # Bounds
-//! A container has two lanes. A waiting job is superseded by a newer one on the same target, so a lane holds at most one
-//! job for each of a container's interfaces, beside one for its routes and one for each other target.
+//! # Limits
+//! A queued job is superseded by a newer job with the same target. A lane therefore holds at most one job for each of the
+//! container's interfaces, one for its routes, and one for each other target.
 #![forbid(unsafe_code)]
 
 use std::collections::{HashMap, VecDeque};
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use vswitch_proto::id::ContainerId;
 use vswitch_sys::lock;
 
-/// Interval of checks while all lanes are waited for.
+/// Polling interval while waiting for all lanes to become idle.
 const POLL: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -32,14 +32,14 @@ pub enum Part {
 pub type LaneId = (ContainerId, Part);
 
 pub trait Job: Send + 'static {
-    /// Whether an earlier job that has not begun is superfluous once this one is done.
+    /// Returns whether this job makes an earlier, still queued job unnecessary.
     fn supersedes(&self, earlier: &Self) -> bool;
 }
 
 type JobFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 type Perform<W> = Box<dyn Fn(&Jobs<W>, LaneId, W) -> JobFuture + Send + Sync>;
 
-/// The lanes of all containers. Cheap to clone.
+/// The job queues (lanes) of all containers. Cheap to clone.
 pub struct Jobs<W> {
     inner: Arc<Inner<W>>,
 }
@@ -52,11 +52,11 @@ struct Inner<W> {
 struct Lane<W> {
     waiting: VecDeque<W>,
     held: usize,
-    /// Start of the job that is being done; `None` while the lane is idle.
+    /// Start time of the running job, or `None` while the lane is idle.
     since: Option<Instant>,
 }
 
-/// Keeps the jobs of a container waiting until this is dropped.
+/// Guard that keeps a container's jobs from starting until it is dropped.
 pub struct Hold<W: Job> {
     jobs: Jobs<W>,
     container: ContainerId,
@@ -81,7 +81,7 @@ impl<W> Lane<W> {
 }
 
 impl<W: Job> Jobs<W> {
-    /// Lanes whose jobs are done by `perform`, one for each call. It may add further ones.
+    /// Creates the job queues. `perform` is called once for each job, and may queue further jobs.
     pub fn new(perform: impl Fn(&Jobs<W>, LaneId, W) -> JobFuture + Send + Sync + 'static) -> Jobs<W> {
         Jobs { inner: Arc::new(Inner { lanes: Mutex::default(), perform: Box::new(perform) }) }
     }
@@ -94,8 +94,7 @@ impl<W: Job> Jobs<W> {
         self.start(id, lane);
     }
 
-    /// Adds a job to the end of a lane, unless one that `is_same` waits there already: nothing piles up after a job that
-    /// hangs.
+    /// Queues a job unless one that matches `is_same` is already queued. This keeps jobs from piling up behind one that hangs.
     pub fn push_once(&self, id: LaneId, work: W, is_same: impl Fn(&W) -> bool) {
         let waits = lock(&self.inner.lanes).get(&id).is_some_and(|lane| lane.waiting.iter().any(is_same));
         if !waits {
@@ -103,7 +102,7 @@ impl<W: Job> Jobs<W> {
         }
     }
 
-    /// Keeps both lanes of a container from beginning a job.
+    /// Keeps both lanes of a container from starting jobs until the returned guard is dropped.
     pub fn hold(&self, container: ContainerId) -> Hold<W> {
         let mut lanes = lock(&self.inner.lanes);
         for part in [Part::Interfaces, Part::Names] {
@@ -112,12 +111,12 @@ impl<W: Job> Jobs<W> {
         Hold { jobs: self.clone(), container }
     }
 
-    /// Whether a lane is held, or has been busy with one job for this long.
+    /// Returns whether a lane is held, or has been running one job for at least `timeout`.
     pub fn is_stuck(&self, id: LaneId, timeout: Duration) -> bool {
         lock(&self.inner.lanes).get(&id).is_some_and(|lane| is_stuck(lane, timeout))
     }
 
-    /// Number of lanes that are doing a job, and have been for less than `timeout`.
+    /// Returns the number of lanes whose current job has been running for less than `timeout`.
     pub fn busy(&self, timeout: Duration) -> usize {
         let is_busy = |lane: &&Lane<W>| lane.since.is_some_and(|since| since.elapsed() < timeout);
         lock(&self.inner.lanes).values().filter(is_busy).count()
@@ -139,14 +138,14 @@ impl<W: Job> Jobs<W> {
 
     async fn run(self, id: LaneId) {
         while let Some(work) = self.next(id) {
-            // A task of its own, so that a panic ends this job and not the lane.
+            // Use a separate task, so that a panic fails only this job and the lane keeps running.
             if let Err(error) = tokio::spawn((self.inner.perform)(&self, id, work)).await {
                 tracing::error!(%error, "a job on the host has failed");
             }
         }
     }
 
-    /// Takes the next job. A lane without jobs ends.
+    /// Takes the next job from a lane. An idle lane is removed.
     fn next(&self, id: LaneId) -> Option<W> {
         let mut lanes = lock(&self.inner.lanes);
         let lane = lanes.get_mut(&id)?;
@@ -186,7 +185,7 @@ mod tests {
 
     struct Step {
         name: &'static str,
-        /// Done when this is sent.
+        /// The job finishes when this channel receives a message.
         until: Option<oneshot::Receiver<()>>,
     }
 

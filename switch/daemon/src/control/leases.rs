@@ -1,14 +1,17 @@
-//! Leases of this node: addresses in the cluster's networks, with names and ports of containers, and networks of a Docker engine.
+//! Maintains this node's records in the cluster state: its address leases in overlay networks, with the containers' names and
+//! ports, and the networks that its Docker Engine uses.
 //!
 //! # Theory of operation
-//! A lease is reserved before its endpoint is made and released after it is gone. In between anything may happen: a
-//! command is rejected, the daemon is killed, the quorum is lost. So no code path releases the lease that it reserved.
-//! It [holds](Leases::hold) the lease while the endpoint is being made, and [`settle`] proposes what the node
-//! [claims](vswitch_state::claims): leases that neither have an endpoint nor are held are released, and endpoints without a
-//! lease (after this node was removed and joined again) reserve the addresses that they have. If another endpoint has these by
-//! now, the endpoint [waits](crate::shared::waits) without an interface.
+//! A lease is reserved before its endpoint is created, and released after the endpoint is removed. Anything may happen in
+//! between: a command is rejected, the daemon is killed, or the quorum is lost. For that reason, no code path releases a lease
+//! directly. It only [holds](Leases::hold) the lease while it creates the endpoint.
 //!
-//! [`keep`] settles after every change, and retries after a while.
+//! [`settle`] then reconciles the cluster state with what the node [claims](vswitch_state::claims). It releases leases that have
+//! no endpoint and are not held. For endpoints without a lease (after this node was removed and rejoined), it reserves their
+//! current addresses. If another endpoint has taken those addresses, the endpoint [waits](crate::shared::waits) without an
+//! interface.
+//!
+//! [`keep`] runs this reconciliation after every change, and retries it after a failure.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -28,30 +31,30 @@ use vswitch_state::claims::{self, claims};
 use vswitch_state::shared::SharedApplied;
 use vswitch_sys::lock;
 
-/// Pause between two comparisons, which look at all leases: changes elsewhere come by the thousand.
+/// Minimum interval between reconciliations. Each scans all leases, and other nodes may cause thousands of changes.
 const PAUSE: Duration = Duration::from_millis(50);
 
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Time between two comparisons without a change.
+/// Interval between reconciliations when nothing changes.
 const LOOK: Duration = Duration::from_secs(30);
 
-/// Pauses while the cluster refuses a claim.
+/// Backoff for retrying a claim that the cluster rejects.
 const REFUSED: Pauses = Pauses { first: Duration::from_secs(1), longest: Duration::from_secs(30) };
 
-/// Time that a request waits for its addresses to be free for other nodes, and for its names to be known there.
+/// Maximum time that a request waits until other nodes see its released addresses and its new names.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Leases whose endpoints are being made, and the comparison that is under way.
+/// Tracks the leases whose endpoints are still being created, and serializes reconciliations.
 #[derive(Debug, Default)]
 pub struct Leases {
     held: Mutex<HashSet<EndpointId>>,
     let_go: Notify,
-    /// Held by the comparison that is under way.
+    /// Lock held by the running reconciliation.
     settling: tokio::sync::Mutex<()>,
 }
 
-/// Keeps a lease without an endpoint from being released, until this is dropped.
+/// Guard that keeps a lease from being released while it has no endpoint.
 #[derive(Debug)]
 pub struct Held {
     leases: Arc<Leases>,
@@ -59,7 +62,7 @@ pub struct Held {
 }
 
 impl Leases {
-    /// Holds a lease. To be called before it is reserved.
+    /// Protects a lease from being released. Call this before reserving the lease.
     pub fn hold(self: &Arc<Leases>, endpoint: EndpointId) -> Held {
         lock(&self.held).insert(endpoint);
         Held { leases: Arc::clone(self), endpoint }
@@ -73,7 +76,7 @@ impl Drop for Held {
     }
 }
 
-/// Settles after every change, for as long as the daemon runs.
+/// Reconciles the leases after every change, for as long as the daemon runs.
 pub async fn keep(control: Control) {
     let mut cluster = control.daemon.cluster.watch();
     let mut local = control.daemon.revisions();
@@ -83,7 +86,7 @@ pub async fn keep(control: Control) {
         let pause = match settle(&control).await {
             Ok(()) => LOOK,
             Err(error) => {
-                tracing::debug!("leases stay as they are for now: {error}");
+                tracing::debug!("cannot update the address leases yet: {error}");
                 RETRY
             }
         };
@@ -97,14 +100,14 @@ pub async fn keep(control: Control) {
     }
 }
 
-/// Settles, for a while. What is not settled in time is settled by [`keep`].
+/// Reconciles the leases, giving up after `SETTLE_TIMEOUT`. [`keep`] completes any remaining work later.
 pub async fn settle_soon(control: &Control) {
     if control.snapshot().node.is_some() {
         _ = tokio::time::timeout(SETTLE_TIMEOUT, settle(control)).await;
     }
 }
 
-/// Makes the cluster's state match this node's, once. A refused claim waits, or is made again after the next change.
+/// Updates the cluster state once to match this node's state. A rejected claim is retried with backoff or after the next change.
 async fn settle(control: &Control) -> Result<(), ClusterError> {
     let _alone = control.leases.settling.lock().await;
     for claim in find_claims(control) {
@@ -125,11 +128,12 @@ async fn settle(control: &Control) -> Result<(), ClusterError> {
     Ok(())
 }
 
-/// Reserves a lease, which the caller [holds](Leases::hold). One that comes late is no longer held, so it is released.
+/// Reserves a lease, which the caller must [hold](Leases::hold). A lease that is granted too late is no longer held, so it gets
+/// released.
 ///
-/// A lease of this node that is about to be released may be in the way: that of an endpoint which has just ended, or one from
-/// before a crash. So after a conflict such leases are released, and the request is made once more. That is done also if none is
-/// found, since [`settle`] may have released it after the refusal.
+/// The request may conflict with one of this node's own leases that is about to be released, because its endpoint was just
+/// removed or it dates from before a crash. After a conflict, such leases are released and the request is retried once. It is
+/// retried even if none is found, since [`settle`] may have released the lease in the meantime.
 pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, ClusterError> {
     let propose = |change| control.daemon.cluster.propose(change, random_request_id());
     let request = SharedChange::Reserve(request);
@@ -150,9 +154,10 @@ pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, C
     }
 }
 
-/// Compares this node's state with that of its cluster, if it is in one.
+/// Returns the changes that would bring the cluster state in line with this node's state. Empty outside a cluster.
 fn find_claims(control: &Control) -> Vec<SharedChange> {
-    // In this order: a lease that was there before and is no longer held has its endpoint by now, or will have none.
+    // The order of these reads matters: a lease that already existed and is no longer held either has its endpoint by now or will
+    // never get one.
     let before = control.snapshot().shared;
     let mut held = lock(&control.leases.held).clone();
     let seen = control.snapshot();
@@ -170,10 +175,11 @@ async fn claim_again(control: &Control, refused: &SharedChange) -> Result<(), St
     propose(control, &claim).await.map_err(|error| error.to_string())?.map_or(Ok(()), Err)
 }
 
-/// Proposes a claim. Returns the reason if the cluster refuses it.
+/// Proposes a claim to the cluster. Returns the reason if the cluster rejects it.
 async fn propose(control: &Control, claim: &SharedChange) -> Result<Option<String>, ClusterError> {
     let Snapshot { shared, node, .. } = control.snapshot();
-    // A refusal that can be foreseen is not proposed: it would be an entry of the log, which wakes those who propose the next.
+    // Do not propose a claim that is certain to be rejected. It would still add a log entry, which would wake this task to
+    // propose it again.
     let foreseen = node.and_then(|node| shared.foresee(node, claim).err());
     let refusal = match foreseen {
         Some(refusal) => refusal,
@@ -184,19 +190,19 @@ async fn propose(control: &Control, claim: &SharedChange) -> Result<Option<Strin
         },
     };
     let effect = match claim {
-        SharedChange::Reserve(_) => "it has no interface in its overlay network".into(),
+        SharedChange::Reserve(_) => "the container has no interface in its overlay network".into(),
         SharedChange::Bind { docker, .. } => {
-            format!("others may remove the network {} of Docker's", docker.short())
+            format!("other nodes may remove the network behind Docker network {}", docker.short())
         }
-        SharedChange::Publish { .. } => "other nodes do not publish the ports of a container".into(),
-        SharedChange::SetLink { .. } => "the other end of a wire does not know the state of its link".into(),
-        SharedChange::Describe { .. } => "other nodes do not know the names of a container".into(),
-        _ => "leases stay as they are for now".to_owned(),
+        SharedChange::Publish { .. } => "cannot publish a container's ports on other nodes".into(),
+        SharedChange::SetLink { .. } => "cannot send the link state to the other end of a wire".into(),
+        SharedChange::Describe { .. } => "cannot send a container's DNS names to other nodes".into(),
+        _ => "cannot update the address leases yet".to_owned(),
     };
     Ok(Some(format!("{effect}: {refusal}")))
 }
 
-/// Wait of a refused claim; `None` for one that is simply made again after the next change.
+/// Returns the retry queue key for a rejected claim, or `None` if the claim is simply repeated after the next change.
 fn wanted(claim: &SharedChange) -> Option<Wanted> {
     match claim {
         SharedChange::Reserve(request) => Some(Wanted::Lease(request.container, request.endpoint)),

@@ -1,17 +1,16 @@
-//! The way that every change takes.
+//! The pipeline that every change goes through.
 //!
-//! 1. A use case is a function in the folder of its noun. It turns names into ids, asks the cluster for what it must grant, and
-//!    waits for its turn: see [`change`]. [`order`] has the order of the turns.
-//! 2. In its turn, it decides which [`Command`](vswitch_proto::command::Command)s make the request true.
-//! 3. [`commit`]: a command is durable in the log, then applied, or rejected with nothing done.
-//! 4. [`reconcile`]: the difference between the state before and after becomes actions on the host, and tables for the
-//!    data plane.
-//! 5. [`jobs`]: the actions are carried out in the lanes of their containers, where a job that hangs blocks no other
-//!    container's. If one fails for the container that the change is about, a compensating command takes the change
-//!    back; other failures are [tried again](crate::shared::waits).
+//! 1. A use case is a function in the module of the object that it affects. It resolves names to IDs, requests what it needs from
+//!    the cluster, and waits for its turn; see [`change`]. [`order`] decides the order of the turns.
+//! 2. During its turn, it chooses the [`Command`](vswitch_proto::command::Command)s that fulfill the request.
+//! 3. [`commit`] writes each command to the log and applies it, or rejects it without any effect.
+//! 4. [`reconcile`] turns the difference between the old and new state into actions on the host and tables for the data plane.
+//! 5. [`jobs`] runs the actions in per-container lanes, so a job that hangs blocks no other container. If an action fails for the
+//!    container that the change concerns, a compensating command rolls the change back. Other failures are
+//!    [retried](crate::shared::waits).
 //!
-//! Each change is a task of its own, and everything that it waits for has a deadline. Two changes exclude each other only for
-//! steps 3 and 4, under the lock of [`Core`], which is never held while the host works.
+//! Each change runs in its own task, and every wait has a timeout. Changes exclude each other only in steps 3 and 4, under the
+//! lock of [`Core`]. That lock is never held while jobs run on the host.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,16 +38,16 @@ use leases::Leases;
 use order::Order;
 use reconcile::Followed;
 
-/// Changes of one client that are under way at once. Further ones wait.
+/// Maximum number of concurrent changes per client. Further changes are queued.
 pub const CHANGES_OF_CLIENT_MAX: usize = 16;
 
-/// Changes of all clients that are under way at once.
+/// Maximum number of concurrent changes across all clients.
 const CHANGES_MAX: u32 = 256;
 
-/// Time for the changes that are under way when the daemon ends.
+/// Time allowed for running changes to finish when the daemon stops.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Everything that changes need. Cheap to clone; each client has one.
+/// Handle to everything that a change needs. Cheap to clone; each client has its own.
 #[derive(Clone)]
 pub struct Control {
     pub daemon: Arc<Daemon>,
@@ -58,31 +57,31 @@ pub struct Control {
     pub leases: Arc<Leases>,
     pub events: mpsc::Sender<ControlEvent>,
     core: Arc<tokio::sync::Mutex<Core>>,
-    /// Places for changes of the client, and of all clients.
+    /// Semaphores that limit concurrent changes: one for this client, and one for all clients.
     places: [Arc<Semaphore>; 2],
 }
 
-/// Something that happened, for the rooms above: see [`events`](crate::events).
+/// A notification for the higher layers; see [`events`](crate::events).
 pub enum ControlEvent {
-    /// An adopted namespace was absent, or another one, when it was looked at.
+    /// A check found that an adopted namespace was missing or had been replaced.
     Vanished(ContainerId),
-    /// A port's TAP is gone although nothing here removed it.
+    /// A port's TAP was deleted by another program.
     PortDied(PortId),
-    /// A client removes what a lost orchestrator has left. The orchestrators are asked what they still have. Those of these
-    /// endpoints are the reply whose containers are being started, which is in no list of containers.
+    /// Requests a refresh of what the container engines still list, before a client removes orphaned objects. The reply contains
+    /// those of the given endpoints whose containers are still starting, since no container list includes them.
     AskOrchestrators(Vec<ContainerId>, oneshot::Sender<Vec<ContainerId>>),
 }
 
-/// Data that one command after the other reads and writes.
+/// The data that commands read and write, one command at a time.
 struct Core {
     replica: Replica,
     followed: Followed,
-    /// Whether the host follows every change: from the end of the recovery on.
+    /// Whether changes are applied to the host. This is set once recovery has finished.
     is_following: bool,
 }
 
 impl Control {
-    /// Control of a daemon whose changes wait until it is [open](Control::open).
+    /// Creates the daemon's control handle. Changes are queued until it is [opened](Control::open).
     pub fn new(replica: Replica, daemon: Arc<Daemon>, events: mpsc::Sender<ControlEvent>) -> Control {
         let host = Arc::new(Host::new(Arc::clone(&daemon)));
         let core = Core { replica, followed: Followed::default(), is_following: false };
@@ -101,7 +100,7 @@ impl Control {
         }
     }
 
-    /// Control for a client with these places for changes.
+    /// Returns a handle for one client, whose concurrent changes are limited by the semaphore `places`.
     pub fn of(&self, places: Arc<Semaphore>) -> Control {
         let mut control = self.clone();
         control.places[0] = places;
@@ -112,7 +111,7 @@ impl Control {
         self.daemon.state()
     }
 
-    /// This node's state and the cluster's.
+    /// Returns a snapshot of the local state and the cluster state.
     pub fn snapshot(&self) -> Snapshot {
         self.daemon.snapshot()
     }
@@ -127,24 +126,26 @@ impl Control {
         matches!(phase, Some(Phase::Created | Phase::Running))
     }
 
-    /// Asks the orchestrators what they still have, before something is taken from them. Returns those of the endpoints whose
-    /// containers are being started; `None` without an answer.
+    /// Queries the container engines for what they still use, before any of their objects is removed. Returns those of
+    /// `endpoints` whose containers are still starting, or `None` if there is no reply.
     pub async fn ask_orchestrators(&self, endpoints: Vec<ContainerId>) -> Option<Vec<ContainerId>> {
         let (reply, answer) = oneshot::channel();
         self.events.send(ControlEvent::AskOrchestrators(endpoints, reply)).await.ok()?;
         answer.await.ok()
     }
 
-    /// Lets changes begin, which wait until then. To be called after the recovery.
+    /// Allows queued and new changes to start. Call this after recovery.
     pub fn open(&self) {
         self.places[1].add_permits(CHANGES_MAX as usize);
     }
 
-    /// Waits, for a while, for the changes that are under way. New ones are refused.
+    /// Waits up to `FINISH_TIMEOUT` for running changes to finish, and rejects new ones.
     pub async fn finish(&self) {
         let all = self.places[1].acquire_many(CHANGES_MAX);
         if tokio::time::timeout(FINISH_TIMEOUT, all).await.is_err() {
-            tracing::warn!("some changes are not finished; the next start completes them or takes them back");
+            tracing::warn!(
+                "some changes did not finish; vswitchd will complete them or roll them back at its next start"
+            );
         }
         self.places[1].close();
     }

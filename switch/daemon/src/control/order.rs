@@ -1,5 +1,5 @@
-//! The order of changes: those of one container, of one network or of one request are carried out one after the other, in
-//! the order in which they came. Others pass.
+//! Serializes changes. Changes to the same container or network, or with the same request ID, run one at a time in arrival order.
+//! Unrelated changes run concurrently.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -9,12 +9,12 @@ use tokio::sync::OwnedMutexGuard;
 use vswitch_proto::id::{ContainerId, NetworkId, RequestId};
 use vswitch_sys::lock;
 
-/// Subject of a change, by which changes are ordered. Several are taken in the order of these variants, so that no two
-/// changes wait for each other.
+/// The key by which changes are serialized. A change that needs several subjects takes them in the order of these variants, which
+/// prevents deadlocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Subject {
     Request(RequestId),
-    /// Orders choices of subnets for networks of this node.
+    /// Serializes the choice of subnets for this node's networks.
     Subnets,
     Network(NetworkId),
     Container(ContainerId),
@@ -25,11 +25,11 @@ type Queues = Mutex<HashMap<Subject, Arc<tokio::sync::Mutex<()>>>>;
 #[derive(Debug, Default)]
 pub struct Order {
     queues: Arc<Queues>,
-    /// One reference for each change that waits to be under way.
+    /// Reference count that tracks the number of queued changes.
     waiting: Arc<()>,
 }
 
-/// Guard of a subject: the next change of it begins when this is dropped.
+/// Guard for a subject. The next change with that subject starts when this is dropped.
 #[derive(Debug)]
 pub struct Ordered {
     subject: Subject,
@@ -38,7 +38,7 @@ pub struct Ordered {
 }
 
 impl Order {
-    /// Counts a change among those that wait to be under way, until the result is dropped.
+    /// Counts a change as queued until the returned value is dropped.
     pub fn wait(&self) -> Arc<()> {
         Arc::clone(&self.waiting)
     }
@@ -47,13 +47,13 @@ impl Order {
         Arc::strong_count(&self.waiting) - 1
     }
 
-    /// Waits until all earlier changes of the subject are done.
+    /// Waits until all earlier changes with this subject have finished.
     pub async fn turn(&self, subject: Subject) -> Ordered {
         let queue = {
             let mut queues = lock(&self.queues);
             Arc::clone(queues.entry(subject).or_default())
         };
-        // Made before the wait, so that a wait that is given up removes the queue as well.
+        // Create the guard before waiting, so that a canceled wait also removes the queue.
         let mut turn = Ordered { subject, queues: Arc::clone(&self.queues), guard: None };
         turn.guard = Some(queue.lock_owned().await);
         turn
@@ -64,7 +64,7 @@ impl Drop for Ordered {
     fn drop(&mut self) {
         self.guard = None;
         let mut queues = lock(&self.queues);
-        // The last reference is that of the map: no other change has the turn, or waits for it.
+        // If only the map still references the queue, no other change holds the turn or waits for it.
         if queues.get(&self.subject).is_some_and(|queue| Arc::strong_count(queue) == 1) {
             queues.remove(&self.subject);
         }

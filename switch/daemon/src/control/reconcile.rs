@@ -1,5 +1,5 @@
-//! Brings the host to the state: the difference between two states becomes tables for the data plane, and jobs for the lanes
-//! of the containers.
+//! Reconciles the host with the state. The difference between two states becomes tables for the data plane and jobs for the
+//! containers' lanes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use vswitch_datapath::forward::tables::Tables;
 use vswitch_state::Snapshot;
 use vswitch_state::plan::{self, Announcement, Left, Surroundings};
 
-/// Frames that announce the addresses of one change, over all ports: some milliseconds of writing.
+/// Maximum number of address announcement frames per change, across all ports. Writing that many takes a few milliseconds.
 const ANNOUNCED_COPIES_MAX: usize = 16_384;
 
-/// The state that the host follows, and what was derived from it.
+/// The state that was last applied to the host, and the data derived from it.
 #[derive(Default)]
 pub struct Followed {
-    /// The state that the host was last brought to, or is being brought to in the lanes.
+    /// The state that was last applied to the host. Its jobs may still be running.
     pub(super) snapshot: Snapshot,
     tables: Arc<Tables>,
     left: Left,
-    /// Learned addresses to be forgotten once more: those of this second and of the one before.
+    /// Learned forwarding entries to evict a second time: one set from the current second and one from the previous second.
     stale: [Stale; 2],
     tunnels: Tunnels,
     health: HostHealth,
@@ -35,7 +35,8 @@ pub struct Followed {
 }
 
 impl Followed {
-    /// Forgets once more what a worker may have learned by outdated tables, in the burst that it was in.
+    /// Evicts stale forwarding entries again. A worker may have relearned them from outdated tables while finishing a burst of
+    /// frames.
     fn forget_stale(&mut self, control: &Control) {
         let [recent, older] = &mut self.stale;
         let due = std::mem::replace(older, std::mem::take(recent));
@@ -43,26 +44,26 @@ impl Followed {
     }
 }
 
-/// Begins to bring a host, on which an earlier daemon may have left anything, to the present state. From now on it
-/// follows every change.
+/// Starts applying the whole current state to the host, whatever a previous daemon left behind. Every later change is applied to
+/// the host too.
 pub async fn follow_from_nothing(control: &Control) {
     let mut core = control.core.lock().await;
     core.followed.snapshot = Snapshot::default();
     core.followed.tables = Arc::default();
     core.is_following = true;
     let begun = bring_host(control, &mut core.followed, control.snapshot(), &BTreeSet::new(), true).await;
-    // Failures are reported by the lanes.
+    // The lanes report any failures.
     drop(begun);
 }
 
-/// Follows a change of the cluster's state, or of this node's part in it.
+/// Applies a change in the cluster state, or in this node's membership, to the host.
 pub async fn follow_cluster(control: &Control) {
     let mut core = control.core.lock().await;
     let begun = bring_host(control, &mut core.followed, control.snapshot(), &BTreeSet::new(), false).await;
     drop(begun);
 }
 
-/// Checks the host. To be called once a second; waits for nothing but the lock.
+/// Runs the periodic checks of the host. Call this once a second. It waits only for the lock.
 pub async fn tick(control: &Control) {
     let is_pending = {
         let mut core = control.core.lock().await;
@@ -77,14 +78,15 @@ pub async fn tick(control: &Control) {
     }
 }
 
-/// Whether the host is to have an interface of the container's.
+/// Returns whether the container has an interface in the state that was last applied to the host.
 pub async fn is_attached(control: &Control, id: &ContainerId) -> bool {
     control.core.lock().await.followed.snapshot.view().interfaces_of(id).next().is_some()
 }
 
-/// Plans what turns the host into one that fits `new`, publishes the tables, and puts the actions into the lanes. Those
-/// for the containers in `changed` can be waited for; failures elsewhere are logged and retried. `recovering` takes over
-/// interfaces that an earlier daemon has made.
+/// Plans the transition of the host to the state `new`, publishes the tables, and queues the actions.
+///
+/// The caller can wait for the actions of the containers in `changed`. Failures for other containers are logged and retried. If
+/// `recovering` is set, interfaces created by a previous daemon are taken over.
 pub(super) async fn bring_host(
     control: &Control,
     followed: &mut Followed,
@@ -114,7 +116,7 @@ pub(super) async fn bring_host(
     daemon.fdb.forget_stale(&stale, &followed.tables);
     followed.stale[0].extend(stale);
     if daemon.fabric.as_ref().is_ok_and(Fabric::request_follow) {
-        // It may wait for programs in the kernel.
+        // This may block until running eBPF programs have finished.
         let daemon = Arc::clone(daemon);
         tokio::task::spawn_blocking(move || {
             if let Ok(fabric) = &daemon.fabric {
@@ -127,7 +129,7 @@ pub(super) async fn bring_host(
     }
     let mut begun = Begun::default();
     for action in plan.actions {
-        // What is settled anew is not tried again.
+        // A new action replaces any pending retry for the same target.
         daemon.waits.remove(&wanted(&action));
         let is_own = changed.contains(&container_of(&action));
         begun.push(&control.jobs, action, is_own, recovering);
@@ -136,14 +138,14 @@ pub(super) async fn bring_host(
     begun
 }
 
-/// Announces addresses that have a new owner to the other containers of their networks. In a thread of its own, since
-/// each copy is a system call.
+/// Announces addresses that have changed owner to the other containers in their networks. This runs on a separate thread, since
+/// each frame takes a system call.
 fn announce(control: &Control, tables: &Tables, announcements: &[Announcement]) {
     let mut copies = Vec::new();
     for Announcement { vni, ip, mac } in announcements {
         let Some(network) = tables.networks.get(vni) else { continue };
         if copies.len() + network.ports.len() > ANNOUNCED_COPIES_MAX {
-            tracing::debug!(?ip, "not announced, with all others that would take too long");
+            tracing::debug!(?ip, "skipping an address announcement: too many frames for one change");
             continue;
         }
         let owner = network.endpoints.get(mac);

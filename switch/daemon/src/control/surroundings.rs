@@ -1,5 +1,5 @@
-//! Keeps the data plane informed of this host's own addresses. A container reaches services of the host at them, but never the
-//! ports of vswitchd.
+//! Keeps the data plane informed of this host's addresses. Containers can reach the host's services at these addresses, but never
+//! vswitchd's own ports.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,11 +18,10 @@ use vswitch_dataplane::netlink::{self, Addresses, NetlinkError};
 use vswitch_state::plan::Surroundings;
 use vswitch_sys::netns::NetNs;
 
-/// Time between two looks without a change that the kernel reports. It does not report every one, for example of a default
-/// route.
+/// Polling interval for the host's addresses. The kernel does not report every relevant change, such as a new default route.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Pause after a change, since others follow when an interface comes up.
+/// Delay after a change, since more changes follow when an interface comes up.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Reads the addresses of this host. Returns whether they have changed.
@@ -35,11 +34,11 @@ pub async fn look(daemon: &Arc<Daemon>) -> bool {
     let before = daemon.surroundings();
     let now = match found {
         Ok(found) => surroundings(found, daemon),
-        // Better known from before than not at all.
+        // Outdated addresses are better than none.
         Err(_) if !before.host.is_empty() => return false,
         Err(error) => {
-            tracing::error!("the addresses of this host are not known: {error}");
-            // Every address may be one of them.
+            tracing::error!("cannot read the addresses of this host: {error}");
+            // To be safe, treat every address as belonging to the host.
             let all = ["0.0.0.0/0", "::/0"].into_iter().filter_map(|all| all.parse::<IpNet>().ok());
             surroundings(Addresses { local: all.collect(), ..Addresses::default() }, daemon)
         }
@@ -71,7 +70,7 @@ pub async fn require_address(daemon: &Arc<Daemon>) -> Result<(), Error> {
     Err(error(ErrorKind::Failed, message))
 }
 
-/// Has this node's own address waited for, if it is missing. The rest of the daemon works without it.
+/// Schedules retries until this node's cluster address is assigned to the host. The rest of the daemon works without it.
 pub fn await_address(daemon: &Arc<Daemon>) {
     let Some(reason) = without_address(daemon) else { return };
     let again = |daemon: Arc<Daemon>| async move { without_address(&daemon).map_or(Ok(()), Err) };
@@ -99,10 +98,12 @@ fn surroundings(found: Addresses, daemon: &Daemon) -> Surroundings {
     }
 }
 
-/// Follows changes for as long as the daemon runs.
+/// Tracks changes to the host's addresses for as long as the daemon runs.
 pub async fn keep(control: Control) {
     let mut changes = netlink::address_changes()
-        .inspect_err(|error| tracing::warn!("changed addresses of this host are found late: {error}"))
+        .inspect_err(|error| {
+            tracing::warn!("cannot watch the host's addresses, so changes are noticed with a delay: {error}")
+        })
         .ok();
     loop {
         let next = async {
@@ -113,13 +114,13 @@ pub async fn keep(control: Control) {
         };
         match tokio::time::timeout(LOOK, next).await {
             Ok(Some(())) => tokio::time::sleep(PAUSE).await,
-            // The socket is closed.
+            // The netlink socket was closed.
             Ok(None) => changes = None,
             Err(_) => {}
         }
         if look(&control.daemon).await {
             await_address(&control.daemon);
-            // A container may wait for an address, as one whose ports are published there.
+            // A container may be waiting for the new address, for example to publish a port on it.
             control.daemon.waits.hasten(|_| true);
             follow_cluster(&control).await;
         }

@@ -1,7 +1,8 @@
-//! Containers that a Docker engine or a container runtime has: a person who removes them here is sent there.
+//! Protects containers that Docker or another container runtime still manages. A user who tries to remove one through vswitch is
+//! referred to that runtime.
 //!
-//! An engine is asked what it lists. A runtime without a daemon, such as Podman, has a container for as long as processes are in
-//! the container's network namespace.
+//! Docker Engine is queried for its container list. A daemonless runtime such as Podman is assumed to have a container as long as
+//! any process runs in the container's network namespace.
 
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ use crate::shared::engine_lists::{Listed, not_listed_yet};
 use crate::shared::error;
 use vswitch_state::{Container, Phase};
 
-/// Reason why a container is not removed here that a runtime runs.
+/// Returns the error text for an attempt to remove a container that a container runtime runs.
 pub fn run_elsewhere(container: &Container) -> String {
     let Container { name, kind, .. } = container;
     let remedy = match kind.runtime() {
@@ -22,13 +23,15 @@ pub fn run_elsewhere(container: &Container) -> String {
         _ => "its container runtime, such as crictl, nerdctl or kubectl".into(),
     };
     format!(
-        "container {name} is run by {}: remove it with {remedy}; rm -f is for what a lost runtime has left",
+        "container {name} is run by {}: remove it with {remedy}; use rm -f only if the runtime has lost the container",
         kind.name()
     )
 }
 
+/// Checks that a container may be removed by force.
+///
 /// # Errors
-/// While a Docker engine has the container, or may have it. With `unclaimed`, also while a runtime has it.
+/// Fails if Docker Engine has or may have the container. With `unclaimed`, it also fails if a container runtime runs it.
 pub async fn check_removal(control: &Control, container: &Container, unclaimed: bool) -> Result<(), Error> {
     match &container.kind {
         ContainerKind::Lab(_) => Ok(()),
@@ -40,8 +43,10 @@ pub async fn check_removal(control: &Control, container: &Container, unclaimed: 
     }
 }
 
+/// Checks that Docker Engine no longer has a container.
+///
 /// # Errors
-/// While a Docker engine has one of the container's endpoints, or may have it.
+/// Fails if Docker Engine has or may have one of the container's endpoints.
 async fn check_engine(control: &Control, container: &Container) -> Result<(), Error> {
     let state = control.state();
     let others = state.endpoints_of_workload(container).map(|endpoint| endpoint.id);
@@ -56,8 +61,7 @@ async fn check_engine(control: &Control, container: &Container) -> Result<(), Er
             Listed::No if !starting.contains(&endpoint) => {}
             Listed::NotKnown => return Err(not_known()),
             Listed::Yes | Listed::No => {
-                let message =
-                    format!("container {name} belongs to Docker, which has it: use docker rm -f {name}");
+                let message = format!("container {name} still exists in Docker: use docker rm -f {name}");
                 return Err(error(ErrorKind::Conflict, message));
             }
         }
@@ -69,8 +73,10 @@ async fn is_run(control: &Control, container: &Container, spec: &AdoptSpec) -> b
     spec.runtime.is_some() && container.phase == Phase::Running && control.host.is_occupied(container).await
 }
 
+/// Checks that a user may disconnect a container from a network.
+///
 /// # Errors
-/// While a runtime runs the container and has asked for this network.
+/// Fails if a container runtime runs the container and requested this network.
 pub async fn check_disconnection(
     control: &Control,
     container: &Container,
@@ -78,7 +84,7 @@ pub async fn check_disconnection(
 ) -> Result<(), Error> {
     let ContainerKind::Adopted(spec) = &container.kind else { return Ok(()) };
     let origin = container.attachment(network).map_or("", |attachment| &attachment.origin);
-    // Older plugins do not tell an origin.
+    // Older plugins do not send an origin.
     let is_theirs = !origin.is_empty() || container.attachments.iter().all(|a| a.origin.is_empty());
     if !is_theirs || !is_run(control, container, spec).await {
         return Ok(());
@@ -90,7 +96,7 @@ pub async fn check_disconnection(
             let network = if origin.is_empty() { known.unwrap_or_default() } else { origin.into() };
             format!("container {name} is run by podman: use podman network disconnect {network} {name}")
         }
-        _ => format!("container {name} is run by cni: its container runtime has chosen its networks"),
+        _ => format!("container {name} is run by cni: its networks are managed by its container runtime"),
     };
     Err(error(ErrorKind::Conflict, message))
 }

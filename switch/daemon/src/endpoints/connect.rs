@@ -1,9 +1,9 @@
-//! Connects a container to a network, and disconnects it.
+//! Connects containers to networks and disconnects them.
 //!
-//! In a network of the cluster, [`connect`] first leases the addresses of a live container. Then, in the container's turn,
-//! [`attach`] commits the command: it gives the container an endpoint in the state, and waits for the interface on the host.
+//! For an overlay network, [`connect`] first leases the addresses of a live container. Then, during the container's turn,
+//! [`attach`] commits the command that adds the endpoint to the state, and waits until the interface exists.
 //!
-//! The host itself can be connected like a container, by `containers/host_port.rs`. It is disconnected here.
+//! `containers/host_port.rs` connects the host itself like a container. This module disconnects it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -26,10 +26,10 @@ use vswitch_runtime::files;
 use vswitch_state::default_pools::overlapping;
 use vswitch_state::{Endpoint, LookupError, Network, State, View};
 
-/// Longest name that a client has for a network, bytes.
+/// Maximum length of `origin`, the client's own name for a network, in bytes.
 const ORIGIN_BYTES_MAX: usize = 255;
 
-/// Connects a container to a network. If it is live, it has its interface when this returns.
+/// Connects a container to a network. If the container is live, its interface exists when this returns.
 pub async fn connect(
     mut change: Change<'_>,
     mut network: String,
@@ -38,7 +38,7 @@ pub async fn connect(
     let control = change.control;
     let api::Connect { container: reference, mut endpoint } = request;
     let runtime = control.state().find_container(&reference).map(|container| container.kind.runtime());
-    // The plugins of runtimes name networks of their host.
+    // A container runtime's plugin refers to local networks first.
     if matches!(runtime, Ok(Some(_))) {
         network = here_first(control, network);
     }
@@ -49,7 +49,7 @@ pub async fn connect(
     if attachment.scope == Scope::Cluster {
         seen.shared.check_wanted(&attachment).map_err(|e| rejected(&e))?;
         let has_one = seen.local.endpoint_at(&found.id, &attachment.network).is_some();
-        // A container that has ended gets its lease when it starts.
+        // A stopped container gets its lease when it starts.
         if found.is_live() && !has_one {
             change.lease(found.id, &found.name, &attachment, None).await?;
         }
@@ -67,7 +67,7 @@ pub async fn connect(
     .await
 }
 
-/// Network that a runtime's plugin names: one of this host, if the cluster has another one of its name.
+/// Resolves a network name from a runtime's plugin. A local network takes precedence over an overlay network with the same name.
 pub fn here_first(control: &Control, reference: String) -> String {
     let seen = control.snapshot();
     let view = seen.view();
@@ -77,15 +77,15 @@ pub fn here_first(control: &Control, reference: String) -> String {
     }
 }
 
-/// Takes the routes out of a client's wish: they are kept in the container's directory, and not in the state.
+/// Removes and returns the routes of a requested endpoint. They are stored in the container's directory, not in the state.
 pub fn take_routes(endpoint: &mut EndpointConfig) -> Result<Vec<Route>, Error> {
     if endpoint.interface.is_none() && !endpoint.routes.is_empty() {
-        return Err(error(ErrorKind::Invalid, "routes are missing the name of their interface"));
+        return Err(error(ErrorKind::Invalid, "routes require an interface name"));
     }
     Ok(std::mem::take(&mut endpoint.routes))
 }
 
-/// Turns a client's wish into an attachment, for which an external allocator may have to choose addresses.
+/// Converts a requested endpoint into an attachment, obtaining addresses from a third-party IPAM driver if the network has one.
 async fn attachment(
     change: &mut Change<'_>,
     reference: &str,
@@ -98,15 +98,17 @@ async fn attachment(
     if let Some(network) = local.filter(|network| !network.has_own_interfaces())
         && (wanted.ingress.is_some() || wanted.egress.is_some())
     {
-        let message =
-            format!("vswitch makes no interfaces in network {}, so it limits no traffic there", network.name);
+        let message = format!(
+            "cannot limit traffic in network {}, because vswitch does not create its interfaces",
+            network.name
+        );
         return Err(error(ErrorKind::Invalid, message));
     }
     let scope = if local.is_some() { Scope::Local } else { Scope::Cluster };
     let EndpointConfig { ipv4, ipv6, mut mac, aliases, interface, ingress, egress, is_bare, origin, .. } =
         wanted;
     if origin.len() > ORIGIN_BYTES_MAX {
-        let message = format!("origin has {} bytes: there may be {ORIGIN_BYTES_MAX}", origin.len());
+        let message = format!("origin has {} bytes, but the limit is {ORIGIN_BYTES_MAX}", origin.len());
         return Err(error(ErrorKind::Invalid, message));
     }
     let mut ipv4 = ipv4.filter(|ip| *ip != Ipv4Addr::UNSPECIFIED);
@@ -133,21 +135,24 @@ async fn attachment(
     Ok(Attachment { ipv4, ipv6, mac, aliases, interface, ingress, egress, is_bare, origin, ..asked })
 }
 
+/// Checks that containers can be connected to a network.
+///
 /// # Errors
-/// For a network that is only a configuration.
+/// Fails for a config-only network.
 fn check_connection(network: &Network) -> Result<(), Error> {
     if !network.is_config_only() {
         return Ok(());
     }
     let name = &network.name;
     let message = format!(
-        "{name} is only a configuration; connect to a network made from it: vswitchctl network create --config-from {name} NETWORK"
+        "{name} is only a configuration; connect to a network created from it: vswitchctl network create --config-from {name} \
+         NETWORK"
     );
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Checks that a container's new network overlaps with none of its others. Networks of a Docker engine, and overlay networks that
-/// were created on another node, can overlap with local ones.
+/// Checks that a container's new network does not overlap with its other networks. Docker's networks, and overlay networks
+/// created on another node, can overlap with local networks.
 fn check_subnets(
     view: View<'_>,
     container: &Name,
@@ -162,7 +167,7 @@ fn check_subnets(
         if let Some((subnet, other_subnet)) = overlapping(&subnets(network), &subnets(other)) {
             let message = format!(
                 "{container} cannot be in both network {} ({other_subnet}) and network {} ({subnet}), because their subnets \
-                 overlap; create one of them again with another --subnet",
+                 overlap; recreate one of them with a different --subnet",
                 other.name, network.name
             );
             return Err(error(ErrorKind::Conflict, message));
@@ -177,7 +182,7 @@ fn random_mac() -> MacAddr {
     MacAddr([first & 0xfc | 0x02, b, c, d, e, f])
 }
 
-/// Keeps the routes of an interface that is about to be made. Those of one that exists stay as they are.
+/// Saves the routes for an interface that is about to be created. Does nothing if the interface already exists.
 pub async fn keep_routes(
     control: &Control,
     id: ContainerId,
@@ -193,17 +198,17 @@ pub async fn keep_routes(
     let dir = control.daemon.container_dir(&id);
     let kept = blocking(move || routes::keep(&dir, interface.as_str(), &routes)).await;
     kept.map_err(|failure| {
-        error(ErrorKind::Failed, format!("cannot keep the routes of a container: {failure}"))
+        error(ErrorKind::Failed, format!("cannot save the routes of a container: {failure}"))
     })
 }
 
 async fn forget_routes(control: &Control, id: ContainerId, interface: Option<&InterfaceName>) {
     if let Err(failure) = keep_routes(control, id, interface, Vec::new()).await {
-        tracing::warn!(error = %failure.message, "the next interface of this name gets routes of an earlier one");
+        tracing::warn!(error = %failure.message, "cannot delete saved routes; the next interface with this name will inherit them");
     }
 }
 
-/// Commits the connection of a container in its turn, and publishes its ports in the network.
+/// Commits a container's connection to a network during its turn, and publishes its ports if they have become reachable.
 pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment) -> Result<Warned, Error> {
     let control = &turn.control;
     let network = attachment.network;
@@ -221,8 +226,8 @@ pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment)
     Ok(Warned { warnings })
 }
 
-/// Keeps the names of the cluster's networks that a container is about to be attached to: the networks may be gone when it
-/// starts again.
+/// Records the names of the overlay networks that a container is about to be attached to. The networks may no longer exist when
+/// the container next starts.
 pub async fn note_networks(control: &Control, attachments: &[Attachment]) -> Result<(), Error> {
     let seen = control.snapshot();
     for attachment in attachments.iter().filter(|a| a.scope == Scope::Cluster) {
@@ -238,7 +243,7 @@ pub async fn note_networks(control: &Control, attachments: &[Attachment]) -> Res
     Ok(())
 }
 
-/// Attachments of a new container, with addresses leased where that is needed.
+/// Builds the attachments of a new container, leasing addresses in overlay networks.
 pub async fn attachments(
     change: &mut Change<'_>,
     container: ContainerId,
@@ -257,8 +262,8 @@ pub async fn attachments(
     Ok(attachments)
 }
 
-/// Disconnects a container from a network, which may be gone already. With `unclaimed`, the container stays in the networks that
-/// the runtime that runs it has chosen.
+/// Disconnects a container from a network, which need not exist anymore. With `unclaimed`, this is refused for networks that the
+/// container's runtime requested.
 pub async fn disconnect(
     change: Change<'_>,
     network: &str,
@@ -305,7 +310,7 @@ pub async fn disconnect_host(control: &Control, network: NetworkId) -> Result<()
     end_host_port_if_unused(control).await
 }
 
-/// Removes the host from the list of containers after it has left its last network.
+/// Removes the host's container record once the host has left its last network.
 async fn end_host_port_if_unused(control: &Control) -> Result<(), Error> {
     let state = control.state();
     let Some(host) = state.host_port().filter(|host| host.attachments.is_empty()) else { return Ok(()) };
@@ -318,7 +323,7 @@ async fn end_host_port_if_unused(control: &Control) -> Result<(), Error> {
     commit(control, random_request_id(), Command::RemoveContainer { container }, None).await?;
     control.host.forget_namespace(&container);
     if let Err(error) = files::remove(&control.daemon.container_dir(&container)) {
-        tracing::warn!(%error, "files of the host's port are left; the next start removes them");
+        tracing::warn!(%error, "cannot remove the files of the host's port; vswitchd will retry at its next start");
     }
     Ok(())
 }

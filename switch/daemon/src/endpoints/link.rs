@@ -1,4 +1,4 @@
-//! The links between containers and networks: impairs them, and has them fail.
+//! Impairs the links between containers and networks, and takes them down or up.
 
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Attachment, Command, Impairment};
@@ -10,7 +10,7 @@ use crate::control::order::Subject;
 use crate::shared::{error, find_container, now_ms, random_bytes};
 use vswitch_state::{Container, Snapshot, State};
 
-/// Impairs what a container sends by one of its interfaces.
+/// Impairs the traffic that a container sends through one of its interfaces.
 pub async fn impair(
     change: Change<'_>,
     container: &str,
@@ -28,10 +28,10 @@ pub async fn impair(
     .await
 }
 
-/// Ends the impairment of an interface.
+/// Removes the impairment from an interface.
 ///
 /// # Errors
-/// When it is not impaired.
+/// Fails if the interface is not impaired.
 pub async fn repair(change: Change<'_>, container: &str, place: &str) -> Result<(), Error> {
     let message = format!("{container}:{place} is not impaired; see: vswitchctl impair ls");
     change_link(change, container, place, move |container, network, before| {
@@ -51,7 +51,8 @@ pub async fn set_link(change: Change<'_>, container: &str, place: &str, is_up: b
     .await
 }
 
-/// Commits a command about a link, and the second one if the host cannot follow.
+/// Commits a change to a link. `commands` returns the command and its rollback, which is committed if the change cannot be
+/// applied to the host.
 async fn change_link(
     change: Change<'_>,
     container: &str,
@@ -72,11 +73,11 @@ async fn change_link(
     .await
 }
 
-/// Finds a container's link to a network by the name of its interface, or of the network.
+/// Finds a container's link by interface name or network name.
 fn find_link(seen: &Snapshot, reference: &str, place: &str) -> Result<(ContainerId, NetworkId), Error> {
     let state = &seen.local;
     let found = find_container(seen.view(), reference)?;
-    // Each endpoint of a container of Docker's is a container in the state.
+    // Each endpoint of a Docker container has its own container record in the state.
     let parts = || state.containers().filter(|part| part.shown_id() == found.shown_id());
     let links: Vec<(ContainerId, NetworkId, String)> = parts()
         .flat_map(|part| part.attachments.iter().map(move |attachment| (part, attachment)))
@@ -87,7 +88,7 @@ fn find_link(seen: &Snapshot, reference: &str, place: &str) -> Result<(Container
         (Some((container, network, _)), None) => return Ok((*container, *network)),
         (Some(_), Some(_)) => {
             let message = format!(
-                "container {} has several interfaces {place}; name the network: {reference}:NETWORK",
+                "container {} has several interfaces named {place}; specify the network instead: {reference}:NETWORK",
                 state.name_in_commands(found)
             );
             return Err(error(ErrorKind::Conflict, message));
@@ -104,15 +105,15 @@ fn find_link(seen: &Snapshot, reference: &str, place: &str) -> Result<(Container
     let interfaces: Vec<&str> = links.iter().map(|(_, _, interface)| interface.as_str()).collect();
     let has = match interfaces.iter().any(|interface| !interface.is_empty()) {
         true => format!("it has {}", interfaces.join(", ")),
-        false if links.is_empty() => "it is in no network".into(),
-        false => "name the network while the container does not run".into(),
+        false if links.is_empty() => "it is not connected to any network".into(),
+        false => "specify the network, since the container is not running".into(),
     };
     let name = state.name_in_commands(found);
     let message = format!("container {name} has no interface or network {place:?}: {has}");
     Err(error(ErrorKind::NotFound, message))
 }
 
-/// Name of the interface that an attachment has; empty while there is none.
+/// Returns the name of an attachment's interface, or an empty string if it has none yet.
 fn interface(state: &State, container: &Container, attachment: &Attachment) -> String {
     let endpoint = state.endpoint_at(&container.id, &attachment.network);
     match endpoint.and_then(|endpoint| endpoint.interface.as_ref()) {

@@ -1,15 +1,15 @@
-//! Interfaces that went away although nothing here removed them: deleted inside of their container, or moved out of it.
+//! Handles interfaces that another program deleted or moved out of their container.
 //!
-//! A deleted interface is made again, with its addresses and routes, also in the container of an orchestrator, which sets up a
-//! container only once. An interface that was moved is elsewhere on purpose: it is reported, in `port ls`, in the log and as an
-//! event, until it is back.
+//! A deleted interface is recreated with its addresses and routes. This includes Docker's containers, which Docker configures
+//! only once. A moved interface is assumed to have been moved on purpose, so it is only reported (in `port ls`, in the log and as
+//! an event) until it returns.
 //!
-//! An interface that was moved and comes back is set up again, under whatever name it has then. One that was renamed or
-//! set down is left as it is.
+//! When a moved interface returns, it is reconfigured under its current name. An interface that was renamed or set down is left
+//! alone.
 //!
-//! A worker reports that a TAP was deleted ([`port_died`]). The kernel does not always tell the worker, and never that a veth pair
-//! was deleted, so [`look`] searches for both each second. Nothing reports that an interface was moved, since it works wherever it
-//! is: [`look`] checks the interfaces of some containers each second, in turn.
+//! A worker reports that a TAP was deleted ([`port_died`]). The kernel does not always notify the worker, and never does for a
+//! veth pair, so [`look`] also searches for deleted interfaces every second. A moved interface keeps working and causes no
+//! notification, so [`look`] checks the interfaces of a few containers every second, in rotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,15 +25,15 @@ use crate::shared::port_problems::{self, Problem};
 use vswitch_state::plan;
 use vswitch_state::{Container, Phase};
 
-/// Containers whose interfaces are looked at each second. Each takes about a millisecond of processor time.
+/// Maximum number of containers whose interfaces are checked each second. Each check takes about a millisecond of CPU time.
 const LOOKED_AT: usize = 16;
 
-/// A job that has run for this long hangs, and no longer delays the checks of other containers.
+/// Time after which a job is considered hung, and stops delaying the checks of other containers.
 const HUNG: Duration = Duration::from_secs(30);
 
 pub type LastLookedAt = Option<ContainerId>;
 
-/// Reports a port whose interface was deleted. [`look`] has it made again.
+/// Reports a port whose interface was deleted. [`look`] then recreates the interface.
 pub fn port_died(control: &Control, port: PortId) {
     let seen = control.snapshot();
     let mut connected = seen.local.endpoints().filter_map(|e| Some((e, e.interface.as_ref()?)));
@@ -43,12 +43,12 @@ pub fn port_died(control: &Control, port: PortId) {
     port_problems::report(&control.daemon, container, &interface.name(), port, problem);
 }
 
-/// Has deleted interfaces made again, and looks for further ones. To be called once a second: an interface that its container
-/// deletes again and again is made that often and not more.
+/// Recreates deleted interfaces, and searches for deleted and moved ones. Call this once a second, which also limits how often an
+/// interface is recreated if its container keeps deleting it.
 pub fn look(control: &Control, last: &mut LastLookedAt) {
     let in_fabric = control.daemon.fabric.iter().flat_map(Fabric::find_dead);
     for port in control.daemon.dataplane.find_dead().into_iter().chain(in_fabric) {
-        // What is known already is not reported again.
+        // A problem that is already known is not reported again.
         port_died(control, port);
     }
     if control.daemon.fabric.is_ok() {
@@ -81,7 +81,7 @@ pub fn look(control: &Control, last: &mut LastLookedAt) {
     }
 }
 
-/// Containers with interfaces, some at a time and all in turn.
+/// Returns the next batch of containers whose interfaces should be checked, rotating through all of them.
 fn next_looked_at(control: &Control, last: &mut LastLookedAt) -> Vec<ContainerId> {
     let state = control.state();
     let has_interfaces = |c: &&Container| c.phase == Phase::Running && !c.attachments.is_empty();

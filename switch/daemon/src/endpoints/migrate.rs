@@ -1,7 +1,7 @@
-//! Interfaces of running containers that are replaced by ones of the kind that `--ports` asks for.
+//! Replaces the interfaces of running containers with the type that `--ports` selects.
 //!
-//! The new interface has the same name and addresses, so connections within networks go on after a moment without frames.
-//! Connections beyond them end with the old interface.
+//! The new interface has the same name and addresses, so connections within a network continue after a short interruption.
+//! Connections to external hosts are lost with the old interface.
 
 use vswitch_proto::api::{Error, ErrorKind, Migrated};
 
@@ -11,10 +11,10 @@ use crate::control::jobs::Part;
 use crate::shared::{error, find_container};
 use vswitch_state::plan;
 
-/// Replaces the interfaces of one container, or of all, that are of another kind than those that are made now.
+/// Replaces the interfaces of one container, or of all containers, that are not of the currently configured type.
 ///
 /// # Errors
-/// When there is no such container, or an interface cannot be made; that is tried again.
+/// Fails if the container does not exist, or if an interface cannot be created. The creation is then retried in the background.
 pub async fn migrate(control: &Control, container: Option<&str>) -> Result<Migrated, Error> {
     let seen = control.snapshot();
     let only = container.map(|reference| find_container(seen.view(), reference)).transpose()?.map(|c| c.id);
@@ -30,7 +30,7 @@ pub async fn migrate(control: &Control, container: Option<&str>) -> Result<Migra
             continue;
         }
         if container.owner().is_some() {
-            // Its orchestrator sets up what it puts into the container.
+            // Skip Docker's containers, since Docker configures their interfaces.
             migrated.left.push(container.name.clone());
         } else if let Some(attach) = plan::attach_again(seen.view(), &endpoint.id, interface.port, &settings)
         {

@@ -1,4 +1,4 @@
-//! Endpoints: the places of containers in networks, and their interfaces.
+//! Endpoints, which connect containers to networks, and their interfaces.
 
 pub mod claims;
 pub mod connect;

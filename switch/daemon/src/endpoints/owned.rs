@@ -1,4 +1,4 @@
-//! Endpoints held for an orchestrator: removed with their interfaces, by it or without it.
+//! Removes endpoints that a container engine owns, either at the engine's request or because they are orphaned.
 
 use vswitch_proto::api::Error;
 use vswitch_proto::command::OwnedChange;
@@ -11,7 +11,7 @@ use crate::shared::feed::{self, Feed};
 use crate::shared::{now_ms, random_request_id};
 use vswitch_state::Container;
 
-/// Removes an endpoint with its interface, even one that was kept while its lease was not in effect.
+/// Removes an endpoint and its interface, including an interface that was kept while its lease was not in effect.
 pub async fn remove(control: &Control, endpoint: ContainerId, id: RequestId) -> Result<(), Error> {
     let was_attached = is_attached(control, &endpoint).await;
     let state = control.state();
@@ -26,7 +26,7 @@ pub async fn remove(control: &Control, endpoint: ContainerId, id: RequestId) -> 
     removed.map(|_| ())
 }
 
-/// Removes endpoints that their engine has forgotten.
+/// Removes orphaned endpoints that their container engine no longer has.
 pub async fn reclaim(control: &Control, forgotten: Vec<ContainerId>) -> Result<(), Error> {
     for endpoint in forgotten {
         remove(control, endpoint, random_request_id()).await?;
@@ -35,9 +35,9 @@ pub async fn reclaim(control: &Control, forgotten: Vec<ContainerId>) -> Result<(
     Ok(())
 }
 
-/// Reports, in the log and as an event, that something was removed which the Docker engine has forgotten.
+/// Logs, and emits an event, that an object was removed because Docker Engine no longer has it.
 pub fn report_reclaimed(feed: &Feed, what: &str, id: String) {
-    tracing::warn!(what, id, "the Docker engine has forgotten it; it was taken away");
+    tracing::warn!(what, id, "removed an orphaned object that Docker Engine no longer lists");
     let attributes = [("what".to_owned(), what.to_owned())].into();
     let event = feed::NewEvent { kind: "docker", action: "reclaim", id, name: String::new(), attributes };
     feed.publish(now_ms(), vec![event]);

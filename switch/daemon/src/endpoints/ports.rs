@@ -1,5 +1,5 @@
-//! Ports of the host that lead to a container: bound when it starts, when it gets its first network with a way out, or by a
-//! request for further ones.
+//! Publishes and unpublishes a container's ports. They are bound when the container starts, when it joins its first non-internal
+//! network, or on request.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::shared::{cluster_failed, error, find_container, random_request_id};
 use vswitch_state::{Container, NotUnpublished, Phase, Unpublished, View, of_cluster};
 use vswitch_sys::liveness::ProcessHandle;
 
-/// Publishes further ports of a container, also while it runs.
+/// Publishes additional ports for a container, even while it is running.
 pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortRequest>) -> Result<Warned, Error> {
     let control = change.control;
     let container = find_container(control.snapshot().view(), reference)?.id;
@@ -39,7 +39,7 @@ pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortReques
         for request in wanted {
             if requests.contains(&request) {
                 let host = request.host_ports.map(|range| format!("{range}:")).unwrap_or_default();
-                let message = format!("{host}{} is published by {} already", request.container(), found.name);
+                let message = format!("{host}{} is already published by {}", request.container(), found.name);
                 return Err(error(ErrorKind::Conflict, message));
             }
             if !new.contains(&request) {
@@ -62,7 +62,7 @@ pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortReques
     .await
 }
 
-/// Closes ports of a container. Connections that were made by them go on.
+/// Unpublishes ports of a container. Established connections stay open.
 pub async fn unpublish(change: Change<'_>, reference: &str, named: Vec<PortRequest>) -> Result<(), Error> {
     let control = change.control;
     let container = find_container(control.snapshot().view(), reference)?.id;
@@ -84,26 +84,30 @@ pub async fn unpublish(change: Change<'_>, reference: &str, named: Vec<PortReque
     closed
 }
 
+/// Checks that a container's published ports may be changed through vswitch.
+///
 /// # Errors
-/// When another program publishes the container's ports, or another container has its network.
+/// Fails if another program publishes its ports, or if it shares another container's network.
 fn check_publisher(container: &Container) -> Result<(), Error> {
     let name = &container.name;
     let message = match &container.kind {
         ContainerKind::Lab(spec) if spec.network_of.is_some() => {
-            format!("container {name} shares the network of another one: name that one instead")
+            format!(
+                "container {name} shares the network of another container: specify that container instead"
+            )
         }
         ContainerKind::Owned(_) => format!(
-            "container {name} belongs to Docker, which publishes ports only when it makes a container: \
+            "container {name} belongs to Docker, which publishes ports only when it creates a container: \
              docker run --publish"
         ),
         ContainerKind::Adopted(spec) => match spec.runtime {
             None => return Ok(()),
             Some(Runtime::Podman) => format!(
-                "container {name} belongs to Podman, which publishes ports only when it makes a container: \
+                "container {name} belongs to Podman, which publishes ports only when it creates a container: \
                  podman run --publish"
             ),
             Some(Runtime::Cni) => format!(
-                "container {name} belongs to another runtime, which publishes its ports: in Kubernetes by hostPort"
+                "container {name} belongs to another runtime, which publishes its ports: in Kubernetes, use hostPort"
             ),
         },
         ContainerKind::Lab(_) => return Ok(()),
@@ -111,7 +115,7 @@ fn check_publisher(container: &Container) -> Result<(), Error> {
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Binds the ports that a container asks for; none if no network leads to it from outside.
+/// Binds a container's requested ports. Binds none if none of its networks is reachable from outside.
 pub async fn reserve_for(
     control: &Control,
     publisher: Publisher,
@@ -134,11 +138,11 @@ pub async fn reserve_again(control: &Control, id: &ContainerId) -> Result<Reserv
     reserve_for(control, Publisher { container: *id, name, runtime }, requests, attachments).await
 }
 
-/// Publishes the ports of a container of Podman while that runs it. In between they are closed here, so that Podman can bind
+/// Publishes a Podman container's ports whenever the container is running. They are closed between runs, so that Podman can bind
 /// them again.
 pub fn publish_while_run(control: &Control, id: ContainerId) {
     let control = control.clone();
-    // A container that is made anew gets a task of its own.
+    // A recreated container gets its own task, so remember which instance this task serves.
     let made_at = move |control: &Control| control.state().container(&id).map(|found| found.created_at_ms);
     let made = made_at(&control);
     tokio::spawn(async move {
@@ -149,7 +153,7 @@ pub fn publish_while_run(control: &Control, id: ContainerId) {
                 move |control: &Control| made_at(control) != made || process.is_ended()
             };
             publish_soon(&control, id, is_over);
-            // An error would be one of the reactor, which ends with the daemon.
+            // This can fail only if the async runtime is shutting down with the daemon.
             let _ended = process.0.readable().await;
             let _ordered = control.order.turn(Subject::Container(id)).await;
             if made_at(&control) != made {
@@ -161,7 +165,8 @@ pub fn publish_while_run(control: &Control, id: ContainerId) {
     });
 }
 
-/// Publishes the ports of a container as soon as its networks are known and the ports are free, unless it `is_over` before.
+/// Publishes a container's ports as soon as its networks are known and the ports are free. Gives up once `is_over` returns
+/// `true`.
 pub fn publish_soon(
     control: &Control,
     id: ContainerId,
@@ -194,7 +199,7 @@ async fn publish_now(
         return Ok(());
     }
     if !knows_networks(control, container) {
-        return Err("its ports are not published yet: its networks are not known here".into());
+        return Err("its ports are not published yet, because its networks are not known on this node".into());
     }
     follow_networks(control, &id).await.map_err(|failure| failure.message)
 }
@@ -208,14 +213,14 @@ impl Watched {
     }
 }
 
-/// The descriptor is readable when the process has ended.
+/// Wraps a process handle, whose file descriptor becomes readable when the process exits.
 #[expect(deprecated, reason = "the descriptor is owned, so it cannot be closed while it is watched")]
 fn watch(process: ProcessHandle) -> std::io::Result<Watched> {
     AsyncFd::with_interest(process.into_fd(), Interest::READABLE).map(Watched)
 }
 
-/// Closes the ports of containers that Podman does not run at present, before they are opened at the start of the daemon: Podman is
-/// to bind them.
+/// Unpublishes the ports of Podman containers that are not running, so that Podman can bind them. Call this at startup, before
+/// the daemon opens published ports.
 pub async fn leave_to_podman(control: &Control) {
     let state = control.state();
     let with_ports = state.containers().filter(|container| !container.ports.is_empty());
@@ -226,7 +231,7 @@ pub async fn leave_to_podman(control: &Control) {
     }
 }
 
-/// Whether this node knows the networks of a container: those of the cluster come a while after a start.
+/// Returns whether this node knows all networks of a container. Overlay networks become known a little after startup.
 pub fn knows_networks(control: &Control, container: &Container) -> bool {
     let seen = control.snapshot();
     container.attachments.iter().all(|a| seen.view().network(&a.network).is_some())
@@ -245,22 +250,22 @@ pub async fn publish_in_cluster(
     }
     let seen = control.snapshot();
     let Some(network) = seen.view().way_in(attachments) else {
-        let message = "a port is published on all nodes only for a container in an overlay network with a way out: \
-                       give it one with --network, or leave out mode=cluster";
+        let message = "a cluster-wide port requires an overlay network that is not internal: add one with --network, or omit \
+            mode=cluster";
         return Err(error(ErrorKind::Invalid, message));
     };
     let present = seen.local.endpoint_at(container, &network).map(|endpoint| endpoint.id);
     let endpoint = present.unwrap_or_else(|| turn.endpoint(&network).id);
     let publish = SharedChange::Publish { endpoint, ports };
     let proposed = control.daemon.cluster.propose(publish, random_request_id()).await;
-    // Ports that the container does not get here are released there.
+    // If the container does not get the ports on this node, they are released in the cluster later.
     proposed.map(drop).map_err(|error| cluster_failed(error.without_effect()))
 }
 
-/// Publishes the ports of a running container that has a way out now, and releases those of one that no longer has one.
+/// Publishes a running container's ports if it has become reachable from outside, and unpublishes them if it no longer is.
 ///
 /// # Errors
-/// When a port is in use, or may not be used. The container then has none.
+/// Fails if a port is in use or not permitted. The container then has no published ports.
 pub async fn follow_networks(control: &Control, id: &ContainerId) -> Result<(), Error> {
     let seen = control.snapshot();
     let running = seen.local.container(id).filter(|container| container.phase == Phase::Running);
@@ -279,7 +284,7 @@ pub async fn follow_networks(control: &Control, id: &ContainerId) -> Result<(), 
     commit(control, random_request_id(), Command::Publish { container: *id, ports }, None).await.map(|_| ())
 }
 
-/// Warning that ports are requested and no network leads to them. The words for the host's network are Docker's.
+/// Returns a warning if ports are requested but no network makes them reachable. The text for the host network is Docker's.
 pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attachment]) -> Vec<String> {
     let seen = control.snapshot();
     if wanted.is_empty() || has_way_out(seen.view(), attachments) {
@@ -290,12 +295,12 @@ pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attac
     let reason = if attachments.iter().any(is_host) {
         "Published ports are discarded when using host network mode"
     } else {
-        "Published ports are not reachable: none of the container's networks has a way out"
+        "Published ports are not reachable: none of the container's networks has external connectivity"
     };
     vec![reason.into()]
 }
 
-/// Whether a container with these attachments can be reached from outside of its networks.
+/// Returns whether a container with these attachments is reachable from outside its networks.
 pub fn has_way_out(view: View<'_>, attachments: &[Attachment]) -> bool {
     attachments
         .iter()

@@ -1,4 +1,4 @@
-//! Opens network namespaces that are to be adopted.
+//! Opens existing network namespaces so that they can be adopted as containers.
 
 use std::path::Path;
 
@@ -11,10 +11,10 @@ use crate::shared::error;
 use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::netns::{self, NetNs, NetNsError};
 
-/// Reason for a daemon in a user namespace, which has rights over the network namespaces of that one only.
-const OUT_OF_REACH: &str = "an ordinary user's vswitchd has no rights over this namespace: for containers of \
-                            Podman, start it with podman unshare vswitchd, for those of the user's own Docker with \
-                            vswitchd --rootless=docker, and for all others as root";
+/// Error text for a daemon in a user namespace, which has privileges only over the network namespaces that its user namespace
+/// owns.
+const OUT_OF_REACH: &str = "a rootless vswitchd has no privileges over this namespace: use `podman unshare vswitchd` for \
+    Podman containers or `vswitchd --rootless=docker` for rootless Docker; otherwise run vswitchd as root";
 
 #[derive(Debug)]
 pub struct Adoptable {
@@ -30,12 +30,12 @@ impl Host {
             (Some(_), None) => {}
             (None, Some(path)) if Path::new(path).is_absolute() => {}
             (None, Some(path)) => {
-                return Err(invalid(format!("the namespace {path:?} is not absolute; it begins with /")));
+                return Err(invalid(format!(
+                    "the namespace path {path:?} is not absolute; it must begin with /"
+                )));
             }
             _ => {
-                return Err(invalid(
-                    "give either a pid or a netns to adopt, not both and not neither".into(),
-                ));
+                return Err(invalid("specify either a pid or a netns to adopt, but not both".into()));
             }
         }
         let looking = blocking(move || {
@@ -46,7 +46,10 @@ impl Host {
             adoptable(source, namespace)
         });
         let late = |_| {
-            error(ErrorKind::Failed, "cannot adopt: the file system of the namespace's path does not answer")
+            error(
+                ErrorKind::Failed,
+                "cannot adopt: the file system that holds the namespace is not responding",
+            )
         };
         let found: Adoptable = tokio::time::timeout(ADOPT_TIMEOUT, looking).await.map_err(late)??;
         let own = NetNs::current().map_err(|e| error(ErrorKind::Failed, e.to_string()))?;
@@ -57,7 +60,7 @@ impl Host {
     }
 }
 
-/// The daemon's own network namespace, which is the host's.
+/// Opens the daemon's own network namespace, which is the host's.
 pub(super) fn own_namespace() -> Result<Adoptable, Error> {
     let (source, namespace) = path_source(HOST_NAMESPACE.into())?;
     adoptable(source, namespace)
@@ -72,9 +75,9 @@ fn process_source(pid: u32) -> Result<(NetnsSource, NetNs), Error> {
     let absent = |_| error(ErrorKind::NotFound, format!("there is no process {pid}"));
     let start_ticks = netns::start_time(pid).map_err(absent)?;
     let opened = NetNs::of_pid(pid).map_err(|e| cannot_adopt(&e))?;
-    // Another process may have got the number meanwhile.
+    // The PID may have been reused in the meantime.
     if netns::start_time(pid).map_err(absent)? != start_ticks {
-        return Err(error(ErrorKind::NotFound, format!("process {pid} has ended just now")));
+        return Err(error(ErrorKind::NotFound, format!("process {pid} has just exited")));
     }
     Ok((NetnsSource::Pid { pid, start_ticks }, opened))
 }
@@ -91,9 +94,9 @@ fn cannot_adopt(failed: &NetNsError) -> Error {
         {
             OUT_OF_REACH.into()
         }
-        // An ordinary user's Podman mounts it where only its own processes see that.
+        // Rootless Podman mounts the namespace where only its own processes can see it.
         NetNsError::NotNetNs { .. } if is_in_user_namespace() => {
-            format!("{failed} here: for containers of Podman, start this daemon with podman unshare vswitchd")
+            format!("{failed} here: for Podman containers, start the daemon with `podman unshare vswitchd`")
         }
         _ => failed.to_string(),
     };

@@ -1,4 +1,4 @@
-//! Addresses that the driver of another program assigns (libnetwork's remote IPAM protocol).
+//! Obtains addresses from third-party IPAM drivers, using libnetwork's remote IPAM protocol.
 
 use std::net::IpAddr;
 
@@ -13,10 +13,10 @@ use vswitch_proto::id::MacAddr;
 use vswitch_state::Network;
 use vswitch_state::configuration::EXTERNAL_IPAM_OPTION;
 
-/// Option with the MAC address of the interface that gets an address.
+/// Option that passes the MAC address of the interface that requests an address.
 const MAC: &str = "com.docker.network.endpoint.macaddress";
 
-/// Type of a request for a gateway's address.
+/// Option and value that mark a request as being for a gateway address.
 const GATEWAY: (&str, &str) = ("RequestAddressType", "com.docker.network.gateway");
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,20 +29,21 @@ pub struct Allocator {
 struct DriverPool {
     subnet: IpNet,
     id: String,
-    /// Gateway, if its address was requested.
+    /// The gateway address, if it was requested from the driver.
     gateway: Option<IpAddr>,
 }
 
 impl Allocator {
-    /// Allocator of a network; `None` if that is vswitch.
+    /// Returns a network's third-party IPAM driver, or `None` if vswitch assigns the addresses.
     pub fn of(network: &Network) -> Option<Allocator> {
         serde_json::from_str(network.options.get(EXTERNAL_IPAM_OPTION)?).ok()
     }
 
-    /// Has the driver choose or confirm the subnets of a new network, and adds them to the request.
+    /// Requests the subnets of a new network from the driver, which chooses or confirms them. They replace the pools in
+    /// `request`.
     ///
     /// # Errors
-    /// When the driver refuses, or does not answer. Then it has given none.
+    /// Fails if the driver refuses or does not respond. Any subnets already obtained are released.
     pub async fn begin(
         name: &str,
         request: &mut NetworkCreate,
@@ -88,14 +89,15 @@ impl Allocator {
         let call = "IpamDriver.RequestPool";
         let given = driver.call(call, wanted).await?;
         let subnet: Option<IpNet> = given["Pool"].as_str().and_then(|text| text.parse().ok());
-        let subnet =
-            subnet.ok_or_else(|| driver.refusal(call, format!("its answer has no subnet: {given}")))?.trunc();
+        let subnet = subnet
+            .ok_or_else(|| driver.refusal(call, format!("its response has no subnet: {given}")))?
+            .trunc();
         self.pools.push(DriverPool {
             subnet,
             id: given["PoolID"].as_str().unwrap_or_default().into(),
             gateway: None,
         });
-        // As with Docker, the user's gateway comes before the driver's.
+        // As in Docker, a gateway given by the user takes precedence over the driver's.
         let told = given["Data"][GATEWAY.1].as_str().and_then(address).filter(|_| gateway.is_none());
         let gateway = match told {
             Some(gateway) => gateway,
@@ -127,10 +129,10 @@ impl Allocator {
         });
         let given = driver.call(call, &request).await?;
         let found = given["Address"].as_str().and_then(address);
-        found.ok_or_else(|| driver.refusal(call, format!("its answer has no address: {given}")))
+        found.ok_or_else(|| driver.refusal(call, format!("its response has no address: {given}")))
     }
 
-    /// Whether the driver has to know the MAC address of an interface that gets an address.
+    /// Returns whether the driver needs an interface's MAC address to assign it an IP address.
     pub async fn requires_mac(&self) -> Result<bool, DriverError> {
         match Driver::find(&self.driver)?.call("IpamDriver.GetCapabilities", &json!({})).await {
             Ok(capabilities) => Ok(capabilities["RequiresMACAddress"] == true),
@@ -140,7 +142,7 @@ impl Allocator {
         }
     }
 
-    /// Has the driver assign an address to a container: this one, or any. `mac` is for drivers that
+    /// Requests the address `wanted`, or any free address, from the driver. `mac` is for drivers that
     /// [require](Allocator::requires_mac) it.
     pub async fn request(
         &self,
@@ -152,7 +154,7 @@ impl Allocator {
         self.ask(&Driver::find(&self.driver)?, wanted, ipv6, options).await
     }
 
-    /// Whether the driver assigns addresses of a family.
+    /// Returns whether the driver assigns addresses of the given IP version.
     pub fn has(&self, ipv6: bool) -> bool {
         self.pools.iter().any(|pool| pool.subnet.addr().is_ipv6() == ipv6)
     }
@@ -175,16 +177,16 @@ impl Allocator {
                 Err(error) => Err(error),
             };
             if let Err(error) = told {
-                tracing::warn!(%error, "a driver was not told that a subnet is free");
+                tracing::warn!(%error, "cannot release a subnet to its IPAM driver");
             }
         }
     }
 
-    /// Calls the driver. A refusal changes nothing, and is only logged.
+    /// Calls the driver, and only logs the error if the driver refuses.
     async fn tell(&self, call: &str, request: Value) -> Result<(), DriverError> {
         match Driver::find(&self.driver)?.call(call, &request).await {
             Err(error) if !error.is_absence() => {
-                tracing::warn!(%error, "a driver does not take back what it has assigned");
+                tracing::warn!(%error, "an IPAM driver refused to release an address or subnet");
                 Ok(())
             }
             told => told.map(drop),
@@ -192,7 +194,7 @@ impl Allocator {
     }
 }
 
-/// Address in a text with or without a prefix length.
+/// Parses an IP address with an optional prefix length.
 fn address(text: &str) -> Option<IpAddr> {
     text.split_once('/').map_or(text, |(address, _)| address).parse().ok()
 }

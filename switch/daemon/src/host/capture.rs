@@ -1,4 +1,4 @@
-//! Sockets that see all frames of a container's interface, those on the fast path too.
+//! Opens packet sockets that see all frames of a container's interface, including those on the fast path.
 
 use vswitch_dataplane::netlink;
 use vswitch_state::{Container, Interface};
@@ -6,15 +6,15 @@ use vswitch_sys::packet::PacketSocket;
 
 use super::{Host, blocking};
 
-/// Room for frames that wait to be read, for each interface.
+/// Size of the socket receive buffer for each interface, in bytes.
 const BUFFER_BYTES: usize = 4 << 20;
 
 impl Host {
-    /// Opens a socket for an interface inside of a container. It keeps the container's namespace, so it has to be closed at the
-    /// end of the endpoint.
+    /// Opens a packet socket on an interface inside a container. The socket keeps the container's namespace alive, so it must be
+    /// closed when the endpoint is removed.
     ///
     /// # Errors
-    /// A line that says why there is none.
+    /// Returns a one-line reason if the socket cannot be opened.
     pub async fn open_packet_socket(
         &self,
         container: &Container,
@@ -26,12 +26,13 @@ impl Host {
         blocking(move || {
             let namespace = source.open().map_err(|error| error.to_string())?;
             let links = netlink::links(&namespace).map_err(|error| error.to_string())?;
-            // An engine may call it otherwise than this state, and a VLAN on it has its MAC address too.
+            // Prefer a match on both MAC address and name: a container engine may rename the interface, and its VLAN interfaces
+            // share its MAC address.
             let link = links.iter().min_by_key(|link| (link.mac != Some(mac), link.name != name));
             let link = link.filter(|link| link.mac == Some(mac) || link.name == name);
             let link = link.ok_or_else(|| format!("{} has no interface {name}", source.name))?;
             PacketSocket::open(&namespace, link.index, BUFFER_BYTES)
-                .map_err(|error| format!("the frames of {name} in {} cannot be read: {error}", source.name))
+                .map_err(|error| format!("cannot capture on {name} in {}: {error}", source.name))
         })
         .await
     }

@@ -1,7 +1,7 @@
-//! Network drivers of other programs: plugins for Docker, which speak libnetwork's remote driver protocol.
+//! Client for third-party network drivers: Docker plugins that speak libnetwork's remote driver protocol.
 //!
-//! A driver is a program that listens on a unix socket. Its name is that of the socket, or of a file that names the socket, in
-//! the directories where Docker looks. Each call is a `POST` with JSON.
+//! A driver is a program that listens on a Unix socket. It is found by name in Docker's plugin directories, either as a socket or
+//! as a file that points to one. Each call is a `POST` request with a JSON body.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -27,7 +27,8 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 const SOCKETS: &str = "/run/docker/plugins";
 
-/// Directories with files that name a socket: `NAME.spec` has its URL, `NAME.json` an object with it.
+/// Directories with plugin specification files. `NAME.spec` contains the socket's URL, and `NAME.json` contains an object with
+/// that URL.
 const SPECIFICATIONS: [&str; 2] = ["/etc/docker/plugins", "/usr/lib/docker/plugins"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,11 +40,10 @@ pub struct Driver {
 #[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     #[error(
-        "there is no driver {0:?}: use bridge or overlay, or start the plugin with that name, whose socket belongs in \
-         /run/docker/plugins"
+        "there is no driver {0:?}: use bridge or overlay, or start a plugin of that name with its socket in /run/docker/plugins"
     )]
     Unknown(String),
-    #[error("{} names no unix socket, and vswitch uses no others", .0.display())]
+    #[error("{} does not specify a Unix socket, and vswitch supports only Unix sockets", .0.display())]
     NoSocket(PathBuf),
     #[error("the driver {name} cannot be reached at {}: {reason}; start it", socket.display())]
     Unreachable { name: String, socket: PathBuf, reason: String },
@@ -54,7 +54,7 @@ pub enum DriverError {
 }
 
 impl DriverError {
-    /// Whether the driver has not heard the call, or not answered: it is to be repeated.
+    /// Returns whether the driver was unreachable or did not respond, in which case the call should be retried.
     pub fn is_absence(&self) -> bool {
         matches!(self, DriverError::Unknown(_) | DriverError::Unreachable { .. } | DriverError::Late { .. })
     }
@@ -70,14 +70,14 @@ pub struct Joined {
     pub static_routes: Option<Vec<StaticRoute>>,
 }
 
-/// Interface on the host that is moved into the container.
+/// The host interface that the driver wants moved into the container.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct InterfaceName {
     pub src_name: String,
 }
 
-/// Route to a prefix, through a next hop or, without one, directly.
+/// A route to a prefix, either through a next hop or directly connected.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StaticRoute {
@@ -105,7 +105,7 @@ impl Driver {
         Err(unknown())
     }
 
-    /// Checks whether the plugin is a driver of this kind: `NetworkDriver` or `IpamDriver`.
+    /// Checks that the plugin implements `kind`, which is `NetworkDriver` or `IpamDriver`.
     pub async fn activate(&self, kind: &str) -> Result<(), DriverError> {
         let call = "Plugin.Activate";
         let manifest = self.call(call, &json!({})).await?;
@@ -114,7 +114,7 @@ impl Driver {
         if is_it { Ok(()) } else { Err(self.refusal(call, format!("it does not implement {kind}"))) }
     }
 
-    /// Error for an answer that is of no use.
+    /// Returns the error for a call whose response is unusable.
     pub fn refusal(&self, call: &str, reason: String) -> DriverError {
         DriverError::Refused { name: self.name.clone(), call: call.into(), reason }
     }
@@ -154,18 +154,18 @@ impl Driver {
         match reason {
             None if is_done => Ok(answer),
             reason => {
-                let reason = reason.unwrap_or("without a reason").replace('\n', " ");
+                let reason = reason.unwrap_or("no reason given").replace('\n', " ");
                 Err(DriverError::Refused { name: name.clone(), call: call.into(), reason })
             }
         }
     }
 
-    /// Sends a request. Returns whether it was successful, with the answer.
+    /// Sends a request to the driver. Returns whether the HTTP status indicates success, and the response body.
     async fn exchange(&self, call: &str, request: &Value) -> Result<(bool, Value), String> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| error.to_string())?;
         let (mut sender, connection) =
             handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-        // It ends with the answer.
+        // This task exits once the response is complete.
         tokio::spawn(async move { _ = connection.await });
         let body = Full::new(Bytes::from(request.to_string()));
         let request = Request::post(format!("/{call}"))
@@ -181,7 +181,7 @@ impl Driver {
     }
 }
 
-/// Addresses of a pool, each with the prefix length: Docker's own types refuse others.
+/// Describes an address pool for a driver. Every address includes the prefix length, which Docker's own types require.
 fn ipam_data(pool: &Pool) -> Value {
     let with_prefix = |ip: &IpAddr| format!("{ip}/{}", pool.subnet.prefix_len());
     let aux = pool.aux_addresses.iter().map(|(name, ip)| (name, with_prefix(ip)));

@@ -1,4 +1,4 @@
-//! Comparison of a container's interfaces with what they should be.
+//! Compares a container's interfaces with their expected configuration.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use super::{Host, blocking};
 use vswitch_dataplane::netlink::{self, Present, ResolvedRoute};
 use vswitch_state::Container;
 
-/// Setting of a container's interface that differs from what it should be.
+/// A setting of a container's interface that differs from the expected configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Difference {
     NoInterface {
@@ -25,7 +25,7 @@ pub enum Difference {
     Down {
         name: String,
     },
-    /// Packets of the interface may be longer than the network takes.
+    /// The interface's MTU is larger than the network's.
     Mtu {
         name: String,
         found: u32,
@@ -39,12 +39,12 @@ pub enum Difference {
         name: String,
         gateway: IpAddr,
     },
-    /// No route leads to the destination of one that the network has.
+    /// A static route of the network is missing.
     NoRoute {
         name: String,
         route: Route,
     },
-    /// An entry for the address of another endpoint, which has another MAC address by now.
+    /// A neighbor table entry has an outdated MAC address for another endpoint.
     Neighbor {
         name: String,
         address: IpAddr,
@@ -54,8 +54,10 @@ pub enum Difference {
 }
 
 impl Difference {
-    /// Arguments of `ip` that take the difference away inside of the container. `None` where the interface is to be made again, or
-    /// has a name that a shell would not take as one: the container can choose it, and root may run the command.
+    /// Returns the `ip` arguments that fix the difference inside the container.
+    ///
+    /// Returns `None` if the interface must be recreated, or if its name would need shell quoting. The container can choose that
+    /// name, and root may run the command.
     pub fn remedy(&self) -> Option<String> {
         let arguments = match self {
             Difference::NoInterface { .. } => return None,
@@ -74,12 +76,12 @@ impl Difference {
     }
 }
 
-/// Whether a shell takes a text as words and nothing else.
+/// Returns whether `text` consists only of space-separated words that need no shell quoting.
 pub fn is_plain(text: &str) -> bool {
     text.split(' ').all(is_word)
 }
 
-/// Whether a shell takes a text as one word and nothing else.
+/// Returns whether `text` is a single word that needs no shell quoting.
 pub fn is_word(text: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || "._@:/=-".contains(c))
 }
@@ -94,7 +96,7 @@ impl fmt::Display for Difference {
             }
             Difference::Down { name } => write!(f, "{name} is down"),
             Difference::Mtu { name, found, wanted } => {
-                write!(f, "{name} has an MTU of {found}, and longer packets than {wanted} bytes are dropped")
+                write!(f, "{name} has an MTU of {found}, but packets larger than {wanted} bytes are dropped")
             }
             Difference::NoAddress { name, address } => write!(f, "{name} lacks the address {address}"),
             Difference::NoGateway { name, gateway } => {
@@ -104,21 +106,24 @@ impl fmt::Display for Difference {
                 write!(f, "there is no route to {destination} via {gateway} on {name}")
             }
             Difference::Neighbor { address, found, wanted, .. } => {
-                write!(f, "it takes {found} for the MAC address of {address}, which has {wanted}")
+                write!(
+                    f,
+                    "the neighbor table has {found} for {address}, but the correct MAC address is {wanted}"
+                )
             }
         }
     }
 }
 
 impl Host {
-    /// Adds the differences that there are in the container's namespace to a description of its interfaces. Those that another
-    /// program makes are left out.
+    /// Inspects a container's namespace and records any misconfiguration in each interface's `problems`. Bare interfaces, which
+    /// another program configures, are skipped.
     pub async fn examine(&self, container: &Container, mut interfaces: Vec<Interface>) -> Vec<Interface> {
         let present = self.look_inside(container).await;
         for interface in interfaces.iter_mut().filter(|interface| !interface.is_bare) {
             interface.problems = match &present {
                 Ok(present) => {
-                    // Only an engine has chosen the name and the routes by itself.
+                    // Only a container engine chooses its own interface names and routes.
                     let adapted = container.owner().map(|_| adapted(container, interface, present));
                     let differences = differences(adapted.as_ref().unwrap_or(interface), present);
                     differences.iter().map(Difference::to_string).collect()
@@ -132,7 +137,7 @@ impl Host {
     /// Reads the interfaces in a container's namespace.
     ///
     /// # Errors
-    /// A line that says why they cannot be read.
+    /// Returns a one-line reason if they cannot be read.
     pub async fn look_inside(&self, container: &Container) -> Result<Vec<Present>, String> {
         let source = self.namespace_of(container);
         blocking(move || {
@@ -142,10 +147,10 @@ impl Host {
         .await
     }
 
-    /// Asks the system inside of a container for the route to an address. `None` if it has no route.
+    /// Looks up the route to an address in a container's routing table. Returns `None` if there is no route.
     ///
     /// # Errors
-    /// A line that says why it cannot be asked.
+    /// Returns a one-line reason if the lookup fails.
     pub async fn resolve_route(
         &self,
         container: &Container,
@@ -160,25 +165,26 @@ impl Host {
     }
 }
 
-/// Settings that an interface lacks. It may have more: the container can add addresses and routes.
+/// Returns the expected settings that an interface lacks. Extra addresses and routes are allowed, since the container may add its
+/// own.
 pub fn differences(wanted: &Interface, present: &[Present]) -> Vec<Difference> {
     let name = &wanted.name;
     let Some(found) = present.iter().find(|present| present.link.name == *name) else {
         return vec![Difference::NoInterface { name: name.clone() }];
     };
     let mut differences = Vec::new();
-    // In a network without addresses it is the container's own choice, as in a bond.
+    // In a network without IP addresses, the container may choose its MAC address, for example for a bond.
     if !wanted.addresses.is_empty() && found.link.mac != Some(wanted.mac) {
         differences.push(Difference::Mac { name: name.clone(), found: found.link.mac, wanted: wanted.mac });
     }
     if !found.link.up {
         differences.push(Difference::Down { name: name.clone() });
     }
-    // That of an unknown network is 0. A container may well send shorter packets.
+    // The expected MTU is 0 if the network is unknown. A smaller MTU than expected is harmless.
     if wanted.mtu > 0 && found.link.mtu > wanted.mtu {
         differences.push(Difference::Mtu { name: name.clone(), found: found.link.mtu, wanted: wanted.mtu });
     }
-    // Where IPv6 is disabled, the interface was set up without it.
+    // If IPv6 is disabled in the container, the interface was configured without it.
     let has_ipv6 = found.addresses.iter().any(|address| matches!(address, IpNet::V6(_)));
     let is_possible = |ip: IpAddr| ip.is_ipv4() || has_ipv6;
     let addresses = wanted.addresses.iter().map(|address| address.address);
@@ -190,19 +196,19 @@ pub fn differences(wanted: &Interface, present: &[Present]) -> Vec<Difference> {
     differences
         .extend(lacking.map(|gateway| Difference::NoGateway { name: name.clone(), gateway: *gateway }));
     let routes = wanted.routes.iter().filter(|route| is_possible(route.gateway));
-    // Another next hop may be that of a route which a runtime has asked for.
+    // Compare only the destination: a container runtime may have requested a different next hop.
     let lacking = routes.filter(|route| !found.routes.iter().any(|r| r.destination == route.destination));
     differences.extend(lacking.map(|route| Difference::NoRoute { name: name.clone(), route: *route }));
     differences
 }
 
-/// The interface as it should be, under the name that it has in its container: an engine, or a process there, may have renamed it. An
-/// engine's containers have the names of several endpoints, each of which is `eth0` in the state.
+/// Returns the expected configuration of an interface under its actual name, since a container engine or a process in the
+/// container may have renamed it. An engine's container can have several endpoints, each of which is called `eth0` in the state.
 pub fn adapted(container: &Container, wanted: &Interface, present: &[Present]) -> Interface {
     let mut adapted = wanted.clone();
     match find(wanted, present, container.owner().is_some()) {
         Some(here) => adapted.name.clone_from(&here.link.name),
-        // No interface has such a name, also not one of another endpoint.
+        // Use a name that cannot match any interface, not even one that belongs to another endpoint.
         None if container.owner().is_some() => adapted.name = wanted.mac.to_string(),
         None => {}
     }
@@ -212,23 +218,24 @@ pub fn adapted(container: &Container, wanted: &Interface, present: &[Present]) -
     adapted
 }
 
-/// Finds an interface by its MAC address, or else by its name, which is not enough if that `is_guessed`.
+/// Finds an interface by its MAC address, or else by its name. If the name `is_guessed`, an IP address must match as well.
 fn find<'a>(wanted: &Interface, present: &'a [Present], is_guessed: bool) -> Option<&'a Present> {
     let has_address =
         |here: &Present| wanted.addresses.iter().any(|own| here.addresses.contains(&own.address));
     let by_name = |here: &&Present| here.link.name == wanted.name && (!is_guessed || has_address(here));
     let by_mac = present.iter().filter(|here| here.link.mac == Some(wanted.mac));
-    // A VLAN on it has its MAC address, too.
+    // Its VLAN interfaces share its MAC address, so prefer the one whose name matches.
     by_mac.min_by_key(|here| here.link.name != wanted.name).or_else(|| present.iter().find(by_name))
 }
 
-/// Leaves out routes that an engine, or its user, may have given to another interface of the container: the default route, as by
-/// `docker run --gw-priority` or for a network of another driver, and those to a subnet that the container is in.
+/// Removes the expected routes that a container engine or its user may have assigned to another interface. These are routes to a
+/// subnet that the container is attached to, and the default route (moved by `docker run --gw-priority` or by another driver's
+/// network).
 fn leave_to_engine(wanted: &mut Interface, present: &[Present]) {
     let others: Vec<&Present> = present.iter().filter(|other| other.link.name != wanted.name).collect();
     wanted.gateways.retain(|gateway| {
         let mut gateways = others.iter().flat_map(|other| &other.gateways);
-        // Before version 28, Docker has all default routes lead through the network that has the one of IPv4.
+        // Before version 28, Docker puts all default routes on the network that has the IPv4 default route.
         !gateways.any(|other| other.is_ipv4() || gateway.is_ipv6())
     });
     wanted.routes.retain(|route| {
@@ -248,7 +255,7 @@ mod tests {
 
     use super::*;
 
-    /// An interface, and one that is as it should be.
+    /// Returns an expected interface and an actual interface that matches it.
     fn sound() -> (Interface, Present) {
         let mac = MacAddr([2, 0x42, 10, 0, 0, 2]);
         let address = InterfaceAddress { address: "10.0.0.2/24".parse().unwrap(), gateway: None };
@@ -302,7 +309,7 @@ mod tests {
             [
                 "eth0 has the MAC address none instead of 02:42:0a:00:00:02",
                 "eth0 is down",
-                "eth0 has an MTU of 9000, and longer packets than 1500 bytes are dropped",
+                "eth0 has an MTU of 9000, but packets larger than 1500 bytes are dropped",
                 "eth0 lacks the address 10.0.0.2/24",
                 "there is no default route via 10.0.0.1 on eth0"
             ]

@@ -1,4 +1,4 @@
-//! Interfaces that the driver of another program makes, or [lends](super::lent), and that are moved into containers here.
+//! Moves interfaces that third-party drivers create or [lend](super::lent) into containers.
 
 use ipnet::IpNet;
 use serde_json::json;
@@ -17,7 +17,7 @@ impl Host {
         Lent(fabric::file_beside(&self.daemon.config.data_dir, "lent"))
     }
 
-    /// Has the driver make an interface, and moves it into the container. One that is there is left alone.
+    /// Requests an interface from the driver and moves it into the container. Does nothing if the interface is already there.
     pub(super) async fn join(&self, state: &State, wanted: External) -> Result<(), HostError> {
         let found = state.container(&wanted.container).filter(|_| state.endpoint(&wanted.endpoint).is_some());
         let Some(container) = found else { return Ok(()) };
@@ -46,8 +46,8 @@ impl Host {
         };
         let mut made = make(&driver, &wanted, &sandbox).await;
         if let (Err(DriverError::Refused { .. }), Some(network)) = (&made, &network) {
-            // A daemon that was killed may have left the endpoint there, and a driver that was restarted may have forgotten the
-            // network. If neither is the reason, the driver refuses again.
+            // A killed daemon may have left the endpoint in the driver, or a restarted driver may have lost the network. Fix both
+            // and retry. If neither was the cause, the driver refuses again.
             let _ = leave(&driver, &wanted).await;
             let _ = driver.create_network(network).await;
             made = make(&driver, &wanted, &sandbox).await;
@@ -64,20 +64,21 @@ impl Host {
         });
         let moved = moved.await;
         if let Err(reason) = moved {
-            // The first failure is reported.
+            // Report the original error, not a cleanup failure.
             let _ = leave(&driver, &wanted).await;
             return Err(failed(format!("the driver {}: {reason}", wanted.driver)));
         }
         Ok(())
     }
 
-    /// Removes an interface, and tells its driver.
+    /// Removes an interface from its container, and notifies its driver.
     pub(super) async fn leave(&self, state: &State, left: External) -> Result<(), HostError> {
         let lent = self.lent();
         let endpoint = left.endpoint;
         let given_back = blocking(move || lent.give_back(&endpoint)).await;
         let is_lent = given_back.map_err(|reason| {
-            let reason = format!("an interface of the driver {} cannot be given back: {reason}", left.driver);
+            let reason =
+                format!("cannot return an interface of the driver {} to the host: {reason}", left.driver);
             HostError::External { reason }
         })?;
         if let Some(container) = state.container(&left.container).filter(|_| !is_lent) {
@@ -87,9 +88,9 @@ impl Host {
             blocking(move || {
                 let Ok(namespace) = source.open() else { return };
                 let links = netlink::links(&namespace).unwrap_or_default();
-                // The container may have another one of this name.
+                // Check the MAC address too, since the container may have an unrelated interface with this name.
                 if links.iter().any(|link| link.name == interface && link.mac == Some(mac)) {
-                    // It may be one that only its driver can remove.
+                    // This may fail, since some interfaces can be removed only by their driver.
                     let _ = netlink::delete_link(&namespace, &interface);
                 }
             })
@@ -102,7 +103,7 @@ impl Host {
         match told {
             Err(error) if error.is_absence() => Err(HostError::External { reason: error.to_string() }),
             Err(error) => {
-                tracing::warn!(%error, "a driver does not accept the end of an endpoint");
+                tracing::warn!(%error, "a network driver refused to remove an endpoint");
                 Ok(())
             }
             Ok(()) => Ok(()),
@@ -110,21 +111,21 @@ impl Host {
     }
 }
 
-/// Whether the interface is in the container, under any name, with its IPv4 address. IPv6 may be off there. An incomplete one, which
-/// a crash has left, is removed or given back.
+/// Returns whether the interface is in the container, under any name, and has its IPv4 address. IPv6 is not checked, since it may
+/// be disabled there. An interface that a crash left half-configured is removed or returned to the host.
 fn is_complete(namespace: &NetNs, wanted: &External, lent: &Lent) -> bool {
     let present = netlink::present(namespace).unwrap_or_default();
     let Some(found) = present.iter().find(|found| found.link.mac == Some(wanted.mac)) else { return false };
     let mut ipv4 = wanted.addresses.iter().filter(|address| address.addr().is_ipv4());
     let is_complete = ipv4.all(|address| found.addresses.contains(address));
     if !is_complete && lent.give_back(&wanted.endpoint) == Ok(false) {
-        // If it stays, moving the new one in says so.
+        // If this fails, moving the new interface in reports the error.
         let _ = netlink::delete_link(namespace, &found.link.name);
     }
     is_complete
 }
 
-/// Has the driver make an interface. After a failure nothing of it is left there.
+/// Creates an endpoint in the driver and joins it. On failure, the endpoint is deleted again.
 async fn make(driver: &Driver, wanted: &External, sandbox: &str) -> Result<Joined, DriverError> {
     let address =
         |ipv6: bool| wanted.addresses.iter().find(|a| a.addr().is_ipv6() == ipv6).map(IpNet::to_string);
@@ -145,11 +146,11 @@ async fn make(driver: &Driver, wanted: &External, sandbox: &str) -> Result<Joine
         serde_json::from_value(answer).map_err(|error| DriverError::Refused {
             name: wanted.driver.clone(),
             call: "NetworkDriver.Join".into(),
-            reason: format!("its answer is not understood: {error}"),
+            reason: format!("its response is invalid: {error}"),
         })
     });
     if joined.is_err() {
-        // The first failure is reported.
+        // Report the original error, not a cleanup failure.
         let _ = driver.call("NetworkDriver.DeleteEndpoint", &ids(wanted)).await;
     }
     joined
@@ -168,11 +169,12 @@ fn ids(of: &External) -> serde_json::Value {
     json!({ "NetworkID": of.network, "EndpointID": of.endpoint })
 }
 
-/// Moves the driver's interface into the container, and sets it up there. `lent` has a value if it existed before.
+/// Moves the driver's interface into the container and configures it there. `lent` is `Some` if the interface already existed on
+/// the host.
 fn move_in(namespace: &NetNs, wanted: &External, joined: &Joined, lent: Option<&Lent>) -> Result<(), String> {
     let source = &joined.interface_name.src_name;
     if source.is_empty() {
-        return Err("it has named no interface".into());
+        return Err("its response does not name an interface".into());
     }
     let host = NetNs::current().map_err(|error| error.to_string())?;
     let links = netlink::links(&host).map_err(|error| error.to_string())?;
@@ -183,7 +185,8 @@ fn move_in(namespace: &NetNs, wanted: &External, joined: &Joined, lent: Option<&
         None => drop(netlink::delete_link(namespace, &wanted.interface)),
     };
     if let Some(lent) = lent {
-        lent.record(namespace, wanted, link).map_err(|error| format!("{source} cannot be lent: {error}"))?;
+        lent.record(namespace, wanted, link)
+            .map_err(|error| format!("cannot borrow {source} from the host: {error}"))?;
     }
     if let Err(error) = netlink::move_link(&host, source, namespace, &wanted.interface) {
         lent.iter().for_each(|lent| drop(lent.give_back(&wanted.endpoint)));
@@ -203,7 +206,7 @@ fn move_in(namespace: &NetNs, wanted: &External, joined: &Joined, lent: Option<&
     let configured = netlink::configure(namespace, &wanted.interface, &config)
         .and_then(|()| netlink::add_routes(namespace, &wanted.interface, &routes));
     configured.map_err(|error| {
-        // The first failure is reported.
+        // Report the original error, not a cleanup failure.
         take_out();
         error.to_string()
     })

@@ -1,4 +1,5 @@
-//! Checks what every container's interface depends on, and reports faults in [`Problems`](vswitch_consensus::problems::Problems).
+//! Checks that /dev/net/tun, which every container interface needs, is usable, and reports faults in
+//! [`Problems`](vswitch_consensus::problems::Problems).
 #![forbid(unsafe_code)]
 
 use vswitch_proto::api::{ProblemArea, Severity};
@@ -6,7 +7,7 @@ use vswitch_proto::api::{ProblemArea, Severity};
 use crate::shared::Daemon;
 use vswitch_dataplane::tap;
 
-/// Calls of [`HostHealth::look`], one a second, between two looks.
+/// Interval between checks, counted in calls of [`HostHealth::look`], which is called once a second.
 const LOOK_TICKS: u32 = 5;
 
 #[derive(Debug, Default)]
@@ -15,7 +16,7 @@ pub struct HostHealth {
 }
 
 impl HostHealth {
-    /// Looks, if it is time to. To be called once a second.
+    /// Runs the check if it is due. Call this once a second.
     pub fn look(&mut self, daemon: &Daemon) {
         if self.ticks.is_multiple_of(LOOK_TICKS) {
             daemon.problems.set(ProblemArea::Devices, device());
@@ -27,8 +28,8 @@ impl HostHealth {
 fn device() -> Option<(Severity, String)> {
     let error = tap::check_device().err()?;
     let message = format!(
-        "no interface can be made for a container: /dev/net/tun: {error}; load the kernel's tun module, or give \
-         vswitchd the device"
+        "cannot create container interfaces: /dev/net/tun: {error}; load the tun kernel module, or give vswitchd access to \
+         the device"
     );
     Some((Severity::Error, message))
 }

@@ -1,4 +1,4 @@
-//! The program that has a port of this host, for error messages.
+//! Finds the program that is using a port on this host, for error messages.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -6,11 +6,11 @@ use std::path::Path;
 
 use vswitch_proto::command::Protocol;
 
-/// State of a socket that listens (`TCP_LISTEN` in include/net/tcp_states.h).
+/// State code of a listening TCP socket (`TCP_LISTEN` in include/net/tcp_states.h).
 const LISTENS: &str = "0A";
 
-/// Names the program with a socket at an address, or at one that includes it. `None` if that cannot be known, as that of another
-/// user without root. It looks at all processes, so it is meant for refusals.
+/// Describes the process whose socket conflicts with the address `at`. Returns `None` if it cannot be identified, such as another
+/// user's process when vswitchd is not root. This scans all processes, so use it only on error paths.
 pub(super) fn holder(protocol: Protocol, at: SocketAddr) -> Option<String> {
     let table = match protocol {
         Protocol::Tcp => "tcp",
@@ -33,7 +33,8 @@ pub(super) fn holder(protocol: Protocol, at: SocketAddr) -> Option<String> {
     Some(format!("process {pid} ({})", String::from_utf8_lossy(name.trim_ascii_end())))
 }
 
-/// Number of the socket that a line of `/proc/net/tcp` or `/proc/net/udp` (proc_pid_net(5)) describes, if it has that address.
+/// Returns the socket inode from a line of `/proc/net/tcp` or `/proc/net/udp` (proc_pid_net(5)), if that socket conflicts with
+/// `at`.
 fn inode_of(line: &str, protocol: Protocol, at: SocketAddr) -> Option<&str> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let local = words.get(1)?;
@@ -46,7 +47,7 @@ fn inode_of(line: &str, protocol: Protocol, at: SocketAddr) -> Option<&str> {
     (is_it && (protocol == Protocol::Udp || *state == LISTENS)).then_some(inode)
 }
 
-/// Parses an address in words of 32 bits, as they lie in memory.
+/// Parses an IP address written as hexadecimal 32-bit words in native byte order.
 fn parse_ip(text: &str) -> Option<IpAddr> {
     let word = |at: usize| {
         let word = u32::from_str_radix(text.get(8 * at..8 * at + 8)?, 16).ok()?;
@@ -59,7 +60,7 @@ fn parse_ip(text: &str) -> Option<IpAddr> {
     Some(IpAddr::from(bytes))
 }
 
-/// Whether a process has a descriptor that links to this.
+/// Returns whether one of a process's file descriptors is a symbolic link to `link`.
 fn has_open(process: &Path, link: &str) -> bool {
     let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     descriptors.into_iter().any(|entry| fs::read_link(entry.path()).is_ok_and(|to| to.as_os_str() == link))

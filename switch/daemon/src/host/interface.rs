@@ -1,5 +1,5 @@
-//! The one way to make an interface: for containers of the lab runner and adopted ones, among which are the host itself and those of
-//! Podman and CNI, and for [those of an orchestrator](super::orchestrator_interface).
+//! The single code path that creates interfaces. It serves containers that vswitchd runs, adopted namespaces (including the host
+//! itself, Podman and CNI), and [Docker's containers](super::orchestrator_interface).
 
 use std::io;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_state::plan::Attach;
 use vswitch_sys::netns::{NetNs, NetNsError};
 
-/// Reason why an interface cannot be made or removed.
+/// An error in creating or removing an interface.
 #[derive(Debug, thiserror::Error)]
 pub enum InterfaceError {
     #[error(transparent)]
@@ -38,13 +38,14 @@ pub enum InterfaceError {
     #[error("the interface {0} is in use by another process")]
     InUse(String),
     #[error(
-        "{0} is not a network namespace here, as where the engine has mounts of its own; the container's is looked for by its \
-         process, for which the engine has to answer (--docker-host)"
+        "{0} is not visible as a network namespace, as happens when Docker Engine has its own mount namespace; vswitchd needs \
+         a response from Docker (--docker-host) to find the namespace through the container's process"
     )]
     NoSandbox(String),
 }
 
-/// Makes an interface, or takes over the one that is there, and has `set_up` set it up. If that fails, no interface is left.
+/// Creates an interface, or takes over the existing one, and configures it with `set_up`. If that fails, the interface is
+/// removed.
 pub(super) fn create(
     daemon: &Daemon,
     new: &NewInterface<'_>,
@@ -56,7 +57,7 @@ pub(super) fn create(
         && left.is_tap
         && is_from_here(daemon, &left)
     {
-        // If a process is attached to it, the name stays taken.
+        // If a process is still attached to the old TAP, its name stays in use.
         remove_tap(new.namespace, new.name, Duration::ZERO);
     }
     let fabric = fabric_for(daemon, present.as_ref());
@@ -68,7 +69,7 @@ pub(super) fn create(
         }
     };
     let Err(error) = set_up() else { return Ok(tap) };
-    // The first failure is reported.
+    // Report the original error, not a cleanup failure.
     match fabric {
         Some(fabric) => drop(fabric.detach(new.port)),
         None => drop(tap.delete()),
@@ -76,7 +77,7 @@ pub(super) fn create(
     Err(error.into())
 }
 
-/// Makes the interface of a container in its network namespace, or takes over the one that is there.
+/// Creates a container's interface in its network namespace, or takes over the existing one.
 pub(super) fn create_inside(
     daemon: &Daemon,
     namespace: &NetNs,
@@ -107,30 +108,32 @@ pub(super) fn create_inside(
     })
 }
 
-/// Whether an interface is one of the host itself.
+/// Returns whether an interface connects the host itself to a network.
 fn is_of_host(daemon: &Daemon, attach: &Attach) -> bool {
     daemon.state().container(&attach.container).is_some_and(|container| container.kind.is_host())
 }
 
-/// Whether this vswitchd has made an interface, and no other one of this host.
+/// Returns whether this vswitchd created an interface, as opposed to another vswitchd on the same host.
 fn is_from_here(daemon: &Daemon, link: &Link) -> bool {
     link.is_ours && (link.owner.is_empty() || link.owner == own::signature(&daemon.config))
 }
 
-/// Whether a TAP beside those of the host is another program's, which has taken the name. One that a crash has left is not up yet.
+/// Returns whether a TAP on the host belongs to another program that has taken the name. A TAP that is still down may be ours,
+/// orphaned by a crash.
 fn is_foreign(daemon: &Daemon, attach: &Attach, link: &Link) -> bool {
     let is_like_ours = is_from_here(daemon, link) || link.mac == Some(attach.mac) || !link.up;
     link.is_tap && !is_like_ours && is_of_host(daemon, attach)
 }
 
-/// Whether the MAC address, the MTU and the state of an interface are the container's own, as in a bond: its network has no addresses, and
-/// it was set up before.
+/// Returns whether the container controls an interface's MAC address, MTU and up/down state, as it must for a bond. This holds if
+/// the network has no IP addresses and the interface was already configured once.
 fn has_own_settings(daemon: &Daemon, attach: &Attach, present: &Link) -> bool {
-    // An interface of the host has its mark before it is set up, others get it with their settings.
+    // A host interface is marked as ours before it is configured, so also require it to be up. Other interfaces are marked when
+    // configured.
     attach.addresses.is_empty() && present.is_ours && (present.up || !is_of_host(daemon, attach))
 }
 
-/// Changes a link that is in use. The container sees its carrier change when frames pass as they are to.
+/// Applies new settings to a link that is in use. The carrier changes last, once the new settings are in effect.
 pub(super) fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -> Result<(), InterfaceError> {
     daemon.dataplane.set_link(port, settings)?;
     match daemon.fabric_of(port) {
@@ -143,7 +146,8 @@ pub(super) fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -
     Ok(())
 }
 
-/// The fabric, if an interface is to be in it and there is room. One that is `present` stays what it is.
+/// Returns the fabric if the interface should be a veth pair and the fabric has capacity. An interface that is already `present`
+/// keeps its type.
 fn fabric_for<'a>(daemon: &'a Daemon, present: Option<&Link>) -> Option<&'a Fabric> {
     daemon.fabric.as_ref().ok().filter(|fabric| match present {
         Some(link) => !link.is_tap,
@@ -151,13 +155,13 @@ fn fabric_for<'a>(daemon: &'a Daemon, present: Option<&Link>) -> Option<&'a Fabr
     })
 }
 
-/// Sets an interface up, with the routes of its network and those that a runtime has asked for.
+/// Configures an interface, including its network's routes and the routes that a container runtime requested.
 pub(super) fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Result<(), NetlinkError> {
     if is_of_host(daemon, attach) {
         netlink::sign(ns, name, &own::signature(&daemon.config))?;
         netlink::ignore_routers(ns, name)?;
     }
-    // Workers complete the checksums of the frames that they forward. On the fast path, the sender has to.
+    // Workers fill in the checksums of the frames that they forward. On the fast path, the sender must do so.
     if !attach.has_checksum_offload && daemon.fabric_of(attach.port).is_some() {
         netlink::disable_checksum_offload(ns, name)?;
     }
@@ -178,8 +182,8 @@ pub(super) fn link_config(daemon: &Daemon, attach: &Attach) -> LinkConfig {
     }
 }
 
-/// Largest frame that an interface is given, bytes. Where workers send most frames of an overlay network, these must fit into one
-/// send.
+/// Returns an interface's maximum GSO frame size, in bytes. If workers forward most frames of an overlay network, a frame must
+/// fit into a single UDP send.
 fn gso_bytes(daemon: &Daemon, attach: &Attach) -> u32 {
     match attach {
         Attach { is_overlay: true, mtu, .. } if !daemon.makes_veth() => gso::frame_bytes(*mtu),
@@ -188,14 +192,15 @@ fn gso_bytes(daemon: &Daemon, attach: &Attach) -> u32 {
     }
 }
 
-/// Present name of an interface, which may have been renamed in its namespace.
+/// Returns the current name of an interface, which may have been renamed inside its namespace.
 pub(super) fn present_name(links: &[Link], name: &str, mac: MacAddr) -> String {
     let is_there = links.iter().any(|link| link.name == name);
     let renamed = links.iter().find(|link| link.is_port() && link.mac == Some(mac) && !is_there);
     renamed.map_or(name, |link| &link.name).to_owned()
 }
 
-/// Removes an interface that a crash has left. `false` if it is another one, or a process is attached to it.
+/// Removes an interface orphaned by a crash. Returns `false` if it is not such an interface, or if a process is still attached to
+/// it.
 pub(super) fn remove_left(daemon: &Daemon, ns: &NetNs, link: &Link) -> bool {
     if link.is_tap {
         return remove_tap(ns, &link.name, TapConfig::TIMEOUT);

@@ -1,4 +1,4 @@
-//! Interfaces that a crash has left, or that their containers kept until their end.
+//! Removes orphaned interfaces: those left by a crash, and those that stayed in a container until it exited.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ impl Host {
     pub async fn remove_kept(&self, interface: String) {
         let daemon = Arc::clone(&self.daemon);
         if let Err(error) = blocking(move || orchestrator_interface::remove(&daemon, &interface)).await {
-            tracing::warn!(%error, "an interface may be left; the next start takes it away");
+            tracing::warn!(%error, "cannot remove an interface; vswitchd will remove it at its next start");
         }
     }
 
-    /// Removes interfaces that a crash has left, and those whose lease ended while no daemon ran: those with our names that
-    /// no endpoint of the container has, and that no process is attached to.
+    /// Removes a container's interfaces that were orphaned by a crash, or whose lease ended while no daemon was running. An
+    /// interface is orphaned if it looks like ours, belongs to none of the container's endpoints, and has no process attached.
     pub async fn remove_unknown_interfaces(&self, container: &ContainerId) {
         let seen = self.daemon.snapshot();
-        // Those of the host itself are looked at in `remove_unknown_owned`.
+        // The host's own interfaces are handled in `remove_unknown_owned`.
         let is_inside = |c: &&Container| c.owner().is_none() && !c.kind.is_host();
         let Some(container) = seen.local.container(container).filter(is_inside) else { return };
         let interfaces = seen.local.endpoints_of(&container.id).filter_map(|e| seen.view().member(e));
@@ -41,14 +41,14 @@ impl Host {
                     continue;
                 }
                 if remove_left(&daemon, &ns, &link) {
-                    tracing::info!(container = %name, interface = link.name, "removed an interface that a crash has left");
+                    tracing::info!(container = %name, interface = link.name, "removed an interface orphaned by a crash");
                 }
             }
         })
         .await;
     }
 
-    /// Removes such interfaces beside the host's own, where those of owned endpoints are made, and in the fabric.
+    /// Removes orphaned interfaces from the host's namespace, where Docker endpoints are created, and from the fabric.
     pub async fn remove_unknown_owned(&self, state: &State) {
         let owned: BTreeSet<String> =
             state.owned_endpoints().map(|(_, owner)| owner.interface.clone()).collect();
@@ -56,7 +56,7 @@ impl Host {
         let of_host = of_host.filter_map(|endpoint| endpoint.interface.as_ref());
         let of_host: Vec<(String, MacAddr)> =
             of_host.map(|interface| (interface.name(), interface.mac)).collect();
-        // The user may have renamed one of the host.
+        // The user may have renamed one of the host's interfaces.
         let is_of_host =
             move |link: &Link| of_host.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
         let ports =
@@ -71,7 +71,7 @@ impl Host {
             orchestrator_interface::remove_unknown(&daemon, is_known);
             let removed = daemon.fabric.as_ref().map(|fabric| fabric.remove_unknown(&ports));
             if let Ok(Err(error)) = removed {
-                tracing::warn!(%error, "interfaces that a crash has left are still there");
+                tracing::warn!(%error, "cannot remove interfaces orphaned by a crash");
             }
         })
         .await;

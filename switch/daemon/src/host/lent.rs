@@ -1,8 +1,9 @@
-//! Interfaces that the driver of another program lends: they were on the host before, and go back there, under the same name, when
-//! their container ends.
+//! Tracks existing host interfaces that a third-party driver lends to a container. They return to the host under their original
+//! name when the container exits.
 //!
-//! The kernel deletes most interfaces together with their network namespace. So that of the container is mounted on a file until its
-//! interface is back, also while no daemon runs. The file's name says which interface it is, and what it was on the host.
+//! The kernel deletes most interfaces together with their network namespace. The container's namespace is therefore bind-mounted
+//! on a file until the interface is back, even while no daemon runs. The file name identifies the interface and records its
+//! original name and MAC address.
 
 use std::fs;
 use std::io;
@@ -19,9 +20,9 @@ pub(super) struct Lent(pub(super) PathBuf);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Loan {
     endpoint: EndpointId,
-    /// MAC address in the container.
+    /// The interface's MAC address in the container.
     mac: MacAddr,
-    /// MAC address and name on the host.
+    /// The interface's original MAC address on the host. `old_name` is its original name.
     old_mac: MacAddr,
     old_name: String,
 }
@@ -44,7 +45,7 @@ impl Loan {
 }
 
 impl Lent {
-    /// Records that an interface of the host goes into a container. To be called before it does.
+    /// Records that a host interface is lent to a container. Call this before moving the interface.
     pub(super) fn record(&self, container: &NetNs, wanted: &External, link: &Link) -> io::Result<()> {
         let loan = Loan {
             endpoint: wanted.endpoint,
@@ -56,10 +57,10 @@ impl Lent {
         container.pin(&self.0.join(loan.file_name()))
     }
 
-    /// Gives the interface of an endpoint back to the host. Returns `false` if it was not lent.
+    /// Returns an endpoint's interface to the host. The result is `false` if the interface was not lent.
     ///
     /// # Errors
-    /// When the host has another one of its name. It stays where it is then.
+    /// Fails if the host has another interface with the same name. The lent interface then stays where it is.
     pub(super) fn give_back(&self, endpoint: &EndpointId) -> Result<bool, String> {
         let Some(loan) = self.loans().into_iter().find(|loan| loan.endpoint == *endpoint) else {
             return Ok(false);
@@ -78,12 +79,15 @@ impl Lent {
         Ok(true)
     }
 
-    /// Gives all interfaces back whose containers have ended, as far as possible.
+    /// Returns the interfaces of all exited containers to the host. Failures are only logged.
     pub(super) fn give_back_unused(&self, is_in_use: impl Fn(&EndpointId) -> bool) {
         for loan in self.loans().into_iter().filter(|loan| !is_in_use(&loan.endpoint)) {
             if let Err(error) = self.give_back(&loan.endpoint) {
                 let name = loan.old_name;
-                tracing::warn!(error, "the interface {name}, which a driver has lent, is not given back");
+                tracing::warn!(
+                    error,
+                    "cannot return interface {name}, which a driver lent to a container, to the host"
+                );
             }
         }
     }

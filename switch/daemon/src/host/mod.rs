@@ -1,5 +1,5 @@
-//! Interfaces, routes and names files of the containers on this host. Carries out the actions that a
-//! [plan](vswitch_state::plan) consists of; each may be repeated.
+//! Manages the interfaces, routes and hosts files of the containers on this host by executing the actions of a
+//! [plan](vswitch_state::plan). Every action is idempotent.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -56,58 +56,58 @@ use sandbox::{FirstProcesses, Sandbox};
 use underlay_trial::Trials;
 use wire_ends::WireEnds;
 
-/// Time for opening a namespace, which may be on a file system that does not answer.
+/// Timeout for opening a namespace, whose path may be on an unresponsive file system.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest time that an orchestrator takes from its call until it has moved an interface into a container.
+/// Maximum time to wait for a container engine to move an interface into its container.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Shortest pause between two checks whether it has.
+/// Minimum interval between checks of whether the interface has been moved.
 const MOVE_POLL: Duration = Duration::from_millis(1);
 
-/// The pause grows to this part of the time that the orchestrator has taken so far. Until the container runs, it needs more
-/// than that.
+/// The polling interval is the time waited so far, divided by this number. The engine needs longer than that interval to start
+/// the container.
 const MOVE_POLL_PART: u32 = 16;
 
-/// Interfaces, routes and names files of the containers.
+/// Manages the interfaces, routes and hosts files of this host's containers.
 pub struct Host {
     daemon: Arc<Daemon>,
     pub first_processes: FirstProcesses,
-    /// Adopted namespaces, to tell them from other ones under the same paths. They are kept open, so that none of their
-    /// numbers is used again meanwhile.
+    /// The adopted namespaces, used to detect when a path refers to a different namespace. Keeping them open prevents their inode
+    /// numbers from being reused.
     adopted: Mutex<HashMap<ContainerId, Arc<NetNs>>>,
-    /// Containers in which a process keeps the names file open: a write does not wait for them again.
+    /// Containers in which a process keeps the hosts file open. Later writes do not wait for that process again.
     held_open: Mutex<HashSet<ContainerId>>,
     trials: Trials,
     wire_ends: WireEnds,
 }
 
-/// Where a container's network namespace is found.
+/// Location of a container's network namespace.
 #[derive(Debug, Clone)]
 enum NamespacePath {
     Path(PathBuf),
-    /// Process id, with the start of the process, where that is known.
+    /// A process ID, with the process's start time if known.
     Process(u32, Option<Began>),
 }
 
-/// Start of a process, which tells it from others with its id.
+/// The start time of a process, which distinguishes it from other processes with the same PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Began {
     boot_id: u128,
-    /// Clock ticks since the boot.
+    /// Clock ticks since boot.
     ticks: u64,
 }
 
-/// How to open a container's network namespace, which may take a while.
+/// Everything needed to open a container's network namespace. Opening it may block.
 #[derive(Debug)]
 pub struct NamespaceSource {
     name: String,
     place: Option<NamespacePath>,
-    /// That of an orchestrator's container, whose path may lead nowhere here.
+    /// The namespace of a Docker container, whose path may not be visible to the daemon.
     sandbox: Option<Sandbox>,
-    /// The adopted namespace, where it is kept open.
+    /// The adopted namespace, if the daemon holds it open.
     known: Option<Arc<NetNs>>,
-    /// Identity of the adopted namespace as the state has it, for after a restart of the daemon.
+    /// The adopted namespace's identity as recorded in the state, used after the daemon restarts.
     recorded: Option<NetnsIdentity>,
 }
 
@@ -117,13 +117,13 @@ pub enum HostError {
     NoNamespace { name: String },
     #[error("{name}: cannot open its network namespace: {error}")]
     Namespace { name: String, error: NetNsError },
-    #[error("{name}: its network namespace cannot be opened: the file system of its path does not answer")]
+    #[error("{name}: cannot open its network namespace: the file system that holds it is not responding")]
     NoAnswer { name: String },
-    #[error("{name}: cannot make {interface}: {error}")]
+    #[error("{name}: cannot create {interface}: {error}")]
     Attach { name: String, interface: String, error: InterfaceError },
     #[error("{name}: cannot change its link: {error}")]
     Link { name: String, error: InterfaceError },
-    #[error("{name}: cannot make {interface}: {reason}")]
+    #[error("{name}: cannot create {interface}: {reason}")]
     Join { name: String, interface: String, reason: String },
     #[error("{name}: cannot set the routes: {reason}")]
     Routes { name: String, reason: String },
@@ -136,7 +136,7 @@ pub enum HostError {
 }
 
 impl HostError {
-    /// Whether the namespace does not exist. `false` if it only could not be opened.
+    /// Returns whether the error means that the namespace does not exist, as opposed to a failure to open it.
     fn is_absence(&self) -> bool {
         match self {
             HostError::NoNamespace { .. } => true,
@@ -164,8 +164,8 @@ impl Host {
         }
     }
 
-    /// Carries out one action. `recovering` takes over an interface that is there already; otherwise that is an error. The
-    /// `is_first` attempt waits for an interface that is in use.
+    /// Executes one action. If `recovering` is set, an existing interface is taken over instead of causing an error. Only the
+    /// first attempt (`is_first`) waits for an interface that is in use.
     pub async fn execute(
         self: &Arc<Host>,
         action: &Action,
@@ -244,13 +244,14 @@ impl Host {
         made.await?.map_err(|error| HostError::Attach { name, interface, error })
     }
 
-    /// Network namespace that the orchestrator of an owned endpoint has put its interface into.
+    /// Returns the network namespace into which Docker has moved an endpoint's interface.
     fn sandbox(&self, container: &Container) -> Option<Sandbox> {
         let path = container.owner()?.sandbox.clone()?;
         Some(self.first_processes.sandbox(&container.id, path))
     }
 
-    /// Whether a missing interface can be made again: not while the container's network namespace cannot be opened.
+    /// Returns whether a missing interface can be recreated. For a Docker container, this requires that its namespace can be
+    /// opened.
     pub async fn can_make_again(&self, container: &Container) -> bool {
         match self.sandbox(container) {
             Some(sandbox) => blocking(move || sandbox.open().is_some()).await,
@@ -258,15 +259,15 @@ impl Host {
         }
     }
 
-    /// Removes a port and its interface, unless that `is_kept`. If the workers do not release the TAP, the interface is
-    /// deleted from inside of its namespace, where that is known.
+    /// Removes a port and, unless `is_kept` is set, its interface. If the workers do not release the TAP, the interface is
+    /// deleted by name in the namespace given by `inside`.
     pub async fn detach(&self, port: PortId, is_kept: bool, inside: Option<(NamespaceSource, String)>) {
         self.forget_wire_end(port).await;
         let daemon = Arc::clone(&self.daemon);
         let gone = blocking(move || -> Result<(), InterfaceError> {
             let fabric = daemon.fabric_of(port);
             let detached = daemon.dataplane.detach(port);
-            // Before, a worker could have gone on to learn from its frames.
+            // Do this after detaching, or a worker could learn new entries from the port's frames.
             daemon.fdb.forget_port(port);
             if let Some(fabric) = fabric {
                 drop(detached);
@@ -280,12 +281,12 @@ impl Host {
             let inside = inside.filter(|_| matches!(error, DetachError::Held { .. }));
             let inside = inside.and_then(|(source, interface)| Some((source.open().ok()?, interface)));
             let Some((namespace, interface)) = inside else { return Err(error.into()) };
-            tracing::warn!(%port, "removing the interface {interface} all the same: {error}");
+            tracing::warn!(%port, "removing the interface {interface} anyway: {error}");
             netlink::delete_link(&namespace, &interface)?;
             Ok(())
         });
         if let Err(error) = gone.await {
-            tracing::warn!(%error, %port, "an interface may be left; the next start takes it away");
+            tracing::warn!(%error, %port, "cannot remove an interface; vswitchd will remove it at its next start");
         }
     }
 
@@ -296,7 +297,7 @@ impl Host {
         routes: Vec<DefaultRoute>,
     ) -> Result<(), HostError> {
         let found = state.container(container);
-        // The host's own routes are not ours to replace.
+        // Never replace the host's own default routes.
         let Some(container) = found.filter(|container| !container.kind.is_host()) else { return Ok(()) };
         let source = self.namespace_of(container);
         let name = container.name.to_string();
@@ -343,7 +344,7 @@ impl Host {
                     let of_host = name_servers::read_hosts(&daemon.config);
                     (names::after_host_file(&of_host, &hosts, &container), name_server)
                 }
-                // A container that has left its last network of ours has no gateway to ask.
+                // A container that has left its last vswitch network has no gateway to use as its DNS server.
                 Some((daemon, container)) => (hosts, name_servers::direct_server(&daemon.config, &container)),
                 None => (hosts, name_server),
             };
@@ -353,7 +354,7 @@ impl Host {
         let written = blocking(write).await;
         match written {
             Ok(Written::UnderReaders) => {
-                tracing::debug!(container = %container.name, "the names file was changed while a process had it open");
+                tracing::debug!(container = %container.name, "the hosts file was changed while a process had it open");
                 held_open().insert(*id)
             }
             Ok(Written::Atomically) | Err(_) => held_open().remove(id),
@@ -387,15 +388,15 @@ impl Host {
         NamespaceSource { name: container.name.to_string(), place, sandbox, known, recorded }
     }
 
-    /// Returns for each port that has an interface whether that is in a wrong namespace. Right ones are the container's and,
-    /// for owned endpoints, the orchestrator's own.
+    /// Returns, for each port that has an interface, whether the interface is in the wrong namespace. It belongs in the
+    /// container's namespace or, for a Docker endpoint, in Docker's own.
     pub async fn find_moved(&self, container: &Container, ports: Vec<PortId>) -> Vec<(PortId, bool)> {
         let is_owned = container.owner().is_some();
         let source = self.namespace_of(container);
         let daemon = Arc::clone(&self.daemon);
         blocking(move || {
             let outside = is_owned.then(|| orchestrator_interface::namespace(&daemon.config).ok()).flatten();
-            // Without it nothing can be said.
+            // Without the container's namespace, there is nothing to compare with.
             let Ok(inside) = source.open() else { return Vec::new() };
             let places: Vec<&NetNs> = outside.as_deref().into_iter().chain([&inside]).collect();
             ports.into_iter().filter_map(|port| Some((port, !daemon.is_in(port, &places)?))).collect()
@@ -403,12 +404,12 @@ impl Host {
         .await
     }
 
-    /// Waits until the orchestrator has moved the interface of an owned endpoint into a container, and removes its queueing
-    /// discipline there. Once the container runs that would be too late: the kernel drops what an interface sends while its
-    /// discipline is replaced, such as the first frames of a connection.
+    /// Waits until Docker has moved an endpoint's interface into its container, and then removes the interface's qdisc. This must
+    /// happen before the container runs: the kernel drops outgoing frames while it replaces a qdisc, which could hit the first
+    /// frames of a connection.
     pub async fn take_queue_when_moved(&self, port: PortId, mac: MacAddr) {
         if self.daemon.fabric_of(port).is_some() {
-            // A veth interface has none.
+            // A veth interface has no qdisc.
             return;
         }
         let Ok(outside) = orchestrator_interface::namespace(&self.daemon.config) else { return };
@@ -423,18 +424,18 @@ impl Host {
                     if let Err(error) =
                         blocking(move || orchestrator_interface::take_queue(&container, mac)).await
                     {
-                        tracing::debug!(%port, %error, "an interface keeps its queueing discipline");
+                        tracing::debug!(%port, %error, "cannot remove the qdisc of an interface");
                     }
                     return;
                 }
-                // It was removed.
+                // The interface was removed.
                 None => return,
             }
         }
     }
 
-    /// Sets up an interface that is back from another namespace: the kernel removes its addresses and routes when it is
-    /// moved, and leaves it down.
+    /// Reconfigures an interface that has returned from another namespace. Moving an interface clears its addresses and routes,
+    /// and leaves it down.
     pub async fn set_up_again(&self, container: &Container, attach: Attach) -> Result<(), HostError> {
         let source = self.namespace_of(container);
         let interface = attach.interface.clone();
@@ -451,13 +452,14 @@ impl Host {
         done.map_err(|error| HostError::Attach { name, interface, error: error.into() })
     }
 
-    /// Whether an adopted namespace is gone, or is another one than it was. One that cannot be looked at is not gone.
+    /// Returns whether an adopted namespace no longer exists or was replaced by another. Other failures to open it return
+    /// `false`.
     pub async fn is_gone(&self, container: &Container) -> bool {
         let source = self.namespace_of(container);
         match blocking(move || source.open()).await {
             Ok(ns) => {
                 let mut adopted = lock(&self.adopted);
-                // It may have ended meanwhile, and been forgotten.
+                // The container may have exited in the meantime, and its entry must not be added back.
                 if self.daemon.state().container(&container.id).is_some_and(Container::is_live) {
                     adopted.entry(container.id).or_insert_with(|| Arc::new(ns));
                 }
@@ -467,19 +469,19 @@ impl Host {
         }
     }
 
-    /// Remembers an adopted namespace: no other one is the container's from now on.
+    /// Records a container's adopted namespace. Any other namespace at the same path is rejected afterwards.
     pub fn remember_namespace(&self, id: ContainerId, namespace: NetNs) {
         let mut adopted = lock(&self.adopted);
         adopted.insert(id, Arc::new(namespace));
     }
 
-    /// Forgets an adopted namespace, and whether the names file was held open.
+    /// Discards a container's adopted namespace, and the record that its hosts file was held open.
     pub fn forget_namespace(&self, id: &ContainerId) {
         lock(&self.held_open).remove(id);
         lock(&self.adopted).remove(id);
     }
 
-    /// Opens the namespace that is now where that of an adopted container was.
+    /// Opens the namespace that is currently at an adopted container's path, even if it is not the original one.
     pub async fn reopen(&self, container: &Container) -> Result<(NetNs, NetnsIdentity), HostError> {
         self.forget_namespace(&container.id);
         let source = NamespaceSource { recorded: None, ..self.namespace_of(container) };
@@ -501,7 +503,7 @@ impl Began {
 }
 
 impl NamespaceSource {
-    /// Path of the namespace on this host; empty if it is not known.
+    /// Returns the namespace's path on this host, or an empty string if it is unknown.
     fn path(&self) -> String {
         match &self.place {
             Some(NamespacePath::Path(path)) => path.display().to_string(),
@@ -510,7 +512,7 @@ impl NamespaceSource {
         }
     }
 
-    /// Opens the namespace. Blocks for as long as the file system of the path does.
+    /// Opens the namespace. This blocks if the path's file system is unresponsive.
     fn open(&self) -> Result<NetNs, HostError> {
         let gone = || HostError::NoNamespace { name: self.name.clone() };
         let opened = match self.place.as_ref().ok_or_else(gone)? {
@@ -519,7 +521,7 @@ impl NamespaceSource {
                 found.map_or_else(|| NetNs::open(path), Ok)
             }
             NamespacePath::Process(pid, began) => NetNs::of_pid(*pid).and_then(|ns| {
-                // Looked at last: whatever was opened is that process's.
+                // Check the start time after opening, which proves that the namespace belongs to the right process.
                 let is_it = began.is_none_or(|began| Began::of(*pid).is_ok_and(|found| found == began));
                 if is_it { Ok(ns) } else { Err(NetNsError::NoProcess(*pid)) }
             }),
@@ -543,7 +545,7 @@ fn give_to_workers(daemon: &Daemon, attach: &Attach, tap: Tap) -> Result<(), Int
     let config = PortConfig { link: attach.link, complete_checksums: attach.has_checksums };
     if let Err(error) = daemon.dataplane.attach_with(attach.port, tap, config) {
         if let Some(fabric) = daemon.fabric_of(attach.port) {
-            // The first failure is reported.
+            // Report the original error, not a cleanup failure.
             let _ = fabric.detach(attach.port);
         }
         return Err(error.into());
@@ -559,14 +561,14 @@ fn identify(namespace: &NetNs, path: &str) -> Result<NetnsIdentity, NetNsError> 
     Ok(NetnsIdentity { boot_id, device: id.device, inode: id.inode, cookie })
 }
 
-/// Whether an orchestrator has put the interface into a container, which cannot be given another one: it stays there
-/// without frames, and is found when its lease is in effect again.
+/// Returns whether an interface must stay in its container when its port is detached. Docker cannot give a container a
+/// replacement, so the interface stays there without traffic and is reused when its lease is back in effect.
 fn is_kept(state: &State, container: &ContainerId, endpoint: &EndpointId) -> bool {
     let owner = state.container(container).and_then(Container::owner);
     owner.is_some_and(|owner| owner.sandbox.is_some()) && state.endpoint(endpoint).is_some()
 }
 
-/// Runs system calls that may block, on a thread for such work.
+/// Runs work that may block on Tokio's blocking thread pool.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("the work does not panic")
 }

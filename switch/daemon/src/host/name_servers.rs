@@ -1,7 +1,8 @@
-//! Name servers of this host, which containers ask through the gateways.
+//! Tracks this host's DNS servers, to which the gateways forward the containers' queries.
 //!
-//! The file is read once a second: many programs replace it, or what it links to, each in its own way. When the host has other
-//! addresses or routes, the same servers may know other names, for example those of a VPN.
+//! /etc/resolv.conf is polled once a second, because many programs replace it or its symlink target, each in its own way. Changes
+//! to the host's addresses and routes are tracked too, since the same servers may then resolve different names, for example
+//! inside a VPN.
 
 use std::fmt;
 use std::io;
@@ -24,7 +25,7 @@ use vswitch_dataplane::netlink;
 use vswitch_state::Container;
 
 const FILE: &str = "/etc/resolv.conf";
-/// Files in which local stub resolvers list the servers that they ask: systemd-resolved, NetworkManager and dnsmasq.
+/// Files in which local stub resolvers (systemd-resolved, NetworkManager and dnsmasq) list their upstream servers.
 const UPSTREAM_FILES: [&str; 3] = [
     "/run/systemd/resolve/resolv.conf",
     "/run/NetworkManager/no-stub-resolv.conf",
@@ -32,10 +33,10 @@ const UPSTREAM_FILES: [&str; 3] = [
 ];
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause after a change of addresses or routes, since others follow.
+/// Delay after an address or route change, since more changes usually follow.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Longest time that the file can give a server (`RES_MAXRETRANS` in resolv.conf(5)).
+/// Maximum value of the `timeout` option, in seconds (`RES_MAXRETRANS` in resolv.conf(5)).
 const PATIENCE_MAX_S: u64 = 30;
 
 pub async fn follow(daemon: Arc<Daemon>) {
@@ -47,7 +48,7 @@ pub async fn follow(daemon: Arc<Daemon>) {
                     epoch.send_modify(|epoch| *epoch += 1);
                 }
             }
-            Err(error) => tracing::warn!("changed routes of this host are not noticed: {error}"),
+            Err(error) => tracing::warn!("cannot watch the host's routes for changes: {error}"),
         }
     };
     tokio::join!(counting, publish(&daemon, seen));
@@ -63,7 +64,7 @@ async fn publish(daemon: &Arc<Daemon>, mut epochs: watch::Receiver<u64>) {
         if known != servers {
             if known.addresses != servers.addresses {
                 let servers = &servers.addresses;
-                tracing::info!(?servers, "containers' names are resolved by these servers");
+                tracing::info!(?servers, "forwarding the containers' DNS queries to these servers");
             }
             daemon.dataplane.set_name_servers(servers.clone());
             known = servers;
@@ -74,44 +75,44 @@ async fn publish(daemon: &Arc<Daemon>, mut epochs: watch::Receiver<u64>) {
     }
 }
 
-/// Time for the answer of a name server, and how often it is asked until it has answered once.
+/// Timeout for a DNS server's response. The first query is sent up to `TRIES` times.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(350);
 const TRIES: usize = 3;
 
-/// Questions of class IN (RFC 1035 section 4.1.2) that do not reveal what this host looks for. They ask for the servers of the root,
-/// for the zone `10.in-addr.arpa`, which resolvers serve themselves (RFC 6303), and for the address of `localhost`. Forwarders that
-/// only look for hosts, or have no way to the internet, know the last one (RFC 6761).
+/// Test questions of class IN (RFC 1035 section 4.1.2) that reveal nothing about this host. They ask for the root servers, for
+/// the zone `10.in-addr.arpa`, which resolvers serve locally (RFC 6303), and for the address of `localhost`. Even forwarders that
+/// resolve only host names or have no internet access can answer the last one (RFC 6761).
 const QUESTIONS: [&[u8]; 3] =
     [b"\0\0\x02\0\x01", b"\x0210\x07in-addr\x04arpa\0\0\x06\0\x01", b"\x09localhost\0\0\x01\0\x01"];
 
-/// Name servers of a host, and those of its containers, that are asked at the same time.
+/// Maximum number of the host's DNS servers that are tested. The next constant is the limit for the containers' servers.
 const ASKED_MAX: usize = 8;
 const ASKED_FOR_CONTAINERS_MAX: usize = 256;
 
-/// A name server that a container asks, or that its gateway asks for it.
+/// A DNS server that a container uses, either directly or through its gateway.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContainerServer {
     pub address: IpAddr,
     pub container: Name,
-    /// Whether the container was given it (`--dns`). Otherwise it is only in the container's own file.
+    /// Whether the server was set with `--dns`, as opposed to appearing only in the container's `resolv.conf`.
     pub is_given: bool,
-    /// Whether it is in a network of containers.
+    /// Whether the server's address is in a container network.
     pub is_inside: bool,
 }
 
-/// Fault of a name server that can be told without asking it for a name of the world. One that denies names is sound: it may be that of
+/// A DNS server fault that can be detected without querying an external name. NXDOMAIN is not a fault, since the server may serve
 /// a closed network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     Silent,
-    /// It fails at all questions, as without a server that it could ask.
+    /// The server returns SERVFAIL for every query, for example because it has no upstream server.
     Fails,
-    /// It answers others only, or only for names of its own.
+    /// The server returns REFUSED: it serves only other clients, or only its own zones.
     Refuses,
 }
 
 impl Fault {
-    /// The fault that a response code (RFC 1035 section 4.1.1) shows if it is the answer to each question.
+    /// Returns the fault that a response code (RFC 1035 section 4.1.1) indicates if every query receives it.
     fn of(code: u8) -> Option<Fault> {
         match code {
             2 => Some(Fault::Fails),
@@ -131,10 +132,10 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Name servers of containers, each with the namespace from which it is asked, if that is not this host's own.
+/// The containers' DNS servers, each with the namespace to query it from. `None` stands for the host's namespace.
 pub type ContainerServers = Vec<(ContainerServer, Option<NamespaceSource>)>;
 
-/// Name servers of this host that are at fault.
+/// Tests this host's DNS servers and returns the faulty ones.
 pub async fn faulty(daemon: &Arc<Daemon>) -> Vec<(SocketAddr, Fault)> {
     let reading = Arc::clone(daemon);
     let servers = blocking(move || listed(&read_resolv_conf(&reading.config))).await;
@@ -145,14 +146,14 @@ pub async fn faulty(daemon: &Arc<Daemon>) -> Vec<(SocketAddr, Fault)> {
     at_fault(&asked.join_all().await, |_, _| true)
 }
 
-/// Name servers of containers that are at fault.
+/// Tests the containers' DNS servers and returns the faulty ones.
 pub async fn faulty_for_containers(servers: ContainerServers) -> Vec<(ContainerServer, Fault)> {
     let mut asked = JoinSet::new();
     for (server, inside) in servers.into_iter().take(ASKED_FOR_CONTAINERS_MAX) {
         let address = (server.address, dns::PORT).into();
         asked.spawn(async move {
             let fault = fault_of(address, inside).await;
-            // What a server among the containers answers is an affair of its author.
+            // A server that runs in a container may respond however its author wants, so report it only if it is silent.
             let is_told = fault == Some(Fault::Silent) || !server.is_inside;
             (server, fault.filter(|_| is_told))
         });
@@ -160,8 +161,8 @@ pub async fn faulty_for_containers(servers: ContainerServers) -> Vec<(ContainerS
     at_fault(&asked.join_all().await, |one, other| one.container == other.container)
 }
 
-/// The servers that are at fault, out of all that were asked. One that fails or refuses is not if another one in the same list does
-/// neither, which is asked next: it may be there for names of its own, as that of a VPN.
+/// Selects the faulty servers from the test results. SERVFAIL and REFUSED are ignored if another server in the same list works,
+/// because the resolver tries that one next. The first server may exist only for its own zones, as in a VPN.
 fn at_fault<T: Clone + Ord>(
     asked: &[(T, Option<Fault>)],
     is_same_list: impl Fn(&T, &T) -> bool,
@@ -175,7 +176,7 @@ fn at_fault<T: Clone + Ord>(
     faulty
 }
 
-/// Opens a socket in a namespace, or in this host's own.
+/// Opens a UDP socket in the given namespace, or in the host's if `inside` is `None`.
 fn socket_inside(inside: Option<NamespaceSource>, own: IpAddr) -> io::Result<std::net::UdpSocket> {
     let bind = || std::net::UdpSocket::bind((own, 0));
     let socket = match inside {
@@ -186,7 +187,7 @@ fn socket_inside(inside: Option<NamespaceSource>, own: IpAddr) -> io::Result<std
     Ok(socket)
 }
 
-/// Finds out what is wrong with a name server. Nothing is if it cannot be asked.
+/// Tests a DNS server and returns its fault. Returns `None` if the server works or the test cannot be run.
 async fn fault_of(server: SocketAddr, inside: Option<NamespaceSource>) -> Option<Fault> {
     let own: IpAddr =
         if server.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
@@ -196,7 +197,7 @@ async fn fault_of(server: SocketAddr, inside: Option<NamespaceSource>) -> Option
     }
     let id = random_bytes();
     let mut tries = 1;
-    // Without recursion, since a server may reach no others. The answer to an earlier try counts, too.
+    // Disable recursion, since the server may be unable to reach other servers. A response to an earlier attempt also counts.
     while ask(&socket, id, false, QUESTIONS[0]).await.is_none() {
         if tries == TRIES {
             return Some(Fault::Silent);
@@ -205,34 +206,35 @@ async fn fault_of(server: SocketAddr, inside: Option<NamespaceSource>) -> Option
     }
     let mut fault = None;
     for question in QUESTIONS {
-        // One that takes its time is looking for an answer.
+        // A timeout here is not a fault: the server is still resolving the query.
         fault = Some(Fault::of(ask(&socket, random_bytes(), true, question).await?)?);
     }
     fault
 }
 
-/// Asks a name server a question with this number. Returns the response code, if it answers in time.
+/// Sends a DNS query with the given ID. Returns the response code, or `None` on a timeout.
 async fn ask(socket: &UdpSocket, id: [u8; 2], is_recursive: bool, question: &[u8]) -> Option<u8> {
-    /// Length of a message's header (RFC 1035 section 4.1.1).
+    /// Length of a DNS message header (RFC 1035 section 4.1.1).
     const HEADER_BYTES: usize = 12;
     let head = [id[0], id[1], u8::from(is_recursive), 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    // An error may be that of the question before.
+    // Ignore errors, which may have been caused by the previous query.
     let _ = socket.send(&[&head[..], question].concat()).await;
     let answered = async {
         let mut answer = [0; 512];
-        // Answers to earlier questions may come late.
+        // Skip late responses to earlier queries.
         while socket.recv(&mut answer).await.ok()? < HEADER_BYTES || answer[..2] != id {}
         Some(answer[3] & 0xf)
     };
     tokio::time::timeout(ANSWER_TIMEOUT, answered).await.ok()?
 }
 
-/// The `resolv.conf(5)` of this host. An unreadable file is as good as none. Bytes that are not text can only be in comments.
+/// Reads the host's `resolv.conf(5)`. An unreadable file counts as empty. Invalid UTF-8 is replaced, since it can occur only in
+/// comments.
 pub fn read_resolv_conf(config: &Config) -> String {
     read_host_file(config, FILE)
 }
 
-/// The `hosts(5)` of this host; empty if it cannot be read.
+/// Reads the host's `hosts(5)` file. An unreadable file counts as empty.
 pub fn read_hosts(config: &Config) -> String {
     read_host_file(config, "/etc/hosts")
 }
@@ -245,8 +247,9 @@ fn read_host_file(config: &Config, path: &str) -> String {
     String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()
 }
 
-/// The host's `resolv.conf` for a container that has its own network namespace and no gateway to ask. Servers on the host's loopback
-/// or on one of its links are out of reach from there. If there are no others, those behind a local stub resolver are used.
+/// Adapts the host's `resolv.conf` for a container that has its own network namespace but no gateway for DNS. Loopback and
+/// link-local servers are removed, since the container cannot reach them. If no server remains, the upstream servers of a local
+/// stub resolver are used.
 pub fn read_resolv_conf_for_namespace(config: &Config) -> String {
     let is_reachable = |server: &SocketAddr| match server {
         SocketAddr::V4(server) => !server.ip().is_loopback(),
@@ -257,19 +260,19 @@ pub fn read_resolv_conf_for_namespace(config: &Config) -> String {
     let usable =
         std::iter::once(own.clone()).chain(upstream).find(|text| listed(text).iter().any(is_reachable));
     let text = usable.unwrap_or_else(|| {
-        format!("# The host has no name server that this container can reach. Give one with --dns.\n{own}")
+        format!("# The host has no DNS server that this container can reach. Set one with --dns.\n{own}")
     });
     let lines = text.lines().filter(|line| listed(line).iter().all(is_reachable));
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// The first name server for a container that has no gateway to ask: one of `--dns`, or one of the host's.
+/// Returns the first DNS server for a container without a gateway: the first `--dns` server, or else one of the host's.
 pub fn direct_server(config: &Config, container: &Container) -> Option<IpAddr> {
     let given = container.lab().and_then(|spec| spec.settings.dns.servers.first().copied());
     given.or_else(|| listed(&read_resolv_conf_for_namespace(config)).first().map(SocketAddr::ip))
 }
 
-/// Name servers in a `resolv.conf(5)`, and how they are asked; without any, the one of this host.
+/// Parses the DNS servers and options in a `resolv.conf(5)`. If no server is listed, localhost is used.
 fn parse(text: &str) -> Servers {
     let mut servers = Servers::from(listed(text));
     if servers.addresses.is_empty() {
@@ -287,7 +290,7 @@ fn parse(text: &str) -> Servers {
     servers
 }
 
-/// Name servers that a `resolv.conf(5)` names.
+/// Returns the DNS servers listed in a `resolv.conf(5)`.
 pub fn listed(text: &str) -> Vec<SocketAddr> {
     let lines = text.lines().map(str::split_whitespace);
     let addresses =
@@ -295,7 +298,7 @@ pub fn listed(text: &str) -> Vec<SocketAddr> {
     addresses.filter_map(server).collect()
 }
 
-/// Socket address of a name server; a link-local one has an interface after a `%`.
+/// Parses the address of a DNS server. A link-local address is followed by `%` and an interface.
 fn server(text: &str) -> Option<SocketAddr> {
     match text.split_once('%') {
         Some((ip, interface)) => {
@@ -304,7 +307,7 @@ fn server(text: &str) -> Option<SocketAddr> {
         }
         None => {
             let ip = match text.parse().ok()? {
-                // A packet to these reaches this host, which answers from another address.
+                // Packets to the unspecified address reach this host, but the reply comes from the loopback address.
                 IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
                 IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
                 ip => ip,
@@ -332,8 +335,8 @@ mod tests {
         assert!(listed("options edns0\n").is_empty(), "the host's own server is not missed");
     }
 
-    /// Asks a server that answers with these codes: for the root, for the zone of private addresses, and for `localhost`. It answers
-    /// each question when so many later ones have come.
+    /// Tests a mock server that returns `codes` for the root, the private reverse zone and `localhost`. The server delays each
+    /// response until `late` more queries have arrived.
     async fn fault_with(codes: [u8; 3], late: usize) -> Option<Fault> {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap();
@@ -361,7 +364,8 @@ mod tests {
             ([0, 0, 0], None),
             ([2, 2, 2], Some(Fault::Fails)),
             ([5, 5, 5], Some(Fault::Refuses)),
-            // Those of closed networks, a forwarder that only looks for hosts, and one that does not know these types of records.
+            // Healthy servers: those of closed networks, a forwarder for host names only, and one that does not implement these
+            // record types.
             ([3, 3, 3], None),
             ([2, 3, 3], None),
             ([5, 5, 0], None),

@@ -1,4 +1,4 @@
-//! Processes in the network namespaces of adopted containers.
+//! Checks for processes in the network namespaces of adopted containers.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use vswitch_state::Container;
 use vswitch_sys::netns::NetNs;
 
 impl Host {
-    /// Whether a process of this host is in the network namespace of an adopted container.
+    /// Returns whether any process is running in an adopted container's network namespace.
     pub async fn is_occupied(&self, container: &Container) -> bool {
         let source = self.namespace_of(container);
         blocking(move || source.open().is_ok_and(|namespace| has_process(&namespace))).await
@@ -18,7 +18,7 @@ fn has_process(namespace: &NetNs) -> bool {
     let mut entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.any(|entry| {
         let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        // One that has ended meanwhile has no namespace.
+        // A process that has exited in the meantime has no namespace.
         pid.is_some_and(|pid| NetNs::of_pid(pid).is_ok_and(|other| other == *namespace))
     })
 }
@@ -30,7 +30,7 @@ mod tests {
     #[test]
     fn processes_are_found_in_their_namespace_only() {
         assert!(has_process(&NetNs::current().unwrap()));
-        // Without root none can be made.
+        // Creating a namespace requires root.
         if let Ok(empty) = NetNs::create() {
             assert!(!has_process(&empty));
         }

@@ -1,9 +1,9 @@
-//! Interfaces of owned endpoints: made in the network namespace of their orchestrator, usually the host's, from where it moves them
-//! into containers and back.
+//! Creates the interfaces of endpoints that a container engine (Docker) owns. They are created in the engine's network namespace,
+//! usually the host's, and the engine moves them into containers and back.
 //!
-//! All that time it is the same device with the same descriptor. In a container it may have any name, and is found by its
-//! MAC address. One that is missing there, although its endpoint is in the container, is made again in that place, and set up as its
-//! orchestrator did before, which does so only once.
+//! An interface remains the same device with the same file descriptor throughout. Inside a container it may have any name, so it
+//! is found by its MAC address. If it disappears from a container, vswitchd recreates and configures it there, because the engine
+//! configures an interface only once.
 
 use std::sync::Arc;
 
@@ -24,12 +24,12 @@ use vswitch_sys::netns::{NetNs, NetNsError};
 
 const PREFIX: &str = "vs";
 
-/// Name of an endpoint's interface while it is not in a container.
+/// Returns the name that an endpoint's interface has while it is outside a container.
 pub fn name(endpoint: &ContainerId) -> String {
     format!("{PREFIX}{}", endpoint.short())
 }
 
-/// Whether an interface of the host has such a name.
+/// Returns whether a host interface is named like an endpoint's interface.
 fn is_ours(interface: &str) -> bool {
     let digits = interface.strip_prefix(PREFIX);
     digits.is_some_and(|digits| digits.len() == 12 && digits.bytes().all(|b| b.is_ascii_hexdigit()))
@@ -42,14 +42,14 @@ pub fn namespace(config: &Config) -> Result<Arc<NetNs>, NetNsError> {
     }
 }
 
-/// Endpoints that are in the container of this one, itself included.
+/// Returns all endpoints in the same container as the given endpoint, including itself.
 fn together<'a>(view: View<'a>, owner: &'a Owner) -> impl Iterator<Item = &'a Container> {
     let is_together = move |other: &Owner| other.sandbox.is_some() && other.sandbox == owner.sandbox;
     view.local.owned_endpoints().filter(move |(_, other)| is_together(other)).map(|(endpoint, _)| endpoint)
 }
 
-/// Whether the default route of this family leads through an endpoint. As with Docker, a container has one, that of the first network
-/// by name, unless the user has chosen another.
+/// Returns whether an endpoint carries its container's default route for the given IP version. As in Docker, the route uses the
+/// network whose name sorts first, unless the user chose another.
 pub fn has_default_route(view: View<'_>, endpoint: &Container, owner: &Owner, is_ipv6: bool) -> bool {
     let way_out = |endpoint: &Container| {
         let network = view.network(&endpoint.attachments.first()?.network)?;
@@ -62,19 +62,19 @@ pub fn has_default_route(view: View<'_>, endpoint: &Container, owner: &Owner, is
     !others.any(|other| other.name < own.name && other.pool(is_ipv6).is_some())
 }
 
-/// Interface of an owned endpoint, wherever its orchestrator has moved it.
+/// The interface of an endpoint that a container engine owns, wherever the engine has moved it.
 pub struct OwnedInterface {
-    /// Name while it is not in a container.
+    /// The interface's name while it is outside a container.
     name: String,
-    /// Settings in the container. In the orchestrator's namespace it has no addresses and routes.
+    /// The interface's settings inside the container. In the engine's namespace it has no addresses or routes.
     attach: Attach,
     sandbox: Option<Sandbox>,
-    /// MAC addresses of the endpoints in that namespace, in the order in which the orchestrator has put them there.
+    /// MAC addresses of all endpoints in the container, in the order in which the engine added them.
     joined: Vec<MacAddr>,
 }
 
 impl OwnedInterface {
-    /// Interface of an endpoint that has an owner.
+    /// Describes the interface of an endpoint that a container engine owns.
     pub fn new(
         seen: &Snapshot,
         endpoint: &Container,
@@ -91,8 +91,8 @@ impl OwnedInterface {
         OwnedInterface { name: owner.interface.clone(), attach, sandbox, joined }
     }
 
-    /// Makes the interface in the orchestrator's namespace, or takes over the one that is there already: that of an earlier daemon,
-    /// or one that was kept in its container while its lease was not in effect.
+    /// Creates the interface in the engine's namespace, or takes over an existing one. It may exist because a previous daemon
+    /// created it, or because it stayed in its container while its lease was not in effect.
     pub fn create(&self, daemon: &Daemon, config: TapConfig) -> Result<Tap, InterfaceError> {
         let host = namespace(&daemon.config)?;
         let link = link_config(daemon, &self.attach);
@@ -102,7 +102,7 @@ impl OwnedInterface {
         let is_outside = || -> Result<bool, NetlinkError> {
             Ok(netlink::link(&host, &self.name)?.is_some_and(|link| link.is_port()))
         };
-        // After a leave the orchestrator moves it back, which may have happened or not.
+        // After `Leave`, the engine moves the interface back out of the container, but may not have done so yet.
         if let Some(sandbox) = &self.sandbox
             && !is_outside()?
         {
@@ -113,10 +113,10 @@ impl OwnedInterface {
                     if let Some(Link { name, .. }) = links.iter().find(is_it) {
                         let config = TapConfig { must_be_new: false, ..config };
                         let kept = NewInterface { namespace: &container, name, config, ..new };
-                        // The orchestrator has set it up.
+                        // The engine has already configured the interface.
                         return create(daemon, &kept, || Ok(()));
                     }
-                    // Looked for once more: it may have been moved back meanwhile.
+                    // Check again, since the engine may have moved the interface back in the meantime.
                     if !is_outside()? {
                         return self.create_again(daemon, &container, &links, new);
                     }
@@ -128,15 +128,15 @@ impl OwnedInterface {
         create(daemon, &new, || {
             netlink::prepare(&host, &self.name, &link)?;
             match daemon.fabric_of(port) {
-                // Its other end says whose it is.
+                // A veth interface needs no signature: its peer in the fabric identifies its owner.
                 Some(_) => Ok(()),
                 None => netlink::sign(&host, &self.name, &own::signature(&daemon.config)),
             }
         })
     }
 
-    /// Makes the interface in its container, under the name that the orchestrator has given it, as far as that can be told: they are
-    /// numbered in order. `links` are the interfaces that are there.
+    /// Recreates the interface inside its container. The name that the engine gave it is inferred from the order of the
+    /// endpoints, since the engine numbers them sequentially. `links` lists the container's existing interfaces.
     fn create_again(
         &self,
         daemon: &Daemon,
@@ -152,20 +152,20 @@ impl OwnedInterface {
         let config = TapConfig { must_be_new: true, ..new.config };
         let again = NewInterface { namespace: container, name: &name, config, ..new };
         let tap = create(daemon, &again, || set_up(daemon, container, &name, &self.attach))?;
-        tracing::info!(interface = name, mac = %self.attach.mac, "made an interface again that was missing in its container");
+        tracing::info!(interface = name, mac = %self.attach.mac, "recreated an interface that was missing from its container");
         Ok(tap)
     }
 }
 
-/// Removes the queueing discipline of an interface that its orchestrator has moved into a container; one that was
-/// chosen stays.
+/// Removes the default qdisc from an interface that the engine has moved into a container. An explicitly configured qdisc is
+/// kept.
 pub fn take_queue(container: &NetNs, mac: MacAddr) -> Result<(), NetlinkError> {
     let links = netlink::links(container)?;
     let found = links.iter().find(|link| link.is_tap && link.mac == Some(mac));
     found.map_or(Ok(()), |link| netlink::take_qdisc(container, link))
 }
 
-/// Removes an interface that was kept in a container until its end, after which the orchestrator has moved it back.
+/// Removes an interface that stayed in a container until it exited, and that the engine has since moved back.
 pub fn remove(daemon: &Daemon, name: &str) -> Result<(), InterfaceError> {
     let host = namespace(&daemon.config)?;
     match netlink::link(&host, name)? {
@@ -176,8 +176,8 @@ pub fn remove(daemon: &Daemon, name: &str) -> Result<(), InterfaceError> {
     }
 }
 
-/// Removes interfaces beside the host's own that a crash has left: those of this vswitchd that are not known, and that no process is
-/// attached to.
+/// Removes interfaces orphaned by a crash from the engine's namespace: those that this vswitchd created, that are not known, and
+/// that have no process attached.
 pub fn remove_unknown(daemon: &Daemon, is_known: impl Fn(&Link) -> bool) {
     let Ok(host) = namespace(&daemon.config) else { return };
     let signature = own::signature(&daemon.config);
@@ -186,15 +186,15 @@ pub fn remove_unknown(daemon: &Daemon, is_known: impl Fn(&Link) -> bool) {
             continue;
         }
         if remove_left(daemon, &host, &link) {
-            tracing::info!(interface = link.name, "removed an interface that a crash has left");
+            tracing::info!(interface = link.name, "removed an interface orphaned by a crash");
         }
     }
 }
 
-/// Whether an interface is one of the vswitchd with this signature, as far as that can be told from it. A pair of veth interfaces is
-/// known by its other end, which [`remove_left`] looks at.
+/// Returns whether an interface may belong to the vswitchd with this signature. For a veth pair, only the peer gives certainty,
+/// and [`remove_left`] checks it.
 fn may_be_left(link: &Link, signature: &str) -> bool {
-    // A crash may have come before the signature.
+    // The daemon may have crashed before it signed the interface.
     let is_unsigned = link.owner.is_empty() && is_ours(&link.name);
     is_unsigned || if link.is_tap { link.owner == signature } else { link.is_ours }
 }

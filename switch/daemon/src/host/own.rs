@@ -1,4 +1,5 @@
-//! The host's own interfaces in networks: `vsw-` and the name of the network, or in networks without addresses as the user calls them.
+//! Manages the interfaces that connect the host itself to networks. They are named `vsw-` plus the network name. In networks
+//! without IP addresses, the user can choose the name.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -20,22 +21,23 @@ const PREFIX: &str = "vsw-";
 
 const NAME_BYTES_MAX: usize = 15;
 
-/// Time for a connection to a service in a container, at each of its addresses.
+/// Timeout for connecting to a service in a container, per address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn is_own(link: &Link) -> bool {
     link.is_ours && link.name.starts_with(PREFIX)
 }
 
-/// Signature of the interfaces that this vswitchd has on the host, where another one may have some, too: the identity of its data
-/// directory, which no other one uses.
+/// Returns the signature that distinguishes this vswitchd's host interfaces from those of another vswitchd. It consists of the
+/// device and inode numbers of the data directory.
 pub(super) fn signature(config: &Config) -> String {
     let (device, inode) = fs::metadata(&config.data_dir).map_or((0, 0), |found| (found.dev(), found.ino()));
     format!("{device:x}.{inode:x}")
 }
 
 impl Host {
-    /// The host's own namespace, with the name of a new interface there: the one that is `asked` for, or one after the network.
+    /// Returns the host's namespace and the name for a new interface in it. The name is `asked` if given, and is otherwise
+    /// derived from the network name.
     pub async fn own_place(
         &self,
         network: String,
@@ -44,8 +46,8 @@ impl Host {
         let place = blocking(move || {
             let found = own_namespace()?;
             if !found.namespace.is_in_reach() {
-                let message = "the host is connected to networks by a vswitchd of root only; without root, a service of a \
-                               container is reached with: vswitchctl forward CONTAINER PORT";
+                let message = "connecting the host to a network requires vswitchd to run as root; to reach a container's \
+                    service without root, use: vswitchctl forward CONTAINER PORT";
                 return Err(error(ErrorKind::Conflict, message));
             }
             let failed = |reason: String| error(ErrorKind::Failed, reason);
@@ -53,20 +55,25 @@ impl Host {
             let is_taken = |name: &str| links.iter().any(|link| link.name == name);
             if let Some(name) = asked {
                 if is_taken(name.as_str()) {
-                    let message = format!("this host has another interface {name}: choose another name");
+                    let message =
+                        format!("this host already has an interface named {name}: choose another name");
                     return Err(error(ErrorKind::Conflict, message));
                 }
                 return Ok((found, name));
             }
             let name = free_name(&network, is_taken);
-            let name =
-                name.ok_or_else(|| failed(format!("every name of an interface {PREFIX}{network} is taken")))?;
+            let name = name.ok_or_else(|| {
+                failed(format!(
+                    "the interface name {PREFIX}{network} and all its numbered variants are in use"
+                ))
+            })?;
             Ok((found, name))
         });
         place.await
     }
 
-    /// Connects to a TCP port from inside of a container: at its loopback addresses, or else at those of its interfaces.
+    /// Connects to a TCP port from inside a container, trying the loopback addresses first and then the container's own
+    /// addresses.
     pub async fn connect_inside(
         &self,
         container: &Container,
@@ -103,18 +110,18 @@ impl Host {
     }
 }
 
-/// Name for the interface to a network: shortened, and with a number at its end if it is taken.
+/// Returns an unused interface name for a network. The name is truncated to fit, and gets a numeric suffix if needed.
 fn free_name(network: &str, is_taken: impl Fn(&str) -> bool) -> Option<InterfaceName> {
     let numbers = (1..100).map(|number: u8| number.to_string());
     std::iter::once(String::new()).chain(numbers).find_map(|number| {
         let whole = format!("{PREFIX}{network}");
-        // Names of networks are ASCII.
+        // Network names are ASCII, so any byte offset is a character boundary.
         let name = format!("{}{number}", whole.get(..NAME_BYTES_MAX - number.len()).unwrap_or(&whole));
         name.parse().ok().filter(|_| !is_taken(&name))
     })
 }
 
-/// Reason why the host's own namespace is not adopted like that of a container.
+/// Returns the error text for an attempt to adopt the host's own namespace as a container.
 pub(super) fn not_adopted(source: &str) -> String {
     format!(
         "{source} is the network namespace of vswitchd itself: to connect the host to a network, use vswitchctl network connect \

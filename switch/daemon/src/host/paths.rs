@@ -1,4 +1,5 @@
-//! Watches the host's routes and firewall, which flows that bypass its network stack do not follow by themselves.
+//! Watches the host's routes and firewall. Offloaded flows bypass the host's network stack, so changes must be applied to them
+//! explicitly.
 
 use std::io;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use vswitch_fastpath::nat::Nat;
 use super::blocking;
 use crate::shared::Daemon;
 
-/// Interval for the settings that are polled: iptables-legacy, IPsec policies and tc filters.
+/// Polling interval for the settings that have no change notifications: iptables-legacy, IPsec policies and tc filters.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Minimum pause between two checks of all open connections, for hosts whose routes change all the time.
+/// Minimum interval between checks of all open connections, which limits the load on hosts whose routes change constantly.
 const CHECK_PAUSE: Duration = Duration::from_millis(200);
 
 struct Watcher {
@@ -28,12 +29,12 @@ struct Watcher {
     needs_check: Notify,
 }
 
-/// Applies each change of the host to new and open flows, for as long as the daemon runs.
+/// Applies changes in the host's routes and firewall to new and open flows, for as long as the daemon runs.
 pub async fn follow(daemon: Arc<Daemon>, nat: Nat) {
     let watcher = Watcher {
         daemon,
         nat,
-        // It may have changed before the subscription.
+        // The firewall may have changed before the subscription started.
         is_firewall_changed: AtomicBool::new(true),
         needs_inspection: Notify::new(),
         needs_check: Notify::new(),
@@ -41,7 +42,7 @@ pub async fn follow(daemon: Arc<Daemon>, nat: Nat) {
     let routes = async {
         if let Err(error) = watcher.watch_routes().await {
             tracing::warn!(
-                "cannot watch the host's routes, so open connections follow changes late: {error}"
+                "cannot watch the host's routes, so route changes reach open connections with a delay: {error}"
             );
         }
     };
@@ -102,7 +103,7 @@ impl Watcher {
             self.needs_check.notified().await;
             let daemon = Arc::clone(&self.daemon);
             if let Err(error) = blocking(move || daemon.dataplane.check_flows()).await {
-                tracing::warn!(%error, "open connections were not checked after a change of the host");
+                tracing::warn!(%error, "cannot check the open connections after a route or firewall change");
             }
             sleep(CHECK_PAUSE).await;
         }

@@ -1,12 +1,12 @@
-//! Published ports that Podman keeps for its containers.
+//! Takes over the sockets that Podman binds for its containers' published ports.
 //!
-//! Podman binds the ports itself, so that no other program gets them, and leaves the sockets to conmon, the process that it
-//! starts for each container. No process accepts connections there. So the daemon takes duplicates of these sockets and serves
-//! them. Podman 5 binds before it calls a plugin, Podman 4 afterwards, and with `enable_port_reservation=false`
-//! (containers.conf(5)) it does not bind at all. Podman 6 does not listen, and has one socket for both versions of IP.
+//! Podman binds the ports to reserve them, and passes the sockets to conmon, its per-container monitor process. Nothing accepts
+//! connections on those sockets, so the daemon duplicates and serves them. Podman 5 binds before it calls a plugin, and Podman 4
+//! binds afterwards. With `enable_port_reservation=false` (containers.conf(5)), Podman does not bind at all. Podman 6 does not
+//! call `listen`, and uses one dual-stack socket for IPv4 and IPv6.
 //!
-//! Duplicates share the flags of a socket, and Podman makes its sockets block until it has started conmon. So the daemon waits
-//! for that.
+//! Duplicates of a socket share its flags, and Podman sets its sockets to blocking mode until it has started conmon. The daemon
+//! therefore waits for conmon.
 
 use std::fs;
 use std::io;
@@ -26,11 +26,11 @@ use vswitch_sys::text;
 use super::{Host, blocking};
 use vswitch_state::Phase;
 
-/// Shortest and longest pause between two looks whether Podman has started a container.
+/// Minimum interval between checks of whether Podman has started a container. `POLL_MAX` is the maximum.
 const POLL: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_secs(1);
 
-/// The pause grows to this part of the time that Podman has taken so far.
+/// The polling interval is the time waited so far, divided by this number.
 const POLL_PART: u32 = 16;
 
 impl Host {
@@ -39,7 +39,8 @@ impl Host {
         blocking(move || PodmanSockets::of(&id).process.is_some()).await
     }
 
-    /// Waits until Podman has started a container, and returns its first process. `None` if the container is gone before.
+    /// Waits until Podman has started a container, and returns its init process. Returns `None` if the container is stopped or
+    /// removed first.
     pub async fn wait_for_podman(&self, container: &ContainerId) -> Option<ProcessHandle> {
         let begun = Instant::now();
         while self.daemon.state().container(container).is_some_and(|c| c.phase == Phase::Running) {
@@ -56,12 +57,12 @@ impl Host {
     }
 }
 
-/// Sockets that Podman has for the ports of a container.
+/// The sockets that Podman has bound for a container's published ports.
 #[derive(Debug, Default)]
 pub struct PodmanSockets {
-    /// First process of the container, if it runs.
+    /// PID of the container's init process, if it is running.
     pub process: Option<i32>,
-    /// Those of conmon; before the container is started, those of all processes of Podman.
+    /// The sockets of conmon or, before the container has started, of all Podman processes.
     sockets: Vec<Listener>,
 }
 
@@ -78,13 +79,14 @@ impl Process {
     fn read(directory: PathBuf) -> Option<Process> {
         let pid = directory.file_name()?.to_str()?.parse().ok()?;
         let stat = text::read(directory.join("stat")).ok()?;
-        // The name is in parentheses and may contain some.
+        // The name is enclosed in parentheses and may itself contain parentheses.
         let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
         let parent = rest.split_whitespace().nth(1)?.parse().ok()?;
         Some(Process { directory, pid, parent, name: name.into() })
     }
 
-    /// Whether it runs as this daemon's user and beside it. Any user can call a program `conmon`.
+    /// Returns whether the process has the same user, PID namespace and user namespace as this daemon. The name alone proves
+    /// nothing, since any user can name a program `conmon`.
     fn is_trusted(&self) -> bool {
         let user = |directory: &Path| {
             let status = text::read(directory.join("status")).ok()?;
@@ -97,8 +99,8 @@ impl Process {
         same(Path::new("/proc/self"))
     }
 
-    /// First process of a container, if this is its conmon. The file that its argument `-p` names has the id, perhaps that of
-    /// before a restart. The conmon of a command inside the container has another id after `-u`.
+    /// Returns the PID of the container's init process if this process is the container's conmon. The PID is read from the file
+    /// given by `-p`, and may date from before a restart. A conmon for `podman exec` has a different ID after `-u`.
     fn runs(&self, container: &str) -> Option<i32> {
         let arguments = text::read(self.directory.join("cmdline")).ok()?;
         let after = |flag: &str| arguments.split('\0').skip_while(|word| *word != flag).nth(1);
@@ -115,7 +117,7 @@ impl PodmanSockets {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let processes: Vec<Process> = entries.filter_map(|entry| Process::read(entry.path())).collect();
         let id = container.to_string();
-        // The conmon from before a restart may still be there.
+        // The conmon from before a restart may still be running.
         let conmons = processes.iter().filter(|process| process.name == "conmon" && process.is_trusted());
         let running = conmons.into_iter().find_map(|conmon| {
             let first = conmon.runs(&id)?;
@@ -126,12 +128,12 @@ impl PodmanSockets {
             Some((conmon, _)) => process.pid == conmon,
             None => process.name == "podman" && process.is_trusted(),
         });
-        // A process that has just ended has none.
+        // A process that has just exited has no sockets.
         let sockets = keepers.flat_map(|process| sockets_of(process).unwrap_or_default()).collect();
         PodmanSockets { process: running.map(|(_, first)| first), sockets }
     }
 
-    /// Duplicate of the socket for a port, which listens from now on.
+    /// Duplicates the socket for a published port, and starts listening on it if it is a TCP socket.
     pub fn socket(&self, port: &PublishedPort) -> Option<Listener> {
         let at = |wanted: SocketAddr| {
             self.sockets.iter().find(|socket| match socket {
@@ -154,7 +156,7 @@ impl PodmanSockets {
     }
 }
 
-/// Whether a socket of IPv6 has clients of IPv4, too.
+/// Returns whether an IPv6 socket is dual-stack, and so also accepts IPv4 clients.
 fn is_for_both(socket: &Listener) -> bool {
     let is_only_ipv6 = match socket {
         Listener::Tcp(listener) => getsockopt(listener, sockopt::Ipv6V6Only),
@@ -163,7 +165,7 @@ fn is_for_both(socket: &Listener) -> bool {
     is_only_ipv6.is_ok_and(|is_only_ipv6| !is_only_ipv6)
 }
 
-/// Duplicates of a process's sockets that wait for clients.
+/// Duplicates a process's bound UDP sockets and unconnected TCP sockets.
 fn sockets_of(process: &Process) -> io::Result<Vec<Listener>> {
     let Some(handle) = ProcessHandle::open_any(process.pid)? else { return Ok(Vec::new()) };
     let mut sockets = Vec::new();
@@ -181,7 +183,7 @@ fn sockets_of(process: &Process) -> io::Result<Vec<Listener>> {
 fn listener(socket: OwnedFd) -> Option<Listener> {
     let local = |address: io::Result<SocketAddr>| address.ok().filter(|address| address.port() != 0);
     match getsockopt(&socket, sockopt::SockType).ok()? {
-        // Neither a connection nor one that begins.
+        // Skip sockets that are connected or connecting.
         SockType::Stream if getpeername::<SockaddrStorage>(socket.as_raw_fd()) == Err(Errno::ENOTCONN) => {
             let listener = TcpListener::from(socket);
             local(listener.local_addr())?;
@@ -218,7 +220,7 @@ mod tests {
         }
     }
 
-    /// A socket that is bound to all addresses of both versions of IP, and nothing more.
+    /// Returns a dual-stack socket that is bound to the wildcard address but does not listen.
     fn reserve(kind: SockType) -> (OwnedFd, u16) {
         let socket = socket(AddressFamily::Inet6, kind, SockFlag::SOCK_CLOEXEC, None).unwrap();
         setsockopt(&socket, sockopt::Ipv6V6Only, &false).unwrap();
@@ -243,7 +245,7 @@ mod tests {
             assert_eq!(client.read(&mut [0]).unwrap(), 0);
             assert!(kept.socket(&port(Protocol::Udp, SocketAddr::new(ip, udp_port))).is_some(), "{ip}");
         }
-        // One address was not asked for, and a connection is not a reservation.
+        // A wildcard socket does not match a specific address, and a connected socket is not a reservation.
         let one = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), tcp_port);
         assert!(kept.socket(&port(Protocol::Tcp, one)).is_none());
         let client = TcpStream::connect(one).unwrap();

@@ -1,11 +1,11 @@
-//! Published ports of the containers on this host.
+//! Publishes the ports of this host's containers.
 //!
-//! A port is bound before the change that publishes it is committed ([`reserve`]), so two containers, or a container and
-//! another program, never get the same one. The job that follows the change ([`Host::publish`]) gives the sockets to the data
-//! plane. After a restart of the daemon it binds them anew. If another program has taken one meanwhile, the container runs on
-//! without it, the problem is reported, and the job is repeated until the port is free.
+//! A port is bound before the change that publishes it is committed ([`reserve`]), so it cannot be given to two containers, or to
+//! a container and another program. The job that applies the change ([`Host::publish`]) hands the sockets to the data plane, and
+//! binds them again after the daemon restarts. If another program has taken a port in the meantime, the container keeps running
+//! without it, the problem is reported, and the job is retried until the port is free.
 //!
-//! The ports of Podman's containers are bound by Podman and [taken over](super::podman).
+//! For Podman containers, Podman binds the ports and the daemon [takes them over](super::podman).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,33 +28,33 @@ use crate::shared::published::{BoundPort, Open, Reserved};
 use crate::shared::{Daemon, error};
 use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State};
 
-/// Attempts to find a port that is free for IPv4 and IPv6.
+/// Maximum number of attempts to find a port that is free for both IPv4 and IPv6.
 const ATTEMPTS: usize = 64;
 
-/// First port that programs without special rights may use, unless the kernel is configured otherwise.
+/// Lowest port that unprivileged programs may bind, by the kernel's default.
 const UNPRIVILEGED: u16 = 1024;
 
-/// Holder of a port whose processes this daemon may not look at.
+/// Describes a port's holder when the daemon is not permitted to inspect that process.
 const UNKNOWN: &str = "another program on this host";
 
 #[derive(Debug, thiserror::Error)]
 enum BindError {
     #[error(transparent)]
     Published(Rejected),
-    #[error("port {port} is in use by {}: choose another one, or end that program", holder.as_deref().unwrap_or(UNKNOWN))]
+    #[error("port {port} is in use by {}: choose another port, or stop that program", holder.as_deref().unwrap_or(UNKNOWN))]
     InUse { port: u16, holder: Option<String> },
-    #[error("port {0} is given to two ports of the container: choose another one for one of them")]
+    #[error("host port {0} is mapped to two container ports: choose a different host port for one of them")]
     Twice(u16),
-    #[error("every port of {0} is in use: choose other ones")]
+    #[error("every port in the range {0} is in use: choose a different range")]
     RangeInUse(PortRange),
-    #[error("no port of this host is free: publish fewer")]
+    #[error("this host has no free port left: publish fewer ports")]
     NoneFree,
     #[error(
-        "vswitchd may not use port {0}: choose one from {UNPRIVILEGED} on, give vswitchd CAP_NET_BIND_SERVICE, or lower \
-         the sysctl net.ipv4.ip_unprivileged_port_start"
+        "vswitchd is not permitted to bind port {0}: choose port {UNPRIVILEGED} or higher, give vswitchd \
+         CAP_NET_BIND_SERVICE, or lower the sysctl net.ipv4.ip_unprivileged_port_start"
     )]
     Denied(u16),
-    #[error("{0} is not an address of this host: choose another one, or leave it out")]
+    #[error("{0} is not an address of this host: choose another address, or omit it")]
     NoAddress(IpAddr),
     #[error("cannot listen on port {port}: {source}")]
     Failed { port: u16, source: io::Error },
@@ -71,7 +71,7 @@ impl BindError {
         }
     }
 
-    /// Adds who has the port, which is not known without a search.
+    /// Adds the process that is using the port to an `InUse` error. This requires a scan of all processes.
     fn named(self, protocol: Protocol, host_ip: IpAddr) -> BindError {
         match self {
             BindError::InUse { port, holder: None } => {
@@ -112,18 +112,18 @@ impl Claim<'_> {
         container.is_some_and(|container| container.ports.iter().any(|port| port.overlaps(wanted)))
     }
 
-    /// Name of another container that has a port.
+    /// Returns the name of another container that has published or reserved a conflicting port.
     fn holder(&self, wanted: &PublishedPort) -> Option<Name> {
         let holder = self.state.port_holder(&self.container, wanted).map(|holder| holder.name.clone());
         holder.or_else(|| self.daemon.published.reserved_for(&self.container, wanted))
     }
 }
 
-/// Binds ports of the host for a container, which is to get them with the next command about it. A container that Podman has
-/// not started yet gets none: they are only checked, and Podman may bind them.
+/// Binds host ports for a container, which takes them over when the next command for it is applied. For a container that Podman
+/// has not started yet, the ports are only checked and then released, so that Podman can bind them.
 ///
 /// # Errors
-/// When a port is in use, or may not be used. Then none is bound.
+/// Fails if a port is in use or not permitted. In that case no port stays bound.
 pub async fn reserve(
     daemon: &Arc<Daemon>,
     Publisher { container, name, runtime }: Publisher,
@@ -163,10 +163,10 @@ fn kept(container: &ContainerId, runtime: Option<Runtime>) -> Option<PodmanSocke
     (runtime == Some(Runtime::Podman)).then(|| PodmanSockets::of(container))
 }
 
-/// Sockets for a request: on the first port that is free.
+/// Binds the sockets for a request on the first free host port in its range.
 fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, BindError> {
     let Some(range) = request.host_ports else {
-        // The kernel finds one that is free for the first address.
+        // The kernel picks a port that is free for the first address only, so retry if it is in use for the second.
         let found = (0..ATTEMPTS).find_map(|_| match bind(request, 0, claim) {
             Err(error) if error.kind() == ErrorKind::Conflict => None,
             bound => Some(bound),
@@ -183,7 +183,7 @@ fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, Bind
     if range.first == range.last { outcome } else { Err(BindError::RangeInUse(range)) }
 }
 
-/// Sockets on one port, at each address that the request means. Port 0 stands for any free one.
+/// Binds one port on every address that the request covers. Port 0 selects any free port.
 fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<Vec<BoundPort>, BindError> {
     let all = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
     let addresses = request.host_ip.as_ref().map_or(&all[..], std::slice::from_ref);
@@ -200,7 +200,7 @@ fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<
         if let Some(refusal) = refusal(&port).filter(|_| host_port != 0) {
             return Err(refusal);
         }
-        // To open it would end connections by the same port.
+        // The container already has this port, and opening it again would close its connections.
         if claim.has(&port) {
             return Err(BindError::InUse { port: host_port, holder: None });
         }
@@ -218,7 +218,7 @@ fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<
     Ok(sockets)
 }
 
-/// Whether ports can be published at IPv6 addresses of this host.
+/// Returns whether this host supports publishing ports on IPv6 addresses.
 pub fn has_ipv6() -> bool {
     UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).map_or_else(|error| !is_no_ipv6(&error), |_| true)
 }
@@ -228,7 +228,7 @@ fn is_no_ipv6(error: &io::Error) -> bool {
     matches!(errno, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))
 }
 
-/// Opens a socket that listens on a port, or duplicates the one that Podman keeps.
+/// Opens a listening socket for a published port, or duplicates the socket that Podman has bound.
 fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> io::Result<Listener> {
     if let Some(socket) = kept.and_then(|kept| kept.socket(port)) {
         return Ok(socket);
@@ -244,17 +244,18 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
         socket::setsockopt(&socket, sockopt::Ipv6V6Only, &true)?;
     }
     if port.mode == PublishMode::Cluster {
-        // The containers that serve such a port together have a socket each, among which the kernel distributes clients.
+        // Each container that serves a cluster-wide port has its own socket, and the kernel distributes clients among them.
         socket::setsockopt(&socket, sockopt::ReusePort, &true)?;
     }
     if port.protocol == Protocol::Tcp {
-        // Old connections that are still being closed do not keep the port.
+        // Allow binding while old connections on the port are still closing.
         socket::setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     }
     let bind = || socket::bind(socket.as_raw_fd(), &SockaddrStorage::from(port.host()));
     bind().or_else(|errno| match errno {
         Errno::EADDRINUSE => {
-            // A flow of a container may have it. A worker that does not answer is reported when it is needed next.
+            // A container's outbound flow may be using the port. Ignore errors here: an unresponsive worker is reported on its
+            // next use.
             let _ = daemon.dataplane.release_host_port(port.host_port);
             bind()
         }
@@ -262,8 +263,8 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
     })?;
     Ok(match port.protocol {
         Protocol::Tcp => {
-            // Otherwise the kernel would accept clients before a worker can ask the container. They retry a second later.
-            // An ordinary user's daemon cannot screen clients at all.
+            // Drop incoming packets for now, or the kernel would accept clients before a worker can ask the container. The
+            // clients retry a second later. A rootless daemon cannot filter clients at all.
             if !vswitch_sys::features::is_in_user_namespace() {
                 let _ = vswitch_sys::tcp::drop_all_packets(&socket);
             }
@@ -293,7 +294,7 @@ fn hand_over(dataplane: &Dataplane, to: PortId, sockets: &[BoundPort]) -> Result
         let listener = duplicate(&bound.socket)?;
         Ok(Publication { listener, container_port: bound.port.container_port })
     };
-    // Podman may have one socket for two of the ports.
+    // Podman may use one dual-stack socket for two of the ports.
     let mut known = BTreeSet::new();
     let name =
         |bound: &BoundPort| (bound.port.protocol, bound.port.container_port, address_of(&bound.socket).ok());
@@ -304,10 +305,10 @@ fn hand_over(dataplane: &Dataplane, to: PortId, sockets: &[BoundPort]) -> Result
 }
 
 impl Host {
-    /// Opens the published ports of a container, and closes those that it no longer has.
+    /// Opens a container's published ports, and closes those that it no longer publishes.
     ///
     /// # Errors
-    /// When a port cannot be opened. The others are.
+    /// Fails if a port cannot be opened. The other ports are still opened.
     pub(super) async fn publish(
         &self,
         container: ContainerId,
@@ -332,7 +333,7 @@ impl Host {
         let daemon = Arc::clone(&self.daemon);
         blocking(move || {
             if let Some(Open { to, .. }) = daemon.published.open(&container) {
-                // A worker that does not answer is reported when it is needed next.
+                // Ignore errors here: an unresponsive worker is reported on its next use.
                 let _ = daemon.dataplane.publish_ports(to, Vec::new());
                 daemon.published.set_open(container, None);
                 report(&daemon);
@@ -342,7 +343,7 @@ impl Host {
     }
 }
 
-/// Opens the missing sockets of a container and gives all of them to the data plane.
+/// Opens a container's missing sockets, and hands all its sockets to the data plane.
 fn publish(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[PublishedPort]) -> Open {
     let before = daemon.published.open(&container);
     let seen = daemon.snapshot();
@@ -363,7 +364,7 @@ fn publish(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publish
         };
         match bound {
             Ok(bound) => sockets.push(bound),
-            // The node of the container has IPv6, and this one has none.
+            // The container's node supports IPv6, but this node does not.
             Err(e) if to.0 >= FIRST_REMOTE_PORT && port.host_ip.is_ipv6() && is_no_ipv6(&e) => {}
             Err(error) => {
                 let known = before.as_ref().and_then(|open| open.problem.as_deref());
@@ -376,7 +377,7 @@ fn publish(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publish
         let ports = |sockets: &[BoundPort]| sockets.iter().map(|bound| bound.port).collect::<Vec<_>>();
         is_given = before.is_given && before.to == to && ports(&before.sockets) == ports(&sockets);
         if before.to != to {
-            // That port may be gone already.
+            // The previous switch port may already have been removed.
             let _ = daemon.dataplane.publish_ports(before.to, Vec::new());
         }
     }
@@ -390,29 +391,30 @@ fn publish(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publish
     Open { to, sockets, is_given, problem }
 }
 
-/// Describes why a port of a container is not open. `known`: the container's previous problem.
+/// Describes why a container's published port could not be opened. `known` is the container's previous problem.
 fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&str>) -> String {
     let reason = BindError::new(port.host(), error);
-    let subject = format!("{name} is not reached at {}: ", port.host());
+    let subject = format!("{name} is not reachable at {}: ", port.host());
     if let BindError::InUse { port, .. } = reason
         && let Some(known) =
             known.filter(|known| known.starts_with(&format!("{subject}port {port} is in use")))
     {
-        // The search for the holder is not repeated with every attempt.
+        // Reuse the text, to avoid scanning for the port's holder on every retry.
         return known.to_owned();
     }
     format!("{subject}{}", reason.named(port.protocol, port.host_ip))
 }
 
-/// Gives the published ports that lead to a port to the data plane again, which forgets them with the port's device.
+/// Hands a switch port's published ports to the data plane again. The data plane discards them when the port's device is
+/// detached.
 pub(super) fn publish_again(daemon: &Daemon, to: PortId) {
     let Some(open) = daemon.published.leading_to(to) else { return };
     if let Err(error) = hand_over(&daemon.dataplane, to, &open.sockets) {
-        tracing::warn!(error, port = %to, "published ports do not answer until their container is restarted");
+        tracing::warn!(error, port = %to, "cannot restore published ports; restart their container");
     }
 }
 
-/// Updates this node's problem with published ports.
+/// Updates this node's reported problem about published ports that could not be opened.
 fn report(daemon: &Daemon) {
     let problems = daemon.published.problems();
     let more = problems.len().saturating_sub(1);

@@ -1,7 +1,8 @@
-//! Routes of containers beside the default route: those of a network, and those that a runtime asks for.
+//! Manages a container's routes other than the default route: the network's static routes, and the routes that a container
+//! runtime requests.
 //!
-//! The latter are kept in the container's directory on this host, a file for each interface, so that an interface that is made anew has
-//! them again.
+//! The requested routes are saved in the container's directory, in one file per interface, so that they are restored when an
+//! interface is recreated.
 
 use std::fs::{self, DirBuilder};
 use std::io::{ErrorKind, Result};
@@ -17,7 +18,7 @@ fn file(container_dir: &Path, interface: &str) -> PathBuf {
     container_dir.join("routes").join(interface)
 }
 
-/// Keeps the routes of an interface that is about to be made, in the place of those of an earlier one.
+/// Saves the routes for an interface that is about to be created, replacing any saved earlier.
 pub fn keep(container_dir: &Path, interface: &str, routes: &[Route]) -> Result<()> {
     let file = file(container_dir, interface);
     if routes.is_empty() {
@@ -41,7 +42,7 @@ pub fn kept(container_dir: &Path, interface: &str) -> Vec<netlink::Route> {
         Ok(Ok(routes)) => routes,
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         unreadable => {
-            tracing::warn!(?unreadable, file = %file.display(), "the routes of a container cannot be read");
+            tracing::warn!(?unreadable, file = %file.display(), "cannot read the saved routes of a container");
             Vec::new()
         }
     };

@@ -1,9 +1,9 @@
-//! Network namespaces of an orchestrator's containers.
+//! Finds the network namespaces of a container engine's containers.
 //!
-//! The orchestrator names a container's namespace by a path, which it has mounted. Where it has mounts of its own (snap,
-//! Docker in Docker, `PrivateMounts=`), that path leads nowhere for others. Then the namespace is found by the container's
-//! first process, whose id the orchestrator knows. Process ids are recycled, so the process is identified by its start time,
-//! too; and where the orchestrator has process ids of its own, the process is found in the orchestrator's `/proc`.
+//! The engine identifies a container's namespace by the path on which it has mounted it. If the engine has its own mount
+//! namespace (snap, Docker in Docker, `PrivateMounts=`), other processes cannot see that mount. The namespace is then found
+//! through the container's init process, whose PID the engine reports. PIDs are reused, so the process is also identified by its
+//! start time. If the engine has its own PID namespace, the process is looked up in the engine's `/proc`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,13 +16,14 @@ use vswitch_sys::netns::{self, NetNs};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirstProcess {
-    /// Its directory in `/proc`, or in the orchestrator's.
+    /// The process's directory in the host's or the engine's `/proc`.
     dir: PathBuf,
     start_ticks: u64,
 }
 
 impl FirstProcess {
-    /// Finds the process with this id in the orchestrator's process `engine`, where that is known, or on this host.
+    /// Finds a process by its PID. It is looked up in the `/proc` of the process `engine` first, if given, and then in the
+    /// host's.
     pub fn find(pid: u32, engine: Option<i32>) -> Option<FirstProcess> {
         let own = PathBuf::from(format!("/proc/{pid}"));
         let of_engine = engine.map(|engine| PathBuf::from(format!("/proc/{engine}/root/proc/{pid}")));
@@ -32,29 +33,29 @@ impl FirstProcess {
         })
     }
 
-    /// `None` once it has ended.
+    /// Opens the process's network namespace. Returns `None` if the process has exited.
     fn namespace(&self) -> Option<NetNs> {
         let opened = NetNs::open(&self.dir.join("ns/net")).ok()?;
-        // In this order: what was opened was the process's if it is still the same.
+        // Check the start time after opening, which proves that the namespace belongs to the right process.
         (netns::start_time_in(&self.dir).ok()? == self.start_ticks).then_some(opened)
     }
 }
 
 #[derive(Debug, Clone)]
 pub struct Sandbox {
-    /// Path that the orchestrator gave.
+    /// The namespace's path as given by the container engine.
     pub path: String,
     pub process: Option<FirstProcess>,
 }
 
 impl Sandbox {
-    /// Opens the namespace. `None` if it is not visible here, or has ended with its container.
+    /// Opens the namespace. Returns `None` if it is not visible to the daemon or was destroyed with its container.
     pub fn open(&self) -> Option<NetNs> {
         NetNs::open(Path::new(&self.path)).ok().or_else(|| self.process.as_ref()?.namespace())
     }
 }
 
-/// First processes of the containers whose namespace is not visible under its path, by endpoint.
+/// Maps endpoints to their container's init process, for containers whose namespace is not visible at its path.
 #[derive(Debug, Default)]
 pub struct FirstProcesses(Mutex<BTreeMap<ContainerId, FirstProcess>>);
 
@@ -90,14 +91,14 @@ mod tests {
         let sandbox =
             |path: &str, process: Option<FirstProcess>| Sandbox { path: path.into(), process }.open();
         assert_eq!(sandbox("/proc/self/ns/net", None), Some(here));
-        // What the engine has mounted is an empty file for others.
+        // Outside the engine's mount namespace, its mount point looks like an empty file.
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_str().unwrap();
         assert_eq!(sandbox(path, None), None);
         assert_eq!(sandbox(path, process.clone()), NetNs::current().ok());
         let another = process.map(|process| FirstProcess { start_ticks: process.start_ticks + 1, ..process });
         assert_eq!(sandbox(path, another), None, "the id is another process's by now");
-        // Through the root directory of the engine, which this process may be.
+        // Look the process up through the engine's root directory, with this process acting as the engine.
         let engine = FirstProcess::find(me, Some(me as i32)).unwrap();
         assert!(engine.dir.starts_with(format!("/proc/{me}/root/proc")), "{engine:?}");
         assert_eq!(engine.namespace(), NetNs::current().ok());

@@ -1,7 +1,8 @@
-//! Requests to systemd: a scope unit for each container, and whether the host is shutting down.
+//! Talks to systemd to create a scope unit for each container, and to find out whether the host is shutting down.
 //!
-//! The scope makes systemd stop a container at shutdown before it stops the daemon and the network, and wait for the container's
-//! stop timeout. It also keeps the container's processes out of the daemon's unit. Without systemd, nothing here has any effect.
+//! Because of the scope, systemd stops a container at shutdown before it stops the daemon and the network, and waits for the
+//! container's stop timeout. The scope also keeps the container's processes out of the daemon's unit. Without systemd, this
+//! module does nothing.
 #![forbid(unsafe_code)]
 
 use std::io;
@@ -19,12 +20,12 @@ mod dbus;
 const MANAGER_PATH: &str = "/org/freedesktop/systemd1";
 const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 
-/// The unit of the calling process.
+/// D-Bus object path of the calling process's unit.
 const OWN_UNIT_PATH: &str = "/org/freedesktop/systemd1/unit/self";
 const UNIT: &str = "org.freedesktop.systemd1.Unit";
 const SERVICE: &str = "org.freedesktop.systemd1.Service";
 
-/// Time limit for a conversation with systemd, which does not answer while it reloads its units.
+/// Timeout for an exchange with systemd, which does not respond while it reloads its units.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time that systemd waits beyond a container's stop timeout, so that the shim can kill the container and record its exit code.
@@ -39,7 +40,7 @@ pub struct Scope {
     pub stop_timeout: Duration,
 }
 
-/// Settings that a scope takes from the daemon's own unit.
+/// Settings that a scope inherits from the daemon's own unit.
 #[derive(Debug, Default)]
 struct OwnUnit {
     name: Option<String>,
@@ -71,7 +72,7 @@ pub async fn is_shutting_down(config: &Config) -> bool {
     timeout(TIMEOUT, asking).await.is_ok_and(|state| state.as_deref() == Some("stopping"))
 }
 
-/// Asks systemd for the time to stop containers with this stop timeout before the daemon exits (sd_notify(3)).
+/// Asks systemd to delay killing the daemon long enough to stop containers with this stop timeout (sd_notify(3)).
 pub fn extend_stop_timeout(stop_timeout: Duration) {
     let message = format!("EXTEND_TIMEOUT_USEC={}", (stop_timeout + 2 * STOP_MARGIN).as_micros());
     // Without a service manager this has no effect.

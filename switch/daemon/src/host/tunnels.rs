@@ -1,9 +1,11 @@
-//! The tunnel endpoint of this node: opened when another end exists, and again when the address changes.
+//! Manages this node's VXLAN tunnel endpoint. It is opened once there is a remote endpoint, and reopened when the address
+//! changes.
 //!
-//! Behind a one-to-one NAT, the address that the node announces to the cluster is not one of the host. The sockets and the fast path
-//! then use the private address that the NAT translates it to, see [`Tunnels::local_address`].
+//! Behind a one-to-one NAT, the address that the node announces to the cluster is not assigned to the host. The sockets and the
+//! fast path then use the private address that the NAT translates it to; see [`Tunnels::local_address`].
 //!
-//! A failure is retried every second, and reported in [`Problems`](vswitch_consensus::problems::Problems) until it is gone.
+//! A failure is retried every second, and is reported in [`Problems`](vswitch_consensus::problems::Problems) until it is
+//! resolved.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,18 +22,19 @@ use vswitch_state::plan::Settings;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
-/// Smallest MTU of the network between hosts that leaves containers the 1280 bytes that IPv6 needs.
+/// Minimum underlay MTU that leaves containers the 1280 bytes that IPv6 needs.
 const UNDERLAY_MTU_MIN: u32 = 1350;
-/// Calls of [`Tunnels::look_again`], one a second, between two looks at the interface.
+/// Interval between checks of the interface, counted in calls of [`Tunnels::look_again`], which is called once a second.
 const LOOK_TICKS: u32 = 5;
 
 #[derive(Debug, Default)]
 pub struct Tunnels {
     open: Option<IpAddr>,
     wanted: Option<IpAddr>,
-    /// Whether it was opened or closed by this process. An earlier one may have left a VXLAN device.
+    /// Whether this process has opened or closed the endpoint yet. Until then, a previous daemon's VXLAN device may still exist.
     has_begun: bool,
-    /// The announced address, once this host has had it. If it goes away, an interface is down; that is not a NAT.
+    /// The announced address, if it has ever been assigned to this host. If it later disappears, the cause is an interface going
+    /// down and not a NAT.
     seen_locally: Option<IpAddr>,
     /// The local address of the tunnels, and the MTU of the interface that has it.
     measured: Option<(IpAddr, u32)>,
@@ -44,12 +47,12 @@ impl Tunnels {
         self.open != self.wanted || !self.has_begun
     }
 
-    /// Settings of interfaces, with the measured MTU of the network between hosts.
+    /// Returns the MTU settings for interfaces, using the measured underlay MTU.
     pub fn settings(&self, config: &Config) -> Settings {
         interface_settings(config, self.measured.map(|(_, mtu)| mtu))
     }
 
-    /// The address of this host at which packets to `announced`, this node's VXLAN address in the cluster, arrive.
+    /// Returns the local address that receives packets sent to `announced`, which is this node's VXLAN address in the cluster.
     fn local_address(&mut self, announced: IpAddr, daemon: &Daemon) -> IpAddr {
         let here = daemon.surroundings();
         if here.host.iter().any(|prefix| prefix.contains(&announced)) {
@@ -65,7 +68,7 @@ impl Tunnels {
         candidates.into_iter().flatten().find(fits).unwrap_or(announced)
     }
 
-    /// Makes the sockets match the state. A failure is logged and retried.
+    /// Opens or closes the tunnel sockets to match the state. A failure is logged and retried.
     pub async fn follow(&mut self, now: &Snapshot, daemon: &Arc<Daemon>) {
         let me = now.node.and_then(|node| now.shared.node(node)).map(|node| node.info.vtep);
         let me = me.map(|announced| self.local_address(announced, daemon));
@@ -73,7 +76,7 @@ impl Tunnels {
         let has_remotes = || now.shared.networks().any(|network| !network.static_vteps().is_empty());
         self.wanted = me.filter(|_| has_peers || has_remotes());
         if let Some(vtep) = me.filter(|vtep| self.measured.is_none_or(|(measured, _)| measured != *vtep)) {
-            // No other host is reached from a loopback address: the interface of the tunnels is not known yet.
+            // A loopback address cannot reach other hosts, so the interface that the tunnels will use is not known yet.
             let mtu = if vtep.is_loopback() { None } else { mtu_at(vtep).await };
             self.measured = mtu.map(|mtu| (vtep, mtu));
         }
@@ -88,7 +91,7 @@ impl Tunnels {
         match blocking(move || open(wanted, &worker)).await {
             Ok(()) => {
                 if let Some(vtep) = wanted {
-                    tracing::info!(%vtep, port = daemon.config.vxlan_port, "tunnels to other nodes begin here");
+                    tracing::info!(%vtep, port = daemon.config.vxlan_port, "opened the VXLAN tunnel endpoint");
                 }
                 (self.open, self.failure, self.has_begun) = (wanted, None, true);
                 daemon.problems.set(ProblemArea::Tunnels, None);
@@ -96,7 +99,7 @@ impl Tunnels {
             Err(failure) => {
                 self.open = None;
                 if self.failure.as_ref() != Some(&failure) {
-                    tracing::error!("no tunnels to other nodes, trying again: {failure}");
+                    tracing::error!("no tunnels to other nodes, retrying: {failure}");
                 }
                 let message = format!("no tunnels to other nodes: {failure}");
                 daemon.problems.set(ProblemArea::Tunnels, Some((Severity::Error, message)));
@@ -105,8 +108,8 @@ impl Tunnels {
         }
     }
 
-    /// Looks whether the address that tunnels begin at is still one of the host, and whether their device is there. To be called once
-    /// a second.
+    /// Checks that the host still has the tunnel endpoint's address and that the VXLAN device still exists. Call this once a
+    /// second.
     pub async fn look_again(&mut self, daemon: &Arc<Daemon>) {
         self.ticks += 1;
         let Some(vtep) = self.open.filter(|vtep| !vtep.is_loopback() && self.ticks >= LOOK_TICKS) else {
@@ -117,19 +120,19 @@ impl Tunnels {
         let is_broken =
             move || worker.fabric.as_ref().is_ok_and(|fabric| fabric.is_tunnel_broken(&worker.dataplane));
         if blocking(is_broken).await {
-            tracing::warn!("the device for frames from other hosts was removed; it is made again");
+            tracing::warn!("the VXLAN device was removed; recreating it");
             self.has_begun = false;
         }
-        // Not known is not gone.
+        // A failed lookup does not mean that the address was removed.
         let gone = matches!(look_at(vtep).await, Ok(None));
         let message = format!(
-            "no tunnels to other nodes: {vtep} is not an address of this host any more; give the address back, or \
-             restart vswitchd with another --vtep"
+            "no tunnels to other nodes: {vtep} is no longer assigned to this host; restore the address, or restart vswitchd \
+             with a different --vtep"
         );
         daemon.problems.set(ProblemArea::Tunnels, gone.then_some((Severity::Error, message)));
     }
 
-    /// Reports an address or an MTU that packets to `other`, a node that is not on this host, cannot pass with.
+    /// Reports a problem if the tunnel address or MTU keeps packets from reaching `other`, a node on another host.
     fn report_underlay(&self, other: Option<IpAddr>, daemon: &Daemon) {
         let configured = daemon.config.underlay_mtu;
         let measured = self.measured.map(|(_, mtu)| mtu);
@@ -138,23 +141,23 @@ impl Tunnels {
             (Some(vtep), Some(other), _) => Some((
                 Severity::Error,
                 format!(
-                    "tunnels begin at {vtep}, from where {other} is not reached: start vswitchd with --vtep IP, an \
-                     address that the other nodes reach"
+                    "the tunnel endpoint {vtep} is a loopback address and cannot reach {other}: start vswitchd with --vtep \
+                     set to an address that the other nodes can reach"
                 ),
             )),
             _ if self.wanted.is_none() => None,
             (_, _, Some(found)) if configured.is_some_and(|configured| configured > found) => Some((
                 Severity::Error,
                 format!(
-                    "--underlay-mtu {mtu} is more than the {found} bytes that the interface of the tunnels takes: \
-                     large packets to other nodes are lost; lower it, or raise the MTU of the interface"
+                    "--underlay-mtu {mtu} exceeds the MTU of the interface that carries the tunnels ({found} bytes), so large \
+                     packets to other nodes are lost: lower --underlay-mtu, or raise the interface's MTU"
                 ),
             )),
             _ if mtu < UNDERLAY_MTU_MIN => Some((
                 Severity::Warning,
                 format!(
                     "the network between the hosts has an MTU of {mtu} bytes, less than the {UNDERLAY_MTU_MIN} that \
-                     IPv6 inside a tunnel needs: raise the MTU of the interface that tunnels begin at"
+                     IPv6 inside a tunnel needs: raise the MTU of the interface that carries the tunnels"
                 ),
             )),
             _ => None,
@@ -164,7 +167,7 @@ impl Tunnels {
     }
 }
 
-/// The address of `--advertise` if this host does not have it, which means that a NAT translates it.
+/// Returns the advertised address if it is not assigned to this host, which means that a NAT translates it.
 pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
     let advertised = daemon.config.advertise?.ip();
     let here = daemon.surroundings();
@@ -173,7 +176,7 @@ pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
     is_foreign.then_some(advertised)
 }
 
-/// Opens the sockets. Earlier ones are closed first: they may have the same port.
+/// Opens the tunnel sockets. The old sockets are closed first, since they may use the same port.
 fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
     let dataplane = &daemon.dataplane;
     dataplane.set_underlay(None).map_err(|error| error.to_string())?;
@@ -193,19 +196,19 @@ fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
     dataplane.set_underlay(Some(underlay)).map_err(|error| error.to_string())
 }
 
-/// Opens or closes the tunnel endpoint of the fast path. Returns whether it receives the frames from other hosts; if not, workers
-/// do.
+/// Opens or closes the kernel's VXLAN device. Returns whether that device receives the frames from other hosts, instead of the
+/// workers.
 fn follow_in_kernel(vtep: Option<IpAddr>, daemon: &Daemon) -> bool {
     let (Ok(fabric), config) = (&daemon.fabric, &daemon.config) else { return false };
     if let Err(error) = fabric.close_taps(&daemon.dataplane) {
-        tracing::warn!(%error, "the interfaces for frames from other hosts stay");
+        tracing::warn!(%error, "cannot remove the TAPs that receive frames from other hosts");
     }
     let has_offloads = config.udp_gso && config.udp_gro && config.coalesce;
-    // The device would take the port in all loopback addresses, where other daemons of a lab have theirs.
+    // The device would bind the port on all loopback addresses, which other daemons on the same host may be using.
     let local = vtep.filter(|vtep| !vtep.is_loopback() && daemon.makes_veth() && has_offloads);
     let Some(local) = local else {
         if let Err(error) = fabric.close_tunnel(&daemon.dataplane) {
-            tracing::warn!(%error, "the tunnel endpoint of the fast path stays");
+            tracing::warn!(%error, "cannot remove the fast path's VXLAN device");
         }
         return false;
     };
@@ -216,21 +219,21 @@ fn follow_in_kernel(vtep: Option<IpAddr>, daemon: &Daemon) -> bool {
     opened.is_ok()
 }
 
-/// Logs and reports offloads that were asked for and that the kernel lacks.
+/// Logs and reports offloads that are enabled but not supported by the kernel.
 fn report_offloads(config: &UnderlayConfig, underlay: &Underlay, daemon: &Daemon) {
     let mut missing = Vec::new();
     if config.gso && !underlay.has_gso() {
-        missing.push("this kernel does not cut datagrams (UDP_SEGMENT): each is sent by itself");
+        missing.push("the kernel lacks UDP GSO (UDP_SEGMENT), so each packet is sent separately");
     }
     if config.gro && !underlay.has_gro() {
-        missing.push("this kernel does not put datagrams together (UDP_GRO): each is received by itself");
+        missing.push("the kernel lacks UDP GRO (UDP_GRO), so each packet is received separately");
     }
     missing.iter().for_each(|lack| tracing::warn!("{lack}"));
     let message = format!("tunnels are slower than they could be: {}", missing.join("; "));
     daemon.problems.set(ProblemArea::Offloads, (!missing.is_empty()).then_some((Severity::Warning, message)));
 }
 
-/// The MTU of the interface that has this address; `None` if no interface of this host has it.
+/// Returns the MTU of the interface that has this address, or `None` if no interface on this host has it.
 async fn look_at(vtep: IpAddr) -> Result<Option<u32>, String> {
     blocking(move || {
         let here = NetNs::current().map_err(|error| error.to_string())?;
@@ -241,7 +244,7 @@ async fn look_at(vtep: IpAddr) -> Result<Option<u32>, String> {
 
 async fn mtu_at(vtep: IpAddr) -> Option<u32> {
     look_at(vtep).await.unwrap_or_else(|error| {
-        tracing::warn!(%vtep, "the MTU of the network between hosts is not known: {error}");
+        tracing::warn!(%vtep, "cannot determine the MTU of the network between hosts: {error}");
         None
     })
 }

@@ -1,8 +1,10 @@
-//! Trials of the network between the hosts: each node sends datagrams of several lengths from the sockets of its tunnels to all others,
-//! and tells which have arrived. They come as frames of other hosts do: to the kernel's VXLAN device, or to the workers. That device
-//! sends some, too.
+//! Probes the underlay, the network between the hosts. One run is called a `trial` in the code.
 //!
-//! A trial takes a second, and is forgotten a few seconds later. It changes nothing on the host.
+//! Each node sends UDP packets of several sizes from its tunnel sockets to all other nodes, and reports which packets it
+//! received. They arrive like any frame from another host: at the kernel's VXLAN device or at the workers. The VXLAN device sends
+//! some probes too.
+//!
+//! A run takes one second, and its result is discarded a few seconds later. It changes nothing on the host.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,90 +27,92 @@ use vswitch_dataplane::netlink;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
-/// Trials that are under way at the same time, and results that are kept.
+/// Maximum number of probe runs in progress at once. `RESULTS_MAX` limits the number of stored results.
 const TRIALS_MAX: usize = 8;
 const RESULTS_MAX: usize = 256;
 
-/// Time for which the result of a trial is kept.
+/// Time for which the result of a probe run is kept.
 const KEPT: Duration = Duration::from_secs(4);
 
-/// Times that datagrams are sent, and the pause after each: a busy host loses some.
+/// Number of times the probes are sent, since a busy host loses some. `PAUSE` is the delay after each round.
 const ROUNDS: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(150);
 
-/// Rounds with datagrams of all lengths. In the others there are the shortest and the longest one only.
+/// Number of rounds that send probes of all sizes. The remaining rounds send only the smallest and the largest.
 const WHOLE_ROUNDS: u32 = 3;
 
-/// Lengths of IP packets: a short one, and those that common kinds of networks take.
+/// IP packet sizes to probe: one small size, and the MTUs of common network types.
 const PACKET_BYTES: [u32; 16] =
     [128, 576, 1280, 1350, 1400, 1420, 1450, 1460, 1476, 1480, 1492, 1500, 4000, 8000, 8900, 9000];
 
 const ETHERNET_BYTES: u32 = ethernet::HEADER_BYTES as u32;
 
-/// Result of a trial on one node. In the largest cluster it fits into an answer only without what is usual.
+/// The result of a probe run on one node. Default values are not serialized, because the result would otherwise exceed the reply
+/// size limit in the largest cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Underlay {
-    /// Whether nothing more is to come.
+    /// Whether the run has finished.
     pub is_over: bool,
-    /// The tunnel endpoint; `None` without tunnels.
+    /// The node's tunnel endpoint, or `None` if it has no tunnels.
     pub vtep: Option<SocketAddr>,
-    /// Length of the longest packets to other hosts.
+    /// Size of the largest packets that the node sends to other hosts.
     pub mtu: u32,
     pub sent: Vec<Sent>,
     pub arrived: Vec<Arrived>,
-    /// Whether those of VXLAN devices are told from others, which earlier versions do not.
+    /// Whether the node distinguishes probes sent by VXLAN devices from other probes. Older versions do not.
     pub tells_devices: bool,
-    /// Nodes whose datagrams came to the interface, where some did not arrive.
+    /// Nodes whose probes were seen on the interface, ahead of the firewall. Collected only if some probes were not delivered.
     pub seen: Vec<NodeId>,
-    /// MAC address of another machine that has the tunnel endpoint's address.
+    /// MAC address of another machine that also uses the tunnel endpoint's IP address.
     pub rival: Option<MacAddr>,
     pub silent_name_servers: Vec<SocketAddr>,
-    /// Ports of this node that were down when the trial began.
+    /// This node's ports that were down when the run started.
     #[serde(skip)]
     pub down: Vec<PortId>,
-    /// Name servers of this node that answer, and of no use.
+    /// This node's DNS servers that respond only with errors.
     #[serde(skip)]
     pub useless_name_servers: Vec<(SocketAddr, Fault)>,
-    /// Faulty name servers of this node's containers.
+    /// Faulty DNS servers that this node's containers use.
     #[serde(skip)]
     pub faulty_for_containers: Vec<(ContainerServer, Fault)>,
 }
 
-/// Datagrams to another node.
+/// The probes sent to one other node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sent {
     pub to: NodeId,
     pub vtep: IpAddr,
-    /// Error of the shortest one (errno(3)), if none was sent.
+    /// The errno(3) value from sending the smallest probe, if every attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<i32>,
-    /// Source address that the kernel's VXLAN device uses, if it is not the tunnel endpoint's.
+    /// The source address that the kernel's VXLAN device uses, if it differs from the tunnel endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub other_source: Option<IpAddr>,
-    /// Whether that device has sent some.
+    /// Whether the kernel's VXLAN device also sent probes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_by_device: bool,
 }
 
-/// Datagrams of another node.
+/// The probes received from one other node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrived {
     pub from: NodeId,
     pub source: IpAddr,
-    /// Length of the longest packet.
+    /// Size of the largest packet received.
     pub packet_bytes: u32,
-    /// Whether they are those of the kernel's VXLAN device there.
+    /// Whether these probes were sent by that node's kernel VXLAN device.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_by_device: bool,
 }
 
-/// Results by the numbers of the trials.
+/// Results of probe runs, by run ID.
 #[derive(Debug, Default)]
 pub struct Trials(Mutex<BTreeMap<u64, Underlay>>);
 
 impl Host {
-    /// Begins a trial, while these ports are down and containers have these name servers. Returns false if there are too many.
+    /// Starts a probe run. `down` lists the ports that are currently down, and `name_servers` the containers' DNS servers to
+    /// test. Returns `false` if too many runs are in progress.
     pub fn begin_trial(
         self: &Arc<Host>,
         trial: u64,
@@ -117,7 +121,7 @@ impl Host {
     ) -> bool {
         {
             let mut trials = lock(&self.trials.0);
-            // Another node asks again if it has lost the answer.
+            // Another node repeats its request if the reply was lost.
             if trials.contains_key(&trial) {
                 return true;
             }
@@ -146,7 +150,7 @@ impl Host {
         true
     }
 
-    /// Result of a trial up to now; `None` if it was not begun here, or is forgotten.
+    /// Returns the current result of a probe run, or `None` if the run was not started here or has expired.
     pub fn trial(&self, trial: u64) -> Option<Underlay> {
         let found = lock(&self.trials.0).get(&trial).cloned()?;
         Some(Underlay { arrived: arrived(&self.daemon, trial), ..found })
@@ -156,7 +160,7 @@ impl Host {
 async fn try_underlay(daemon: &Arc<Daemon>, trial: u64) -> Underlay {
     let seen = daemon.snapshot();
     let me = seen.node.and_then(|node| seen.shared.node(node));
-    // Behind a NAT, the local address is not the one that the other nodes know.
+    // Behind a NAT, the local address differs from the address that the other nodes know.
     let Some((me, own)) = me.zip(daemon.dataplane.underlay_address()) else { return Underlay::default() };
     let others = seen.shared.nodes().filter(|node| node.id != me.id);
     let others: Vec<(NodeId, IpAddr)> = others.map(|node| (node.id, node.info.vtep)).collect();
@@ -186,13 +190,16 @@ async fn try_underlay(daemon: &Arc<Daemon>, trial: u64) -> Underlay {
     }
 }
 
-/// Result of a look at an interface. An ordinary user's daemon may not look.
+/// Runs a check on the tunnels' interface, and returns `None` if it fails. A rootless daemon lacks the privileges for these
+/// checks.
 async fn looked<T: Send + 'static>(look: impl FnOnce() -> io::Result<T> + Send + 'static) -> Option<T> {
     let found = blocking(look).await;
-    found.inspect_err(|error| tracing::debug!(%error, "the interface of the tunnels is not looked at")).ok()
+    found
+        .inspect_err(|error| tracing::debug!(%error, "cannot inspect the interface that carries the tunnels"))
+        .ok()
 }
 
-/// Sends datagrams to other nodes for most of a second.
+/// Sends probes to the other nodes, which takes almost one second.
 async fn send_all(
     daemon: &Arc<Daemon>,
     probe: Probe,
@@ -208,9 +215,9 @@ async fn send_all(
         let lengths = if round < WHOLE_ROUNDS { &lengths[..] } else { &ends[..] };
         for sent in &mut all {
             let error = send(daemon, probe, sent.vtep, lengths, round);
-            // One that was sent is enough.
+            // Clear the error as soon as one probe was sent.
             sent.error = sent.error.and(error);
-            // It sends by the version of IP of its own address.
+            // The VXLAN device can send only with the IP version of its own address.
             let is_sent =
                 sent.vtep.is_ipv6() == own.is_ipv6() && send_by_device(daemon, probe, sent.vtep, round);
             sent.is_by_device |= is_sent;
@@ -229,8 +236,8 @@ async fn send_all(
     .await
 }
 
-/// Sends a datagram for each length of a packet, and returns the error of the shortest one, the first. Each flow has a source port of its
-/// own, as those of containers.
+/// Sends one probe for each packet size, and returns the error from the smallest, which is first in `lengths`. Each `flow` uses
+/// its own source port, as container traffic does.
 fn send(daemon: &Daemon, probe: Probe, to: IpAddr, lengths: &[u32], flow: u32) -> Option<i32> {
     let mut error = None;
     for bytes in lengths.iter().rev() {
@@ -241,27 +248,27 @@ fn send(daemon: &Daemon, probe: Probe, to: IpAddr, lengths: &[u32], flow: u32) -
     error
 }
 
-/// Sends a short datagram by the kernel's VXLAN device, and returns whether there is one.
+/// Sends a small probe through the kernel's VXLAN device. Returns whether it was sent.
 fn send_by_device(daemon: &Daemon, probe: Probe, to: IpAddr, flow: u32) -> bool {
     let Ok(fabric) = &daemon.fabric else { return false };
-    // The upper bits say how far up in the range the source port is. None of these is one of vswitchd's own sockets.
+    // The upper bits of the hash select the source port within its range. These values avoid the ports of vswitchd's own sockets.
     let flow_hash = (flow % 8) << 28;
     let frame = Probe { is_by_device: true, ..probe }.to_frame(frame_bytes(PACKET_BYTES[0], to));
     let sent = fabric.send_probe(&daemon.dataplane, to, flow_hash, frame);
     sent.is_some_and(|sent| sent.is_ok())
 }
 
-/// Length of the frame in a packet of this length to another host.
+/// Returns the length of the inner frame that yields a VXLAN packet of `packet_bytes` to the host `to`.
 fn frame_bytes(packet_bytes: u32, to: IpAddr) -> usize {
     (packet_bytes + ETHERNET_BYTES - overhead_bytes(to)) as usize
 }
 
-/// Source address of the kernel for packets to another host.
+/// Returns the source address that the kernel chooses for packets to another host.
 fn source_to(vtep: IpAddr) -> Option<IpAddr> {
     netlink::resolve_route(&NetNs::current().ok()?, vtep).ok()??.source
 }
 
-/// Datagrams of other nodes that have arrived up to now, one row for each node, way of sending and source address.
+/// Summarizes the probes received so far, with one row per node, sending method and source address.
 fn arrived(daemon: &Daemon, trial: u64) -> Vec<Arrived> {
     let mut longest = BTreeMap::new();
     for note in daemon.dataplane.probes(trial) {
@@ -301,7 +308,7 @@ mod tests {
             ..Underlay::default()
         };
         let text = serde_json::to_vec(&result).unwrap();
-        // Findings need some room, too.
+        // Leave space for the findings too.
         assert!(text.len() < OBSERVATION_BYTES_MAX * 15 / 16, "{}", text.len());
         assert_eq!(serde_json::from_slice::<Underlay>(&text).unwrap(), result);
     }

@@ -1,5 +1,6 @@
-//! A look at the interface of the tunnels, before the host's firewall: whether datagrams of other nodes come there, and whether another
-//! machine has the address of this one. Both need CAP_NET_RAW; without it, nothing is found.
+//! Inspects the interface that carries the tunnels, ahead of the host's firewall. One check shows whether probes from other nodes
+//! arrive there, and the other whether another machine uses this host's address. Both need `CAP_NET_RAW`, and find nothing
+//! without it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,16 +18,16 @@ use vswitch_proto::wire::vxlan;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::packet::{PacketSocket, VNET_BYTES};
 
-/// Pause between two questions for the owner of an address.
+/// Interval between ARP probes.
 const ARP_PAUSE: Duration = Duration::from_millis(200);
 
-/// Room for frames that wait to be read.
+/// Size of the socket receive buffer, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Part of each frame that is read.
+/// Number of bytes read from each frame.
 const FRAME_BYTES: usize = 256;
 
-/// Nodes whose probes of a trial come to the interface with this address within some time.
+/// Returns the nodes whose probes for the run `trial` reach the interface with address `vtep` within `limit`.
 pub fn senders(vtep: IpAddr, trial: u64, limit: Duration) -> io::Result<BTreeSet<NodeId>> {
     let ethertype = if vtep.is_ipv6() { ETHERTYPE_IPV6 } else { ETHERTYPE_IPV4 };
     let (socket, ..) = open(vtep, ethertype)?;
@@ -39,16 +40,16 @@ pub fn senders(vtep: IpAddr, trial: u64, limit: Duration) -> io::Result<BTreeSet
     Ok(found)
 }
 
-/// The probe in a packet of any kind.
+/// Extracts the probe from a frame, if the frame is a VXLAN packet that contains one.
 fn probe_in(frame: &[u8]) -> Option<Probe> {
     let headers = Headers::parse(frame).filter(|headers| headers.protocol == PROTOCOL_UDP)?;
     Probe::read(frame.get(headers.transport_at + UDP_HEADER_BYTES + vxlan::HEADER_BYTES..)?)
 }
 
-/// MAC address of another machine that has an address of this host (RFC 5227).
+/// Returns the MAC address of another machine that uses this host's address `own` (RFC 5227).
 pub fn rival(own: Ipv4Addr, limit: Duration) -> io::Result<Option<MacAddr>> {
     let (socket, mac, present) = open(own.into(), ETHERTYPE_ARP)?;
-    // Another interface of this host may answer, too.
+    // Ignore replies from this host's other interfaces.
     let is_here = |other: MacAddr| present.iter().any(|found| found.link.mac == Some(other));
     let end = Instant::now() + limit;
     while Instant::now() < end {
@@ -64,21 +65,22 @@ pub fn rival(own: Ipv4Addr, limit: Duration) -> io::Result<Option<MacAddr>> {
     Ok(None)
 }
 
-/// An ARP probe, which names no sender address, after an empty virtio-net header. Neighbours learn nothing from it.
+/// Builds an ARP probe, preceded by an empty virtio-net header. It has no sender IP address, so neighbors learn nothing from it.
 fn question(ip: Ipv4Addr, asker: MacAddr) -> Vec<u8> {
     let arp = [0, 1, 8, 0, 6, 4, 0, 1];
     let to_all = [&[0; VNET_BYTES][..], &[0xff; 6], &asker.0, &ETHERTYPE_ARP.to_be_bytes()].concat();
     [&to_all[..], &arp, &asker.0, &[0; 4], &[0; 6], &ip.octets()].concat()
 }
 
-/// The IP and MAC address of the sender of an ARP message.
+/// Returns the sender's IP and MAC addresses from an ARP packet.
 fn claim(frame: &[u8]) -> Option<(Ipv4Addr, MacAddr)> {
     let sender = frame.get(HEADER_BYTES + 8..)?;
     let (mac, rest) = sender.split_first_chunk()?;
     Some((Ipv4Addr::from(*rest.first_chunk::<4>()?), MacAddr(*mac)))
 }
 
-/// Opens a socket for the interface with an address. Returns its MAC address with it, and all interfaces of this host.
+/// Opens a packet socket on the interface that has `address`. Also returns that interface's MAC address and all interfaces of
+/// this host.
 fn open(address: IpAddr, ethertype: u16) -> io::Result<(PacketSocket, MacAddr, Vec<Present>)> {
     let here = NetNs::current().map_err(io::Error::other)?;
     let present = netlink::present(&here).map_err(io::Error::other)?;
@@ -89,7 +91,7 @@ fn open(address: IpAddr, ethertype: u16) -> io::Result<(PacketSocket, MacAddr, V
     Ok((socket, mac, present))
 }
 
-/// The beginning of the next frame; `None` after the deadline.
+/// Returns the first bytes of the next frame, or `None` once the deadline has passed.
 fn next(socket: &PacketSocket, deadline: Instant) -> io::Result<Option<Vec<u8>>> {
     let mut raw = [0; FRAME_BYTES];
     loop {
@@ -132,7 +134,7 @@ mod tests {
         let udp = [&[0xfc, 0, 0x12, 0xb5][..], &108u16.to_be_bytes(), &[0; 2]].concat();
         let packet = [&[2; 12][..], &[8, 0], &ip, &udp, &datagram].concat();
         assert_eq!(probe_in(&packet), Some(probe));
-        // The rest is not read.
+        // The rest of the packet is not needed.
         assert_eq!(probe_in(&packet[..90]), Some(probe));
         assert_eq!(probe_in(&packet[..60]), None);
     }

@@ -1,7 +1,7 @@
-//! Watches whether containers set their ends of wires down, so that the other end loses its carrier, as with a veth pair.
+//! Detects when a container sets its end of a wire down, so that the other end loses its carrier, as with a veth pair.
 //!
 //! Each end has a task with a netlink socket in its container's namespace. The result is part of every
-//! [snapshot](vswitch_state::Snapshot::down_inside) and is not stored: the next daemon reads it from the interfaces again.
+//! [snapshot](vswitch_state::Snapshot::down_inside) but is not persisted: the next daemon reads it from the interfaces again.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -22,17 +22,18 @@ use vswitch_sys::netns::{NetNs, NetNsId};
 /// Minimum time between two changes of one end, which limits the work that a flapping interface causes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Time between two searches for an interface that is not in its container. Docker moves it there after it is created.
+/// Interval between searches for an interface that is not in its container yet. Docker moves an interface there after it is
+/// created.
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 
-/// Limits the threads that look into containers. In a large lab, all ends start and stop at once.
+/// Limits the number of threads that enter container namespaces. In a large lab, all wire ends start and stop at once.
 static VISITORS: Semaphore = Semaphore::const_new(4);
 
 /// The tasks that watch the ends of wires.
 pub(super) type WireEnds = Mutex<HashMap<PortId, (EndpointId, JoinHandle<()>)>>;
 
 impl Host {
-    /// Starts to watch the interface of an endpoint, if that is an end of a wire.
+    /// Starts watching an endpoint's interface if the endpoint is one end of a wire.
     pub(super) fn watch_wire_end(self: &Arc<Host>, id: EndpointId, port: PortId) {
         let seen = self.daemon.snapshot();
         if !seen.local.endpoint(&id).is_some_and(|endpoint| is_wire_end(seen.view(), endpoint)) {
@@ -48,12 +49,13 @@ impl Host {
     pub(super) async fn forget_wire_end(&self, port: PortId) {
         let Some((id, task)) = lock(&self.wire_ends).remove(&port) else { return };
         task.abort();
-        // Once it has been cancelled, it reports nothing more.
+        // Wait for the cancellation, after which the task cannot report any more changes.
         let _ = task.await;
         self.daemon.set_down_inside(id, false);
     }
 
-    /// Reads the state of all ends once. At the start, this keeps an end from regaining its carrier until the other end is watched.
+    /// Reads the up/down state of all wire ends once. At startup, this keeps an end from regaining its carrier before its other
+    /// end is being watched.
     pub async fn read_wire_ends(&self) {
         let seen = self.daemon.snapshot();
         for endpoint in seen.local.endpoints().filter(|endpoint| is_wire_end(seen.view(), endpoint)) {
@@ -83,8 +85,9 @@ impl Host {
         }
     }
 
-    /// Returns when another program's container no longer has this namespace. The watch's socket would keep the namespace and its
-    /// interfaces alive, and their removal is how the daemon learns that such a container is gone.
+    /// Waits until a container managed by another program no longer uses this namespace. The watch must then be closed: its
+    /// socket would keep the namespace and its interfaces alive, and the daemon relies on their removal to detect that the
+    /// container has exited.
     async fn wait_until_abandoned(&self, id: EndpointId, namespace: NetNsId) {
         loop {
             tokio::time::sleep(SEARCH_PAUSE).await;
@@ -104,7 +107,7 @@ impl Host {
         std::future::pending::<()>().await;
     }
 
-    /// Calls `visit` with an endpoint's interface and its namespace. `None` if the interface is not in its container.
+    /// Calls `visit` with an endpoint's interface and its namespace. Returns `None` if the interface is not in its container.
     async fn with_interface<T: Send + 'static>(
         &self,
         id: EndpointId,
@@ -116,7 +119,7 @@ impl Host {
         let container = state.container(&endpoint.container)?;
         let source = self.namespace_of(container);
         let mac = interface.mac;
-        // An orchestrator chooses the name itself.
+        // A container engine chooses the interface name itself.
         let name = container.owner().is_none().then(|| interface.name());
         let host_end = self.daemon.fabric.as_ref().ok().and_then(|fabric| fabric.host_end(interface.port));
         visit_in_turn(move || {

@@ -1,4 +1,4 @@
-//! `/v1/containers/{ref}/` `restart`, `rename`, `update`, `ports` and `top`.
+//! Handlers for `restart`, `rename`, `update`, `ports` and `top` under `/v1/containers/{ref}/`.
 
 use axum::Json as Answer;
 use axum::http::{HeaderMap, StatusCode, Uri};

@@ -1,4 +1,4 @@
-//! `/v1/containers`.
+//! Handlers for `/v1/containers`.
 
 use std::time::{Duration, SystemTime};
 
@@ -50,7 +50,7 @@ pub async fn inspect(At(control, reference): At) -> Told<Container> {
     Ok(Answer(describe(&control, snapshot.view(), container)))
 }
 
-/// `/v1/objects/{ref}`: a container, or else a network.
+/// Handles `/v1/objects/{ref}`, which looks up a container first and then a network.
 pub async fn inspect_object(At(control, reference): At) -> Told<api::Object> {
     let snapshot = control.snapshot();
     Ok(Answer(match snapshot.view().find_object(&reference).map_err(lookup_failed)? {
@@ -87,7 +87,7 @@ pub async fn interfaces(At(control, reference): At, uri: Uri) -> Told<Interfaces
     Ok(Answer(Interfaces { interfaces, ..found }))
 }
 
-/// `?rows=41&columns=137`: size of the client's terminal, which the container's one has from the beginning.
+/// Query parameters such as `?rows=41&columns=137`, which set the initial size of the container's terminal.
 #[derive(Deserialize)]
 pub(super) struct TerminalSize {
     rows: Option<u16>,
@@ -95,7 +95,7 @@ pub(super) struct TerminalSize {
 }
 
 impl TerminalSize {
-    /// Rows and columns.
+    /// Returns the rows and columns, if both were given.
     pub(super) fn get(self) -> Option<(u16, u16)> {
         self.rows.zip(self.columns)
     }
@@ -140,7 +140,7 @@ pub async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Time to stop; without one, that of the container.
+/// Query parameter with the stop timeout. The default is the container's own stop timeout.
 #[derive(Deserialize)]
 pub(super) struct Stop {
     #[serde(default)]
@@ -180,7 +180,7 @@ pub async fn kill(At(control, reference): At, uri: Uri) -> Done {
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Number of a signal written as `TERM`, `SIGTERM` or `15`.
+/// Parses a signal written as `TERM`, `SIGTERM` or `15` into its number.
 fn signal_number(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse::<i32>() {
         return (1..=64).contains(&number).then_some(number);

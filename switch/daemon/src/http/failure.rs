@@ -1,4 +1,4 @@
-//! Failures of requests, each an [`Error`] with its status.
+//! Error responses, each an [`Error`] with an HTTP status, and the request extractors that produce them.
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::rejection::PathRejection;
@@ -19,10 +19,10 @@ use crate::admission::{Connection, Refusal};
 use crate::control::Control;
 use vswitch_consensus::service::ClusterError;
 
-/// Time for a client to send its body.
+/// Timeout for a client to send the request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An [`Error`] as an HTTP answer.
+/// An [`Error`] as an HTTP response.
 #[derive(Debug, Clone)]
 pub struct Failure {
     status: StatusCode,
@@ -30,7 +30,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Failure of whatever this client asks for.
+    /// Creates the 403 response for a client that may not make any request.
     pub fn forbidden(error: Error) -> Failure {
         Failure { status: StatusCode::FORBIDDEN, error }
     }
@@ -62,7 +62,7 @@ impl IntoResponse for Failure {
     }
 }
 
-/// Failure of a request that can never succeed as it is.
+/// Creates the error response for an invalid request, which can never succeed unchanged.
 pub fn invalid(message: impl Into<String>) -> Failure {
     Error { kind: ErrorKind::Invalid, message: message.into(), exit_code: None }.into()
 }
@@ -75,17 +75,17 @@ pub async fn unknown_path(uri: Uri) -> Failure {
 pub async fn wrong_method(uri: Uri) -> Failure {
     Failure {
         status: StatusCode::METHOD_NOT_ALLOWED,
-        ..invalid(format!("{} has no such method", uri.path()))
+        ..invalid(format!("{} does not support this HTTP method", uri.path()))
     }
 }
 
-/// Answer without content.
+/// Result of a handler whose response has no body.
 pub type Done = Result<StatusCode, Failure>;
 pub type Told<T> = Result<axum::Json<T>, Failure>;
-/// Answer about something new.
+/// Result of a handler that creates an object.
 pub type Made<T> = Result<(StatusCode, axum::Json<T>), Failure>;
 
-/// Control, and the name in the path: that of a container, a network or a node.
+/// Extracts the control handle and the container, network or node name in the request path.
 pub struct At(pub Control, pub String);
 
 impl FromRequestParts<Control> for At {
@@ -97,7 +97,7 @@ impl FromRequestParts<Control> for At {
     }
 }
 
-/// A JSON body. An empty one stands for `{}`.
+/// Extracts a JSON body. An empty body is treated as `{}`.
 pub struct Json<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
@@ -110,7 +110,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
     }
 }
 
-/// Control for the client that sent the request: for requests that change something.
+/// Extracts the control handle of the requesting client, for requests that change something.
 pub struct Caller(pub Control);
 
 impl FromRequestParts<Control> for Caller {
@@ -135,7 +135,7 @@ impl<S: Sync> FromRequest<S> for Snapshot {
 async fn body(body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
     match timeout(BODY_TIMEOUT, to_bytes(body, bytes_max)).await {
         Ok(Ok(bytes)) => Ok(bytes),
-        Ok(Err(_)) => Err(invalid(format!("request body is broken off or over {bytes_max} bytes"))),
+        Ok(Err(_)) => Err(invalid(format!("request body is truncated or larger than {bytes_max} bytes"))),
         Err(_) => Err(invalid(format!("request body did not arrive within {} s", BODY_TIMEOUT.as_secs()))),
     }
 }
@@ -152,7 +152,8 @@ pub struct Forced {
     pub force: bool,
 }
 
-/// `?unclaimed=true`: a person asks, so what a container runtime has is left to it. Plugins of runtimes do not say so.
+/// Query parameter `?unclaimed=true`, which protects whatever a container runtime still uses. It is set on behalf of users, and
+/// omitted by the runtimes' plugins.
 #[derive(Deserialize)]
 pub struct Unclaimed {
     #[serde(default)]
@@ -165,8 +166,10 @@ pub fn request_id(headers: &HeaderMap) -> Result<Option<RequestId>, Failure> {
     id.map(Some).ok_or_else(|| invalid("Idempotency-Key is not 32 hexadecimal digits"))
 }
 
+/// Checks that a request asks to upgrade the connection to a stream.
+///
 /// # Errors
-/// When the request does not ask for `Upgrade: vswitch-stream`.
+/// Fails if the request lacks the header `Upgrade: vswitch-stream`.
 pub fn wants_stream(headers: &HeaderMap) -> Result<(), Failure> {
     let asked = headers.get(header::UPGRADE).is_some_and(|value| value == UPGRADE_PROTOCOL);
     if asked {

@@ -1,4 +1,4 @@
-//! `/v1/events`: every change as a server-sent event.
+//! Handler for `/v1/events`, which streams every change as a server-sent event.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `/v1/impairments`, and `/v1/containers/{ref}/interfaces/{place}/` `impairment` and `link`.
+//! Handlers for `/v1/impairments`, and for `impairment` and `link` under `/v1/containers/{ref}/interfaces/{place}/`.
 
 use axum::Json as Answer;
 use axum::extract::{Path, State};
@@ -14,7 +14,7 @@ use crate::host::blocking;
 use crate::read::impairments::impairments;
 
 pub async fn list(State(control): State<Control>) -> Answer<Vec<Impaired>> {
-    // A change of a port may be under way.
+    // This may block while a port is being changed.
     Answer(blocking(move || impairments(&control.daemon)).await)
 }
 

@@ -1,4 +1,4 @@
-//! `/metrics`, on the API's socket and for readers that know TCP only.
+//! Serves `/metrics` on the API socket and, for scrapers that support only TCP, on a TCP port.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -22,24 +22,24 @@ use crate::read::metrics;
 use crate::shared::Daemon;
 use crate::shared::waits::{Pauses, Wanted};
 
-/// Connections that are served at once. A reader has one.
+/// Maximum number of concurrent connections. Each scraper uses one.
 const CONNECTIONS_MAX: usize = 16;
 
-/// Time for a connection, after which its reader connects again.
+/// Maximum lifetime of a connection, after which the scraper reconnects.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Pause after a connection could not be accepted, as when this process has no descriptors left.
+/// Delay after a failed `accept`, for example when the process is out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn get(State(control): State<Control>) -> impl IntoResponse {
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::metrics(&control).await)
 }
 
-/// Listens at the configured address, if there is one. One that this host does not have yet is waited for, as that of a VPN after a
-/// boot. The listener is sent when there is one.
+/// Listens on the configured metrics address, if there is one, and returns a channel that yields the listener. If the host does
+/// not have the address yet, such as a VPN address after boot, binding is retried.
 ///
 /// # Errors
-/// When the address cannot be used for another reason, such as another program that has the port.
+/// Fails if the address cannot be bound for another reason, for example because the port is in use.
 pub async fn listen(daemon: &Arc<Daemon>) -> anyhow::Result<Option<mpsc::Receiver<TcpListener>>> {
     let Some(address) = daemon.config.metrics_listen else { return Ok(None) };
     let (listeners, next) = mpsc::channel(1);
@@ -47,7 +47,7 @@ pub async fn listen(daemon: &Arc<Daemon>) -> anyhow::Result<Option<mpsc::Receive
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
             let again = move |listeners: mpsc::Sender<TcpListener>| async move {
                 let listener = TcpListener::bind(address).await.map_err(|error| reason(address, &error))?;
-                // Without a receiver, the daemon is stopping.
+                // This fails only if the daemon is stopping.
                 _ = listeners.send(listener).await;
                 Ok(())
             };
@@ -55,7 +55,7 @@ pub async fn listen(daemon: &Arc<Daemon>) -> anyhow::Result<Option<mpsc::Receive
         }
         listener => {
             let remedy = || format!("metrics cannot be served at {address}; choose another --metrics-listen");
-            // There is room for it.
+            // The channel is still empty, so this does not block.
             _ = listeners.send(listener.with_context(remedy)?).await;
         }
     }
@@ -66,14 +66,14 @@ fn reason(address: SocketAddr, error: &std::io::Error) -> String {
     match error.kind() {
         ErrorKind::AddrNotAvailable => {
             format!(
-                "metrics are to be read at {address} (--metrics-listen), which this host does not have yet"
+                "cannot serve metrics at {address} (--metrics-listen): this host does not have that address yet"
             )
         }
         _ => format!("metrics cannot be served at {address} (--metrics-listen): {error}"),
     }
 }
 
-/// Serves `GET /metrics`, and nothing else, as soon as there is a listener and until the task is dropped.
+/// Waits for the listener, and then serves only `GET /metrics` until the task is dropped.
 pub async fn serve(mut listeners: mpsc::Receiver<TcpListener>, control: Control) {
     let Some(listener) = listeners.recv().await else { return };
     let router = Router::new().route("/metrics", routing::get(get)).with_state(control);
@@ -88,7 +88,7 @@ pub async fn serve(mut listeners: mpsc::Receiver<TcpListener>, control: Control)
         let connection = http().serve_connection(TokioIo::new(stream), router.clone());
         tokio::spawn(async move {
             let _place = place;
-            // A reader that breaks the connection has its reasons.
+            // Ignore connection errors, which are the scraper's concern.
             let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
         });
     }

@@ -1,9 +1,9 @@
-//! The HTTP API on a unix socket. What each path takes and gives is written at [`vswitch_proto::api`].
+//! The HTTP API on a Unix socket. [`vswitch_proto::api`] documents the request and response of each route.
 //!
-//! Reads are answered from the published state ([`read`](crate::read)). Whatever changes something here is a
-//! [change](crate::control::change). Requests about the cluster itself go to it directly: it keeps its own order.
-//! [`admission`](crate::admission) bounds the connections and requests of each client. Bodies have at most
-//! [`BODY_BYTES_MAX`] bytes, snapshots [`SNAPSHOT_BYTES_MAX`](vswitch_proto::api::SNAPSHOT_BYTES_MAX).
+//! Reads are served from the published state ([`read`](crate::read)). Every request that modifies this node is a
+//! [change](crate::control::change). Requests about the cluster itself go directly to the cluster, which orders them itself.
+//! [`admission`](crate::admission) limits each client's connections and requests. Request bodies are limited to
+//! [`BODY_BYTES_MAX`] bytes, and snapshots to [`SNAPSHOT_BYTES_MAX`](vswitch_proto::api::SNAPSHOT_BYTES_MAX).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -43,10 +43,10 @@ mod observe;
 mod relay;
 mod stream;
 
-/// Time for a client to send the head of a request.
+/// Timeout for a client to send the request line and headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for reading the body of a refused request.
+/// Timeout for draining the body of a rejected request.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub async fn serve(listener: UnixListener, control: Control) {
@@ -87,7 +87,7 @@ async fn serve_connection(
                 tracing::debug!(%error, "an API connection ended");
             }
         }
-        () = connection.evicted() => tracing::debug!("an API connection without a request gave way to another"),
+        () = connection.evicted() => tracing::debug!("evicted an API connection that had not sent a request"),
     }
 }
 
@@ -116,7 +116,7 @@ fn class_of<B>(request: &Request<B>) -> Option<Class> {
     let is_deeper = segments.next().is_some();
     match path {
         ["events" | "capture", "", ""] => return Some(Class::Stream),
-        // A signal for an exec.
+        // Sending a signal to an exec process is a short request, not a stream.
         ["containers", _, "exec"] if is_deeper => {}
         ["containers", _, "logs" | "attach" | "exec" | "forward" | "wait" | "stop" | "restart"] => {
             return Some(Class::Stream);
@@ -133,16 +133,16 @@ fn class_of<B>(request: &Request<B>) -> Option<Class> {
     is_large.then_some(Class::Body)
 }
 
-/// Reads the body of a refused request, for a while: a client that is still sending when its connection is closed would not
-/// see the answer.
+/// Drains the body of a rejected request, up to a timeout. A client that is still sending when its connection closes would not
+/// see the response.
 async fn discard(body: Incoming) {
     let mut body = Limited::new(body, BODY_BYTES_MAX);
     let all = async { while let Some(Ok(_)) = body.frame().await {} };
-    // One that takes longer is not told.
+    // A slower client may miss the response.
     let _ = tokio::time::timeout(DISCARD_TIMEOUT, all).await;
 }
 
-/// Answers one request of a connection that is not served.
+/// Responds to one request on a rejected connection with an error, and closes the connection.
 async fn refuse(stream: UnixStream, failure: Failure) {
     let service = service_fn(move |request: Request<Incoming>| {
         let mut response: Response<Body> = failure.clone().into_response();
@@ -153,7 +153,7 @@ async fn refuse(stream: UnixStream, failure: Failure) {
         }
     });
     if let Err(error) = http().serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "a client was not told that there is no place for it");
+        tracing::debug!(%error, "cannot send the rejection to a client");
     }
 }
 

@@ -1,4 +1,4 @@
-//! `/v1/networks`.
+//! Handlers for `/v1/networks`.
 
 use axum::Json as Answer;
 use axum::extract::{Path, State};
@@ -26,7 +26,7 @@ pub async fn list(State(control): State<Control>) -> Answer<Vec<Network>> {
 
 pub async fn inspect(At(control, reference): At) -> Told<Network> {
     let snapshot = control.snapshot();
-    // To look at one is harmless, and plugins ask for theirs by name.
+    // Prefer the local network if the name is ambiguous: inspecting is harmless, and plugins look up their networks by name.
     let network = snapshot.view().find_network_here_first(&reference).map_err(lookup_failed)?;
     Ok(Answer(view::network(snapshot.view(), network)))
 }

@@ -1,4 +1,4 @@
-//! `/v1/nodes`: the nodes of the cluster, each by its name or number.
+//! Handlers for `/v1/nodes`. A node is identified by its name or number.
 
 use axum::Json as Answer;
 use axum::extract::State;

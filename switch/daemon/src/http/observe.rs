@@ -1,5 +1,5 @@
-//! The daemon and the switch: `/v1/version`, `/v1/info`, `/v1/ports`, `/v1/fdb`, `/v1/flows`, `/v1/drops`, `/v1/capture`, `/v1/stats`,
-//! `/v1/topology`, `/v1/trace`, `/v1/problems`, `/v1/verify`, `/v1/doctor`.
+//! Handlers that report on the daemon and the switch: `/v1/version`, `/v1/info`, `/v1/ports`, `/v1/fdb`, `/v1/flows`,
+//! `/v1/drops`, `/v1/capture`, `/v1/stats`, `/v1/topology`, `/v1/trace`, `/v1/problems`, `/v1/verify` and `/v1/doctor`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub async fn info(
 }
 
 pub async fn ports(State(control): State<Control>) -> Answer<Vec<Port>> {
-    // Counters of the kernel may wait for a change.
+    // Reading the kernel's counters may block while a change is being applied.
     Answer(blocking(move || switch::ports(&control.daemon)).await)
 }
 
@@ -150,7 +150,8 @@ pub async fn topology(State(control): State<Control>, uri: Uri) -> Told<Topology
     Ok(Answer(topology::topology(&control, local).await))
 }
 
-/// A packet from a container: the first one to a service of `to`, by default a ping, or a frame in hexadecimal digits.
+/// Query parameters that describe the packet to trace. It is either the first packet to a service on `to` (a ping by default), or
+/// a raw `frame` in hexadecimal.
 #[derive(Deserialize)]
 struct Packet {
     from: String,
@@ -171,7 +172,7 @@ pub async fn trace(State(control): State<Control>, uri: Uri) -> Result<Answer<Tr
         (Some(to), Some(port), None, None) => Question::Service(to, Service::Tcp(port)),
         (Some(to), None, Some(port), None) => Question::Service(to, Service::Udp(port)),
         (Some(to), None, None, None) => Question::Service(to, Service::Echo),
-        _ => return Err(invalid("give either frame, or to with at most one of tcp and udp")),
+        _ => return Err(invalid("specify either `frame`, or `to` with at most one of `tcp` and `udp`")),
     };
     Ok(Answer(trace::trace(&control, &from, question).await?))
 }

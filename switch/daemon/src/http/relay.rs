@@ -1,12 +1,12 @@
-//! The bytes between a client of `attach` or `exec` and the container's shim.
+//! Relays bytes between an `attach` or `exec` client and the container's shim.
 //!
-//! Each direction has one buffer of [`BUFFER_BYTES`], and reads only when that is empty: a client that does not read
-//! blocks the shim, and through it the process. The directions are independent, so what the process printed last
-//! arrives although the client's last input can no longer be delivered. (`tokio::io::copy_bidirectional` ends both
-//! at the first error of either.)
+//! Each direction has one buffer of [`BUFFER_BYTES`], and reads only when that buffer is empty. A client that does not read
+//! therefore blocks the shim, and with it the process. The directions are independent, so the process's final output arrives even
+//! if the client's last input cannot be delivered. (`tokio::io::copy_bidirectional` would stop both directions at the first
+//! error.)
 //!
-//! A client that ends its own half of the connection has no more input and still takes output. One whose connection is
-//! closed is gone; the shim of an exec then hangs up.
+//! A client that half-closes its connection sends no more input but still receives output. If the client closes the connection
+//! completely, the shim hangs up on an exec process.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -25,14 +25,14 @@ use tokio::time::timeout;
 use vswitch_runtime::Shim;
 
 const BUFFER_BYTES: usize = 64 << 10;
-/// Interval of checks for clients whose end cannot be noticed by reading from them.
+/// Polling interval for detecting a client's disconnect when reading cannot reveal it.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// Number of buffers of a client's input that are discarded at the end. The kernel tells the peer of a connection with unread
-/// input that it was reset.
+/// Maximum number of buffers of unread client input to discard before closing. Closing a connection with unread input makes the
+/// kernel reset it.
 const LAST_READS_MAX: usize = 64;
 
-/// Ends when the shim has closed its connection and the client has everything, or when the client is gone. `exec` is
-/// the number of the exec that the client's process is.
+/// Relays until the shim has closed its connection and all output is delivered, or until the client disconnects. `exec`
+/// identifies the client's exec process, if there is one.
 pub async fn relay(upgraded: Upgraded, mut shim_stream: UnixStream, exec: Option<(Arc<Shim>, u64)>) {
     let Ok(parts) = upgraded.downcast::<TokioIo<UnixStream>>() else {
         tracing::error!("an upgraded connection does not come from the API's socket");
@@ -43,12 +43,13 @@ pub async fn relay(upgraded: Upgraded, mut shim_stream: UnixStream, exec: Option
         && let Some((shim, number)) = exec
         && let Err(error) = shim.hang_up(number).await
     {
-        // Its container has ended, most likely.
-        tracing::debug!(%error, "cannot hang up for a client that is gone");
+        // Most likely the container has exited.
+        tracing::debug!(%error, "cannot hang up the exec process of a disconnected client");
     }
 }
 
-/// Passes the bytes between a client and a TCP connection, each direction to its own end. Both end when the client is gone.
+/// Relays bytes between a client and a TCP connection. Each direction closes independently, and both stop when the client
+/// disconnects.
 pub async fn pass_connection(upgraded: Upgraded, mut connection: TcpStream) {
     let Ok(parts) = upgraded.downcast::<TokioIo<UnixStream>>() else {
         tracing::error!("an upgraded connection does not come from the API's socket");
@@ -60,7 +61,7 @@ pub async fn pass_connection(upgraded: Upgraded, mut connection: TcpStream) {
         connection.write_all(&parts.read_buf).await?;
         copy_bidirectional(&mut client, &mut connection).await
     };
-    // An error is the end of one of them, which the other one notices.
+    // An error means that one side has closed, which the other side will notice.
     tokio::select! {
         _ = passed => {}
         () = probe.gone() => {}
@@ -82,7 +83,7 @@ async fn pass(client: impl AsyncRead + AsyncWrite + AsFd, first: Bytes, shim: &m
         () = input(&mut from_client, first, &mut to_shim, &probe) => End::ClientGone,
     };
     if end == End::ShimClosed {
-        // Errors are those of a client that has gone by now.
+        // This fails only if the client has already disconnected.
         let _ = to_client.shutdown().await;
         let mut rest = vec![0; BUFFER_BYTES];
         for _ in 0..LAST_READS_MAX {
@@ -99,7 +100,7 @@ async fn output(shim: &mut ReadHalf<'_>, client: &mut (impl AsyncWrite + Unpin))
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         match shim.read(&mut buffer).await {
-            // A shim that closes with input unread resets the connection; all that it sent came before.
+            // A shim that closes with unread input resets the connection, but all its output has arrived by then.
             Ok(0) | Err(_) => return End::ShimClosed,
             Ok(length) => {
                 if client.write_all(&buffer[..length]).await.is_err() {
@@ -110,7 +111,7 @@ async fn output(shim: &mut ReadHalf<'_>, client: &mut (impl AsyncWrite + Unpin))
     }
 }
 
-/// Returns when the client is gone.
+/// Relays the client's input to the shim, and returns when the client disconnects.
 async fn input(client: &mut (impl AsyncRead + Unpin), first: Bytes, shim: &mut WriteHalf<'_>, probe: &Probe) {
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut takes_more = forward(shim, &first, probe).await;
@@ -120,34 +121,35 @@ async fn input(client: &mut (impl AsyncRead + Unpin), first: Bytes, shim: &mut W
             Ok(0) if probe.is_gone() => return,
             Ok(0) => break,
             Ok(length) if takes_more => takes_more = forward(shim, &buffer[..length], probe).await,
-            // The shim has closed. Reading on notices the end of the client.
+            // The shim has closed. Keep reading to detect when the client disconnects.
             Ok(_) => {}
         }
         if probe.is_gone() && !takes_more {
             return;
         }
     }
-    // An error is the end of the shim, which the other direction notices.
+    // An error means that the shim has closed, which the output direction notices.
     let _ = shim.shutdown().await;
     probe.gone().await;
 }
 
-/// Passes input on. `false` when the shim takes no more, or the client went while it waited for that.
+/// Writes input to the shim. Returns `false` if the shim accepts no more input, or if the client disconnected while the write was
+/// blocked.
 async fn forward(shim: &mut WriteHalf<'_>, bytes: &[u8], probe: &Probe) -> bool {
     tokio::select! {
-        // What a client has said before it went counts, as far as the shim takes it at once.
+        // Try the write first, so that input sent before a disconnect is delivered if the shim accepts it immediately.
         biased;
         written = shim.write_all(bytes) => written.is_ok(),
         () = probe.gone() => false,
     }
 }
 
-/// The client's connection, to ask the kernel whether it is closed.
+/// A duplicate of the client's socket, used to poll whether the connection is closed.
 struct Probe(io::Result<std::os::fd::OwnedFd>);
 
 impl Probe {
     fn is_gone(&self) -> bool {
-        // Without a descriptor for it, a client that has ended its half is taken for one that is still there.
+        // Without a duplicate descriptor, a disconnect looks like a half-close, so assume that the client is still connected.
         let Ok(fd) = &self.0 else { return false };
         let mut polled = [PollFd::new(fd.as_fd(), PollFlags::empty())];
         let flags = poll(&mut polled, PollTimeout::ZERO).ok().and_then(|_| polled[0].revents());
@@ -167,7 +169,7 @@ mod tests {
 
     async fn read_all(stream: &mut UnixStream) -> Vec<u8> {
         let mut all = Vec::new();
-        // A reset after everything is the end, too.
+        // A reset after all the data also counts as the end of the stream.
         let _ = stream.read_to_end(&mut all).await;
         all
     }
@@ -218,7 +220,7 @@ mod tests {
         let (mut client, ours) = UnixStream::pair().unwrap();
         let (mut shim_ours, shim) = UnixStream::pair().unwrap();
         let relay = tokio::spawn(async move { pass(ours, Bytes::new(), &mut shim_ours).await });
-        // The other end does not read, so this ends when every buffer is full.
+        // The other end does not read, so this write stalls once every buffer is full.
         let full = tokio::time::timeout(Duration::from_millis(200), client.write_all(&[0; 4 << 20])).await;
         assert!(full.is_err());
         drop(client);

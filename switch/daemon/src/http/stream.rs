@@ -1,7 +1,7 @@
-//! Attached streams: `attach`, `exec` and `forward` after an upgrade, `logs` as a body.
+//! Streaming handlers: `attach`, `exec` and `forward` upgrade the connection, and `logs` streams its response body.
 //!
-//! After the 101 answer the daemon passes bytes between the client and the container's shim ([`relay`]), which speaks the
-//! framing of [`vswitch_proto::api::stream`] itself.
+//! After the 101 response, the daemon only relays bytes between the client and the container's shim ([`relay`]). The shim itself
+//! implements the framing of [`vswitch_proto::api::stream`].
 
 use std::sync::Arc;
 
@@ -69,13 +69,13 @@ pub async fn exec(
     Ok(response)
 }
 
-/// `?port=80`: TCP port in the container.
+/// Query parameter such as `?port=80`, the TCP port to connect to in the container.
 #[derive(Deserialize)]
 struct Forward {
     port: u16,
 }
 
-/// Connects to a port from inside of a container, and passes the bytes of the connection.
+/// Connects to a TCP port from inside a container, and relays the connection to the client.
 pub async fn forward(
     At(control, reference): At,
     Extension(connection): Extension<Arc<Connection>>,
@@ -121,7 +121,7 @@ fn refused(error: ShimError) -> Failure {
     Error { kind, message: error.to_string(), exit_code: None }.into()
 }
 
-/// Answers 101 and passes bytes until the shim has closed or the client is gone.
+/// Responds with status 101, and relays bytes until the shim closes or the client disconnects.
 fn switch_to(
     connection: Arc<Connection>,
     stream: UnixStream,
@@ -140,11 +140,11 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     tokio::spawn(async move {
-        // Its place is taken until then.
+        // Keep the connection's admission slot until the stream ends.
         let _connection = connection;
         match hyper::upgrade::on(request).await {
             Ok(upgraded) => then(upgraded).await,
-            Err(error) => tracing::debug!(%error, "a client did not go on after its upgrade"),
+            Err(error) => tracing::debug!(%error, "a client did not complete its connection upgrade"),
         }
     });
     let mut response = Response::new(Body::empty());

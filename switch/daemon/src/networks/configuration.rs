@@ -1,4 +1,4 @@
-//! Networks that are only a configuration, and networks made from one; the filter of a pruning.
+//! Config-only networks, networks created from them, and the filter for `network prune`.
 
 use vswitch_proto::api::{Error, ErrorKind, NetworkCreate, NetworkPrune};
 
@@ -10,7 +10,8 @@ fn invalid(message: impl Into<String>) -> Error {
     error(ErrorKind::Invalid, message)
 }
 
-/// Adds to a request the configuration that it names, and the options that its record keeps. The rules are docker's.
+/// Resolves `--config-only` and `--config-from` in a request, and adds the internal options that record them. The rules follow
+/// Docker's.
 pub(super) fn resolve(mut request: NetworkCreate, state: &State) -> Result<NetworkCreate, Error> {
     if let Some(option) = request.options.keys().find(|option| is_reserved(option)) {
         let flag = option.trim_start_matches("vswitch.");
@@ -18,7 +19,7 @@ pub(super) fn resolve(mut request: NetworkCreate, state: &State) -> Result<Netwo
     }
     match (request.config_only, request.config_from.take()) {
         (true, Some(_)) => Err(invalid(
-            "a configuration network cannot be made from another one: --config-only or --config-from",
+            "a configuration network cannot be created from another one: use either --config-only or --config-from",
         )),
         (true, None) => only(request),
         (false, Some(name)) => from(request, &name, state),
@@ -29,8 +30,8 @@ pub(super) fn resolve(mut request: NetworkCreate, state: &State) -> Result<Netwo
 fn only(request: NetworkCreate) -> Result<NetworkCreate, Error> {
     if request.internal || request.attachable {
         return Err(invalid(
-            "a configuration network has addresses, options and labels only: give --internal and --attachable to the \
-             network that is made from it",
+            "a configuration network holds only addresses, options and labels: use --internal and --attachable on the network \
+             that is created from it",
         ));
     }
     let kept = NetworkCreate { config_only: false, ..request.clone() };
@@ -51,13 +52,13 @@ fn from(request: NetworkCreate, name: &str, state: &State) -> Result<NetworkCrea
         error(ErrorKind::NotFound, format!("no configuration network '{name}'; see vswitchctl network ls"))
     })?;
     let configuration = network.configuration().ok_or_else(|| {
-        invalid(format!("{name} is not a configuration network; make one with --config-only"))
+        invalid(format!("{name} is not a configuration network; create one with --config-only"))
     })?;
     let plain =
         request.pools.is_empty() && !request.ipv6 && request.options.is_empty() && request.labels.is_empty();
     if !plain {
         return Err(invalid(format!(
-            "subnets, options and labels come from the configuration {name}; leave them out"
+            "subnets, options and labels come from the configuration {name}; omit them"
         )));
     }
     let is_local = request.driver.as_deref() != Some("overlay");
@@ -78,7 +79,7 @@ fn from(request: NetworkCreate, name: &str, state: &State) -> Result<NetworkCrea
     Ok(attachable(made))
 }
 
-/// Keeps the flag `--attachable`, which has no effect: containers can be connected to any network.
+/// Records the `--attachable` flag. It has no effect, since containers can be connected to any network.
 fn attachable(mut request: NetworkCreate) -> NetworkCreate {
     if request.attachable && request.driver.as_deref() != Some("overlay") {
         request.options.insert(ATTACHABLE_OPTION.into(), "true".into());
@@ -86,8 +87,10 @@ fn attachable(mut request: NetworkCreate) -> NetworkCreate {
     request
 }
 
+/// Checks that a network is not in use as a configuration.
+///
 /// # Errors
-/// While networks were made from this configuration.
+/// Fails while any network created from this configuration exists.
 pub(super) fn check_removal(network: &Network, state: &State) -> Result<(), Error> {
     let made = state
         .networks()

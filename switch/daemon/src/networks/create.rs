@@ -1,4 +1,4 @@
-//! Makes a network.
+//! Creates networks.
 
 use ipnet::IpNet;
 use vswitch_proto::api::{self, Created, Error, ErrorKind, NetworkCreate};
@@ -17,7 +17,7 @@ use vswitch_state::configuration::{CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, E
 use vswitch_state::egress::{check_prefix_options, spell_alike};
 use vswitch_state::{Rejected, default_pools};
 
-/// Attempts to choose a subnet for a network that asks for none.
+/// Maximum number of attempts to choose a subnet when the request specifies none.
 const CHOICES: usize = 8;
 
 pub async fn create(change: Change<'_>, request: NetworkCreate) -> Result<Created, Error> {
@@ -29,12 +29,13 @@ pub async fn create(change: Change<'_>, request: NetworkCreate) -> Result<Create
     let has_allocator = request.ipam_driver.is_some() && kind.has_addresses();
     if request.driver.as_deref() == Some("overlay") {
         if has_allocator {
-            let message = "the cluster assigns the addresses of overlay networks: leave out --ipam-driver, or give null for none";
+            let message = "the cluster assigns the addresses of overlay networks: omit --ipam-driver, or use --ipam-driver \
+                null for no addresses";
             return Err(error(ErrorKind::Invalid, message));
         }
         return overlay::create(control, request, change.id).await;
     }
-    // A driver of another program may take long, so it delays no other change. Subnets are checked again when it has answered.
+    // A third-party driver may be slow, so it must not block other changes. The subnets are checked again after it has responded.
     let is_own = !has_allocator && request.driver.as_deref().is_none_or(|name| driver(name).is_some());
     in_turn(change, is_own.then_some(Subject::Subnets), move |turn| async move {
         match request.ipam_driver.take().filter(|_| has_allocator) {
@@ -45,7 +46,7 @@ pub async fn create(change: Change<'_>, request: NetworkCreate) -> Result<Create
     .await
 }
 
-/// Makes a network of this node whose subnets and addresses the driver of another program assigns.
+/// Creates a local network whose subnets and addresses are assigned by a third-party IPAM driver.
 async fn create_with_allocator(
     turn: &Turn,
     name: &str,
@@ -59,7 +60,8 @@ async fn create_with_allocator(
     if request.pools.iter().enumerate().any(is_second)
         || request.pools.iter().any(|p| !p.aux_addresses.is_empty())
     {
-        let message = "with --ipam-driver, a network has one subnet of each family and no --aux-address";
+        let message =
+            "with --ipam-driver, a network can have only one subnet per address family and no --aux-address";
         return Err(error(ErrorKind::Invalid, message));
     }
     let begun = Allocator::begin(name, &mut request).await;
@@ -73,8 +75,8 @@ async fn create_with_allocator(
     created
 }
 
-/// Makes a network of this node, with the next free subnet if it asks for none. `given` are subnets that the driver of another
-/// program has chosen.
+/// Creates a local network, using the next free subnet if the request specifies none. `given` holds the subnets that a
+/// third-party IPAM driver has chosen.
 async fn create_local(
     turn: &Turn,
     request: NetworkCreate,
@@ -87,7 +89,7 @@ async fn create_local(
         Some(driver) => (driver, None),
         None if !kind.has_addresses() => {
             let message =
-                format!("networks without addresses have the driver bridge or overlay: leave out -d {name}");
+                format!("a network without addresses must use the driver bridge or overlay: omit -d {name}");
             return Err(error(ErrorKind::Invalid, message));
         }
         None => (Driver::Bridge, Some(find_driver(&name)?)),
@@ -95,8 +97,9 @@ async fn create_local(
     let is_config = request.options.contains_key(CONFIG_ONLY_OPTION);
     if matches!(driver, Driver::None | Driver::Host) && !is_config {
         let name = request.driver.unwrap_or_default();
-        let message =
-            format!("only one network of the driver {name} exists, and it is there already; use bridge");
+        let message = format!(
+            "only one network with the driver {name} is allowed, and it already exists; use the driver bridge"
+        );
         return Err(error(ErrorKind::Conflict, message));
     }
     if control.snapshot().shared.networks().any(|network| network.name == request.name) {
@@ -130,7 +133,7 @@ async fn create_local(
         };
         let undo = Command::RemoveNetwork { network: command.id };
         let made = commit(control, id, Command::CreateNetwork(command.clone()), Some(undo)).await;
-        // An orchestrator may have made a network with a subnet that was free when it was chosen.
+        // Docker may have created a network on the chosen subnet in the meantime. If so, choose again.
         let is_chosen = command.pools.len() > asked.len();
         if let (Ok(_), Some(external)) = (&made, &external) {
             make_there(control, external, command.id).await?;
@@ -140,19 +143,22 @@ async fn create_local(
         }
         id = random_request_id();
     }
-    Err(error(ErrorKind::Conflict, "every subnet that was chosen was taken meanwhile: give a --subnet"))
+    Err(error(
+        ErrorKind::Conflict,
+        "other networks took every subnet that vswitchd chose: specify one with --subnet",
+    ))
 }
 
 fn find_driver(name: &str) -> Result<drivers::Driver, Error> {
     drivers::Driver::find(name).map_err(|failure| error(ErrorKind::Invalid, failure.to_string()))
 }
 
-/// Has the driver of another program make a new network. If that fails, it is removed here.
+/// Creates a new network in its third-party driver. If that fails, the network is removed from the state.
 async fn make_there(control: &Control, driver: &drivers::Driver, id: NetworkId) -> Result<(), Error> {
     let Some(network) = control.state().network(&id).cloned() else { return Ok(()) };
     let Err(failure) = driver.create_network(&network).await else { return Ok(()) };
     record(control, Command::RemoveNetwork { network: id }).await;
-    // One that was only late may have made it.
+    // A driver that merely timed out may have created the network anyway.
     let driver = driver.clone();
     tokio::spawn(async move { driver.delete_network(&network).await });
     Err(error(ErrorKind::Failed, failure.to_string()))
@@ -165,20 +171,21 @@ fn has_taken_one_of(control: &Control, pools: &[PoolRequest]) -> bool {
     default_pools::overlapping(&wanted, &taken).is_some()
 }
 
-/// Gives the default network the subnet and gateway of `--bip`, if it has others.
+/// Moves the default network to the subnet and gateway of `--bip`, if they differ.
 ///
 /// # Errors
-/// When a container in it is running or has a fixed address outside the new subnet, or another network overlaps with that subnet.
+/// Fails if a container in the network is running or has a fixed address outside the new subnet, or if another network overlaps
+/// with that subnet.
 pub async fn move_bridge(control: &Control) -> Result<(), Error> {
     let state = control.state();
     let Some(bridge) = subnets::bridge_to_move(&control.daemon.config, &state) else { return Ok(()) };
     put_builtin(control, bridge.id, bridge.name.as_str(), Driver::Bridge).await?;
-    // An earlier version would refuse this command when it replays the log, but it can read the resulting state.
+    // An older version would reject this command when it replays the log, but it can read the resulting state.
     compact(control).await;
     Ok(())
 }
 
-/// Makes one of the three default networks, which exist on each node.
+/// Creates one of the three default networks that exist on every node.
 pub async fn create_builtin(control: &Control, name: &str, driver: Driver) -> Result<(), Error> {
     put_builtin(control, NetworkId(random_bytes()), name, driver).await
 }
@@ -207,7 +214,7 @@ async fn put_builtin(control: &Control, id: NetworkId, name: &str, driver: Drive
     commit(control, random_request_id(), Command::CreateNetwork(command), None).await.map(|_| ())
 }
 
-/// Driver of this program; `None` for one of another program.
+/// Returns the built-in driver with this name, or `None` for a third-party driver.
 fn driver(name: &str) -> Option<Driver> {
     match name {
         "bridge" => Some(Driver::Bridge),

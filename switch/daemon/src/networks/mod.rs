@@ -1,4 +1,4 @@
-//! Networks: made, removed and pruned. Those of the cluster are made and removed there ([`overlay`]).
+//! Creates, removes and prunes networks. Overlay networks are created and removed through the cluster ([`overlay`]).
 
 mod configuration;
 pub mod create;
@@ -17,20 +17,20 @@ pub use remove::{prune, remove};
 
 use crate::shared::error;
 
-/// Name that Docker has for the address driver of networks without addresses.
+/// Docker's name for the IPAM driver of networks without addresses.
 const NO_ADDRESSES: &str = "null";
 
-/// Kind of network that a request asks for.
+/// Returns the kind of network that a request specifies.
 fn kind(request: &NetworkCreate) -> Result<NetworkKind, Error> {
     match (request.wire, request.ipam_driver.as_deref()) {
         (true, None | Some(NO_ADDRESSES)) => Ok(NetworkKind::Wire),
-        (true, Some(_)) => Err(error(ErrorKind::Invalid, "a wire has no addresses: leave out --ipam-driver")),
+        (true, Some(_)) => Err(error(ErrorKind::Invalid, "a wire has no addresses: omit --ipam-driver")),
         (false, Some(NO_ADDRESSES)) => Ok(NetworkKind::Unaddressed),
         (false, _) => Ok(NetworkKind::Addressed),
     }
 }
 
-/// Subnet of a request, with addresses that are written in one way.
+/// Converts a requested address pool, putting its addresses into canonical form.
 fn pool(pool: api::Pool) -> PoolRequest {
     let aux_addresses = pool.aux_addresses.into_iter().map(|(name, ip)| (name, ip.to_canonical()));
     PoolRequest {

@@ -1,9 +1,9 @@
-//! Networks whose subnets this host needs for itself: it joined a cluster, moved to another LAN or connected to a VPN after
-//! they were made.
+//! Detects networks whose subnets overlap with this host's routes. This happens if the host joins a cluster, moves to another LAN
+//! or connects to a VPN after the networks were created.
 //!
-//! An address of a network of ours is never looked for outside ([`egress`](vswitch_datapath::gateway::egress)), so what
-//! has such an address beyond this host is out of reach for all its containers. Nothing can be done about that but to say
-//! so. The other nodes are told which prefixes this host uses, so that networks to come get other subnets.
+//! An address within a vswitch network is never routed externally ([`egress`](vswitch_datapath::gateway::egress)), so an external
+//! host with such an address is unreachable for all containers on this host. vswitchd can only report that. It also tells the
+//! other nodes which prefixes this host uses, so that future networks avoid them.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use crate::control::Control;
 use crate::shared::{Daemon, error};
 use vswitch_state::{Network, Snapshot, default_pools};
 
-/// Time between two looks at the routes.
+/// Interval between checks of the host's routes.
 const LOOK: Duration = Duration::from_secs(5);
-/// Pause after a change of networks, since others follow.
+/// Delay after a network change, since more changes usually follow.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Overlaps that a message names.
+/// Maximum number of overlaps listed in one message.
 const NAMED_MAX: usize = 3;
-/// Prefixes of fewer bits are those of a VPN for all addresses, which leads nowhere in particular.
+/// Routes with shorter prefixes are ignored. They come from VPNs that route all traffic, and lead to no particular network.
 const PREFIX_LEN_MIN: u8 = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,25 +33,25 @@ struct Overlap {
     network: Name,
     subnet: IpNet,
     route: IpNet,
-    /// This host's own address is in the subnet, so that it is the LAN.
+    /// Whether the subnet contains this host's own address, and therefore overlaps with its LAN.
     is_lan: bool,
-    /// It is the default network, which cannot be removed.
+    /// Whether this is the default network, which cannot be removed.
     is_builtin: bool,
 }
 
-/// Looks after every change of networks, and now and then at the routes, for as long as the daemon runs.
+/// Checks for overlaps periodically and after every network change, for as long as the daemon runs.
 pub async fn keep(control: Control) {
     loop {
         let before = control.snapshot();
         look(&control.daemon).await;
-        // Without a change, the time is up.
+        // A timeout only means that the next periodic check is due.
         if timeout(LOOK, change(&control, &before)).await == Ok(None) {
             return;
         }
     }
 }
 
-/// Waits until there are other networks than `before`. `None`: the daemon is stopping.
+/// Waits until the networks differ from those in `before`. Returns `None` if the daemon is stopping.
 async fn change(control: &Control, before: &Snapshot) -> Option<()> {
     let mut cluster = control.daemon.cluster.watch();
     let mut local = control.daemon.revisions();
@@ -71,10 +71,10 @@ async fn change(control: &Control, before: &Snapshot) -> Option<()> {
     }
 }
 
-/// Compares the routes of this host with the subnets of all networks. Tells the cluster of the former, and reports what
-/// containers do not reach; the result says so, too.
+/// Compares this host's routes with the subnets of all networks, and reports the routes to the cluster. Any overlap is recorded
+/// as a problem, and its message is returned.
 pub async fn look(daemon: &Daemon) -> Option<String> {
-    // What is known from before stays.
+    // If the routes cannot be read, keep the previous result.
     let routes = subnets::read_routes().await.ok()?;
     daemon.cluster.set_prefixes(reported(&routes));
     let here = daemon.surroundings();
@@ -109,23 +109,24 @@ fn overlaps<'a>(
     found
 }
 
-/// Checks that this host has no other use for the subnets of a network that it is about to be connected to.
+/// Checks that a network's subnets do not conflict with the host's routes, before the host is connected to it.
 ///
 /// # Errors
-/// When it has a route to one of them.
+/// Fails if a route overlaps with one of the subnets.
 pub async fn check_host_routes(network: &Network) -> Result<(), Error> {
     let routes = subnets::read_routes().await.map_err(|reason| error(ErrorKind::Failed, reason))?;
     let found = overlaps(std::iter::once(network), &routes, &[]);
     let Some(Overlap { subnet, route, network, .. }) = found.first() else { return Ok(()) };
     let message = format!(
-        "the host cannot be connected to network {network}: its route to {route} leads elsewhere and overlaps with {subnet}; \
+        "the host cannot be connected to network {network}: its existing route to {route} overlaps with {subnet}; \
          {}, or remove that route",
         remedy(&found, || None)
     );
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Problem of overlaps, the LAN first. A part of a VPN is a warning: each subnet may lie within one.
+/// Describes the overlaps as a problem. An overlap with the LAN is an error. Any other is only a warning, since a VPN's routes
+/// may cover every possible subnet.
 fn describe(overlaps: &[Overlap], free_bip: impl FnOnce() -> Option<IpNet>) -> Option<(Severity, String)> {
     let first = overlaps.first()?;
     let named: Vec<String> = overlaps
@@ -140,30 +141,32 @@ fn describe(overlaps: &[Overlap], free_bip: impl FnOnce() -> Option<IpNet>) -> O
         more => format!(", and {more} more"),
     };
     let (severity, what) = match first.is_lan {
-        true => (Severity::Error, "containers of this host do not reach its own LAN"),
-        false => (Severity::Warning, "containers of this host do not reach all that it has routes to"),
+        true => (Severity::Error, "containers on this host cannot reach the host's LAN"),
+        false => {
+            (Severity::Warning, "containers on this host cannot reach some of the host's routed networks")
+        }
     };
     let message =
         format!("{what}: {}{more}; {}, or remove that route", named.join(", "), remedy(overlaps, free_bip));
     Some((severity, message))
 }
 
-/// How to give these networks other subnets.
+/// Returns instructions for moving the overlapping networks to other subnets.
 fn remedy(overlaps: &[Overlap], free_bip: impl FnOnce() -> Option<IpNet>) -> String {
     let Some(bridge) = overlaps.iter().find(|overlap| overlap.is_builtin) else {
-        return "remove the network and make it again with another --subnet".into();
+        return "recreate the network with a different --subnet".into();
     };
     let bip = free_bip().map_or_else(|| "IP/LENGTH".into(), |bip| bip.to_string());
     let others =
-        if overlaps.len() > 1 { ", and make the other networks again with another --subnet" } else { "" };
+        if overlaps.len() > 1 { ", and recreate the other networks with a different --subnet" } else { "" };
     format!(
         "stop the containers in network {} and restart vswitchd with `--bip {bip}` (`bip` in vswitchd.toml){others}",
         bridge.network
     )
 }
 
-/// Prefixes that other nodes are to know, see [`NodeInfo::prefixes`](vswitch_proto::command::NodeInfo): few, and the same
-/// for as long as nothing changes that matters to them.
+/// Returns the prefixes to report to the other nodes; see [`NodeInfo::prefixes`](vswitch_proto::command::NodeInfo). The list is
+/// short, and changes only when something relevant to them changes.
 fn reported(routes: &[IpNet]) -> Vec<IpNet> {
     let within = routes.iter().filter_map(|route| match route {
         IpNet::V4(route)
@@ -175,7 +178,7 @@ fn reported(routes: &[IpNet]) -> Vec<IpNet> {
         _ => None,
     });
     let mut prefixes = Ipv4Net::aggregate(&within.collect());
-    // The larger ones say more.
+    // If the list must be truncated, keep the larger prefixes.
     prefixes.sort_by_key(Ipv4Net::prefix_len);
     prefixes.truncate(NODE_PREFIXES_MAX);
     prefixes.sort_unstable();
@@ -222,7 +225,7 @@ mod tests {
         let (severity, message) = describe(&[overlap("10.0.0.0/24", "10.0.0.0/16", true)], || None).unwrap();
         assert_eq!(severity, Severity::Error);
         assert!(
-            message.contains("its own LAN: 10.0.0.0/16 overlaps with 10.0.0.0/24 of network blue;"),
+            message.contains("the host's LAN: 10.0.0.0/16 overlaps with 10.0.0.0/24 of network blue;"),
             "{message}"
         );
         let vpn = vec![overlap("10.0.0.0/24", "10.0.0.0/8", false); 5];

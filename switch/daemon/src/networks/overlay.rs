@@ -1,4 +1,4 @@
-//! Networks of the cluster: made and removed by a command to it, which may take seconds, so never in a turn.
+//! Creates and removes overlay networks through the cluster. That may take seconds, so it never happens during a change's turn.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -19,7 +19,7 @@ use vswitch_datapath::frame::headers::VLAN_TAG_BYTES;
 use vswitch_state::shared::SharedApplied;
 use vswitch_state::{MTU_MIN, MTU_OPTION, Network, Rejected};
 
-/// Makes an overlay network. A node in no cluster founds one of its own first.
+/// Creates an overlay network. A node that is not in a cluster first creates a single-node cluster.
 pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) -> Result<Created, Error> {
     let cluster = &control.daemon.cluster;
     if control.state().networks().any(|network| network.name == request.name) {
@@ -75,11 +75,11 @@ async fn plan(
     Ok((Asked { request, id, command }, warnings))
 }
 
-/// Room for the tags of a VLAN inside of another one (QinQ), bytes.
+/// Space reserved for two stacked VLAN tags (QinQ), in bytes.
 const TAGS_BYTES: u32 = 2 * VLAN_TAG_BYTES as u32;
 
-/// Gives a network without addresses the MTU of this node if it asks for none: that of another node may differ, and routers that
-/// speak OSPF compare theirs. Kernels give VLANs the same MTU, so their tags need room beside it.
+/// Sets the MTU of a network without addresses from this node's MTU, unless the request specifies one. The value must be the same
+/// on all nodes, because OSPF routers compare their MTUs. It leaves space for VLAN tags, since VLAN interfaces inherit the MTU.
 fn store_mtu(control: &Control, command: &mut CreateNetwork) {
     let mtu = || {
         let tunnel_mtu = control.daemon.settings().default_mtu(control.snapshot().view(), Driver::Overlay);
@@ -88,7 +88,7 @@ fn store_mtu(control: &Control, command: &mut CreateNetwork) {
     command.options.entry(MTU_OPTION.into()).or_insert_with(|| mtu().to_string());
 }
 
-/// Warning about an MTU that does not fit into this node's VXLAN packets.
+/// Returns a warning if the network's MTU does not fit into this node's VXLAN packets.
 fn oversized_mtu(control: &Control, network: &NetworkId) -> Option<String> {
     let seen = control.snapshot();
     let mtu = seen.shared.network(network)?.mtu()?;
@@ -97,13 +97,13 @@ fn oversized_mtu(control: &Control, network: &NetworkId) -> Option<String> {
     (has_other_hosts && mtu > limit).then(|| {
         format!(
             "the MTU is {mtu}, but only {limit} bytes fit between the hosts, so larger packets to other hosts are dropped: \
-             leave out {MTU_OPTION}, or raise the MTU between the hosts by {}",
+             omit {MTU_OPTION}, or raise the MTU between the hosts by {}",
             mtu - limit
         )
     })
 }
 
-/// Warning of static remotes that packets of this node cannot reach.
+/// Returns a warning if this node cannot reach the network's static remote VTEPs.
 fn unreachable_remotes(control: &Control, network: &NetworkId) -> Option<String> {
     let seen = control.snapshot();
     let vtep = seen.node.and_then(|node| seen.shared.node(node)).map(|node| node.info.vtep);
@@ -111,15 +111,16 @@ fn unreachable_remotes(control: &Control, network: &NetworkId) -> Option<String>
     let remotes = seen.shared.network(network).map(Network::static_vteps).unwrap_or_default();
     remotes.iter().any(|remote| !remote.is_loopback()).then(|| {
         format!(
-            "this node's tunnels begin at {vtep}, from where no remote is reached: start vswitchd with --vtep IP"
+            "this node's tunnel endpoint {vtep} is a loopback address and cannot reach remote VTEPs: start vswitchd with --vtep IP"
         )
     })
 }
 
-/// Removes an overlay network; with `force`, first what a lost orchestrator of this node has left in it.
+/// Removes an overlay network. With `force`, it first removes the orphaned objects that this node's Docker Engine left in the
+/// network.
 ///
 /// # Errors
-/// While containers or orchestrators use it, and when the cluster does not answer.
+/// Fails if containers or container engines use the network, or if the cluster does not respond.
 pub async fn remove(control: &Control, network: NetworkId, force: bool, id: RequestId) -> Result<(), Error> {
     if force {
         let seen = control.snapshot();
@@ -130,8 +131,8 @@ pub async fn remove(control: &Control, network: NetworkId, force: bool, id: Requ
     removed.map(|_| ()).map_err(cluster_failed)
 }
 
-/// Removes what a lost engine of this node has left in a network of the cluster: its networks, with their endpoints, and
-/// addresses. Nothing is taken from an engine that still has such a network.
+/// Removes the orphaned Docker networks, endpoints and address reservations that this node has in an overlay network. Nothing is
+/// removed if Docker Engine still lists one of those networks.
 async fn reclaim(control: &Control, network: NetworkId) -> Result<(), Error> {
     let state = control.state();
     let here: Vec<_> = state.docker_networks().filter(|docker| docker.network == network).collect();

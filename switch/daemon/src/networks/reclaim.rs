@@ -1,4 +1,4 @@
-//! Adjusts this node's state to what an orchestrator has forgotten, or has removed already.
+//! Updates this node's state after a container engine has removed or lost an object.
 
 use vswitch_proto::api::Error;
 use vswitch_proto::command::{Command, DockerChange, OwnedChange};
@@ -12,7 +12,8 @@ use crate::endpoints::owned;
 use crate::shared::random_request_id;
 use vswitch_state::Container;
 
-/// Adjusts this node's state, by this command, to what an orchestrator or the cluster has settled already.
+/// Commits a command that brings this node's state in line with a decision that a container engine or the cluster has already
+/// made.
 pub async fn adjust(control: &Control, command: impl Into<Command>) -> Result<(), Error> {
     let command = command.into();
     let subject = match &command {
@@ -34,9 +35,9 @@ pub async fn adjust(control: &Control, command: impl Into<Command>) -> Result<()
     .await
 }
 
-/// Removes an engine's network with the endpoints that are left in it. The engine deletes no network that has endpoints,
-/// so it has forgotten these. It knows nothing of other containers in the network, and deletes it whatever the answer is:
-/// they are disconnected.
+/// Removes a Docker network together with its remaining endpoints. These are orphaned, since Docker never deletes a network in
+/// which it has endpoints. Other containers are disconnected, because Docker does not know about them and deletes the network
+/// regardless of the response.
 pub async fn remove_with_endpoints(
     control: &Control,
     network: &NetworkId,
@@ -60,7 +61,7 @@ async fn disconnect_others(control: &Control, network: &NetworkId) -> Result<(),
         commit(control, random_request_id(), disconnect, None).await?;
         let container = container.name.as_str();
         let network = network.short();
-        tracing::warn!(container, network, "disconnected, since Docker has removed the network");
+        tracing::warn!(container, network, "disconnected a container because Docker removed its network");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Removes a network, or all unused ones.
+//! Removes a network, or prunes all unused networks.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,12 +23,12 @@ use crate::shared::{cluster_failed, error, random_request_id};
 use vswitch_consensus::service::ClusterError;
 use vswitch_state::{Network, State};
 
-/// Removes a network; with `force`, also one that a lost orchestrator has left.
+/// Removes a network. `force` also removes an orphaned network that Docker Engine no longer has.
 pub async fn remove(change: Change<'_>, reference: &str, force: bool) -> Result<(), Error> {
     let control = change.control;
     let network = control.find_network(reference).await?;
     if force {
-        // Without an answer it stays unknown what they have, which is an error below.
+        // Without a reply, the engine's lists stay unknown, which causes an error below.
         _ = control.ask_orchestrators(Vec::new()).await;
     }
     let seen = control.snapshot();
@@ -41,14 +41,14 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool) -> Result<
         if force && state.belongs_to_docker(&network) {
             match control.daemon.engine_lists.listed(&network, Instant::now()) {
                 Listed::NotKnown => return Err(not_listed_yet("the network")),
-                // The command below is rejected.
+                // The state machine rejects the removal below.
                 Listed::Yes => {}
                 Listed::No => return remove_with_endpoints(control, &network, turn.id).await,
             }
         }
         if let Some(found) = state.network(&network) {
             check_removal(found, &state)?;
-            // With a container in it, it stays.
+            // Do not notify the driver if the network still has containers, since the removal will be rejected.
             if state.endpoints_in(&network).next().is_none() {
                 remove_there(found, force).await?;
             }
@@ -66,10 +66,10 @@ async fn give_back(before: &State, network: &NetworkId) {
     }
 }
 
-/// Tells the driver of another program that its network is removed.
+/// Deletes a network in its third-party driver.
 ///
 /// # Errors
-/// When it refuses or cannot be reached, and the removal is not forced.
+/// Fails if the driver refuses or is unreachable, unless `force` is set.
 async fn remove_there(network: &Network, force: bool) -> Result<(), Error> {
     let Some(name) = network.external_driver() else { return Ok(()) };
     let told = match drivers::Driver::find(name) {
@@ -78,7 +78,7 @@ async fn remove_there(network: &Network, force: bool) -> Result<(), Error> {
     };
     match told {
         Err(failure) if !force => {
-            let message = format!("{failure}; or remove the network here only, with -f");
+            let message = format!("{failure}; or use -f to remove the network from vswitch only");
             Err(error(ErrorKind::Failed, message))
         }
         _ => Ok(()),
@@ -88,7 +88,7 @@ async fn remove_there(network: &Network, force: bool) -> Result<(), Error> {
 /// Removes every network that no container uses and that the filter matches, except for the default ones.
 pub async fn prune(change: Change<'_>, filter: NetworkPrune) -> Result<Pruned, Error> {
     let control = change.control;
-    // Networks of the cluster come first: if it does not answer, nothing was done.
+    // Prune the overlay networks first, so that nothing is removed if the cluster does not respond.
     let mut networks = prune_overlays(control, &filter).await?;
     in_turn(change, Some(Subject::Subnets), move |turn| async move {
         networks.extend(prune_local(&turn.control, &filter).await?);
@@ -97,10 +97,10 @@ pub async fn prune(change: Change<'_>, filter: NetworkPrune) -> Result<Pruned, E
     .await
 }
 
-/// Removes unused networks of the cluster. One that a Docker engine of this node has stays, also without containers.
+/// Removes unused overlay networks. A network that this node's Docker Engine uses is kept, even if it has no containers.
 async fn prune_overlays(control: &Control, filter: &NetworkPrune) -> Result<Vec<Name>, Error> {
     let seen = control.snapshot();
-    // A host that is connected itself does not use a network.
+    // The host's own connection does not count as a use of the network.
     let own = seen.local.host_port().map(|host| (host.id, seen.node));
     let is_unused = |network: &&Network| {
         may_prune(network, filter)
@@ -119,7 +119,7 @@ async fn prune_overlays(control: &Control, filter: &NetworkPrune) -> Result<Vec<
         let remove = SharedChange::RemoveNetwork { network: network.id };
         match control.daemon.cluster.propose(remove, random_request_id()).await {
             Ok(_) => names.push(network.name.clone()),
-            // It is in use by now, or gone.
+            // The network has come into use or was removed in the meantime.
             Err(ClusterError::Rejected(_)) => {}
             Err(other) => return Err(cluster_failed(other)),
         }
@@ -139,7 +139,7 @@ async fn prune_local(control: &Control, filter: &NetworkPrune) -> Result<Vec<Nam
     for network in state.networks().filter(is_unused) {
         disconnect_host(control, network.id).await?;
         commit(control, random_request_id(), Command::RemoveNetwork { network: network.id }, None).await?;
-        // Drivers of other programs may take long.
+        // Third-party drivers may be slow, so notify them in the background.
         let before = Arc::clone(&state);
         let removed = network.clone();
         tokio::spawn(async move {

@@ -1,5 +1,6 @@
-//! Subnets of new networks: what a request asks for or the default address pools have, beside the networks that there
-//! are. Routes of the host are advice, see [`default_pools`](vswitch_state::default_pools).
+//! Chooses and validates the subnets of new networks. A subnet comes from the request or the default address pools, and must not
+//! overlap with existing networks. Avoiding the host's routes is only a preference; see
+//! [`default_pools`](vswitch_state::default_pools).
 
 use ipnet::IpNet;
 use vswitch_proto::api::{Error, ErrorKind};
@@ -14,15 +15,17 @@ use vswitch_state::default_pools::{self, Choice, DefaultPool};
 use vswitch_state::{Network, Pool, Rejected, Snapshot, State};
 use vswitch_sys::netns::NetNs;
 
-/// Prefixes that this host routes to; none if they cannot be read.
+/// Returns the prefixes that this host has routes to, or an empty list if the routes cannot be read.
 pub async fn routes() -> Vec<IpNet> {
     read_routes().await.unwrap_or_else(|reason| {
-        tracing::warn!("subnets are chosen without a look at the routes of this host: {reason}");
+        tracing::warn!(
+            "cannot read the host's routes, so subnets are chosen without checking them: {reason}"
+        );
         Vec::new()
     })
 }
 
-/// Prefixes that this host routes to, but for those of its own ports in networks.
+/// Reads the prefixes that this host has routes to, excluding routes through its own vswitch interfaces.
 pub async fn read_routes() -> Result<Vec<IpNet>, String> {
     blocking(|| {
         let here = NetNs::current().map_err(|e| e.to_string())?;
@@ -42,7 +45,7 @@ pub async fn complete(
     for ipv6 in [false, true] {
         let is_asked = create.pools.iter().any(|pool| matches!(pool.subnet, IpNet::V6(_)) == ipv6);
         let pools = default_address_pools(config);
-        // Without pools of its own, IPv6 has unique local addresses that follow from the network's id.
+        // Without configured IPv6 pools, the subnet is a unique local prefix derived from the network ID.
         let has_pools = pools.iter().any(|pool| matches!(pool.base, IpNet::V6(_)) == ipv6);
         if is_asked || (ipv6 && !(create.ipv6 && has_pools)) {
             continue;
@@ -55,7 +58,7 @@ pub async fn complete(
     Ok(occupy(create, taken, routes))
 }
 
-/// Adds the IPv6 subnet to a request that wants one and does not say which.
+/// Adds a unique local IPv6 subnet to a request that enables IPv6 without specifying a subnet.
 fn add_unique_local(create: &mut CreateNetwork, taken: &[IpNet], routes: &[IpNet]) -> Result<(), Error> {
     if create.ipv6 && !create.pools.iter().any(|pool| matches!(pool.subnet, IpNet::V6(_))) {
         let subnet = default_pools::unique_local(&create.id, taken, routes);
@@ -65,7 +68,8 @@ fn add_unique_local(create: &mut CreateNetwork, taken: &[IpNet], routes: &[IpNet
     Ok(())
 }
 
-/// Completes a request for an overlay network, and returns warnings. Where it asks for no subnet, the cluster chooses one.
+/// Completes a request for an overlay network, and returns any warnings. If the request specifies no subnet, the cluster chooses
+/// one.
 pub async fn complete_overlay(create: &mut CreateNetwork, seen: &Snapshot) -> Result<Vec<String>, Error> {
     let mut routes = routes().await;
     check(&create.pools, seen.local.networks())?;
@@ -87,7 +91,7 @@ pub async fn complete_overlay(create: &mut CreateNetwork, seen: &Snapshot) -> Re
     Ok(occupy(create, taken, routes))
 }
 
-/// Sets the prefixes that must not be chosen, and returns warnings of subnets that overlap with a route.
+/// Records the prefixes that must not be chosen, and returns a warning for each requested subnet that overlaps with a host route.
 fn occupy(create: &mut CreateNetwork, taken: Vec<IpNet>, routes: Vec<IpNet>) -> Vec<String> {
     let asked: Vec<IpNet> = create.pools.iter().map(|pool| pool.subnet).collect();
     let mut warnings = Vec::new();
@@ -101,8 +105,11 @@ fn occupy(create: &mut CreateNetwork, taken: Vec<IpNet>, routes: Vec<IpNet>) -> 
     warnings
 }
 
+/// Checks the requested subnets against networks that the state applying the command does not know, such as overlay networks for
+/// a local command.
+///
 /// # Errors
-/// When a requested subnet overlaps with one of these networks, which the state that applies the command does not have.
+/// Fails if a requested subnet overlaps with one of `others`.
 fn check<'a>(asked: &[PoolRequest], others: impl Iterator<Item = &'a Network>) -> Result<(), Error> {
     let others: Vec<(IpNet, &Name)> =
         others.flat_map(|network| network.pools.iter().map(|pool| (pool.subnet, &network.name))).collect();
@@ -118,13 +125,13 @@ fn check<'a>(asked: &[PoolRequest], others: impl Iterator<Item = &'a Network>) -
     Ok(())
 }
 
-/// The subnet of the default network that `--bip` asks for, with its gateway.
+/// Returns the subnet and gateway that `--bip` sets for the default network.
 pub fn bridge_pool(config: &Config) -> Option<PoolRequest> {
     let bip = config.bip?;
     Some(PoolRequest { gateway: Some(bip.addr()), ..plain(bip.trunc()) })
 }
 
-/// The default network, if its subnet or gateway differs from `--bip`.
+/// Returns the default network if its subnet or gateway differs from `--bip`.
 pub fn bridge_to_move<'a>(config: &Config, state: &'a State) -> Option<&'a Network> {
     let bip = config.bip?;
     let bridge = state.networks().find(|network| network.builtin && network.driver == Driver::Bridge)?;
@@ -132,7 +139,7 @@ pub fn bridge_to_move<'a>(config: &Config, state: &'a State) -> Option<&'a Netwo
     (!bridge.pools.iter().any(is_met)).then_some(bridge)
 }
 
-/// A warning if the default network could not be moved to `--bip` at the start.
+/// Returns a warning if the default network could not be moved to `--bip` at startup.
 pub fn unmet_bip(config: &Config, seen: &Snapshot) -> Option<String> {
     let bip = config.bip?;
     let bridge = bridge_to_move(config, &seen.local)?;
@@ -143,9 +150,9 @@ pub fn unmet_bip(config: &Config, seen: &Snapshot) -> Option<String> {
             .is_some()
     };
     let remedy = match others.find(overlaps) {
-        Some(other) => format!("it overlaps with network {}, so choose another one", other.name),
+        Some(other) => format!("it overlaps with network {}, so choose a different subnet", other.name),
         None => {
-            "stop the containers in that network, disconnect the host and those with a fixed --ip from it"
+            "stop the containers in that network, disconnect the host and any containers with a fixed --ip"
                 .into()
         }
     };
@@ -155,7 +162,7 @@ pub fn unmet_bip(config: &Config, seen: &Snapshot) -> Option<String> {
     ))
 }
 
-/// A value for `--bip` that overlaps with no network and no route, if there is one.
+/// Suggests a value for `--bip` that overlaps with no network and no route, if there is one.
 pub fn free_bip(config: &Config, seen: &Snapshot, routes: &[IpNet]) -> Option<IpNet> {
     let taken: Vec<IpNet> = subnets(seen.view().networks()).collect();
     let pools = [default_address_pools(config), default_pools::standard_pools()].concat();
@@ -164,8 +171,8 @@ pub fn free_bip(config: &Config, seen: &Snapshot, routes: &[IpNet]) -> Option<Ip
     IpNet::new(choice.subnet.hosts().next()?, choice.subnet.prefix_len()).ok()
 }
 
-/// Subnet for an engine that asks for none, from the default address pools. The engine itself skips subnets that overlap with a
-/// route, so none such is returned.
+/// Chooses a subnet from the default address pools when Docker Engine specifies none. Subnets that overlap with a host route are
+/// never returned, since Docker would skip them.
 pub fn for_engine(
     config: &Config,
     seen: &Snapshot,
@@ -184,7 +191,7 @@ pub fn for_engine(
     choice.map(|choice| Some(choice.subnet)).ok_or_else(|| error(ErrorKind::Conflict, message))
 }
 
-/// The configured default address pools, or the standard ones.
+/// Returns the configured default address pools, plus the standard pools if none is configured for IPv4.
 fn default_address_pools(config: &Config) -> Vec<DefaultPool> {
     let configured: Vec<DefaultPool> = config
         .default_address_pools

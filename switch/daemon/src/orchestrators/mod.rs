@@ -1,4 +1,4 @@
-//! Orchestrators: what runs containers outside of this daemon and has their interfaces made here. Each has a room of its
-//! own, which makes changes of its calls.
+//! Integrations with container engines, called orchestrators in the code. They run containers themselves and use this daemon for
+//! the interfaces. Each has its own module, which turns its calls into changes.
 
 pub mod docker;

@@ -1,12 +1,14 @@
-//! Captures of what containers send and receive, as files for wireshark and tcpdump.
+//! Packet captures of container traffic, in pcapng format for Wireshark and tcpdump.
 //!
-//! A packet socket in the container's namespace sees everything, the fast path included, and costs nothing while there is none. Each
-//! interface has a task that reads its socket; they begin and end as endpoints come and go. All of them end with the
-//! client: its connection is the receiver of their blocks. If it reads too slowly, the sockets overflow, and the file says how
-//! many frames it lacks. A client that wants those that still wait has the capture ended by its number, and reads on.
+//! A packet socket in the container's namespace sees all frames, including those on the fast path, and there is no overhead while
+//! no capture runs. Each interface has a task that reads its socket. These tasks start and stop as endpoints are added and
+//! removed. They send their pcapng blocks to the client's connection, and all stop when the client disconnects. If the client
+//! reads too slowly, the sockets overflow, and the file records how many frames were lost. To receive the frames that are still
+//! queued, a client stops the capture by its ID and keeps reading.
 //!
-//! The tasks share one thread, so they take one processor at most. Its low priority leaves that to the workers, and to containers in
-//! the daemon's own cgroup. It does not count against those in other groups, where the cpu controller is on (sched(7)).
+//! The tasks share one thread, so they use at most one CPU. The thread has a low priority, so it yields to the workers and to
+//! containers in the daemon's own cgroup. Where the cpu controller is enabled, the priority has no effect relative to other
+//! cgroups (sched(7)).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,45 +34,45 @@ use vswitch_state::{Container, Interface, LookupError, Object, View};
 use vswitch_sys::packet::{PacketSocket, ReceivedFrame, VNET_BYTES};
 use vswitch_sys::process;
 
-/// Interfaces that all captures together have at once, each with a socket and its buffer.
+/// Maximum number of interfaces captured at once, across all captures. Each needs a socket and its buffer.
 const INTERFACES_MAX: usize = 64;
 
-/// Places of these interfaces.
+/// Semaphore with one permit per captured interface.
 static PLACES: Semaphore = Semaphore::const_new(INTERFACES_MAX);
 
-/// Captures that go on, by their numbers, each with what ends it.
+/// Running captures by ID, each with the signal that stops it.
 static RUNNING: Mutex<BTreeMap<u64, Weak<Notify>>> = Mutex::new(BTreeMap::new());
 
-/// The thread that reads the sockets; `None` if there is no descriptor left for it.
+/// The thread that reads the sockets, or `None` if it could not be started for lack of file descriptors.
 static READER: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let lower = || {
         if let Err(error) = process::lower_priority() {
-            tracing::debug!(%error, "captures have the usual priority");
+            tracing::debug!(%error, "cannot lower the priority of the capture thread");
         }
     };
     let mut thread = Builder::new_multi_thread();
     thread.worker_threads(1).thread_name("capture").on_thread_start(lower).enable_io().build().ok()
 });
 
-/// Largest frame of an interface, with BIG TCP.
+/// Maximum frame size on an interface with BIG TCP, in bytes.
 const FRAME_BYTES_MAX: u32 = 262_144;
 
-/// Length of both addresses at the beginning of a frame.
+/// Combined length of the two MAC addresses at the start of a frame.
 const MAC_ADDRESSES_BYTES: usize = 12;
 
-/// Blocks that are sent to the client at once, bytes.
+/// Size of a chunk, in bytes. A chunk is a batch of pcapng blocks that is sent to the client at once.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Chunks that may wait for the client.
+/// Maximum number of chunks queued for the client.
 const CHUNKS_MAX: usize = 16;
 
-/// Pause between two looks for dropped frames.
+/// Interval between checks for newly dropped frames.
 const DROPS_PAUSE: Duration = Duration::from_millis(200);
 
-/// Ends of a capture, beside that of its client.
+/// Limits on the size and duration of a capture.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Bytes that are kept of each frame.
+    /// Maximum number of bytes captured per frame (the snap length).
     pub frame_bytes_max: u32,
     pub frames_max: u64,
     pub duration: Option<Duration>,
@@ -83,20 +85,21 @@ enum Scope {
     Network(NetworkId),
 }
 
-/// Shared by the tasks of a capture.
+/// State shared by all tasks of a capture.
 #[derive(Clone)]
 struct Recorder {
     chunks: mpsc::Sender<Vec<u8>>,
     frame_bytes_max: u32,
     frames_left: Arc<AtomicU64>,
-    /// Signal that the capture is to end.
+    /// Signal that stops the capture.
     end: Arc<Notify>,
 }
 
-/// Begins a capture of a container, of a network, or of dropped frames. Returns its number, and the parts of its file.
+/// Starts capturing the frames of a container or network, or dropped frames. Returns the capture's ID and a channel that yields
+/// the pcapng file in chunks.
 ///
 /// # Errors
-/// When there is no such container or network, or nothing in it can be captured.
+/// Fails if the container or network does not exist, or has no interface that can be captured.
 pub async fn begin(
     control: &Control,
     of: Option<&str>,
@@ -112,7 +115,7 @@ pub async fn begin(
     let number = register(&recorder.end);
     let mut head = Vec::new();
     pcapng::section(&mut head);
-    // There is room for it.
+    // The channel is still empty, so this does not block.
     let _ = recorder.chunks.send(head).await;
     let control = control.clone();
     let Some(reference) = of else {
@@ -122,14 +125,13 @@ pub async fn begin(
     let scope = find(control.snapshot().view(), reference)?;
     let mut interfaces = Interfaces::new(control.clone(), scope, recorder.clone());
     if let Err(refused) = interfaces.follow().await {
-        // What is open has no reader now, so it ends at once, and its places are free for the next capture.
+        // Without a receiver, the open interfaces close at once and release their permits for the next capture.
         drop(blocks);
         interfaces.end().await;
         return Err(refused);
     }
     if interfaces.open.is_empty() {
-        let message =
-            format!("{reference} has no interface of the switch at present: start a container first");
+        let message = format!("{reference} has no active vswitch interface: start a container first");
         return Err(error(ErrorKind::Conflict, message));
     }
     tokio::spawn(async move {
@@ -137,7 +139,7 @@ pub async fn begin(
         let following = async {
             while revisions.changed().await.is_ok() {
                 if let Err(error) = interfaces.follow().await {
-                    tracing::debug!("a capture goes on without an interface: {}", error.message);
+                    tracing::debug!("a capture skips an interface: {}", error.message);
                 }
             }
         };
@@ -147,7 +149,7 @@ pub async fn begin(
     Ok((number, blocks))
 }
 
-/// Gives a capture its number, and forgets those that are over.
+/// Assigns an ID to a capture, and removes finished captures from the list.
 fn register(end: &Arc<Notify>) -> u64 {
     let number = u64::from_be_bytes(random_bytes());
     let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -156,10 +158,10 @@ fn register(end: &Arc<Notify>) -> u64 {
     number
 }
 
-/// Ends a capture. Its client still gets the frames up to now, and the losses.
+/// Stops a capture. The client still receives the frames captured so far and the number of lost frames.
 ///
 /// # Errors
-/// When there is no such capture.
+/// Fails if no capture has this ID.
 pub fn end(number: u64) -> Result<(), Error> {
     let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(end) = running.get(&number).and_then(Weak::upgrade) else {
@@ -169,7 +171,7 @@ pub fn end(number: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Works until the client is gone or has the capture ended, or a limit is reached.
+/// Runs `work` until the client disconnects or stops the capture, or a limit is reached.
 async fn until_end(recorder: &Recorder, duration: Option<Duration>, work: impl Future<Output = ()>) {
     let time = async {
         match duration {
@@ -185,7 +187,7 @@ async fn until_end(recorder: &Recorder, duration: Option<Duration>, work: impl F
     }
 }
 
-/// Finds a container, or else a network.
+/// Looks up `reference` as a container first, and then as a network.
 fn find(view: View<'_>, reference: &str) -> Result<Scope, Error> {
     // The network `host` has no interfaces.
     if view.local.means_host(reference) {
@@ -193,7 +195,7 @@ fn find(view: View<'_>, reference: &str) -> Result<Scope, Error> {
     }
     match view.find_object(reference) {
         Ok(Object::Container(container)) => Ok(Scope::Container(*container.shown_id())),
-        // This refuses a name that two networks have.
+        // `find_network` rejects a name that two networks share.
         Ok(Object::Network(_)) => find_network(view, reference).map(|network| Scope::Network(network.id)),
         Err(LookupError::NoObject(unknown)) => Err(lookup_failed(LookupError::NoContainer(unknown))),
         Err(other) => Err(lookup_failed(other)),
@@ -205,9 +207,9 @@ struct Interfaces {
     control: Control,
     scope: Scope,
     recorder: Recorder,
-    /// The reader of a port ends when its sender is dropped.
+    /// One sender per captured port. Dropping it stops the port's reader task.
     open: BTreeMap<PortId, oneshot::Sender<()>>,
-    /// Number of interfaces up to now.
+    /// Number of interfaces opened so far.
     count: u32,
     readers: JoinSet<()>,
 }
@@ -219,7 +221,7 @@ impl Interfaces {
         Interfaces { control, scope, recorder, open, count: 0, readers }
     }
 
-    /// Opens the interfaces that are new, and closes those that are gone.
+    /// Starts capturing new interfaces, and stops capturing removed ones.
     async fn follow(&mut self) -> Result<(), Error> {
         let seen = self.control.snapshot();
         let present = present(seen.view(), self.scope);
@@ -234,14 +236,15 @@ impl Interfaces {
             }
             let Ok(place) = PLACES.try_acquire() else {
                 let message = format!(
-                    "all captures together can have {INTERFACES_MAX} interfaces: name a container, or end another capture"
+                    "at most {INTERFACES_MAX} interfaces can be captured at once: capture a single container, or stop another \
+                     capture"
                 );
                 result = Err(error(ErrorKind::Busy, message));
                 break;
             };
             let socket = match self.control.host.open_packet_socket(container, interface).await {
                 Ok(socket) => socket,
-                // The others are captured all the same.
+                // Still capture the other interfaces.
                 Err(reason) => {
                     result = Err(error(ErrorKind::Failed, reason));
                     continue;
@@ -251,7 +254,8 @@ impl Interfaces {
             pcapng::interface(&mut blocks, &name, self.recorder.frame_bytes_max);
             opened.push((interface.port, socket, place));
         }
-        // All at once and before any frame: the client does not read yet, and there is room for a few chunks only.
+        // Send all interface blocks in one chunk, before any frame: the client is not reading yet, and the channel holds only a
+        // few chunks.
         if !blocks.is_empty() && self.recorder.chunks.send(blocks).await.is_err() {
             return Ok(());
         }
@@ -265,14 +269,14 @@ impl Interfaces {
         result
     }
 
-    /// Ends the capture, whose last blocks have the losses.
+    /// Stops all reader tasks. Their final blocks report the number of lost frames.
     async fn end(mut self) {
         self.open.clear();
         while self.readers.join_next().await.is_some() {}
     }
 }
 
-/// Interfaces of a scope that containers have at present.
+/// Returns the interfaces of live containers that are within `scope`.
 fn present(view: View<'_>, scope: Scope) -> Vec<(&Container, &Interface)> {
     let networks = view.networks().filter(|network| match scope {
         Scope::Network(id) => network.id == id,
@@ -295,7 +299,7 @@ fn watch(socket: PacketSocket) -> std::io::Result<AsyncFd<PacketSocket>> {
     AsyncFd::with_interest(socket, Interest::READABLE)
 }
 
-/// Records the frames of one interface, which has a place among all that are captured.
+/// Captures the frames of one interface, holding its permit (`place`) until done.
 async fn read(
     socket: PacketSocket,
     place: SemaphorePermit<'static>,
@@ -308,7 +312,7 @@ async fn read(
     let mut is_open = true;
     let mut lost = 0;
     while is_open {
-        // Frames wait in the socket while the client is slow, so that an endpoint can end meanwhile.
+        // While the client is slow, leave frames in the socket, so that this task can still stop when the endpoint is removed.
         let next = async { Some((socket.readable().await.ok()?, recorder.chunks.reserve().await.ok()?)) };
         let next = tokio::select! {
             biased;
@@ -324,7 +328,7 @@ async fn read(
             };
             is_open = recorder.record(interface, received, &mut buffer, &mut chunk);
         }
-        // A client that ends the capture does not get its last block.
+        // Report losses as they occur, because a client that disconnects never receives the final block.
         let more = u64::from(socket.get_ref().take_losses());
         lost += more;
         if more > 0 {
@@ -334,7 +338,7 @@ async fn read(
             queue.send(chunk);
         }
     }
-    // What came before the end belongs to the capture. It is no more than the socket has room for.
+    // Frames that arrived before the stop belong to the capture. The socket buffer limits how many there are.
     let mut block = Vec::new();
     let ended = nanoseconds(SystemTime::now());
     while is_open && let Some(received) = next_frame(socket.get_ref(), &mut buffer) {
@@ -342,19 +346,19 @@ async fn read(
             && recorder.record(interface, received, &mut buffer, &mut block);
     }
     lost += u64::from(socket.get_ref().take_losses());
-    // It keeps the container's namespace, and the client may take its time.
+    // Close the socket first: it keeps the container's namespace alive, and the client may be slow.
     drop((socket, place));
     pcapng::statistics(&mut block, interface, ended, lost);
-    // Without a client it is not needed.
+    // This fails only if the client has disconnected.
     let _ = recorder.chunks.send(block).await;
 }
 
-/// Takes the next frame that waits in a socket.
+/// Receives the next queued frame from a socket, without blocking.
 fn next_frame(socket: &PacketSocket, buffer: &mut [u8]) -> Option<ReceivedFrame> {
     loop {
         match socket.receive(buffer) {
             Ok(received) => return Some(received),
-            // Said once when the interface goes down, before the frames that still wait.
+            // The socket reports this once when the interface goes down, ahead of the frames that are still queued.
             Err(error) if error.kind() == std::io::ErrorKind::NetworkDown => {}
             Err(_) => return None,
         }
@@ -362,7 +366,7 @@ fn next_frame(socket: &PacketSocket, buffer: &mut [u8]) -> Option<ReceivedFrame>
 }
 
 impl Recorder {
-    /// Appends a frame to a chunk. Returns false if there are enough.
+    /// Appends a frame to a chunk. Returns `false` if the frame limit was already reached.
     fn record(
         &self,
         interface: u32,
@@ -405,8 +409,8 @@ impl Recorder {
     }
 }
 
-/// The beginning of a frame with its VLAN tag, which the kernel keeps beside it. `None` if so little of it is kept that the tag is
-/// not in it.
+/// Reinserts the VLAN tag, which the kernel passes separately, and truncates the frame to `bytes_max`. Returns `None` if the
+/// captured part ends before the tag's position.
 fn with_tag(frame: &[u8], tag: [u8; 4], bytes_max: usize) -> Option<Vec<u8>> {
     let (addresses, rest) = frame.split_at_checked(MAC_ADDRESSES_BYTES)?;
     let mut tagged = [addresses, &tag, rest].concat();
@@ -414,7 +418,7 @@ fn with_tag(frame: &[u8], tag: [u8; 4], bytes_max: usize) -> Option<Vec<u8>> {
     Some(tagged)
 }
 
-/// Completes the checksum of a frame that never was on a wire, as its virtio-net header says.
+/// Fills in an offloaded checksum at the position that the frame's virtio-net header specifies.
 fn complete_checksum(header: &[u8; VNET_BYTES], frame: &mut [u8]) {
     const NEEDS_CHECKSUM: u8 = 1;
     let [flags, _, _, _, _, _, start @ .., offset_low, offset_high] = header;
@@ -429,15 +433,15 @@ fn complete_checksum(header: &[u8; VNET_BYTES], frame: &mut [u8]) {
     frame[field..field + 2].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// Records the beginnings of dropped frames, each with its reason as a comment, until the capture ends.
+/// Captures the first bytes of each dropped frame, with the drop reason as a comment, until the capture stops.
 async fn record_drops(control: Control, recorder: Recorder, duration: Option<Duration>) {
     let mut last = control.daemon.dataplane.drops_after(0).last().map_or(0, |note| note.number);
     let mut head = Vec::new();
     pcapng::interface(&mut head, "dropped frames", recorder.frame_bytes_max);
-    // There is room for it.
+    // The channel still has free capacity, so this does not block.
     let _ = recorder.chunks.send(head).await;
     let following = async {
-        // Drops are taken once there is room for them, so that none is lost when the capture ends.
+        // Reserve channel capacity before reading the drops, so that none are lost when the capture stops.
         while let Ok(queue) = recorder.chunks.reserve().await {
             send_drops(&control, &recorder, &mut last, queue);
             tokio::time::sleep(DROPS_PAUSE).await;
@@ -449,7 +453,7 @@ async fn record_drops(control: Control, recorder: Recorder, duration: Option<Dur
     }
 }
 
-/// Sends the drops since the last one that was seen.
+/// Sends the drops numbered above `last` to the client, and advances `last`.
 fn send_drops(control: &Control, recorder: &Recorder, last: &mut u64, queue: mpsc::Permit<'_, Vec<u8>>) {
     let seen = control.snapshot();
     let mut block = Vec::new();
@@ -497,7 +501,7 @@ mod tests {
 
     #[test]
     fn a_partial_checksum_is_completed() {
-        // A datagram whose checksum is that of its pseudo-header.
+        // A UDP packet whose checksum covers only the pseudo-header.
         let mut frame = [0; 14 + 20 + 9];
         frame[34..].copy_from_slice(&[0x9c, 0x40, 0, 53, 0, 9, 0x12, 0x34, b'x']);
         let mut header = [0; VNET_BYTES];
@@ -524,7 +528,7 @@ mod tests {
         for _ in 0..3 {
             sender.send_to(b"late", sender.local_addr().unwrap()).unwrap();
         }
-        // The interface goes down, which the socket reports before its frames.
+        // Take the interface down. The socket reports this ahead of its queued frames.
         netlink::set_up(&ns, "lo", false).unwrap();
         let (chunks, mut blocks) = mpsc::channel(CHUNKS_MAX);
         let (frames_left, end_of_all) = (Arc::new(AtomicU64::new(u64::MAX)), Arc::default());
@@ -546,7 +550,7 @@ mod tests {
         let notify = Arc::default();
         let (number, other) = (register(&notify), register(&Arc::default()));
         end(number).unwrap();
-        // It is told, even if it did not wait at that moment.
+        // The capture is notified even though it was not waiting at that moment.
         notify.notified().await;
         drop(notify);
         for gone in [number, other] {

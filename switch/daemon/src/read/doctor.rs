@@ -1,9 +1,9 @@
-//! Search for what keeps containers from reaching each other: faults of the hosts, of the network between them, and of the cluster.
-//! Nothing is changed.
+//! The `doctor` command, which looks for faults that keep containers from reaching each other: on the hosts, in the network
+//! between them, and in the cluster. It changes nothing.
 //!
-//! Each node tells the faults that it knows of itself, as `info` does, and what a [trial](crate::host::underlay_trial) of the network
-//! has shown. [`judge`] makes findings of the latter. What [`health`](vswitch_consensus::service::ClusterHandle::health) says of the
-//! cluster is taken over.
+//! Each node reports its own known faults, as in `info`, and the results of an [underlay probe](crate::host::underlay_trial)
+//! (`trial` in the code). [`judge`] turns the probe results into findings. The problems that
+//! [`health`](vswitch_consensus::service::ClusterHandle::health) reports about the cluster are added to them.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -31,25 +31,26 @@ use vswitch_sys::process;
 mod judge;
 pub mod nat;
 
-/// Time for other nodes to begin the trial: more than one [`verify`](super::verify) takes there, since a node answers one question
-/// after the other.
+/// Timeout for other nodes to start the probe. It is longer than a [`verify`](super::verify) takes there, because a node handles
+/// queries one at a time.
 const BEGIN_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Time until all of them have told their results, that for one answer, and the pause between two questions.
+/// Timeout for collecting the results of all nodes. The next two constants are the timeout for one response and the polling
+/// interval.
 const RESULTS_TIMEOUT: Duration = Duration::from_millis(4500);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
 const PAUSE: Duration = Duration::from_millis(150);
 
-// Nodes that have begun the trial are asked at least once.
+// Every node that has started the probe must be queried at least once.
 const _: () = assert!(BEGIN_TIMEOUT.as_millis() + ANSWER_TIMEOUT.as_millis() <= RESULTS_TIMEOUT.as_millis());
 
-/// Reason why a node takes no part.
-const BUSY: &str = "several diagnoses are under way: try again in a few seconds";
+/// Error message of a node that is already running the maximum number of probes.
+const BUSY: &str = "too many diagnoses are running: try again in a few seconds";
 
-/// Age of the dropped frames that are told of.
+/// Maximum age of the dropped frames that `doctor` reports.
 const RECENT: Duration = Duration::from_secs(60);
 
-/// Reasons for drops that healthy containers and hosts give none for.
+/// Drop reasons that `doctor` reports, because healthy containers and hosts never cause them.
 const TOLD: [DropReason; 12] = [
     DropReason::StormControl,
     DropReason::BadSource,
@@ -65,22 +66,22 @@ const TOLD: [DropReason; 12] = [
     DropReason::GuardDhcp,
 ];
 
-/// Fewest descriptors that are enough for hundreds of containers with published ports.
+/// Minimum file descriptor limit that is enough for hundreds of containers with published ports.
 const DESCRIPTORS_MIN: u64 = 4096;
 
-/// Answer of a node after a trial.
+/// The results that a node reports after an underlay probe.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Facts {
-    /// Faults of the node itself, once the trial is over.
+    /// The node's own faults. Empty until the probe has finished.
     pub own: Diagnosis,
     pub underlay: Underlay,
 }
 
-/// Examines this node and all others of its cluster.
+/// Diagnoses this node and all other nodes of its cluster.
 ///
 /// # Errors
-/// When too many do so at the same time.
+/// Fails if too many diagnoses are already running.
 pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
     let daemon = &control.daemon;
     let trial = u64::from_be_bytes(random_bytes());
@@ -101,7 +102,7 @@ pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
     Ok(all)
 }
 
-/// Begins a trial on this node. Returns false if there are too many.
+/// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
 pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> bool {
     let reading = Arc::clone(daemon);
     let looking = Arc::clone(host);
@@ -114,7 +115,7 @@ pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> bool {
     host.begin_trial(trial, down, servers)
 }
 
-/// Problems and warnings about the cluster as a whole.
+/// Returns the problems and warnings that concern the cluster as a whole.
 pub(super) async fn of_cluster(daemon: &Daemon) -> Vec<Finding> {
     let finding = |severity| move |message| Finding { node: None, severity, message };
     match daemon.cluster.health().await {
@@ -127,7 +128,7 @@ pub(super) async fn of_cluster(daemon: &Daemon) -> Vec<Finding> {
     }
 }
 
-/// Has all nodes begin the trial, and collects their facts once it is over everywhere.
+/// Starts the probe on all other nodes, and collects the results once it has finished everywhere.
 async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
     let daemon = &control.daemon;
     let own = (control.daemon.cluster.node(), control.daemon.cluster.name());
@@ -140,7 +141,7 @@ async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
     for (node, name, begun) in begun {
         match begun {
             Ok(true) => others.push((node, name)),
-            Ok(false) => all.unseen.push(format!("node {name} was not looked at: {BUSY}")),
+            Ok(false) => all.unseen.push(format!("node {name} was not checked: {BUSY}")),
             Err(reason) => add_answer(&mut all, &name, Err(reason)),
         }
     }
@@ -151,7 +152,7 @@ async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
         let node = own.0.unwrap_or(NodeId(0));
         answers.push((node, own.1.clone(), Ok(here.unwrap_or_default())));
         let is_over = answers.iter().all(|(.., told)| told.as_ref().is_ok_and(|told| told.underlay.is_over));
-        // Another answer has to come by then.
+        // Poll again only if the next response would arrive before the deadline.
         if is_over || Instant::now() + PAUSE + ANSWER_TIMEOUT > deadline {
             break answers;
         }
@@ -163,14 +164,14 @@ async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
                 add_answer(&mut all, &name, Ok(own));
                 tried.push(Tried { node, name, underlay });
             }
-            Ok(_) => all.unseen.push(format!("node {name} was not looked at: it took too long")),
+            Ok(_) => all.unseen.push(format!("node {name} was not checked: it took too long")),
             Err(reason) => add_answer(&mut all, &name, Err(reason)),
         }
     }
     (all, tried)
 }
 
-/// Facts that this node can tell of a trial, and of itself. `None` if it knows nothing of the trial.
+/// Returns this node's probe results and its own faults, or `None` if the probe ID is unknown here.
 pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option<Facts> {
     let underlay = host.trial(trial)?;
     if !underlay.is_over {
@@ -182,7 +183,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option
     let mut faults = blocking(move || {
         let mut ports = switch::ports(&reading);
         for port in &mut ports {
-            // The state has a port before its interface is made.
+            // A port appears in the state before its interface is created, so it may only seem to be down.
             port.up |= !down.contains(&port.id) || reading.launches.is_under_way(&port.container_id);
         }
         let mut faults = info::faults(&reading, &ports);
@@ -194,11 +195,10 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option
     faults.extend(
         [slow_path(daemon), few_descriptors()].into_iter().flatten().map(|line| (Severity::Warning, line)),
     );
-    // Containers can cause many of these, which hide no others.
+    // Containers can cause many DNS warnings. They come last, so that truncation does not hide other faults.
     let useless = underlay.useless_name_servers.iter().map(|(server, fault)| {
         format!(
-            "the name server {} {fault}, so containers find no names of the world by it: correct \
-             /etc/resolv.conf, or that server",
+            "DNS server {} {fault}, so containers cannot resolve external names through it: fix /etc/resolv.conf or that server",
             server.ip()
         )
     });
@@ -212,25 +212,28 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option
     Some(Facts { own, underlay })
 }
 
-const OWN_MOUNTS: &str = "the Docker engine has mounts of its own (snap, PrivateMounts=), so that vswitchd finds the networks of its \
-                          containers only while it answers: run the engine without them, as with `systemctl edit docker` and \
-                          PrivateMounts=no";
+const OWN_MOUNTS: &str = "Docker Engine runs in its own mount namespace (snap, PrivateMounts=), so vswitchd can find the \
+    network namespaces of its containers only while Docker responds: run Docker in the host's mount namespace, for example by \
+    setting PrivateMounts=no with `systemctl edit docker`";
 
 fn few_descriptors() -> Option<String> {
     let most = process::descriptors_max();
     (most < DESCRIPTORS_MIN).then(|| {
-        format!("vswitchd may open only {most} descriptors, which hundreds of connections use up: set LimitNOFILE= in its unit")
+        format!(
+            "vswitchd is limited to {most} file descriptors, which a few hundred connections can exhaust: raise \
+             LimitNOFILE= in its systemd unit"
+        )
     })
 }
 
-/// Reason why the kernel does not forward frames here, though it could with other features.
+/// Returns a warning if the fast path is unavailable only because this host lacks a required feature.
 fn slow_path(daemon: &Daemon) -> Option<String> {
     let reason = daemon.fabric.as_ref().err()?;
     let is_lack = daemon.config.ports == Ports::Auto && !daemon.config.is_of_user;
-    is_lack.then(|| format!("workers forward all frames, which is slower: {reason}"))
+    is_lack.then(|| format!("all frames are forwarded in userspace, which is slower: {reason}"))
 }
 
-/// Frames that were dropped lately for reasons that need a remedy, one line for each reason and place.
+/// Reports recent drops that indicate a fault, with one line for each reason and location.
 fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
     let seen = daemon.snapshot();
     let places = Places(seen.view());
@@ -238,7 +241,7 @@ fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
     let now = SystemTime::now();
     let is_told = |note: &DropNote| {
         let is_recent = now.duration_since(note.at).unwrap_or_default() < RECENT;
-        // A node that has just joined may send before it is known here.
+        // A node that has just joined may send frames before this node learns about it.
         let is_known = matches!(note.place, DropPlace::FromHost(vtep) if tables.vteps.contains(&vtep));
         is_recent && TOLD.contains(&note.reason) && !(is_known && note.reason == DropReason::UnknownVtep)
     };
@@ -255,7 +258,8 @@ fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
     lines
 }
 
-/// Severity of a reason for drops. Any host that reaches this one can cause some, while nothing is wrong here.
+/// Returns the severity of a drop reason. Drops that any remote host can trigger are only warnings, since nothing need be wrong
+/// here.
 fn severity(reason: DropReason) -> Severity {
     match reason {
         DropReason::BadVxlan | DropReason::UnknownVtep => Severity::Warning,

@@ -1,4 +1,4 @@
-//! Dropped frames: the latest ones, and how many there were for each reason.
+//! Reports the most recently dropped frames and the drop counts by reason.
 
 use std::time::UNIX_EPOCH;
 
@@ -11,7 +11,7 @@ use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::frame::summary::Summary;
 use vswitch_dataplane::drop_notes::DropNote;
 
-/// The latest drops with larger numbers than `after`, and the totals. Blocks for a moment.
+/// Returns the recent drops numbered above `after`, and the totals by reason. Blocks briefly.
 pub fn drops(daemon: &Daemon, after: u64) -> DropList {
     let seen = daemon.snapshot();
     read_interfaces(daemon, seen.view());
@@ -28,7 +28,7 @@ pub fn drops(daemon: &Daemon, after: u64) -> DropList {
     }
 }
 
-/// Number of dropped frames for each reason since the start.
+/// Returns the number of dropped frames for each reason since the daemon started.
 pub fn totals(daemon: &Daemon) -> impl Iterator<Item = (DropReason, u64)> + use<> {
     let totals = daemon.dataplane.totals();
     let lost = daemon.port_readings.lost_frames();

@@ -1,4 +1,4 @@
-//! Flows between containers and the world beyond their networks.
+//! Lists the flows between containers and hosts outside their networks.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ use vswitch_datapath::gateway::packet::{PROTOCOL_ICMP, PROTOCOL_ICMPV6};
 use vswitch_dataplane::worker::FlowInfo;
 use vswitch_state::Network;
 
-/// Flows of one container or of all. Waits for the workers.
+/// Lists the flows of one container, or of all containers. Blocks until the workers reply.
 pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error> {
     let seen = daemon.snapshot();
     let view = seen.view();
@@ -40,13 +40,13 @@ pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error
         (*container, protocol(info.protocol), *id, info.container, info.remote, info.host)
     });
     let more = owned.len().saturating_sub(FLOWS_LISTED_MAX) as u64;
-    // The reasons take a while, so only those are looked for that are listed.
+    // Looking up the reasons is slow, so truncate the list first.
     owned.truncate(FLOWS_LISTED_MAX);
     let flows = owned.into_iter().map(|(owner, info)| flow(daemon, owner, info)).collect();
     Ok(FlowList { flows, more })
 }
 
-/// Name and id of a container, and its network.
+/// The name, ID and network of the container that a flow belongs to.
 type FlowOwner<'a> = (&'a Name, ContainerId, &'a Network);
 
 fn flow(daemon: &Daemon, (container, container_id, network): FlowOwner<'_>, info: FlowInfo) -> Flow {
@@ -71,7 +71,7 @@ fn flow(daemon: &Daemon, (container, container_id, network): FlowOwner<'_>, info
     }
 }
 
-/// Name of a protocol.
+/// Returns the name of an IP protocol number.
 fn protocol(number: u8) -> String {
     match number {
         PROTOCOL_TCP => "tcp".into(),

@@ -1,4 +1,4 @@
-//! Impaired interfaces: what was asked for, and what came of it.
+//! Lists impaired interfaces, with the configured impairment and its measured effect.
 
 use vswitch_proto::api::{Impaired, ImpairmentStats};
 use vswitch_proto::command::{Attachment, Impairment, Percent, Time, decimal};
@@ -7,13 +7,13 @@ use vswitch_proto::text::natural_key;
 use crate::shared::Daemon;
 use vswitch_state::{Container, Interface, Snapshot};
 
-/// Shares that were achieved are shown with two decimal places.
+/// Resolution of measured percentages in parts per million, which gives two decimal places.
 const SHOWN_PPM: u64 = 100;
 
-/// Units of rates with their bits per second, the largest first.
+/// Rate units and their values in bits per second, largest first.
 const UNITS: [(&str, u64); 3] = [("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000)];
 
-/// Interfaces that are impaired or whose links are down, in the order of their containers' names.
+/// Lists the interfaces that are impaired or whose link is down, sorted by container name.
 pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     let seen = daemon.snapshot();
     let links = seen.local.containers().flat_map(|container| {
@@ -57,7 +57,7 @@ fn describe(
     })
 }
 
-/// Formats what came of each part of an impairment, as `delay 50.1ms, loss 0.48%`.
+/// Formats the measured effect of each configured impairment, such as `delay 50.1ms, loss 0.48%`.
 fn achieved(asked: &Impairment, stats: &ImpairmentStats) -> String {
     let share = |frames: u64| {
         let ppm = (frames * 1_000_000).checked_div(stats.frames)?;

@@ -1,4 +1,4 @@
-//! The daemon and its host at a glance.
+//! The `info` command: a summary of the daemon and its host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,12 +23,12 @@ use vswitch_dataplane::worker::EngineKind;
 use vswitch_state::{ENDPOINTS_MAX, NETWORKS_MAX, Phase, Snapshot, View};
 use vswitch_sys::{features, process};
 
-/// The daemon and its host, without the API's connections.
+/// Returns a summary of the daemon and its host. The caller fills in the number of API connections.
 pub async fn info(control: &Control) -> Info {
     let daemon = &control.daemon;
     let seen = control.snapshot();
     let version = version(daemon);
-    // Counters of the kernel may wait for a change.
+    // Reading the kernel's counters may block while a change is being applied.
     let reading = Arc::clone(daemon);
     let (stats, ports) = blocking(move || (stats(&reading), ports(&reading))).await;
     let count = |is: fn(&Phase) -> bool| seen.local.containers().filter(|c| is(&c.phase)).count() as u32;
@@ -96,9 +96,9 @@ fn data_plane_info(daemon: &Daemon, seen: &Snapshot, stats: &Stats, routes: Vec<
 
 fn engine_reason(daemon: &Daemon) -> String {
     match (daemon.config.engine, daemon.dataplane.engine()) {
-        (Engine::Auto, EngineKind::Uring) => "io_uring works here".into(),
-        (Engine::Epoll, _) => "asked for, with --engine or --no-uring".into(),
-        (Engine::Uring, EngineKind::Uring) => "asked for, with --engine".into(),
+        (Engine::Auto, EngineKind::Uring) => "io_uring is available".into(),
+        (Engine::Epoll, _) => "set by --engine or --no-uring".into(),
+        (Engine::Uring, EngineKind::Uring) => "set by --engine".into(),
         (_, EngineKind::Epoll) => daemon.dataplane.why_not_uring().unwrap_or_default().into(),
     }
 }
@@ -112,7 +112,7 @@ fn ports_reason(daemon: &Daemon) -> String {
     }
 }
 
-/// Carrier of connections beyond the networks, and why.
+/// Returns whether outbound connections use kernel NAT or host sockets, and the reason.
 fn gateway(daemon: &Daemon, routes: Vec<String>) -> (&'static str, String) {
     match (daemon.config.gateway, &daemon.fabric) {
         (Gateway::Sockets, _) => ("sockets", "unless a network has vswitch.gateway=auto".into()),
@@ -155,7 +155,7 @@ fn limits_info(control: &Control) -> LimitsInfo {
 fn kernel_features(daemon: &Daemon) -> BTreeMap<String, bool> {
     let mut found: BTreeMap<String, bool> =
         features::of_host().into_iter().map(|(name, is_there)| (name.into(), is_there)).collect();
-    // Where it was ruled out it was not looked for.
+    // With `--engine epoll`, support for io_uring was never tested.
     if daemon.config.engine != Engine::Epoll {
         found.insert("io_uring".into(), daemon.dataplane.engine() == EngineKind::Uring);
     }
@@ -173,7 +173,7 @@ fn warnings(daemon: &Daemon, info: &Info, ports: &[Port]) -> Vec<String> {
     warnings
 }
 
-/// Faults and limitations of this node, apart from those of the cluster. Blocks for a moment.
+/// Returns this node's faults and limitations, excluding those of the cluster. Blocks briefly.
 pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
     let problems = daemon.problems.list().into_iter();
     let mut faults: Vec<_> = problems.map(|problem| (problem.severity, problem.message)).collect();
@@ -186,7 +186,7 @@ pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
     let descriptors_max = process::descriptors_max();
     if descriptors > descriptors_max / 10 * 9 {
         warn(format!(
-            "{descriptors} of {descriptors_max} descriptors are in use: raise the limit of vswitchd, LimitNOFILE= in its unit"
+            "{descriptors} of {descriptors_max} file descriptors are in use: raise LimitNOFILE= in the systemd unit of vswitchd"
         ));
     }
     // The package enables the plugin's socket on every host, also on those without Docker.
@@ -194,14 +194,14 @@ pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
         daemon.config.docker_plugin.is_some() || daemon.state().docker_networks().next().is_some();
     if expects_docker && daemon.engine_lists.contact() == "away" {
         warn(format!(
-            "the Docker engine does not answer at {}: start it, or name its socket with `--docker-host`",
+            "Docker Engine does not respond at {}: start it, or specify its socket with `--docker-host`",
             daemon.config.docker_host.display()
         ));
     }
     let mut down = ports.iter().filter(|port| !port.up);
     if let Some(first) = down.next() {
         let message = format!(
-            "{} of {} ports are down, among them {} of container {}: {}; `vswitchctl port ls` lists all",
+            "{} of {} ports are down, including {} of container {}: {}; `vswitchctl port ls` lists them all",
             1 + down.count(),
             ports.len(),
             first.interface,

@@ -1,4 +1,4 @@
-//! Interfaces of a container, for the plugins of its runtime.
+//! Describes a container's interfaces for the plugins of its container runtime.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -14,7 +14,8 @@ use vswitch_state::names::{name_server, name_server_of};
 use vswitch_state::plan::{self, Settings};
 use vswitch_state::{Container, Endpoint, Network, Phase, View};
 
-/// Interfaces of a container in their order, also those whose lease is not in effect. `pid` is that of its first process.
+/// Describes a container's interfaces in order, including those whose address lease is not in effect. `pid` is the ID of the
+/// container's init process.
 pub fn interfaces(view: View<'_>, container: &Container, pid: u32, settings: &Settings) -> Interfaces {
     let mut routes = plan::routes(view, &container.id);
     if let Some(owner) = container.owner() {
@@ -89,7 +90,7 @@ mod tests {
         assert_eq!(outside.gateways, [IpAddr::from([172, 17, 0, 1])]);
         assert_eq!((outside.addresses[0].address.to_string().as_str(), outside.mtu), ("172.17.0.2/16", 1400));
         assert!(bare.is_bare && bare.addresses.len() == 1 && bare.gateways.is_empty());
-        // Each network has its own name server, which is there as long as the network.
+        // Each network has its own DNS server, which exists as long as the network does.
         let gateway = |network| lab.state.network(&network).unwrap().ipv4_gateway().map(IpAddr::V4);
         assert_eq!([inside, outside].map(|found| found.name_server), [closed, bridge].map(gateway));
         assert_eq!(bare.name_server, None);

@@ -1,7 +1,7 @@
-//! Counters in Prometheus's text format.
+//! Metrics in the Prometheus text format.
 //!
-//! The families of counters come from the tables in [`vswitch_proto::api`] and from the reasons for drops, so that a new counter is
-//! here too. Series have labels for ports, reasons and workers only, and the number of ports is bounded.
+//! The counter families are generated from the tables in [`vswitch_proto::api`] and from the drop reasons, so a new counter is
+//! exported automatically. Series are labeled only by port, drop reason and worker, and the number of ports is limited.
 
 use std::fmt::{self, Display, Write};
 use std::fs;
@@ -17,13 +17,13 @@ use vswitch_consensus::service::CommitTimes;
 use vswitch_datapath::forward::DropReason;
 use vswitch_sys::process;
 
-/// Ports with series of their own, those with the lowest numbers.
+/// Maximum number of ports that get their own series. The lowest-numbered ports are chosen.
 const PORTS_MAX: usize = 1000;
 
-/// Media type of the text.
+/// Media type of the Prometheus text format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Numbers of this node at present.
+/// Current values of this node's metrics.
 struct Sample {
     stats: Stats,
     ports: Vec<Port>,
@@ -31,11 +31,11 @@ struct Sample {
     sync_s: Option<f64>,
     commit_times: Option<CommitTimes>,
     changes_waiting: usize,
-    /// Processor time of each worker in seconds.
+    /// CPU time of each worker, in seconds.
     workers: Vec<f64>,
 }
 
-/// All metrics of this node.
+/// Returns all metrics of this node in the Prometheus text format.
 pub async fn metrics(control: &Control) -> String {
     let daemon = control.daemon.clone();
     let (stats, ports, workers) =
@@ -53,11 +53,11 @@ pub async fn metrics(control: &Control) -> String {
     text(&sample)
 }
 
-/// Metrics in the order of their writing.
+/// Buffer in which the Prometheus text is built.
 #[derive(Default)]
 struct Exposition(String);
 
-/// Kind of a metric.
+/// Prometheus metric type.
 #[derive(Clone, Copy)]
 enum Kind {
     Counter,
@@ -66,7 +66,7 @@ enum Kind {
 }
 
 impl Exposition {
-    /// Begins a family.
+    /// Writes the `HELP` and `TYPE` lines of a metric family.
     fn family(&mut self, name: &str, kind: Kind, help: &str) {
         let kind = match kind {
             Kind::Counter => "counter",
@@ -86,7 +86,7 @@ impl Exposition {
         }
     }
 
-    /// A family with one number.
+    /// Writes a metric family with a single unlabeled sample.
     fn single(&mut self, name: &str, kind: Kind, help: &str, value: impl Display) {
         self.family(name, kind, help);
         self.sample(name, &[], value);
@@ -97,7 +97,7 @@ impl Exposition {
     }
 }
 
-/// The value of a label, in which these characters have a meaning.
+/// Formats a label value, escaping backslashes, double quotes and newlines.
 struct Escaped<'a>(&'a str);
 
 impl Display for Escaped<'_> {
@@ -110,7 +110,7 @@ impl Display for Escaped<'_> {
     }
 }
 
-/// Name and kind of a counter's metric.
+/// Returns the metric name and type for a counter.
 fn named(table: &str, counter: &Counter) -> (String, Kind) {
     match counter.name.strip_prefix("present_") {
         Some(name) => (format!("vswitch_{table}_{name}"), Kind::Gauge),
@@ -121,7 +121,7 @@ fn named(table: &str, counter: &Counter) -> (String, Kind) {
 fn text(sample: &Sample) -> String {
     let Sample { stats, ports, workers, .. } = sample;
     let mut out = Exposition::default();
-    out.family("vswitch_build_info", Kind::Gauge, "Version of vswitchd and the engine that moves frames.");
+    out.family("vswitch_build_info", Kind::Gauge, "Version and I/O engine of vswitchd, as labels.");
     let labels = [("version", env!("CARGO_PKG_VERSION")), ("engine", &stats.engine)];
     out.sample("vswitch_build_info", &labels, 1);
     for (table, counters, values) in [
@@ -135,13 +135,13 @@ fn text(sample: &Sample) -> String {
         }
     }
     let name = "vswitch_dropped_frames_total";
-    out.family(name, Kind::Counter, "Dropped frames by reason, see vswitchctl drops.");
+    out.family(name, Kind::Counter, "Dropped frames by reason. See vswitchctl drops.");
     for reason in DropReason::ALL {
         let frames = stats.drops.get(reason.name()).copied().unwrap_or(0);
         out.sample(name, &[("reason", reason.name())], frames);
     }
     let name = "vswitch_worker_cpu_seconds_total";
-    out.family(name, Kind::Counter, "Processor time of each worker; a rate of 1 is a busy one.");
+    out.family(name, Kind::Counter, "CPU time of each worker. A rate of 1 means that it is fully busy.");
     for (number, seconds) in workers.iter().enumerate() {
         out.sample(name, &[("worker", &number.to_string())], seconds);
     }
@@ -157,37 +157,37 @@ fn write_gauges(out: &mut Exposition, sample: &Sample) {
     let Sample { stats, cluster, .. } = sample;
     let is_member = cluster.node.is_some();
     for (name, help, value) in [
-        ("uptime_seconds", "Time since the start of vswitchd.", stats.uptime_s),
-        ("networks", "Networks, those of the cluster included.", stats.networks.into()),
-        ("running_containers", "Containers that run.", stats.containers_running.into()),
-        ("forwarding_entries", "Entries of the forwarding table.", stats.fdb_entries),
-        ("forwarding_capacity", "Most learned entries of the forwarding table.", stats.fdb_capacity),
-        ("resident_memory_bytes", "Memory of vswitchd.", stats.rss_kib * 1024),
-        ("open_descriptors", "Descriptors in use.", process::descriptors()),
-        ("max_descriptors", "Most descriptors that vswitchd may use.", process::descriptors_max()),
-        ("waiting_changes", "Changes that wait to be under way.", sample.changes_waiting as u64),
-        ("cluster_member", "Whether this node is in a cluster.", is_member.into()),
+        ("uptime_seconds", "Time since vswitchd started.", stats.uptime_s),
+        ("networks", "Number of networks, including overlay networks.", stats.networks.into()),
+        ("running_containers", "Number of running containers.", stats.containers_running.into()),
+        ("forwarding_entries", "Number of entries in the forwarding table.", stats.fdb_entries),
+        ("forwarding_capacity", "Maximum number of learned forwarding entries.", stats.fdb_capacity),
+        ("resident_memory_bytes", "Resident memory (RSS) of vswitchd.", stats.rss_kib * 1024),
+        ("open_descriptors", "Number of open file descriptors.", process::descriptors()),
+        ("max_descriptors", "Maximum number of open file descriptors.", process::descriptors_max()),
+        ("waiting_changes", "Number of queued configuration changes.", sample.changes_waiting as u64),
+        ("cluster_member", "1 if this node is a cluster member, otherwise 0.", is_member.into()),
         (
             "cluster_has_leader",
-            "Whether this node knows a leader, and so a majority.",
+            "1 if this node knows a Raft leader, which implies a quorum, otherwise 0.",
             cluster.leader.is_some().into(),
         ),
-        ("cluster_voters", "Voters of the cluster.", cluster.voters.len() as u64),
-        ("raft_term", "Term of the cluster's Raft group.", cluster.term),
-        ("raft_committed_entries", "Last committed entry of the cluster's log.", cluster.committed),
-        ("raft_applied_entries", "Last entry that this node has applied.", cluster.applied),
+        ("cluster_voters", "Number of voting nodes in the cluster.", cluster.voters.len() as u64),
+        ("raft_term", "Current Raft term.", cluster.term),
+        ("raft_committed_entries", "Index of the last committed Raft log entry.", cluster.committed),
+        ("raft_applied_entries", "Index of the last Raft log entry applied here.", cluster.applied),
     ] {
         out.single(&format!("vswitch_{name}"), Kind::Gauge, help, value);
     }
     if let Some(seconds) = sample.sync_s {
-        let help = "Median time in which this node makes the cluster's log durable.";
+        let help = "Median time that this node takes to sync the Raft log to disk.";
         out.single("vswitch_raft_sync_seconds", Kind::Gauge, help, seconds);
     }
 }
 
 fn write_commit_times(out: &mut Exposition, times: &CommitTimes) {
     let name = "vswitch_raft_commit_seconds";
-    let help = "Time from a proposal to this node, as the leader, until it is committed.";
+    let help = "Time to commit a Raft proposal, measured while this node is the leader.";
     out.family(name, Kind::Histogram, help);
     let bucket = format!("{name}_bucket");
     for (bound_s, commits) in times.up_to() {
@@ -218,20 +218,20 @@ fn write_ports(out: &mut Exposition, ports: &[Port]) {
         let (name, kind) = named("port", counter);
         write(&name, kind, counter.help, &|port| port.counters.values()[at]);
     }
-    let help = "Whether the port's interface works.";
+    let help = "1 if the port's interface is working, otherwise 0.";
     write("vswitch_port_up", Kind::Gauge, help, &|port| port.up.into());
-    let help = "Ports without series of their own, since there are too many.";
+    let help = "Number of ports omitted from the per-port metrics because there are too many.";
     out.single("vswitch_unlisted_ports", Kind::Gauge, help, ports.len() - shown.len());
 }
 
-/// Processor time of the workers in seconds. They are the threads of this name in the order of their start; the kernel cuts off their
-/// numbers.
+/// Returns the CPU time of each worker, in seconds. The kernel truncates the number off the thread names, so the workers are
+/// ordered by thread ID, which is their start order.
 fn worker_seconds() -> Vec<f64> {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let worker = |task: fs::DirEntry| {
         let name = fs::read_to_string(task.path().join("comm")).ok()?;
         let id: u32 = task.file_name().to_str()?.parse().ok()?;
-        // Nanoseconds on a processor come first (Documentation/scheduler/sched-stats.rst).
+        // The first field is the CPU time in nanoseconds (Documentation/scheduler/sched-stats.rst).
         let times = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
         let ran_ns: u64 = times.split(' ').next()?.parse().unwrap_or(0);
         name.starts_with("vswitch-worker").then_some((id, ran_ns as f64 / 1e9))

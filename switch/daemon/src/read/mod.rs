@@ -1,4 +1,4 @@
-//! Queries for the API, answered from the published state.
+//! Read-only API queries, served from the published state.
 
 use vswitch_proto::api::Version;
 
@@ -26,7 +26,7 @@ pub mod verify;
 pub mod view;
 pub mod waits;
 
-/// Versions of the daemon, its API and its kernel.
+/// Returns the versions of the daemon, its API and the kernel.
 pub fn version(daemon: &Daemon) -> Version {
     let kernel = nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned());
     Version {

@@ -1,4 +1,5 @@
-//! Name servers of this host's containers that may be at fault: those in their files, and those that gateways ask for them.
+//! Finds the DNS servers that `doctor` tests for this host's containers: the servers in their `resolv.conf`, and the servers that
+//! the gateway forwards their queries to.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,20 +17,21 @@ use vswitch_runtime::files;
 use vswitch_state::names::name_server;
 use vswitch_state::{Container, Phase, Snapshot, View};
 
-/// Name servers in a file that are asked (MAXNS of resolv.conf(5)).
+/// Maximum number of servers in `resolv.conf` that a resolver uses (`MAXNS` in resolv.conf(5)).
 const ASKED_MAX: usize = 3;
 
-/// Name servers of a container.
+/// The DNS servers that a container uses.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Servers {
-    /// Servers that it asks itself.
+    /// Servers that the container queries directly.
     by_itself: Vec<IpAddr>,
-    /// Servers that its gateway asks for it.
+    /// Servers that the gateway queries on the container's behalf.
     by_gateway: Vec<IpAddr>,
 }
 
 impl Servers {
-    /// The name servers of a container with a gateway that answers for names. One that shares the network of another has its file, too.
+    /// Returns the DNS servers of a container whose gateway serves DNS. A container that shares another container's network is
+    /// skipped, because it also shares its `resolv.conf`.
     fn of(daemon: &Daemon, view: View<'_>, container: &Container) -> Option<Servers> {
         container.lab().filter(|lab| lab.network_of.is_none())?;
         let gateway = name_server(view, &container.id)?;
@@ -41,29 +43,29 @@ impl Servers {
     fn in_file(text: &str, gateway: IpAddr, asked_by_gateway: impl FnOnce() -> Vec<IpAddr>) -> Servers {
         let found: Vec<IpAddr> = listed(text).iter().take(ASKED_MAX).map(SocketAddr::ip).collect();
         let by_gateway = if found.contains(&gateway) { asked_by_gateway() } else { Vec::new() };
-        // Servers inside of the container are its own affair.
+        // Servers that run inside the container are not tested.
         let is_beyond =
             |server: &IpAddr| *server != gateway && !server.is_loopback() && !is_link_local(server);
         Servers { by_itself: found.into_iter().filter(is_beyond).collect(), by_gateway }
     }
 }
 
-/// Servers that a container was given (`--dns`), as far as its gateway asks them.
+/// Returns the container's `--dns` servers that its gateway forwards queries to.
 fn asked_by_gateway(daemon: &Daemon, view: View<'_>, container: &Container) -> Option<Vec<IpAddr>> {
     let (_, interface) = view.interfaces_of(&container.id).next()?;
     let tables = daemon.dataplane.tables();
     let entry = EntryPoint::find(&tables, Ingress::Port(interface.port)).ok()?;
-    // Those of the host are looked at by themselves.
+    // Leave out the host's DNS servers, which are tested separately.
     let asked = dns::servers(&tables, &entry, &Arc::default());
     Some(asked.addresses.iter().map(SocketAddr::ip).collect())
 }
 
-/// Whether an address is one of a link, which a file names together with it.
+/// Returns whether an address is IPv6 link-local, and therefore usable only together with an interface name.
 fn is_link_local(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Name servers of containers that may be at fault: all but the gateways.
+/// Returns the DNS servers to test: all that running containers use, except the gateways.
 pub fn to_be_asked(daemon: &Daemon, host: &Host, seen: &Snapshot) -> ContainerServers {
     let is_running = |c: &&Container| c.phase == Phase::Running && !daemon.launches.is_under_way(&c.id);
     let subnets: Vec<IpNet> = seen.view().networks().flat_map(|n| &n.pools).map(|pool| pool.subnet).collect();
@@ -84,7 +86,7 @@ pub fn to_be_asked(daemon: &Daemon, host: &Host, seen: &Snapshot) -> ContainerSe
     all
 }
 
-/// Lines about faulty name servers. Containers that were given the same one are in one line.
+/// Returns warnings about faulty DNS servers. Containers with the same `--dns` server share one warning.
 pub fn faulty(servers: &[(ContainerServer, Fault)]) -> Vec<String> {
     let mut given = BTreeMap::<(IpAddr, Fault), Vec<&Name>>::new();
     let mut lines = Vec::new();
@@ -93,8 +95,7 @@ pub fn faulty(servers: &[(ContainerServer, Fault)]) -> Vec<String> {
             given.entry((*address, *fault)).or_default().push(container);
         } else {
             lines.push(format!(
-                "the name server {address} in /etc/resolv.conf of {container} {fault}: {}, or name another one \
-                 in that file",
+                "DNS server {address} in /etc/resolv.conf of {container} {fault}: {}, or list a different server in that file",
                 remedy(*fault)
             ));
         }
@@ -103,7 +104,7 @@ pub fn faulty(servers: &[(ContainerServer, Fault)]) -> Vec<String> {
         let more = containers.len() - 1;
         let others = if more > 0 { format!(" and {more} more") } else { String::new() };
         format!(
-            "the name server {address} of {}{others} {fault}: {}, or give another one with `--dns`",
+            "DNS server {address}, used by {}{others}, {fault}: {}, or set a different server with `--dns`",
             containers[0],
             remedy(fault)
         )
@@ -112,7 +113,7 @@ pub fn faulty(servers: &[(ContainerServer, Fault)]) -> Vec<String> {
 }
 
 fn remedy(fault: Fault) -> &'static str {
-    if fault == Fault::Silent { "start it" } else { "correct it" }
+    if fault == Fault::Silent { "start it" } else { "fix it" }
 }
 
 #[cfg(test)]
@@ -145,7 +146,7 @@ mod tests {
         assert_eq!(lines.len(), 2, "{lines:?}");
         assert!(lines[0].contains("in /etc/resolv.conf of c does not answer: "), "{lines:?}");
         assert!(
-            lines[1].starts_with("the name server 192.0.2.1 of a and 1 more does not answer: "),
+            lines[1].starts_with("DNS server 192.0.2.1, used by a and 1 more, does not answer: "),
             "{lines:?}"
         );
     }

@@ -1,4 +1,4 @@
-//! Questions between the daemons of a cluster, about the switch of one of them.
+//! Diagnostic queries between the daemons of a cluster, each about the switch on one node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,25 +15,25 @@ use crate::host::Host;
 use crate::shared::Daemon;
 use vswitch_consensus::observer::Unobserved;
 
-/// A question to the daemon of another node. Later versions may have more.
+/// A diagnostic query to another node's daemon. Later versions may add variants.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Observation {
-    /// The way of a frame that the asking node would send in VXLAN.
+    /// Traces a frame that the querying node would send over VXLAN.
     Trace { vni: Vni, frame: Vec<u8> },
-    /// The host with its networks and containers.
+    /// Requests a description of the host with its networks and containers.
     Topology,
-    /// The differences between what the node has and what the state says.
+    /// Requests the differences between the node's actual configuration and the recorded state.
     Verify,
-    /// Whether the node takes part in a trial of the network between the hosts, which has this random number.
+    /// Starts an underlay probe with this random ID. The reply says whether the node takes part.
     BeginTrial { trial: u64 },
-    /// Facts that the node knows after a trial, and its own faults.
+    /// Requests the node's results of an underlay probe, and its own faults.
     Facts { trial: u64 },
 }
 
-/// Has other nodes' questions answered.
+/// Registers the handler for queries from other nodes.
 pub fn answer_nodes(control: &Control) {
-    // The daemon has the cluster, which has this function.
+    // Weak references avoid a cycle: the daemon owns the cluster handle, which owns this closure.
     let daemon = Arc::downgrade(&control.daemon);
     let host = Arc::downgrade(&control.host);
     control.daemon.cluster.observer().answer_by(move |node, question| {
@@ -43,7 +43,8 @@ pub fn answer_nodes(control: &Control) {
     });
 }
 
-/// Answers a question; `None` for one of a later version. Called on a thread that may block.
+/// Handles a query from another node. Returns `None` for a query that this version does not know. Runs on a thread that may
+/// block.
 fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: &[u8]) -> Option<Vec<u8>> {
     let answer = match serde_json::from_slice(question).ok()? {
         Observation::Trace { vni, frame } => {
@@ -64,10 +65,10 @@ fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: &[u8])
     answer.ok()
 }
 
-/// Asks another node.
+/// Sends a query to another node and returns its reply.
 ///
 /// # Errors
-/// When there is no answer, with the reason.
+/// Returns the reason if the node gives no usable reply.
 pub async fn ask<T: DeserializeOwned>(
     daemon: &Daemon,
     node: NodeId,
@@ -75,11 +76,12 @@ pub async fn ask<T: DeserializeOwned>(
 ) -> Result<T, Unobserved> {
     let question = serde_json::to_vec(question).map_err(|error| Unobserved::Silent(error.to_string()))?;
     let answer = daemon.cluster.observe(node, question).await?;
-    let other = |_| Unobserved::Silent(format!("node {} gives an answer of another version", node.0));
+    let other =
+        |_| Unobserved::Silent(format!("node {} replied in the format of a different version", node.0));
     serde_json::from_slice(&answer).map_err(other)
 }
 
-/// Asks all of these nodes at the same time. Those without an answer within `limit` have none.
+/// Queries the given nodes concurrently. A node that does not reply within `limit` yields an error.
 pub async fn ask_all<T: DeserializeOwned + Send + 'static>(
     daemon: &Arc<Daemon>,
     nodes: impl IntoIterator<Item = (NodeId, Name)>,
@@ -95,7 +97,7 @@ pub async fn ask_all<T: DeserializeOwned + Send + 'static>(
     gather(asked, limit).await
 }
 
-/// Waits for all of these answers at the same time.
+/// Awaits the given replies concurrently, and returns them sorted by node ID.
 async fn gather<T: Send + 'static>(
     asked: Vec<(NodeId, Name, impl Future<Output = Result<T, Unobserved>> + Send + 'static)>,
     limit: Duration,
@@ -112,7 +114,7 @@ async fn gather<T: Send + 'static>(
     answers
 }
 
-/// The other nodes of the cluster.
+/// Returns the ID and name of every other node in the cluster.
 pub fn others(daemon: &Daemon) -> Vec<(NodeId, Name)> {
     let seen = daemon.snapshot();
     let others = seen.shared.nodes().filter(|node| Some(node.id) != seen.node);

@@ -1,4 +1,4 @@
-//! Names of the places that the data plane knows by numbers and addresses.
+//! Translates the data plane's port numbers and tunnel addresses into names for users.
 
 use std::net::IpAddr;
 
@@ -7,12 +7,12 @@ use vswitch_proto::id::PortId;
 use vswitch_dataplane::drop_notes::DropPlace;
 use vswitch_state::{Endpoint, Interface, Network, View};
 
-/// Names as they are in a view.
+/// Looks up the names of ports and hosts in a view of the state.
 #[derive(Debug, Clone, Copy)]
 pub struct Places<'a>(pub View<'a>);
 
 impl<'a> Places<'a> {
-    /// The endpoint behind a port, with its network.
+    /// Returns the network, endpoint and interface that a port belongs to.
     pub fn endpoint(self, port: PortId) -> Option<(&'a Network, &'a Endpoint, &'a Interface)> {
         let mut all = self.0.networks().flat_map(move |network| {
             self.0.interfaces_in(&network.id).map(move |(endpoint, interface)| (network, endpoint, interface))
@@ -20,7 +20,7 @@ impl<'a> Places<'a> {
         all.find(|(_, _, interface)| interface.port == port)
     }
 
-    /// Interface of a container, as `eth0 of web`.
+    /// Describes a port by its interface and container, such as `eth0 of web`.
     pub fn interface(self, port: PortId) -> String {
         let found = self.endpoint(port).and_then(|(_, endpoint, interface)| {
             let container = self.0.local.container(&endpoint.container)?;
@@ -29,7 +29,7 @@ impl<'a> Places<'a> {
         found.unwrap_or_else(|| format!("port {port}"))
     }
 
-    /// Place of a drop, as `from eth0 of web`.
+    /// Describes where a frame was dropped, such as `from eth0 of web`.
     pub fn drop(self, place: DropPlace) -> String {
         match place {
             DropPlace::From(port) => format!("from {}", self.interface(port)),
@@ -39,7 +39,7 @@ impl<'a> Places<'a> {
         }
     }
 
-    /// Host with a tunnel endpoint.
+    /// Describes the host that has the tunnel endpoint `vtep`.
     pub fn host(self, vtep: IpAddr) -> String {
         let node = self.0.shared.nodes().find(|node| node.info.vtep == vtep);
         node.map_or_else(|| format!("the remote {vtep}"), |node| format!("node {} ({vtep})", node.info.name))

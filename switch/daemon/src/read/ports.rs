@@ -1,4 +1,4 @@
-//! Published and exposed ports of a container in Docker's shapes.
+//! A container's published and exposed ports, in the formats of Docker's API.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -10,7 +10,7 @@ use vswitch_proto::command::{ContainerPort, Driver, PortRequest, PublishedPort, 
 use super::view::attachments;
 use vswitch_state::{Container, Phase, View};
 
-/// Ports that a container asks for.
+/// Returns the port bindings that were requested for a container.
 pub fn requested(publish: &[PortRequest]) -> BTreeMap<String, Vec<PortBinding>> {
     let mut bindings: BTreeMap<String, Vec<PortBinding>> = BTreeMap::new();
     for request in publish {
@@ -23,7 +23,7 @@ pub fn requested(publish: &[PortRequest]) -> BTreeMap<String, Vec<PortBinding>> 
     bindings
 }
 
-/// Ports on which a container serves.
+/// Returns a container's exposed ports, which include its published ports.
 pub fn exposed(settings: &Settings) -> BTreeMap<String, Empty> {
     exposed_ports(settings).into_iter().map(|port| (port.to_string(), Empty {})).collect()
 }
@@ -32,12 +32,12 @@ fn exposed_ports(settings: &Settings) -> BTreeSet<ContainerPort> {
     settings.publish.iter().map(PortRequest::container).chain(settings.expose.iter().copied()).collect()
 }
 
-/// Ports of a running container with their places on the host, in the order of the ports.
+/// Maps each port of a running container to the host ports that it is published on.
 fn present(view: View<'_>, container: &Container) -> BTreeMap<ContainerPort, Vec<PublishedPort>> {
     let mut ports: BTreeMap<ContainerPort, Vec<PublishedPort>> = BTreeMap::new();
     let has_interface =
         |network| view.network(network).is_some_and(|n| matches!(n.driver, Driver::Bridge | Driver::Overlay));
-    // On the host's network, or in another container's, a container has no ports of its own.
+    // A container that shares the network of the host or of another container has no ports of its own.
     if container.phase != Phase::Running
         || !attachments(view.local, container).any(|(_, attachment)| has_interface(&attachment.network))
     {
@@ -54,7 +54,7 @@ fn present(view: View<'_>, container: &Container) -> BTreeMap<ContainerPort, Vec
     ports
 }
 
-/// Ports of a container for `inspect`.
+/// Returns a container's ports in the format of `inspect`.
 pub fn map(view: View<'_>, container: &Container) -> PortMap {
     let binding = |port: &PublishedPort| PortBinding {
         host_ip: port.host_ip.to_string(),
@@ -66,7 +66,7 @@ pub fn map(view: View<'_>, container: &Container) -> PortMap {
     present(view, container).into_iter().map(|(port, places)| (port.to_string(), bindings(places))).collect()
 }
 
-/// Ports of a container for a listing.
+/// Returns a container's ports in the format of a container listing.
 pub fn listed(view: View<'_>, container: &Container) -> Vec<ListedPort> {
     let mut listed = Vec::new();
     for (ContainerPort { port, protocol }, places) in present(view, container) {

@@ -1,4 +1,4 @@
-//! Rights that an ordinary user's daemon lacks, each with what gives them.
+//! Privileges that a rootless daemon lacks, with instructions for granting each.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -6,28 +6,30 @@ use std::path::Path;
 
 use vswitch_sys::icmp;
 
-/// One line for each missing right whose lack is noticed late.
+/// Returns a warning for each missing privilege that users would otherwise notice only later.
 pub fn missing() -> Vec<String> {
     let ids = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     let checks = [
         (
             ids.lines().count() < 2,
-            "programs in containers cannot change their user: the first lines of the log say how to get further ids",
+            "programs in containers cannot switch users: the start of the vswitchd log explains how to get subordinate IDs",
         ),
         (
             icmp::open_echo(false).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied),
-            "containers cannot ping hosts beyond their networks: as root, run `sysctl \
+            "containers cannot ping external hosts: as root, run `sysctl \
              net.ipv4.ping_group_range='0 2147483647'`",
         ),
         (
             ends_with_session(Path::new("/"), &std::env::var("USER").unwrap_or_default()),
-            "the daemon and its containers end with the last session of this user: run `loginctl enable-linger`",
+            "vswitchd and its containers stop when this user's last session ends: run `loginctl enable-linger $USER` (with \
+             sudo on systems without polkit)",
         ),
     ];
     checks.into_iter().filter(|(is_missing, _)| *is_missing).map(|(_, line)| line.into()).collect()
 }
 
-/// A line about ports that cannot be published. Most users lack that right, and who publishes one is told then.
+/// Returns a warning if ports below 1024 cannot be published. It is separate from `missing` because most users lack this
+/// privilege, and publishing such a port gives a clear error.
 pub fn reserved_ports() -> Option<&'static str> {
     let first_port = fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok()?;
     let are_reserved = first_port.trim().parse().is_ok_and(|first: u16| first >= 1024);
@@ -36,7 +38,7 @@ pub fn reserved_ports() -> Option<&'static str> {
     )
 }
 
-/// Whether systemd ends the processes of a user at the end of the last session.
+/// Returns whether systemd stops a user's processes when the user's last session ends.
 fn ends_with_session(root: &Path, user: &str) -> bool {
     let has_systemd = root.join("run/systemd/system").exists();
     has_systemd && !user.is_empty() && !root.join("var/lib/systemd/linger").join(user).exists()

@@ -7,7 +7,7 @@ use vswitch_proto::command::{Bind, ExtraHost, LogLimits, Settings};
 
 use super::ports;
 
-/// Settings under Docker's keys.
+/// Converts a container's settings to the fields of Docker's `HostConfig`.
 pub fn host(settings: &Settings) -> HostSettings {
     let dns = &settings.dns;
     let memory = settings.limits.memory_bytes.unwrap_or(0);
@@ -64,7 +64,7 @@ fn bind_text(bind: &Bind) -> String {
     format!("{}:{}{mode}", bind.source, bind.target)
 }
 
-/// Mounts of a container.
+/// Returns a container's bind mounts in Docker's format.
 pub fn mounts(settings: &Settings) -> Vec<MountPoint> {
     let bind = |bind: &Bind| MountPoint {
         kind: "bind".into(),
@@ -77,7 +77,7 @@ pub fn mounts(settings: &Settings) -> Vec<MountPoint> {
     settings.binds.iter().map(bind).collect()
 }
 
-/// `SIGTERM`, or the number of one without a name.
+/// Returns the name of a signal, such as `SIGTERM`, or its number if it has no name.
 pub fn signal_name(number: i32) -> String {
     nix::sys::signal::Signal::try_from(number).map_or_else(|_| number.to_string(), |s| s.as_str().into())
 }

@@ -1,4 +1,4 @@
-//! Reasons why sockets carry connections beyond the networks, and not the kernel alone.
+//! Explains why outbound connections are proxied through host sockets instead of being offloaded to the kernel.
 
 use nix::net::if_::if_indextoname;
 use vswitch_fastpath::nat::policy::HostPolicy;
@@ -11,7 +11,8 @@ use crate::shared::fabric::PortPath;
 use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_state::Network;
 
-/// Returns the carrier of TCP over IPv4, and names everything that makes the host not plain. `routes` describes routes and routing rules.
+/// Returns whether TCP over IPv4 uses `kernel` NAT or `sockets`, and lists everything on this host that restricts offloading.
+/// `routes` describes the routes and routing rules that restrict it.
 pub fn of_host(policy: &HostPolicy, routes: Vec<String>) -> (&'static str, String) {
     let mut found: Vec<String> = Vec::new();
     for obstacle in policy.tcp.iter().chain(&policy.udp).filter_map(|assessment| assessment.obstacle.as_ref())
@@ -25,12 +26,15 @@ pub fn of_host(policy: &HostPolicy, routes: Vec<String>) -> (&'static str, Strin
         .extend(filtered.map(|name| format!("{name} has another program's ingress tc filter")).chain(routes));
     match (&policy.tcp[0].obstacle, found.join("; ")) {
         (Some(_), found) => ("sockets", found),
-        (None, found) if found.is_empty() => ("kernel", "the host's firewall and routes are plain".into()),
-        (None, found) => ("kernel", format!("sockets where this applies: {found}")),
+        (None, found) if found.is_empty() => {
+            ("kernel", "the host's firewall and routes allow offloading".into())
+        }
+        (None, found) => ("kernel", format!("except for connections affected by: {found}")),
     }
 }
 
-/// Reason for all new connections of a port. `None` if the kernel may carry some, or if there are none.
+/// Returns the reason why all new connections of a port use host sockets. Returns `None` if some may be offloaded, or if the port
+/// has no outbound connections.
 pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<SocketReason> {
     if port.0 >= FIRST_REMOTE_PORT {
         return Some(SocketReason::OtherNode);
@@ -60,10 +64,10 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
     })
 }
 
-/// Text about the reason for a flow of a port.
+/// Describes why a flow of a port uses a host socket.
 pub fn of_flow(daemon: &Daemon, port: PortId, network: &Network, reason: SocketReason) -> String {
     let reason = match reason {
-        // There may be nothing special about the flow.
+        // These reasons are generic, so prefer a reason that applies to the whole port.
         SocketReason::NotReady | SocketReason::FewDatagrams => {
             of_port(daemon, port, network).unwrap_or(reason)
         }
@@ -76,7 +80,7 @@ pub fn of_flow(daemon: &Daemon, port: PortId, network: &Network, reason: SocketR
     interface.map_or_else(|| reason.to_string(), |name| format!("interface {name}"))
 }
 
-/// `None` if the interface is gone.
+/// Returns the name of the interface with this index, or `None` if it no longer exists.
 fn interface_name(index: u32) -> Option<String> {
     let name = if_indextoname(index).ok().filter(|name| !name.is_empty())?;
     Some(name.to_string_lossy().into())

@@ -16,15 +16,15 @@ use vswitch_fastpath::Counts;
 use vswitch_state::plan::{link_settings, rates};
 use vswitch_state::{Endpoint, Interface, Network, Phase, View};
 
-/// Problem of a port whose interface is down in its container.
+/// Problem text for a port whose interface is down inside its container.
 const IS_DOWN: &str =
-    "its interface is down inside of the container; `vswitchctl verify` has the command that sets it up";
+    "the interface is down inside the container; `vswitchctl verify` shows the command to bring it up";
 
-/// Ports in the order of their numbers.
+/// Lists all ports, sorted by port number.
 pub fn ports(daemon: &Daemon) -> Vec<Port> {
     let seen = daemon.snapshot();
     read_interfaces(daemon, seen.view());
-    // No worker notices these, and the next look may be a second away.
+    // Workers do not notice a deleted veth interface, and the next periodic check may be a second away.
     let dead: Vec<PortId> = daemon.fabric.iter().flat_map(Fabric::find_dead).collect();
     let port = |(endpoint, interface): (&Endpoint, &Interface)| {
         let mut port = port(daemon, seen.view(), endpoint, interface)?;
@@ -53,7 +53,7 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
     let reading = daemon.port_readings.of(interface.port);
     let problem = match (daemon.port_problems.text(interface.port), counters) {
         (Some(problem), _) => Some(problem.to_owned()),
-        (None, None) => Some("its interface could not be made; see the log of vswitchd".to_owned()),
+        (None, None) => Some("the interface could not be created; see the vswitchd log".to_owned()),
         (None, Some(_)) => reading.is_down.then(|| IS_DOWN.to_owned()),
     };
     let socket_reason = socket_reasons::of_port(daemon, interface.port, network);
@@ -82,7 +82,7 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
     })
 }
 
-/// Forwarding entries of one network or of all, in the order of networks and addresses.
+/// Lists the forwarding entries of one network or of all networks, sorted by network and MAC address.
 pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntry>, Error> {
     let seen = daemon.snapshot();
     let view = seen.view();
@@ -110,17 +110,20 @@ pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntr
     Ok(entries)
 }
 
-/// Adds a static entry for an address behind a container.
+/// Adds a static forwarding entry that points a MAC address at a container's port.
 pub fn fdb_add(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
     let seen = daemon.snapshot();
     let view = seen.view();
     let network = find_network(view, &change.network)?;
     if network.kind == NetworkKind::Wire {
-        let message = format!("network {} is a wire, which forwards by no address", network.name);
+        let message = format!("network {} is a wire, which has no forwarding table", network.name);
         return Err(error(ErrorKind::Invalid, message));
     }
     let Some(reference) = &change.container else {
-        return Err(error(ErrorKind::Invalid, "the container behind which the address is, is missing"));
+        return Err(error(
+            ErrorKind::Invalid,
+            "a container is required: specify which container receives frames for this address",
+        ));
     };
     let container = find_container(view, reference)?;
     let endpoint = view.local.endpoint_at(&container.id, &network.id);
@@ -140,8 +143,10 @@ pub fn fdb_remove(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
     let seen = daemon.snapshot();
     let network = find_network(seen.view(), &change.network)?;
     if let Some(owner) = owner(seen.view(), network, change) {
-        let message =
-            format!("{} is the registered address of container {owner}; it goes with it", change.mac);
+        let message = format!(
+            "{} is the registered address of container {owner}; the entry is removed when the container disconnects",
+            change.mac
+        );
         return Err(error(ErrorKind::Conflict, message));
     }
     if daemon.fdb.remove(network.vni, change.mac) {
@@ -152,14 +157,14 @@ pub fn fdb_remove(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
     Err(error(ErrorKind::NotFound, message))
 }
 
-/// Forgets learned entries, and returns their number.
+/// Removes the learned forwarding entries, and returns how many were removed.
 pub fn fdb_flush(daemon: &Daemon, network: Option<&str>) -> Result<u64, Error> {
     let seen = daemon.snapshot();
     let found = network.map(|reference| find_network(seen.view(), reference)).transpose()?;
     Ok(daemon.fdb.flush(found.map(|network| network.vni)) as u64)
 }
 
-/// Counters of this node since the daemon's start.
+/// Returns this node's counters since the daemon started.
 pub fn stats(daemon: &Daemon) -> Stats {
     let seen = daemon.snapshot();
     read_interfaces(daemon, seen.view());
@@ -203,18 +208,18 @@ pub fn stats(daemon: &Daemon) -> Stats {
     }
 }
 
-/// Has the interfaces of all ports read, with the kernel's counters of full queues.
+/// Refreshes the state of all port interfaces, including the kernel's queue overflow counters.
 pub fn read_interfaces(daemon: &Daemon, view: View<'_>) {
     let ports = connected(view).map(|(_, interface)| (interface.port, interface.mac));
     daemon.port_readings.read(daemon, &ports.collect());
 }
 
-/// Adds the frames that did not reach a worker.
+/// Adds the frames that were lost before they reached a worker to a port's counters.
 fn with_losses(counters: PortCounters, lost_frames: u64) -> PortCounters {
     PortCounters { rx_dropped: counters.rx_dropped + lost_frames, ..counters }
 }
 
-/// Adds the frames that the kernel has forwarded.
+/// Adds the frames forwarded on the fast path to a port's counters.
 fn with_fast(slow: PortCounters, fast: Counts) -> PortCounters {
     PortCounters {
         rx_frames: slow.rx_frames + fast.sent_frames,
@@ -243,7 +248,7 @@ fn container_at(view: View<'_>, port: PortId) -> Option<Name> {
     view.local.container(&endpoint.container).map(|c| c.name.clone())
 }
 
-/// Entries of endpoints, on all nodes.
+/// Returns the forwarding entries of a network's registered endpoints on all nodes.
 fn registered<'a>(view: View<'a>, network: &'a Network) -> Vec<FdbEntry> {
     let entry = |mac, port, vtep, container| FdbEntry {
         network: network.name.clone(),
@@ -269,7 +274,7 @@ fn owner(view: View<'_>, network: &Network, change: &FdbChange) -> Option<Name> 
     registered(view, network).into_iter().find(|entry| entry.mac == change.mac)?.container
 }
 
-/// Memory of the daemon from /proc/self/status, KiB; 0 if that is not as proc(5) says.
+/// Returns the daemon's resident memory in KiB, or 0 if /proc/self/status cannot be parsed.
 fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

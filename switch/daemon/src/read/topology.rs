@@ -1,5 +1,5 @@
-//! Hosts with their networks and containers. Each host of a cluster tells of its own; one that does not answer is shown as far as
-//! the cluster's state has it.
+//! Describes the hosts with their networks and containers. Each node of a cluster describes itself. A node that does not reply is
+//! described from the cluster state.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use vswitch_consensus::service::OBSERVE_TIMEOUT;
 use vswitch_state::shared::Node;
 use vswitch_state::{Container, Interface, Network, Phase, View};
 
-/// This host and, unless `is_local`, the others of its cluster.
+/// Returns the topology of this host and, unless `is_local` is set, of the other nodes in its cluster.
 pub async fn topology(control: &Control, is_local: bool) -> Topology {
     let seen = control.snapshot();
     let view = seen.view();
@@ -28,14 +28,14 @@ pub async fn topology(control: &Control, is_local: bool) -> Topology {
     for (id, _, answer) in answers.await {
         let Some(node) = view.shared.node(id) else { continue };
         let told = answer.unwrap_or_else(|problem| from_leases(view, node, problem.to_string()));
-        // The cluster knows better which node it is.
+        // Take the node's name and address from the cluster state, not from its reply.
         hosts.push(TopologyHost { name: node.info.name.clone(), vtep: Some(node.info.vtep), ..told });
     }
     hosts.sort_by(|a, b| (&a.name, a.vtep).cmp(&(&b.name, b.vtep)));
     Topology { networks: view.shared.networks().map(describe).collect(), hosts }
 }
 
-/// This host, for another node. Containers for which an answer has no room are only counted.
+/// Serializes this host's topology for another node. Containers that do not fit into the reply are only counted.
 pub fn for_node(daemon: &Daemon) -> Option<Vec<u8>> {
     let mut host = here(daemon.snapshot().view(), daemon.cluster.name());
     loop {
@@ -47,7 +47,7 @@ pub fn for_node(daemon: &Daemon) -> Option<Vec<u8>> {
     }
 }
 
-/// Leaves out half of the containers, and networks that the others do not use.
+/// Removes half of the containers from the list, and the networks that the remaining containers do not use.
 fn shorten(host: &mut TopologyHost) {
     let kept = host.containers.len() / 2;
     host.unlisted += host.containers.len() - kept;
@@ -106,7 +106,7 @@ fn describe(network: &Network) -> TopologyNetwork {
     }
 }
 
-/// A host that does not tell of itself, with its containers in the cluster's networks.
+/// Describes a host that did not reply, using the address leases of its containers in overlay networks.
 fn from_leases(view: View<'_>, node: &Node, problem: String) -> TopologyHost {
     let mut containers: BTreeMap<(&Name, ContainerId), Vec<TopologyInterface>> = BTreeMap::new();
     for lease in view.shared.leases_of(node.id) {

@@ -1,7 +1,8 @@
-//! The way of a single packet, found with the decision that workers make themselves. Nothing is sent or changed.
+//! The `trace` command, which finds the path of a single packet using the workers' own forwarding logic. It sends and changes
+//! nothing.
 //!
-//! A container's own system chooses the interface, the next hop and the source address, so it is asked first. Then
-//! [`steps`] follows the frame that it would send.
+//! The container's network stack chooses the interface, next hop and source address, so its routing table is queried first.
+//! [`steps`] then follows the frame that the container would send.
 
 use std::net::IpAddr;
 
@@ -26,22 +27,22 @@ use vswitch_state::{Container, Interface, View};
 
 mod steps;
 
-/// Port that a container's system might choose for a new connection.
+/// Source port of the traced packet, a typical ephemeral port.
 const SOURCE_PORT: u16 = 40_000;
 
-/// A packet whose way is asked for.
+/// The packet to trace.
 #[derive(Debug)]
 pub enum Question {
-    /// The first packet to a service at an address, or of a container or another name.
+    /// The first packet to a service. The destination is an IP address, a container or a DNS name.
     Service(String, Service),
-    /// A frame with these bytes.
+    /// A raw Ethernet frame.
     Frame(Vec<u8>),
 }
 
-/// Follows a packet from a container.
+/// Traces a packet sent by a container.
 ///
 /// # Errors
-/// When there is no such container or destination, or the container has no interface of the switch.
+/// Fails if the container or the destination does not exist, or if the container has no vswitch interface.
 pub async fn trace(control: &Control, from: &str, question: Question) -> Result<Trace, Error> {
     let seen = control.snapshot();
     let daemon = &control.daemon;
@@ -52,7 +53,7 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
     let places = places(view, container);
     if places.is_empty() {
         let message = format!(
-            "{} has no interface of the switch: start it, or connect it with `vswitchctl network connect`",
+            "{} has no vswitch interface: start it, or connect it with `vswitchctl network connect`",
             container.name
         );
         return Err(error(ErrorKind::Conflict, message));
@@ -80,8 +81,8 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
     Ok(trace)
 }
 
-/// Replaces control characters. Containers choose the names of their interfaces, and other nodes their answers; neither may control
-/// the reader's terminal.
+/// Replaces control characters with spaces. The text includes interface names chosen by containers and replies from other nodes,
+/// and neither may control the user's terminal.
 fn make_printable(trace: &mut Trace) {
     let steps = trace.steps.iter_mut().flat_map(|step| [&mut step.step, &mut step.result]);
     let drop = trace.drop.iter_mut().flat_map(|drop| [&mut drop.reason, &mut drop.cause, &mut drop.remedy]);
@@ -90,10 +91,10 @@ fn make_printable(trace: &mut Trace) {
     }
 }
 
-/// Adds what the other node does with a frame that is sent to it.
+/// Continues the trace on the node that the frame is tunneled to.
 async fn follow_to_node(daemon: &Daemon, view: View<'_>, onward: Onward, trace: &mut Trace) {
     let Onward { vtep, vni, frame } = onward;
-    // A static remote is not a node.
+    // A static remote VTEP is not a cluster node, so it cannot be queried.
     let Some(node) = view.shared.nodes().find(|node| node.info.vtep == vtep) else { return };
     match observe::ask::<Trace>(daemon, node.id, &Observation::Trace { vni, frame }).await {
         Ok(rest) => add_steps(trace, &node.info.name, rest),
@@ -105,7 +106,8 @@ async fn follow_to_node(daemon: &Daemon, view: View<'_>, onward: Onward, trace: 
     }
 }
 
-/// Adds what another node tells of the same packet. Which node it is, the cluster knows better.
+/// Appends the steps that another node reported. They are labeled with the node's name from the cluster state, not from its
+/// reply.
 fn add_steps(trace: &mut Trace, node: &Name, rest: Trace) {
     let own = |step| TraceStep { node: node.clone(), ..step };
     trace.steps.extend(rest.steps.into_iter().map(own));
@@ -113,7 +115,8 @@ fn add_steps(trace: &mut Trace, node: &Name, rest: Trace) {
     trace.drop = rest.drop;
 }
 
-/// Follows a frame that another node would send here. `None` if it is not a frame, or not from a node.
+/// Traces a frame that another node would send to this node. Returns `None` if the frame is invalid or the sender is not a
+/// cluster member.
 pub async fn from_node(daemon: &Daemon, host: &Host, from: NodeId, vni: Vni, bytes: &[u8]) -> Option<Trace> {
     let seen = daemon.snapshot();
     let view = seen.view();
@@ -125,7 +128,7 @@ pub async fn from_node(daemon: &Daemon, host: &Host, from: NodeId, vni: Vni, byt
     Some(steps.end(dropped))
 }
 
-/// Interface of a container, with the container that has it: each endpoint of an orchestrator is one of its own.
+/// An interface and the container record that holds it. For an external container runtime, each endpoint has its own record.
 type Place<'a> = (&'a Container, &'a Interface);
 
 fn places<'a>(view: View<'a>, container: &'a Container) -> Vec<Place<'a>> {
@@ -135,7 +138,8 @@ fn places<'a>(view: View<'a>, container: &'a Container) -> Vec<Place<'a>> {
     std::iter::once(container).chain(others).flat_map(of).collect()
 }
 
-/// Address that a container finds under a name, or that of a container which it does not find.
+/// Resolves the destination `to` as the container would. If the container cannot resolve the name, returns the address of the
+/// container with that name.
 fn address(view: View<'_>, from: &Container, places: &[Place<'_>], to: &str) -> Result<IpAddr, Error> {
     if let Ok(address) = vswitch_proto::address::ip(to) {
         return Ok(address);
@@ -170,12 +174,12 @@ fn address(view: View<'_>, from: &Container, places: &[Place<'_>], to: &str) -> 
 
 fn without_address(name: &str) -> Error {
     let message = format!(
-        "{name} has no address in a network: start it, or connect it with `vswitchctl network connect`"
+        "{name} has no IP address on any network: start it, or connect it with `vswitchctl network connect`"
     );
     error(ErrorKind::Conflict, message)
 }
 
-/// Notes what is wrong with the interfaces inside of the container.
+/// Adds a trace step if the interfaces inside the container are misconfigured.
 async fn examine(control: &Control, view: View<'_>, places: &[Place<'_>], steps: &mut Steps<'_>) {
     let settings = control.daemon.settings();
     let mut problems = Vec::new();
@@ -190,7 +194,7 @@ async fn examine(control: &Control, view: View<'_>, places: &[Place<'_>], steps:
     }
 }
 
-/// Follows the first packet that the container's system would send to a service.
+/// Traces the first packet that the container would send to a service.
 async fn send(
     control: &Control,
     places: &[Place<'_>],
@@ -205,28 +209,25 @@ async fn send(
         steps.note("route", format!("{} has no route to {to}", holder.name));
         return Ok(Some(no_route(to)));
     };
-    // An engine may call it otherwise than this state.
+    // Also match by MAC address, because a container engine may have renamed the interface.
     let is_link = |interface: &Interface| interface.name() == link.name || Some(interface.mac) == link.mac;
     let Some((_, interface)) = places.iter().find(|(_, interface)| is_link(interface)) else {
-        let place = if link.name == "lo" {
-            "stays inside of the container"
-        } else {
-            "is not an interface of the switch"
-        };
-        steps.note("route", format!("{to} by {}, which {place}", link.name));
+        let place =
+            if link.name == "lo" { "stays inside the container" } else { "is not a vswitch interface" };
+        steps.note("route", format!("{to} through {}, which {place}", link.name));
         return Ok(None);
     };
-    let hop = if next_hop == to { String::new() } else { format!(" by way of {next_hop}") };
-    steps.note("route", format!("{to} by {}{hop}", link.name));
+    let hop = if next_hop == to { String::new() } else { format!(", next hop {next_hop}") };
+    steps.note("route", format!("{to} through {}{hop}", link.name));
     let known = steps.neighbor(interface.port, next_hop);
-    // The container asks for it before it sends anything else.
+    // Without registered addresses, the container first broadcasts a request for the next hop's MAC address.
     let asked = steps.is_unaddressed(interface.port).then_some(MacAddr::BROADCAST);
     let Some(receiver) = neighbor.or(known).or(asked) else {
-        steps.note("neighbour", format!("nobody in the network has {next_hop}"));
+        steps.note("neighbour", format!("no endpoint in the network has address {next_hop}"));
         return Ok(Some(no_neighbor(next_hop)));
     };
     if known.is_some_and(|known| known != receiver) {
-        steps.note("neighbour", format!("{next_hop} is {receiver} for the container, which is outdated"));
+        steps.note("neighbour", format!("the container's entry for {next_hop} ({receiver}) is outdated"));
     }
     let own = if to.is_ipv4() { interface.ipv4.map(IpAddr::V4) } else { interface.ipv6.map(IpAddr::V6) };
     let Some(source) = source.or(own).filter(|source| source.is_ipv4() == to.is_ipv4()) else {
@@ -245,25 +246,23 @@ async fn follow(
     raw: &[u8],
 ) -> Result<Option<TraceDrop>, Error> {
     let frame =
-        Frame::parse(raw).map_err(|e| error(ErrorKind::Invalid, format!("this is not a frame: {e}")))?;
+        Frame::parse(raw).map_err(|e| error(ErrorKind::Invalid, format!("invalid Ethernet frame: {e}")))?;
     Ok(steps.follow(host, &frame, Ingress::Port(port)).await)
 }
 
 fn no_route(to: IpAddr) -> TraceDrop {
     TraceDrop {
         reason: "no_route".into(),
-        cause: format!("The container's own system has no route to {to}."),
-        remedy:
-            "Connect it to a network with a way out, which an internal one lacks, or set its interface up."
-                .into(),
+        cause: format!("The container has no route to {to}."),
+        remedy: "Connect the container to a network that is not internal, or bring its interface up.".into(),
     }
 }
 
 fn no_neighbor(address: IpAddr) -> TraceDrop {
     TraceDrop {
         reason: "no_neighbor".into(),
-        cause: format!("No container that runs in this network has {address}."),
-        remedy: "Look for the right address with `vswitchctl network inspect`, or start the container."
+        cause: format!("No running container in this network has address {address}."),
+        remedy: "Look up the correct address with `vswitchctl network inspect`, or start the container."
             .into(),
     }
 }

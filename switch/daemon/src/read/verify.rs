@@ -1,5 +1,6 @@
-//! Comparison of what the nodes have with what the state says: containers' interfaces and names, the tables of the workers, those of
-//! the kernel's programs, and the states themselves. Nothing is changed.
+//! The `verify` command, which compares each node's actual configuration with the recorded state. It checks the containers'
+//! interfaces and hosts files, the workers' tables, the eBPF maps, and the nodes' copies of the cluster state. It changes
+//! nothing.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -29,38 +30,41 @@ use vswitch_dataplane::netlink::Present;
 use vswitch_state::names::HostsFiles;
 use vswitch_state::{Container, Phase, Snapshot, View, plan};
 
-/// Time after which a difference is looked at once more: a change may be under way.
+/// Delay before a difference is checked again, in case it was caused by a change in progress.
 const PAUSE: Duration = Duration::from_millis(400);
 
-/// Time for one look at all of a node for another one. Two of them delay other questions to this node.
+/// Timeout for one check of this node on behalf of another node. A request runs up to two checks, which delay other queries to
+/// this node.
 pub(super) const LOOK_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Time for one look at all of this node for its own users.
+/// Timeout for one check of this node on behalf of a local client.
 const OWN_LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Looks at the states of the nodes, if they differ, and time after which none begins. One waits some seconds for silent nodes.
+/// Maximum number of attempts to compare the nodes' states. No attempt starts after `HASHES_TIME`, because each may wait several
+/// seconds for unresponsive nodes.
 const HASHES_MAX: u32 = 3;
 const HASHES_TIME: Duration = Duration::from_secs(1);
 
-/// Containers that are looked into at the same time.
+/// Maximum number of containers inspected concurrently.
 const AT_ONCE: usize = 32;
 
-/// Lines that one command adds to a names file. Others are told once these are there.
+/// Maximum number of lines that one suggested command adds to a hosts file. A later run reports the rest.
 const LINES_MAX: usize = 20;
 
-/// Most findings of a node that are told.
+/// Maximum number of findings reported per node.
 pub(super) const FINDINGS_MAX: usize = 100;
 
-/// Container with what it is to have.
+/// A container and its expected configuration.
 struct ExpectedContainer {
     container: Container,
-    /// Command that runs another one in its network namespace. `None` if a shell would not take the path of that as one word.
+    /// Command prefix that runs a program in the container's network namespace. `None` if the namespace's path would need shell
+    /// quoting.
     enter: Option<String>,
-    /// Interfaces, each with the network that it is in.
+    /// The expected interfaces, each with its network.
     wanted: Vec<(Interface, Option<Arc<Network>>)>,
 }
 
-/// Verifies this node and all others of its cluster.
+/// Verifies this node and all other nodes of its cluster.
 pub async fn verify(control: &Control) -> Diagnosis {
     let daemon = &control.daemon;
     let others = observe::ask_all(daemon, observe::others(daemon), &Observation::Verify, OBSERVE_TIMEOUT);
@@ -80,7 +84,7 @@ pub async fn verify(control: &Control) -> Diagnosis {
     all
 }
 
-/// Adds the findings of another node, or why there are none.
+/// Adds another node's findings, or the reason why that node was not checked.
 pub(super) fn add_answer(all: &mut Diagnosis, name: &Name, answer: Result<Diagnosis, Unobserved>) {
     match answer {
         Ok(told) => {
@@ -94,27 +98,29 @@ pub(super) fn add_answer(all: &mut Diagnosis, name: &Name, answer: Result<Diagno
     }
 }
 
-/// End of the line about a node without an answer. Whether it is down, the cluster knows better: it may answer others meanwhile.
-const NO_ANSWER: &str = " was not looked at: it is busy, or away: try again in a few seconds";
+/// Suffix of the message about a node that did not reply. It does not claim that the node is down, since the node may still reply
+/// to others.
+const NO_ANSWER: &str = " was not checked: it is busy or unreachable; try again in a few seconds";
 
-/// Whether the cluster knows why a node, which this line is about, has not answered.
+/// Returns whether the cluster health finding `known` explains why the node named in `line` did not reply.
 fn explains(known: &Finding, line: &str) -> bool {
     let node = line.strip_suffix(NO_ANSWER);
     let reason = node.and_then(|node| known.message.strip_prefix(node));
     reason.is_some_and(|reason| reason.starts_with(IS_SILENT) || reason.starts_with(CLOCK_IS_WRONG))
 }
 
-/// Adds what the cluster knows, instead of lines about nodes without an answer that it explains.
+/// Adds cluster health findings, and removes the "not checked" lines that they explain.
 pub(super) fn add_known(all: &mut Diagnosis, known: Vec<Finding>) {
     all.unseen.retain(|line| !known.iter().any(|known| explains(known, line)));
     all.findings.extend(known);
 }
 
 fn older(name: &Name) -> String {
-    format!("node {name} was not looked at: it runs an earlier version, or has just been started")
+    format!("node {name} was not checked: it runs an older version, or has only just started")
 }
 
-/// Sorts by names, and replaces control characters: what other nodes tell must not control the reader's terminal.
+/// Sorts the diagnosis by node name and replaces control characters, so that text from other nodes cannot control the user's
+/// terminal.
 pub(super) fn finish(all: &mut Diagnosis) {
     all.nodes.sort();
     all.findings.sort_by(|one, other| one.node.cmp(&other.node));
@@ -122,7 +128,7 @@ pub(super) fn finish(all: &mut Diagnosis) {
     messages.chain(&mut all.unseen).for_each(|line| *line = line.replace(char::is_control, " "));
 }
 
-/// Compares the states of all nodes that answer. Returns what is wrong.
+/// Compares the cluster state on all nodes that reply. Returns a message if the states differ or cannot be compared.
 async fn compare_states(daemon: &Daemon) -> Option<String> {
     let begin = Instant::now();
     for _ in 0..HASHES_MAX {
@@ -139,20 +145,21 @@ async fn compare_states(daemon: &Daemon) -> Option<String> {
             Err(ClusterError::NotInACluster) => return None,
             Err(error) => return Some(error.to_string()),
         }
-        // Some have applied later changes already, and are compared with the others when those have, too.
+        // Some nodes have already applied later changes. Compare again once the others have caught up.
         sleep(PAUSE).await;
     }
     None
 }
 
-/// Whether nodes have different states after the same change.
+/// Returns whether any two nodes have different states at the same log index.
 fn are_unequal(nodes: &[NodeHash]) -> bool {
     let mut digests = HashMap::new();
     let mut told = nodes.iter().filter_map(|node| Some((node.applied?, node.digest.as_deref()?)));
     told.any(|(applied, digest)| *digests.entry(applied).or_insert(digest) != digest)
 }
 
-/// Verifies this node, with so much time for each look. Differences of a change that is under way are gone a moment later.
+/// Verifies this node, allowing `limit` for each check. Only differences that persist in a second check are reported, since a
+/// change in progress causes temporary ones.
 pub async fn node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
     let before = daemon.snapshot();
     let mut found = look(daemon, host, limit).await;
@@ -161,12 +168,12 @@ pub async fn node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Di
         let again = look(daemon, host, limit).await;
         found.findings.retain(|finding| again.findings.contains(finding));
         let is_of_tables = |finding: &Finding| finding.message.ends_with(RESTART);
-        // Each look may have met another change that the tables had yet to follow.
+        // Each check may have run during a different change that had not reached the tables yet.
         if found.findings.iter().any(is_of_tables) && !is_unchanged(&before, &daemon.snapshot()) {
             found.findings.retain(|finding| !is_of_tables(finding));
             let name = &found.nodes[0];
             found.unseen.push(format!(
-                "the tables of node {name} were not compared, since changes go on: try again later"
+                "the tables of node {name} were not checked because changes are in progress: try again later"
             ));
         }
     }
@@ -179,7 +186,8 @@ pub async fn node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Di
     found
 }
 
-/// Whether nothing has changed between two snapshots. Outside of a cluster, each has an empty state of its own for that.
+/// Returns whether nothing changed between two snapshots. Outside a cluster, each snapshot has its own empty cluster state, so
+/// that part is not compared.
 fn is_unchanged(before: &Snapshot, after: &Snapshot) -> bool {
     let is_in_none = before.node.is_none() && after.node.is_none();
     let is_same_cluster = before.node == after.node && Arc::ptr_eq(&before.shared, &after.shared);
@@ -209,12 +217,12 @@ async fn look(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagno
     let finding = |message| Finding { node: Some(name.clone()), severity: Severity::Error, message };
     let findings = messages.into_iter().map(finding).collect();
     let unseen = (unseen > 0).then(|| {
-        format!("node {name} has {unseen} more containers than could be looked into in time: run this command there")
+        format!("node {name} ran out of time and left {unseen} containers unchecked: run this command on that node")
     });
     Diagnosis { findings, unseen: unseen.into_iter().collect(), nodes: vec![name] }
 }
 
-/// The tables as they are without any history.
+/// Builds the expected tables from scratch, without incremental updates.
 fn wanted_tables(daemon: &Daemon, seen: &Snapshot) -> Tables {
     let view = seen.view();
     let mut tables = plan::tables(view, &daemon.settings());
@@ -222,7 +230,7 @@ fn wanted_tables(daemon: &Daemon, seen: &Snapshot) -> Tables {
     tables
 }
 
-/// Compares the tables of the workers with those that they should have.
+/// Compares the workers' tables with the expected tables.
 fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<String> {
     if found == wanted {
         return Vec::new();
@@ -240,7 +248,7 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
     parts.sort();
     for (name, differs) in [
         ("ports", found.ports != wanted.ports),
-        ("name servers", found.resolvers != wanted.resolvers),
+        ("DNS servers", found.resolvers != wanted.resolvers),
         ("tunnel endpoints", (&found.vteps, &found.marked_vteps) != (&wanted.vteps, &wanted.marked_vteps)),
         ("the MTU between hosts", found.tunnel_mtu != wanted.tunnel_mtu),
         ("addresses of this host", found.outside != wanted.outside),
@@ -251,9 +259,9 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
     parts.into_iter().map(outdated).collect()
 }
 
-const RESTART: &str = "restart vswitchd, containers go on meanwhile, and report a bug if it comes back";
+const RESTART: &str = "restart vswitchd (containers keep running), and report a bug if this happens again";
 
-/// Compares what the kernel's programs know.
+/// Compares the eBPF maps of the fast path with the expected tables.
 fn outdated_programs(daemon: &Daemon, seen: &Snapshot, wanted: &Tables) -> Vec<String> {
     let Ok(fabric) = &daemon.fabric else { return Vec::new() };
     let compare = || {
@@ -262,7 +270,7 @@ fn outdated_programs(daemon: &Daemon, seen: &Snapshot, wanted: &Tables) -> Vec<S
     };
     let (ports, knows_far) = match compare() {
         Ok(compared) => compared,
-        Err(error) => return vec![format!("the tables of the fast path cannot be read: {error}: {RESTART}")],
+        Err(error) => return vec![format!("cannot read the fast path's tables: {error}: {RESTART}")],
     };
     let places = Places(seen.view());
     let ports = ports.into_iter().map(|port| places.interface(port));
@@ -271,13 +279,13 @@ fn outdated_programs(daemon: &Daemon, seen: &Snapshot, wanted: &Tables) -> Vec<S
     ports.chain(far).map(outdated).collect()
 }
 
-/// Compares the names files of the containers, as many as there is time for. They may have further lines. Also returns
-/// the number of files that were not compared.
+/// Checks the containers' hosts files for missing lines until the deadline. Extra lines are allowed. Returns the findings and the
+/// number of files left unchecked.
 fn missing_names(daemon: &Daemon, seen: &Snapshot, deadline: Instant) -> (Vec<String>, usize) {
     let view = seen.view();
     let mut files = HostsFiles::new(view);
     let running = seen.local.containers().filter(|c| c.is_lab() && c.phase == Phase::Running);
-    // Those in the host's network have a copy of the host's file.
+    // Containers on the host network have a copy of the host's file.
     let running = running.filter(|container| !seen.local.is_on_host_network(container));
     let mut unread = 0;
     let missing = running.filter_map(|container| {
@@ -295,9 +303,10 @@ fn missing_names(daemon: &Daemon, seen: &Snapshot, deadline: Instant) -> (Vec<St
     (missing.collect(), unread)
 }
 
-/// Lines that a names file lacks, and the command that adds them: the container sees the same file.
+/// Describes the lines missing from a hosts file, and returns a command that appends them. The command runs on the host, since
+/// the container sees the same file.
 fn missing_lines(wanted: &str, written: &str, path: &Path) -> Option<(String, Option<String>)> {
-    // Any blanks may be between the words (hosts(5)).
+    // Fields may be separated by any amount of whitespace (hosts(5)).
     let words = |line: &str| line.split_whitespace().collect::<Vec<&str>>().join(" ");
     let present: HashSet<String> = written.lines().map(words).collect();
     let missing: Vec<String> = wanted.lines().map(words).filter(|line| !present.contains(line)).collect();
@@ -309,13 +318,13 @@ fn missing_lines(wanted: &str, written: &str, path: &Path) -> Option<(String, Op
     let path = path.display().to_string();
     let lines = &missing[..missing.len().min(LINES_MAX)];
     let is_safe = is_word(&path) && lines.iter().all(|line| is_plain(line));
-    // An editor may have left the last line without an end.
+    // An editor may have left the last line without a newline.
     let end = if written.is_empty() || written.ends_with('\n') { "" } else { "'' " };
     let lines: String = lines.iter().map(|line| format!("'{line}' ")).collect();
     Some((told, is_safe.then(|| format!("`printf '%s\\n' {end}{lines}>>{path}`"))))
 }
 
-/// The running containers with interfaces that are in effect.
+/// Returns the running containers that have active interfaces, with their expected configuration.
 fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec<ExpectedContainer> {
     let view = seen.view();
     let settings = daemon.settings();
@@ -342,14 +351,15 @@ fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec
         let enter = is_word(&described.sandbox).then(|| format!("{enter} --net={}", described.sandbox));
         is_there.then(|| ExpectedContainer { container: container.clone(), enter, wanted })
     };
-    // The state has the interfaces of a container before they are made.
+    // Skip containers that are still starting: their interfaces appear in the state before they are created.
     let is_started = |container: &&Container| {
         container.phase == Phase::Running && !daemon.launches.is_under_way(&container.id)
     };
     seen.local.containers().filter(is_started).filter_map(expected).collect()
 }
 
-/// Looks into containers. Returns what is wrong there, and how many were left out for lack of time.
+/// Inspects the containers' interfaces. Returns the differences found, and the number of containers left unchecked at the
+/// deadline.
 async fn look_inside(
     host: &Arc<Host>,
     containers: Vec<ExpectedContainer>,
@@ -380,7 +390,7 @@ fn sorted(mut lines: Vec<String>) -> Vec<String> {
     lines
 }
 
-/// Differences in a container, each with what takes it away.
+/// Describes each difference in a container, together with its fix.
 fn compare(expected: &ExpectedContainer, present: Result<Vec<Present>, String>) -> Vec<String> {
     let name = &expected.container.name;
     let present = match present {
@@ -397,7 +407,7 @@ fn compare(expected: &ExpectedContainer, present: Result<Vec<Present>, String>) 
         found.extend(neighbors.filter_map(|known| outdated_neighbor(&wanted.name, known, network?)));
     }
     let told = |difference: &Difference| {
-        // Commands are between backticks, so that no name from inside may have some.
+        // Backticks mark commands in the output, so a name chosen by the container must not contain any.
         let shown = difference.to_string().replace('`', "'");
         match expected.enter.as_ref().zip(difference.remedy()) {
             Some((enter, remedy)) => format!("{name}: {shown}: `{enter} ip {remedy}`"),
@@ -407,16 +417,16 @@ fn compare(expected: &ExpectedContainer, present: Result<Vec<Present>, String>) 
     found.iter().map(told).collect()
 }
 
-/// Advice to start a container again.
+/// Returns the advice to restart a container.
 fn restart(container: &Container) -> String {
     if container.is_lab() {
         format!("`vswitchctl restart {}`", container.name)
     } else {
-        "start it again".into()
+        "restart the container".into()
     }
 }
 
-/// The entry for a neighbour, if the address is registered with another MAC address.
+/// Returns a difference if a neighbor table entry does not match the MAC address registered for its IP address.
 fn outdated_neighbor(
     interface: &str,
     (address, found): &(IpAddr, MacAddr),
@@ -478,7 +488,7 @@ mod tests {
     fn a_node_of_an_earlier_version_is_no_fault() {
         let (mut all, name) = (Diagnosis::default(), "one".parse().unwrap());
         add_answer(&mut all, &name, Err(Unobserved::Older(NodeId(1))));
-        assert!(all.findings.is_empty() && all.unseen[0].contains("node one was not looked at"), "{all:?}");
+        assert!(all.findings.is_empty() && all.unseen[0].contains("node one was not checked"), "{all:?}");
     }
 
     #[test]
@@ -487,14 +497,11 @@ mod tests {
         for name in ["one", "one2"] {
             add_answer(&mut all, &name.parse().unwrap(), Err(Unobserved::Silent("it is late".into())));
         }
-        assert!(
-            all.findings.is_empty() && all.unseen[0].starts_with("node one was not looked at"),
-            "{all:?}"
-        );
+        assert!(all.findings.is_empty() && all.unseen[0].starts_with("node one was not checked"), "{all:?}");
         let down = "node one does not answer: start it again".to_owned();
         add_known(&mut all, vec![Finding { node: None, severity: Severity::Error, message: down }]);
         assert_eq!((all.findings.len(), all.unseen.len()), (1, 1), "{all:?}");
-        assert!(all.unseen[0].starts_with("node one2 was not looked at"), "{all:?}");
+        assert!(all.unseen[0].starts_with("node one2 was not checked"), "{all:?}");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Networks and containers in the API's shapes, which are Docker's, made from one consistent state. Pure: `now` is an
-//! argument.
+//! Converts one consistent state into the API's network and container types, which follow Docker's. The functions are pure: `now`
+//! is an argument.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -18,7 +18,7 @@ use vswitch_state::plan::rates;
 use vswitch_state::shared::Lease;
 use vswitch_state::{Container, Endpoint, Interface, Network, Phase, State, View};
 
-/// A network with the containers that run in it: on all nodes, if it is one of the cluster.
+/// Describes a network with its running containers. For an overlay network, these include the containers on all nodes.
 pub fn network(view: View<'_>, network: &Network) -> api::Network {
     let is_shared = network.driver == Driver::Overlay;
     let containers = if is_shared { leased(view, network) } else { running(view.local, network) };
@@ -47,7 +47,7 @@ pub fn network(view: View<'_>, network: &Network) -> api::Network {
     }
 }
 
-/// A network that is only a configuration, with what networks made from it will have.
+/// Describes a config-only network, with the settings that networks created from it inherit.
 fn config_only(network: &Network, configuration: api::NetworkCreate) -> api::Network {
     let config = configuration.pools.iter().map(|pool| api::IpamConfig {
         subnet: pool.subnet.to_string(),
@@ -107,8 +107,9 @@ fn leased(view: View<'_>, network: &Network) -> BTreeMap<String, api::NetworkCon
     view.shared.leases_in(&network.id).map(shown).collect()
 }
 
-/// Key of a lease among the containers of its network: the container's id. Where hosts that were made from one disk image have
-/// containers of one id, the others have a key of the form that Docker gives to endpoints of other hosts.
+/// Returns the key under which a lease is listed among a network's containers, normally the container ID. Hosts cloned from one
+/// disk image can have containers with the same ID. The duplicates then get an `ep-` key, which Docker uses for endpoints on
+/// other hosts.
 fn key_of(view: View<'_>, lease: &Lease) -> String {
     let shared = view.shared;
     let container = lease.container;
@@ -120,7 +121,7 @@ fn key_of(view: View<'_>, lease: &Lease) -> String {
     }
 }
 
-/// Program that runs a container; empty for a lab container.
+/// Returns the name of the program that manages a container, or an empty string for a container that vswitchd runs itself.
 fn owner(container: &Container) -> String {
     if container.is_lab() { String::new() } else { container.kind.name().into() }
 }
@@ -154,7 +155,7 @@ fn prefix_len(network: &Network, v6: bool) -> Option<u8> {
         .map(|net| net.prefix_len())
 }
 
-/// Name of a driver as the API has it.
+/// Returns the name of a driver in the API.
 pub fn driver_name(driver: Driver) -> &'static str {
     match driver {
         Driver::Bridge => "bridge",
@@ -164,7 +165,7 @@ pub fn driver_name(driver: Driver) -> &'static str {
     }
 }
 
-/// Row of a container in a listing.
+/// Returns a container's row in a listing.
 pub fn summary(view: View<'_>, container: &Container, now: SystemTime) -> api::ContainerSummary {
     let command = match &container.kind {
         ContainerKind::Lab(spec) => spec.words().map(String::as_str).collect::<Vec<&str>>().join(" "),
@@ -188,12 +189,14 @@ pub fn summary(view: View<'_>, container: &Container, now: SystemTime) -> api::C
     }
 }
 
-/// Whether a listing shows it for its container: the first of the endpoints that an orchestrator has for one container does.
+/// Returns whether a container record appears in listings. An external runtime's container has one record per endpoint, and only
+/// the first is listed.
 pub fn is_shown(state: &State, container: &Container) -> bool {
     attachments(state, container).next().is_none_or(|(first, _)| first.id == container.id)
 }
 
-/// Attachments of a container, each with its holder: an orchestrator's container has an endpoint for each.
+/// Returns a container's network attachments, each with the record that holds it. An external runtime's container has one record
+/// per attachment.
 pub(super) fn attachments<'a>(
     state: &'a State,
     container: &'a Container,
@@ -224,7 +227,7 @@ fn status(container: &Container, now: SystemTime) -> String {
     }
 }
 
-/// A duration in Docker's words: in the largest unit that is not too coarse.
+/// Formats an approximate duration as Docker does, such as `About an hour`.
 fn roughly(duration: Duration) -> String {
     let s = duration.as_secs();
     match s {
@@ -241,7 +244,7 @@ fn roughly(duration: Duration) -> String {
     }
 }
 
-/// A container. `pid` is 0 if it does not run; `dir` has its files.
+/// Describes a container for `inspect`. `pid` is 0 if the container is not running, and `dir` is the directory with its files.
 pub fn container(view: View<'_>, container: &Container, pid: u32, dir: &Path) -> api::Container {
     let file = |name: &str| match container.kind {
         ContainerKind::Lab(_) => dir.join(name).display().to_string(),
@@ -277,7 +280,7 @@ pub fn container(view: View<'_>, container: &Container, pid: u32, dir: &Path) ->
     }
 }
 
-/// Root directory of a container, in the place of Docker's image.
+/// Returns a container's root directory, which is shown where Docker shows the image.
 fn rootfs(container: &Container) -> String {
     match &container.kind {
         ContainerKind::Lab(spec) => spec.rootfs.clone().unwrap_or_default(),
@@ -400,7 +403,7 @@ fn network_settings(view: View<'_>, container: &Container, pid: u32) -> api::Net
     }
 }
 
-/// Path of the network namespace of a container that runs.
+/// Returns the path of a running container's network namespace, or an empty string.
 pub(super) fn sandbox(container: &Container, pid: u32) -> String {
     match &container.kind {
         _ if container.phase != Phase::Running => String::new(),
@@ -411,7 +414,7 @@ pub(super) fn sandbox(container: &Container, pid: u32) -> String {
     }
 }
 
-/// Settings of an endpoint with those that the attachment asked for.
+/// Adds the aliases, DNS names and requested IP addresses of an attachment to an endpoint's settings.
 fn asked(
     settings: api::EndpointSettings,
     container: &Container,

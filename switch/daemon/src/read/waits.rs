@@ -1,4 +1,4 @@
-//! Actions that [wait](crate::shared::waits), as `ps`, `inspect` and `info` show it.
+//! Shows [pending actions](crate::shared::waits) in `ps`, `inspect` and `info`.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use crate::shared::Daemon;
 use crate::shared::waits::{Shown, Waits};
 use vswitch_state::State;
 
-/// Waits in `info`; the others are only counted.
+/// Maximum number of pending actions listed in `info`. The rest are only counted.
 const LISTED_MAX: usize = 100;
 
-/// Reasons by container.
+/// The reasons why each container's pending actions are blocked.
 pub struct Reasons(BTreeMap<ContainerId, Vec<String>>);
 
 impl Reasons {
-    /// Reasons of everything that waits at present.
+    /// Collects the reasons of all currently blocked actions.
     pub fn of(waits: &Waits) -> Reasons {
         let mut reasons = BTreeMap::<ContainerId, Vec<String>>::new();
         for Shown { wanted, reason, .. } in with_reason(waits) {
@@ -27,7 +27,7 @@ impl Reasons {
         Reasons(reasons)
     }
 
-    /// Row of a container with what it waits for.
+    /// Adds what a container is waiting for to its row in a listing.
     pub fn in_row(
         &self,
         id: &ContainerId,
@@ -42,7 +42,7 @@ impl Reasons {
         row
     }
 
-    /// A container with what it waits for.
+    /// Adds what a container is waiting for to its `inspect` output.
     pub fn in_container(&self, id: &ContainerId, is_restarting: bool, mut shown: Container) -> Container {
         if is_restarting {
             shown.state.status = "restarting".into();
@@ -53,7 +53,7 @@ impl Reasons {
     }
 }
 
-/// Actions that wait for a reason, with the number of all of these.
+/// Returns the total number of blocked actions, and the first `LISTED_MAX` of them.
 pub fn listed(daemon: &Daemon, state: &State) -> (u32, Vec<Waiting>) {
     let all: Vec<Shown> = with_reason(&daemon.waits).collect();
     let count = all.len() as u32;
@@ -71,7 +71,7 @@ pub fn listed(daemon: &Daemon, state: &State) -> (u32, Vec<Waiting>) {
     (count, listed.collect())
 }
 
-/// Lists what waits for a reason, not what is merely planned for later.
+/// Lists the actions that are blocked, omitting those that are merely scheduled for later.
 fn with_reason(waits: &Waits) -> impl Iterator<Item = Shown> + use<> {
     waits.shown().into_iter().filter(|shown| !shown.reason.is_empty())
 }

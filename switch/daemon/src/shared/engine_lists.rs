@@ -1,4 +1,4 @@
-//! The networks and endpoints that a Docker engine still lists, for those that take no inventory of it themselves.
+//! Tracks which networks and endpoints Docker Engine still lists, for modules that do not query Docker themselves.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use vswitch_proto::id::{ContainerId, NetworkId};
 use super::error;
 use vswitch_sys::lock;
 
-/// Time that an engine may take to list what it has just made.
+/// Maximum delay until Docker Engine lists an object that it has just created.
 const LISTED_AFTER: Duration = Duration::from_secs(2);
 
-/// Time after which an engine that is away counts as gone for good: a restart takes less.
+/// Time after which an unreachable Docker Engine is considered permanently stopped. A restart takes less than this.
 const GONE_AFTER: Duration = Duration::from_secs(30);
 
 /// Result of the latest request for the engine's lists.
@@ -24,13 +24,13 @@ enum Lists {
     /// Not requested yet, or the request failed.
     #[default]
     NotKnown,
-    /// Nothing listens at its socket since then.
+    /// Nothing has been listening on the engine's socket since this time.
     Away(Instant),
-    /// The lists came, and lack these.
+    /// The engine returned its lists, and these objects are missing from them.
     Missing(Unlisted),
 }
 
-/// Networks and endpoints here that an engine does not list, and since when.
+/// Local networks and endpoints that Docker Engine does not list, each with the time at which it was first missing.
 #[derive(Debug, Default)]
 pub struct Unlisted {
     pub networks: BTreeMap<NetworkId, Instant>,
@@ -39,14 +39,14 @@ pub struct Unlisted {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Listed {
-    /// The engine cannot be asked, or may be about to list it.
+    /// The engine is unreachable, or may not have listed the object yet.
     NotKnown,
     Yes,
-    /// The engine has forgotten it, or has been away itself for a while.
+    /// The engine does not list the object, or has been unreachable for a long time.
     No,
 }
 
-/// Networks and endpoints here that the engine's latest lists lack.
+/// Tracks the local networks and endpoints that are missing from Docker Engine's latest lists.
 #[derive(Debug, Default)]
 pub struct EngineLists {
     lists: Mutex<Lists>,
@@ -54,7 +54,7 @@ pub struct EngineLists {
 }
 
 impl EngineLists {
-    /// Records that a task keeps this current from now on.
+    /// Records that a background task keeps the lists up to date.
     pub fn follow(&self) {
         self.is_followed.store(true, Ordering::Relaxed);
     }
@@ -63,7 +63,7 @@ impl EngineLists {
         self.is_followed.load(Ordering::Relaxed)
     }
 
-    /// Condition of the connection to the engine, as `info` shows it.
+    /// Returns the state of the connection to Docker Engine, as shown by `info`.
     pub fn contact(&self) -> &'static str {
         match &*lock(&self.lists) {
             _ if !self.is_followed() => "off",
@@ -77,12 +77,12 @@ impl EngineLists {
         matches!(&*lock(&self.lists), Lists::Away(_))
     }
 
-    /// Records what the engine's lists lack, and since when.
+    /// Records which objects are missing from the engine's lists, and since when.
     pub fn set(&self, missing: Unlisted) {
         *lock(&self.lists) = Lists::Missing(missing);
     }
 
-    /// Records that the engine gave no lists.
+    /// Records that the request for the engine's lists failed.
     pub fn unset(&self, is_away: bool, now: Instant) {
         let mut lists = lock(&self.lists);
         let since = if let Lists::Away(since) = &*lists { *since } else { now };
@@ -98,7 +98,7 @@ impl EngineLists {
         self.look_up(now, |missing| missing.networks.get(network).copied())
     }
 
-    /// Whether the engine has an endpoint, as far as the lists of its containers say.
+    /// Returns whether an endpoint appears in the engine's list of containers.
     pub fn listed_endpoint(&self, endpoint: &ContainerId, now: Instant) -> Listed {
         self.look_up(now, |missing| missing.endpoints.get(endpoint).copied())
     }
@@ -117,11 +117,12 @@ impl EngineLists {
     }
 }
 
-/// Error: nothing is taken from an engine that may still have it. `what` is a noun with its article, or a name.
+/// Returns the error for an object that cannot be removed because Docker Engine may still use it. `what` is a name, or a noun
+/// with its article.
 pub fn not_listed_yet(what: &str) -> Error {
     let message = format!(
-        "whether Docker's engine has {what} is not known so far: try again in some seconds, or in half a minute if the \
-         engine is away"
+        "cannot tell yet whether Docker Engine still has {what}: try again in a few seconds, or in 30 seconds if Docker is \
+         not running"
     );
     error(ErrorKind::Conflict, message)
 }

@@ -1,12 +1,13 @@
-//! Ports whose frames the kernel may forward: each is a veth pair, of which the container has one end.
+//! Manages the ports whose frames the kernel may forward. Each is a veth pair with one end in the container.
 //!
-//! The other end, `v` and the port's number, is in the *fabric*, a network namespace that nothing else uses, beside the port's
-//! TAP, `t` and its number. Programs move frames between them, see [`vswitch_fastpath`].
+//! The other end, named `v` plus the port number, is in the *fabric*: a network namespace reserved for this purpose. The port's
+//! TAP, named `t` plus the port number, is there too. eBPF programs move frames between these interfaces; see
+//! [`vswitch_fastpath`].
 //!
-//! Frames between hosts pass it too, see [`tunnel`].
+//! Frames between hosts also pass through the fabric; see [`tunnel`].
 //!
-//! The fabric is mounted on a file in /run, and its TAPs are persistent. So it forwards between registered endpoints while no
-//! daemon runs, and the next daemon with the same data directory takes it over.
+//! The fabric is bind-mounted on a file in /run, and its TAPs are persistent. It therefore keeps forwarding between registered
+//! endpoints while no daemon runs, and the next daemon with the same data directory takes it over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -43,89 +44,91 @@ use crossing::Obstacle;
 pub use path::{PortPath, SlowReason};
 pub use pin::{Earlier, file_beside};
 
-/// Index of the host end of port 0; those of others follow. The kernel counts from 1 in each namespace.
+/// Interface index of port 0's host end. Other ports add their port number to it. The kernel numbers interfaces from 1 in each
+/// namespace.
 const FIRST_INDEX: u32 = 1 << 30;
 
-/// Length of the queue from a port to its worker, frames, each of which takes eight bytes. It is shorter than that of other TAPs
-/// ([`netlink::TX_QUEUE_FRAMES`]), since most frames do not pass it.
+/// Length of the queue from a port to its worker, in frames. Each slot takes eight bytes. The queue is shorter than on other TAPs
+/// ([`netlink::TX_QUEUE_FRAMES`]), because most frames bypass it.
 const SLOW_QUEUE_FRAMES: u32 = 2048;
 
-/// Ports whose programs are looked at each second.
+/// Number of ports whose eBPF programs are checked each second.
 const MENDED_AT_ONCE: usize = 16;
 
-/// The fabric, and the only writer of its programs' maps.
+/// The network namespace of the fast path, and the only writer of its eBPF maps.
 #[derive(Debug)]
 pub struct Fabric {
     namespace: NetNs,
     pin: PathBuf,
-    /// Held while a change waits for programs to end, for some milliseconds. Locked before `ports`.
+    /// The eBPF programs and maps. The lock is held for several milliseconds while a change waits for running programs to finish.
+    /// Lock this before `ports`.
     fast: Mutex<FastPath>,
     ports: Mutex<BTreeMap<PortId, OpenPort>>,
-    /// The tables that the entries of all open ports agree with. Locked after `fast`.
+    /// The tables that the map entries of all open ports currently match. Lock this after `fast`.
     followed: Mutex<Arc<Tables>>,
     /// Whether a call of [`Fabric::follow`] was requested and has not read the tables yet.
     is_follow_pending: AtomicBool,
-    /// Index of the device that exchanges frames with other hosts.
+    /// Interface index of the VXLAN device.
     device: Mutex<Option<u32>>,
     mended: Mutex<Mended>,
-    /// Whether the kernel carries connections to the outside, unless a network says something else.
+    /// Whether outbound connections use kernel NAT by default. A network can override this.
     translates: bool,
-    /// Whether any network wants that, or an earlier process has left connections to the kernel.
+    /// Whether any network uses kernel NAT, or a previous daemon left offloaded connections behind.
     needs_crossing: Mutex<bool>,
-    /// Whether bridges of this host are left to sockets, see [`netlink::rules_apply_to_bridges`].
+    /// Whether connections over this host's bridges must use host sockets; see [`netlink::rules_apply_to_bridges`].
     leaves_bridges: AtomicBool,
     inspector: Mutex<Inspector>,
-    /// Why the kernel does not carry them although a network wants it.
+    /// The reason why kernel NAT is unavailable although a network would use it.
     obstacle: Mutex<Option<Obstacle>>,
-    /// Whether an earlier process has left the fabric, but no maps with ports that this one can read.
+    /// Whether the fabric was taken over from a previous daemon without any port maps that this version can read.
     replaces_maps: bool,
-    /// Frames that were forwarded before this process began.
+    /// Fast path counters at the time this process started.
     before: Counts,
-    /// As `before`, for datagrams from and to other hosts.
+    /// VXLAN device counters at the time this process started.
     tunnels_before: Counts,
 }
 
-/// How far [`Fabric::mend`] has come.
+/// Progress of [`Fabric::mend`] through the ports.
 #[derive(Debug, Clone, Copy)]
 enum Mended {
-    /// The port that was looked at last.
+    /// The port that was checked last.
     Until(Option<PortId>),
-    /// The fabric was given up.
+    /// The fabric was closed and must not be repaired.
     Closed,
 }
 
-/// Port that this process has opened.
+/// A port that this process has opened.
 #[derive(Debug, Clone, Copy)]
 struct OpenPort {
     interfaces: PortInterfaces,
-    /// Why workers have to see all of its frames, if they have to.
+    /// The reason why the link's settings force its frames onto the slow path, if they do.
     slow_because: Option<SlowReason>,
     /// See [`LinkSettings::is_slow_one_way`].
     is_slow_one_way: bool,
-    /// Frames that were forwarded before this process opened the port.
+    /// The port's fast path counters at the time this process opened it.
     before: Counts,
 }
 
-/// Interface to be made for a port, or to be taken over.
+/// Describes the interface to create or take over for a port.
 #[derive(Debug, Clone, Copy)]
 pub struct NewInterface<'a> {
     pub port: PortId,
-    /// Namespace in which it is made.
+    /// Namespace in which to create the interface.
     pub namespace: &'a NetNs,
-    /// Name in that namespace.
+    /// Name of the interface in that namespace.
     pub name: &'a str,
     pub link: &'a LinkConfig,
     /// Settings of the link between the interface and the switch.
     pub settings: LinkSettings,
-    /// Settings of the TAP, which is the interface itself or, in the fabric, beside its other end.
+    /// Settings of the TAP. The TAP is either the interface itself or, for a veth pair, a separate device in the fabric.
     pub config: TapConfig,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum FabricError {
-    #[error("cannot make the namespace of the fast path: {0}")]
+    #[error("cannot create the fast path's network namespace: {0}")]
     Namespace(#[from] NetNsError),
-    #[error("cannot keep the namespace of the fast path at {}: {error}", path.display())]
+    #[error("cannot mount the fast path's network namespace at {}: {error}", path.display())]
     Pin { path: PathBuf, error: std::io::Error },
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
@@ -143,22 +146,22 @@ pub enum FabricError {
     Attach(#[from] AttachError),
     #[error(transparent)]
     Detach(#[from] DetachError),
-    #[error("the fast path cannot be changed: {0}")]
+    #[error("cannot update the fast path: {0}")]
     Io(#[from] std::io::Error),
 }
 
 impl Fabric {
-    /// Whether an earlier daemon has left a fabric.
+    /// Returns whether a previous daemon left a fabric for this data directory.
     pub fn exists(data_dir: &Path) -> bool {
         NetNs::open(&pin::path(data_dir)).is_ok()
     }
 
-    /// Takes over the fabric of an earlier daemon, or makes a new one.
+    /// Takes over the fabric of a previous daemon, or creates a new one.
     ///
-    /// `translates`: whether the kernel carries connections to the outside for networks that do not say what they want.
+    /// `translates` sets whether outbound connections use kernel NAT in networks that do not override it.
     ///
     /// # Errors
-    /// When the kernel or the rights of this process do not allow it.
+    /// Fails if the kernel lacks a required feature or this process lacks the privileges.
     pub fn open(data_dir: &Path, translates: bool) -> Result<Fabric, FabricError> {
         let pin = pin::path(data_dir);
         let pin_failed = |error| FabricError::Pin { path: pin.clone(), error };
@@ -186,7 +189,8 @@ impl Fabric {
             }
             pin::mount(&namespace, &pin).map_err(pin_failed)?;
         } else if !fast.knows_left_connections() {
-            // These end: the host refuses what the remote ends send, and a worker what the containers send.
+            // This ends the offloaded connections: the host rejects packets from the remote ends, and the workers reject those
+            // from the containers.
             crossing::remove(&namespace, &mut fast);
         }
         let has_crossing = netlink::link(&namespace, crossing::FABRIC_END)?.is_some();
@@ -212,17 +216,17 @@ impl Fabric {
         })
     }
 
-    /// The way to have workers take packets that the kernel would forward.
+    /// Returns a callback that diverts packets to the workers which the kernel would otherwise forward.
     pub fn divert(&self) -> Divert {
         let taken = self.fast().diverted_replies();
         Divert(Arc::new(move |vni, container, client, is_taken| taken.set(vni, container, client, is_taken)))
     }
 
-    /// Makes the interface of a port, or takes over the one that is there, and opens its TAP. The interface's own end is left for
-    /// the caller to set up. If it fails, nothing of a new interface is left.
+    /// Creates a port's veth pair, or takes over the existing one, and opens its TAP. The caller configures the container's end.
+    /// On failure, a newly created interface is removed again.
     ///
     /// # Errors
-    /// [`TapError::Taken`] if the container has another interface of this name.
+    /// Returns [`TapError::Taken`] if the container has an unrelated interface with this name.
     pub fn attach(&self, new: &NewInterface<'_>, dataplane: &Dataplane) -> Result<Tap, FabricError> {
         let is_kept = self.take_over(new)?;
         if !is_kept {
@@ -237,7 +241,7 @@ impl Fabric {
         }
         let opened = self.open_tap(new, dataplane);
         if opened.is_err() && !is_kept {
-            // The first failure is reported.
+            // Report the original error, not a cleanup failure.
             let _ = self.detach(new.port);
         }
         opened
@@ -267,9 +271,9 @@ impl Fabric {
         };
         fast.nat().set_kept(new.port, keeps_connections(&new.settings));
         self.ports().insert(new.port, open);
-        // From here on the port follows changes of the tables, so they are read after that.
+        // Read the tables only after inserting the port, so that no change to them is missed.
         let tables = dataplane.tables();
-        // The other end of a wire was slow without this one.
+        // Also update the other end of a wire, which was on the slow path while this end was missing.
         let changed = [Some(new.port), other_end(&tables, new.port)].into_iter().flatten();
         let known = |port| Some((port, entry(&fast, port, *self.ports().get(&port)?, &tables)?));
         let entries: Vec<_> = changed.filter_map(known).collect();
@@ -278,13 +282,14 @@ impl Fabric {
         Ok(tap)
     }
 
-    /// Index of an interface in the fabric.
+    /// Returns the index of the named interface in the fabric.
     fn index_of(&self, name: &str) -> Result<u32, NetlinkError> {
         let found = netlink::link(&self.namespace, name)?;
         found.map(|link| link.index).ok_or_else(|| NetlinkError::NoLink(name.into()))
     }
 
-    /// Whether the interface is there and joined to the fabric. A leftover of a crash is removed.
+    /// Takes over the interface if it exists and is connected to the fabric, and returns whether it did. An interface orphaned by
+    /// a crash is removed.
     fn take_over(&self, new: &NewInterface<'_>) -> Result<bool, FabricError> {
         let Some(link) = netlink::link(new.namespace, new.name)? else { return Ok(false) };
         let must_be_new = new.config.must_be_new;
@@ -297,12 +302,12 @@ impl Fabric {
                 }
                 Ok(true)
             }
-            // Removed with its other end.
+            // Deleting the host end also deletes the container's end.
             Some(end) if !self.is_open(&end) => {
                 netlink::delete_link(&self.namespace, &end.name)?;
                 Ok(false)
             }
-            // The other end was in a fabric that is lost.
+            // The peer was in a fabric that no longer exists.
             None if !must_be_new && link.is_ours && !link.is_tap && link.mac == Some(new.link.mac) => {
                 netlink::delete_link(new.namespace, new.name)?;
                 Ok(false)
@@ -311,7 +316,7 @@ impl Fabric {
         }
     }
 
-    /// The end in the fabric of an interface in `namespace`.
+    /// Returns the veth peer of an interface in `namespace`, if that peer is in the fabric.
     fn far_end(&self, namespace: &NetNs, link: &Link) -> Result<Option<Link>, NetlinkError> {
         let leads_here = netlink::leads_to(namespace, link, &self.namespace)?;
         let Some(index) = link.peer.filter(|_| leads_here) else { return Ok(None) };
@@ -319,7 +324,7 @@ impl Fabric {
         Ok(end.filter(|end| end.peer == Some(link.index) && port_of(&end.name).is_some()))
     }
 
-    /// Whether an interface in `namespace` leads to the fabric, and no port of this process has it.
+    /// Returns whether an interface in `namespace` is orphaned: connected to the fabric, but not used by any open port.
     pub fn is_left(&self, namespace: &NetNs, link: &Link) -> bool {
         self.far_end(namespace, link).is_ok_and(|end| end.is_some_and(|end| !self.is_open(&end)))
     }
@@ -328,7 +333,7 @@ impl Fabric {
         self.ports().values().any(|open| open.interfaces.host_end == host_end.index)
     }
 
-    /// Follows new settings of a port's link. Afterwards workers see all of its frames, or the kernel forwards them again.
+    /// Applies new link settings to a port, moving it to the slow path or back to the fast path as needed.
     pub fn set_link(&self, port: PortId, settings: &LinkSettings, dataplane: &Dataplane) {
         let is_slow = settings.is_slow();
         if is_slow {
@@ -349,36 +354,36 @@ impl Fabric {
         netlink::set_up(&self.namespace, &host_end_name(port), has_carrier)
     }
 
-    /// Whether there is no room for another port.
+    /// Returns whether the fabric has reached its maximum number of ports.
     pub fn is_full(&self) -> bool {
         self.ports().len() >= PORTS_MAX as usize
     }
 
-    /// Whether a port has an interface here.
+    /// Returns whether a port has an interface in the fabric.
     pub fn has(&self, port: PortId) -> bool {
         self.ports().contains_key(&port)
     }
 
-    /// Index of a port's host end, if the port has an interface here.
+    /// Returns the interface index of a port's host end, if the port is in the fabric.
     pub fn host_end(&self, port: PortId) -> Option<u32> {
         self.ports().get(&port).map(|open| open.interfaces.host_end)
     }
 
-    /// Whether the interface of a port is among these of a namespace. `None` if it does not exist.
+    /// Returns whether a port's interface is one of `links`, or `None` if the interface does not exist.
     pub fn is_among(&self, port: PortId, links: &[Link]) -> Option<bool> {
         let host_end = self.host_end(port)?;
         let end = netlink::link_at(&self.namespace, host_end).ok()??;
         Some(links.iter().any(|link| link.peer == Some(host_end) && end.peer == Some(link.index)))
     }
 
-    /// Removes a port with its interfaces. When this returns, no frame is on its way there. Idempotent.
+    /// Removes a port and its interfaces. Once this returns, no frame is in flight to the port. Idempotent.
     pub fn detach(&self, port: PortId) -> Result<(), FabricError> {
         let withdrawn = self.withdraw(port);
         self.remove_links(port)?;
         withdrawn
     }
 
-    /// Removes a port, whose container keeps its interface. That no longer sends or receives a frame.
+    /// Removes a port but leaves its interface in the container. The interface then neither sends nor receives frames.
     pub fn detach_kept(&self, port: PortId) -> Result<(), FabricError> {
         let withdrawn = self.withdraw(port);
         netlink::delete_link(&self.namespace, &tap_name(port))?;
@@ -394,11 +399,11 @@ impl Fabric {
 
     fn remove_links(&self, port: PortId) -> Result<(), NetlinkError> {
         let names = [host_end_name(port), tap_name(port)];
-        // Group 0 is the default one.
+        // Add 1, because interface group 0 is the default group.
         netlink::delete_links(&self.namespace, &names.each_ref().map(String::as_str), port.0 + 1)
     }
 
-    /// Removes what an earlier daemon has left of ports that are not `known`.
+    /// Removes the interfaces and map entries that a previous daemon left for ports that are not in `known`.
     pub fn remove_unknown(&self, known: &BTreeSet<PortId>) -> Result<(), FabricError> {
         let links = netlink::links(&self.namespace)?;
         let mut left: BTreeSet<PortId> = links.iter().filter_map(|link| port_of(&link.name)).collect();
@@ -406,25 +411,25 @@ impl Fabric {
         let left: Vec<PortId> = left.difference(known).copied().collect();
         self.fast().remove_ports(&left)?;
         for port in left {
-            tracing::info!(%port, "removing an interface that a crash has left");
+            tracing::info!(%port, "removing an interface orphaned by a crash");
             self.remove_links(port)?;
         }
         Ok(())
     }
 
-    /// Returns whether the caller has to call [`Fabric::follow`]. It does not while an earlier call is still waiting for the lock,
-    /// since that call will see the newest tables.
+    /// Returns whether the caller must call [`Fabric::follow`]. That is unnecessary while an earlier call is still waiting for
+    /// the lock, since that call will see the newest tables.
     pub fn request_follow(&self) -> bool {
         !self.is_follow_pending.swap(true, Ordering::SeqCst)
     }
 
-    /// Brings the kernel's forwarding to what the tables of the workers say. If a port has lost something, this blocks until the
-    /// programs that began before have ended.
+    /// Updates the eBPF maps to match the workers' tables. If a port loses a permission, this blocks until the eBPF programs that
+    /// were already running have finished.
     pub fn follow(&self, dataplane: &Dataplane) {
         self.follow_with(None, dataplane);
     }
 
-    /// Like [`Fabric::follow`]; the entry of `also` is updated even if the tables have not changed for it.
+    /// Updates the eBPF maps like [`Fabric::follow`], and also refreshes the port `also` even if its tables did not change.
     fn follow_with(&self, also: Option<PortId>, dataplane: &Dataplane) {
         let mut fast = self.fast();
         self.is_follow_pending.store(false, Ordering::SeqCst);
@@ -443,32 +448,33 @@ impl Fabric {
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, &tables)?)));
         let entries: Vec<(PortId, PortEntry)> = entries.collect();
         if let Err(error) = fast.set_ports(&entries) {
-            tracing::warn!(%error, "the fast path does not follow a change");
+            tracing::warn!(%error, "cannot apply a change to the fast path");
             // The next call updates all ports.
             *vswitch_sys::lock(&self.followed) = Arc::default();
         }
         let device = *self.device();
         let far = device.map(|device| fast.set_remote_endpoints(&tunnel::far_endpoints(&tables), device));
         if let Some(Err(error)) = far {
-            tracing::warn!(%error, "the fast path to other hosts does not follow a change");
+            tracing::warn!(%error, "cannot update the fast path's remote endpoints");
         }
         if !is_same {
             fast.set_translated(self.translated(&tables));
         }
-        // Some containers have ended while no daemon ran, which may be found out only after the start.
+        // Containers that exited while no daemon was running may be detected only after startup.
         if let Err(error) = fast.remove_left(|port| tables.ports.contains_key(&port)) {
-            tracing::warn!(%error, "connections of containers that are gone are still translated");
+            tracing::warn!(%error, "cannot remove the kernel NAT entries of removed containers");
         }
         drop(fast);
         self.follow_crossing(dataplane);
     }
 
-    /// Whether ports that are attached after [`Fabric::finish_take_over`] lose frames until then.
+    /// Returns whether the previous daemon's maps are being replaced. If so, a port that is not attached before
+    /// [`Fabric::finish_take_over`] loses frames until it is attached.
     pub fn replaces_maps(&self) -> bool {
         self.replaces_maps
     }
 
-    /// Ends the recovery: replaces the programs of an earlier version whose maps could not be taken over.
+    /// Completes the takeover by replacing the eBPF programs of an older version whose maps could not be reused.
     pub fn finish_take_over(&self, dataplane: &Dataplane) {
         self.follow(dataplane);
         if let Err(error) = self.fast().finish_take_over() {
@@ -476,10 +482,10 @@ impl Fabric {
         }
     }
 
-    /// Ports about which the programs in the kernel know something else than these tables say.
+    /// Returns the ports whose eBPF map entries differ from `tables`.
     ///
     /// # Errors
-    /// When the kernel's maps cannot be read.
+    /// Fails if the eBPF maps cannot be read.
     pub fn find_outdated(&self, tables: &Tables) -> std::io::Result<Vec<PortId>> {
         let fast = self.fast();
         let ports = self.ports().clone();
@@ -488,17 +494,17 @@ impl Fabric {
         fast.find_outdated(&entries.collect::<Vec<_>>())
     }
 
-    /// Whether the programs in the kernel know the endpoints on other hosts as these tables do.
+    /// Returns whether the remote endpoints in the eBPF maps match `tables`.
     ///
     /// # Errors
-    /// When the kernel's maps cannot be read.
+    /// Fails if the eBPF maps cannot be read.
     pub fn knows_far_endpoints(&self, tables: &Tables) -> std::io::Result<bool> {
         let fast = self.fast();
         let device = *self.device();
         device.map_or(Ok(true), |device| fast.has_remote_endpoints(&tunnel::far_endpoints(tables), device))
     }
 
-    /// Ports whose interface was deleted, with both ends.
+    /// Returns the ports whose veth pair was deleted.
     pub fn find_dead(&self) -> Vec<PortId> {
         let ports: Vec<PortId> = self.ports().keys().copied().collect();
         if ports.is_empty() {
@@ -511,13 +517,13 @@ impl Fabric {
             ports.into_iter().filter(|port| bind(*port) == Err(Errno::ENODEV)).collect()
         });
         let dead = dead.unwrap_or_default();
-        // One that was detached meanwhile is not dead.
+        // Ignore ports that were detached in the meantime.
         let ports = self.ports();
         dead.into_iter().filter(|port| ports.contains_key(port)).collect()
     }
 
-    /// Path of a port's frames to other registered endpoints of this host, and the reason if workers forward them. `None` for a port
-    /// without an interface here.
+    /// Returns whether a port's frames to other registered endpoints take the fast or the slow path, or `None` if the port is not
+    /// in the fabric.
     pub fn path(&self, port: PortId, tables: &Tables) -> Option<PortPath> {
         let open = *self.ports().get(&port)?;
         let network = tables.port(port).map(|(_, network)| network);
@@ -534,7 +540,7 @@ impl Fabric {
         })
     }
 
-    /// As [`Fabric::path`], for an end of a wire about which there is nothing special.
+    /// Returns the path for one end of a wire, assuming that its own link and network allow the fast path.
     fn path_of_wire(&self, port: PortId, tables: &Tables) -> PortPath {
         match other_end(tables, port).map(|other| (other, self.ports().get(&other).copied())) {
             None => PortPath::Slow(SlowReason::LinkDown),
@@ -548,26 +554,28 @@ impl Fabric {
         }
     }
 
-    /// Frames that the kernel has forwarded from and to a port since this process opened it.
+    /// Returns a port's fast path counters since this process opened the port.
     pub fn counts(&self, port: PortId) -> Counts {
         let before = self.ports().get(&port).map(|open| open.before).unwrap_or_default();
         since(before, self.fast().counts(port).ok().flatten().unwrap_or_default())
     }
 
-    /// Frames that the kernel has forwarded since this process began.
+    /// Returns the fast path counters of all ports since this process started.
     pub fn totals(&self) -> Counts {
         since(self.before, self.fast().totals().unwrap_or_default())
     }
 
-    /// Restores what others have removed from the fabric: its mount, without which it would end with this process, and programs,
-    /// those of [`MENDED_AT_ONCE`] ports, in turn. To be called once a second.
+    /// Restores parts of the fabric that other programs have removed. Call this once a second.
+    ///
+    /// Each call checks the bind mount, without which the fabric would disappear when this process exits, and the eBPF programs
+    /// of the next [`MENDED_AT_ONCE`] ports.
     pub fn mend(&self) {
-        // An earlier call may still wait for a change.
+        // An earlier call may still be blocked by a change in progress.
         let Ok(mut mended) = self.mended.try_lock() else { return };
         let Mended::Until(last) = *mended else { return };
         let mut restored = Ok(());
         if NetNs::open(&self.pin).ok().as_ref() != Some(&self.namespace) {
-            tracing::warn!(path = %self.pin.display(), "the network namespace of the fast path was unmounted; it is mounted again");
+            tracing::warn!(path = %self.pin.display(), "the fast path's network namespace was unmounted; mounting it again");
             restored = pin::mount(&self.namespace, &self.pin);
         }
         let after = last.map_or(Bound::Unbounded, Bound::Excluded);
@@ -579,12 +587,12 @@ impl Fabric {
             .collect();
         *mended = Mended::Until(next.last().copied());
         if let Err(error) = restored.and_then(|()| self.fast().mend(&next)) {
-            tracing::warn!(%error, "the fast path is not whole");
+            tracing::warn!(%error, "cannot repair the fast path");
         }
         self.mend_crossing();
     }
 
-    /// Gives the namespace up if no port is left, so that nothing remains on the host.
+    /// Removes the namespace if it has no ports, so that nothing is left on the host.
     pub fn close(&self) {
         *self.mended.lock().unwrap_or_else(PoisonError::into_inner) = Mended::Closed;
         let links = netlink::links(&self.namespace).unwrap_or_default();
@@ -593,7 +601,7 @@ impl Fabric {
         }
         self.close_crossing();
         if let Err(error) = NetNs::unpin(&self.pin) {
-            tracing::warn!(%error, path = %self.pin.display(), "an empty network namespace is left");
+            tracing::warn!(%error, path = %self.pin.display(), "cannot remove the fast path's unused network namespace");
         }
     }
 
@@ -610,13 +618,14 @@ impl Fabric {
     }
 }
 
-/// Whether connections that the kernel carries outlive such settings of a link: they wait, or what the container sends takes the slow
-/// path.
+/// Returns whether offloaded connections survive these link settings. They stall while the link is down, and continue if only the
+/// container's outgoing frames take the slow path.
 fn keeps_connections(settings: &LinkSettings) -> bool {
     settings.is_down || settings.is_slow_one_way()
 }
 
-/// Rights of a port. The kernel forwards nothing from and to one that the tables no longer have.
+/// Builds a port's eBPF map entry. A port that was removed from the tables is marked slow, so the kernel forwards nothing to or
+/// from it.
 fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option<PortEntry> {
     if let Some((port, network)) = tables.port(id) {
         let host_guard = match network.host_port {
@@ -626,7 +635,7 @@ fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option
         };
         let other_end = other_end(tables, id);
         let is_alone = network.kind == NetworkKind::Wire && other_end.is_none();
-        // The tags of what passes a wire to another host need room there.
+        // A wire to another host carries VLAN-tagged frames too, so the limit is the tunnel's MTU.
         let mtu = if other_end == Some(FAR_END) { tables.tunnel_mtu } else { port.mtu };
         return Some(PortEntry {
             port: Port { mtu, ..*port },
@@ -639,12 +648,13 @@ fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option
     known.map(|entry| PortEntry { is_slow: true, host_guard: 0, ..entry })
 }
 
-/// Whether a network is a wire to this host, which may not have all frames.
+/// Returns whether a network is a wire to this host. Workers must filter the frames on such a wire.
 fn leads_to_host(network: &Network) -> bool {
     network.kind == NetworkKind::Wire && network.host_port.is_some()
 }
 
-/// The port at the other end of a wire, or [`FAR_END`]; `None` for a port that is in no wire, or alone there.
+/// Returns the port at the other end of a wire, or [`FAR_END`] if that end is on another host. Returns `None` if the port is not
+/// on a wire or the other end is missing.
 fn other_end(tables: &Tables, port: PortId) -> Option<PortId> {
     match wire_verdict(tables, port)? {
         Verdict::Port(other) => Some(other),
@@ -670,7 +680,7 @@ fn tap_name(port: PortId) -> String {
     format!("t{}", port.0)
 }
 
-/// Port that an interface in the fabric belongs to.
+/// Returns the port that an interface in the fabric belongs to, based on its name.
 fn port_of(name: &str) -> Option<PortId> {
     name.strip_prefix(['v', 't'])?.parse().ok().map(PortId)
 }

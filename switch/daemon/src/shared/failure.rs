@@ -1,4 +1,4 @@
-//! Answers to requests that fail.
+//! Constructors for the API errors that failed requests return.
 
 use vswitch_consensus::service::ClusterError;
 use vswitch_proto::api::{Error, ErrorKind};
@@ -12,7 +12,7 @@ pub fn find_container<'a>(view: View<'a>, reference: &str) -> Result<&'a Contain
     view.find_container(reference).map_err(lookup_failed)
 }
 
-/// Answer to a request that names nothing, or more than one thing.
+/// Returns the API error for a name that is unknown or ambiguous.
 pub fn lookup_failed(failed: LookupError) -> Error {
     error(failed.kind(), failed.to_string())
 }
@@ -21,7 +21,7 @@ pub fn error(kind: ErrorKind, message: impl Into<String>) -> Error {
     Error { kind, message: message.into(), exit_code: None }
 }
 
-/// Answer to a request whose command the state rejects.
+/// Returns the API error for a command that the state machine rejected.
 pub fn rejected(rejected: &Rejected) -> Error {
     error(rejected.kind(), rejected.to_string())
 }

@@ -1,8 +1,7 @@
-//! The event stream: every change in the order it was applied, kept for a while for those who reconnect.
+//! The event stream: every change in the order it was applied, retained for a while for clients that reconnect.
 //!
-//! Events are kept once, as they are sent; a reader is a position among them. So a reader costs nothing but its
-//! position, however far it is behind. The stream of one that is so far behind that its next event is no longer kept ends
-//! with an event that says so.
+//! Events are stored once, in a ring buffer, and a reader is only a position in that buffer. A slow reader therefore uses no
+//! extra memory. If a reader falls so far behind that its next event has been evicted, its stream ends with a `drop` event.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -22,10 +21,11 @@ use vswitch_state::shared::Node;
 use vswitch_state::{Container, Network, Shared, View};
 use vswitch_sys::lock;
 
-/// Events kept for clients that reconnect or read slowly.
+/// Maximum number of events retained for clients that reconnect or read slowly.
 pub const KEPT_MAX: usize = 4096;
 
-/// Longest names and values of a container's labels that its events have, bytes in all: the kept events stay below some MiB.
+/// Maximum total size of a container's label names and values, in bytes, for its events to include the labels. This keeps the
+/// retained events within a few MiB.
 const LABELS_BYTES_MAX: usize = 4096;
 
 pub struct Feed {
@@ -42,12 +42,12 @@ struct RingBuffer {
     next_seq: u64,
 }
 
-/// A position in the stream. It ends for one that was too slow; the last event says so.
+/// A client's position in the event stream. If the client is too slow, the stream ends with a `drop` event.
 pub struct Reader {
     ring: Arc<Ring>,
-    /// Event that comes before all others.
+    /// An event to deliver before all others.
     first: Option<Event>,
-    /// The event that comes next. `None` after the end.
+    /// Sequence number of the next event, or `None` once the stream has ended.
     at: Option<u64>,
     changes: WatchStream<u64>,
     end: Option<Deadline>,
@@ -68,14 +68,15 @@ pub struct NewEvent {
 }
 
 impl Feed {
-    /// Sequence numbers begin with the clock, so that one from an earlier daemon is recognised as old.
+    /// Creates an empty feed. Sequence numbers start from the current time, so that a number from a previous daemon is recognized
+    /// as old.
     pub fn new(now_ms: u64) -> Feed {
         let next_seq = now_ms << 10;
         let inner = Mutex::new(RingBuffer { kept: VecDeque::new(), next_seq });
         Feed { ring: Arc::new(Ring { inner, next: watch::Sender::new(next_seq) }) }
     }
 
-    /// Adds events with this time, milliseconds since the Unix epoch.
+    /// Appends events with the timestamp `at_ms`, in milliseconds since the Unix epoch.
     pub fn publish(&self, at_ms: u64, events: Vec<NewEvent>) {
         let mut inner = lock(&self.ring.inner);
         for event in events {
@@ -91,8 +92,8 @@ impl Feed {
         self.ring.next.send_replace(inner.next_seq);
     }
 
-    /// Everything from now on, and before that what came after the event `after`. If that is no longer kept, the
-    /// first event is `resync`: look at the whole state again.
+    /// Subscribes to new events, first replaying those that follow the sequence number `after`. If any of them were evicted, the
+    /// stream starts with a `resync` event, which tells the client to reload the whole state.
     pub fn subscribe(&self, after: Option<u64>) -> Reader {
         let inner = lock(&self.ring.inner);
         let first_kept = inner.first_kept();
@@ -106,7 +107,7 @@ impl Feed {
         self.reader(first, at)
     }
 
-    /// Everything that is kept from this time on, in milliseconds since the Unix epoch, and what follows.
+    /// Subscribes to new events, first replaying the retained events since `at_ms`, in milliseconds since the Unix epoch.
     pub fn since(&self, at_ms: u64) -> Reader {
         let inner = lock(&self.ring.inner);
         let older = inner.kept.iter().take_while(|event| event.at_ms < at_ms).count();
@@ -126,14 +127,14 @@ impl RingBuffer {
 }
 
 impl Reader {
-    /// Ends the stream after the last event up to this time, in milliseconds since the Unix epoch.
+    /// Sets the stream to end at `at_ms`, in milliseconds since the Unix epoch.
     pub fn until(mut self, at_ms: u64, now_ms: u64) -> Reader {
         let left = Duration::from_millis(at_ms.saturating_sub(now_ms));
         self.end = Some(Deadline { at_ms, is_due: Box::pin(tokio::time::sleep(left)) });
         self
     }
 
-    /// Next event; `Some(None)` if there is none yet, `None` after the end.
+    /// Returns the next event, `Some(None)` if none is available yet, or `None` if the stream has ended.
     fn try_next(&mut self) -> Option<Option<Arc<Event>>> {
         if let Some(first) = self.first.take() {
             return Some(Some(Arc::new(first)));
@@ -175,7 +176,7 @@ impl Stream for Reader {
     }
 }
 
-/// `resync` or `drop`.
+/// Creates a `resync` or `drop` event, which describes the stream itself.
 fn of_stream(action: &str, seq: u64) -> Event {
     Event {
         seq,
@@ -265,7 +266,8 @@ fn owned(change: &OwnedChange, old: View<'_>, new: View<'_>) -> Vec<NewEvent> {
     }
 }
 
-/// Events of the cluster's networks and nodes. Those of a container are published where it runs.
+/// Returns the events for changes to the cluster's networks and nodes. Container events are published only on the container's own
+/// node.
 pub fn shared_events(old: &Shared, new: &Shared) -> Vec<NewEvent> {
     let network = |network: &Network, action| NewEvent {
         kind: "network",
@@ -310,7 +312,7 @@ fn network(
     NewEvent { kind: "network", action, id: id.to_string(), name, attributes }
 }
 
-/// Attribute with the program that runs a container.
+/// Returns the `owner` attribute, which names the program that manages a container.
 fn owner(view: View<'_>, id: &ContainerId) -> Option<(String, String)> {
     view.local.container(id).map(|container| ("owner".to_owned(), container.kind.name().to_owned()))
 }
@@ -328,7 +330,7 @@ fn container(
         |labels: &BTreeMap<String, String>| labels.iter().map(|(k, v)| k.len() + v.len()).sum::<usize>();
     let mut attributes =
         labels.filter(|labels| bytes(labels) <= LABELS_BYTES_MAX).cloned().unwrap_or_default();
-    // A label cannot take the place of a fact.
+    // Built-in attributes override labels with the same name.
     attributes.extend(facts);
     attributes.extend(owner(view, id));
     NewEvent { kind: "container", action, id: id.to_string(), name, attributes }
@@ -395,7 +397,7 @@ mod tests {
         assert_eq!(drain(&mut feed.since(41)), [""; 0]);
         let ids = |reader: Reader| reader.map(|event| event.id.clone()).collect::<Vec<String>>();
         assert_eq!(ids(feed.since(0).until(30, 50)).await, ["10", "20", "30"]);
-        // Time passes by itself while nothing happens.
+        // The paused clock advances automatically while all tasks are idle.
         let (ids, ()) = tokio::join!(ids(feed.since(40).until(1050, 50)), async {
             tokio::time::sleep(Duration::from_millis(500)).await;
             feed.publish(550, vec![event(550)]);
@@ -407,7 +409,7 @@ mod tests {
     fn a_gap_is_told() {
         let feed = Feed::new(1);
         feed.publish(0, (0..KEPT_MAX as u32 + 5).map(event).collect());
-        // From an earlier daemon, dropped meanwhile, or from the future.
+        // Sequence numbers from a previous daemon, of an evicted event, and from the future.
         for after in [7, (1 << 10) + 2, 1 << 40] {
             assert_eq!(drain(&mut feed.subscribe(Some(after))), ["resync"], "{after}");
         }
@@ -423,7 +425,7 @@ mod tests {
         let last = reader.try_next().flatten().unwrap();
         assert_eq!((last.kind.as_str(), last.action.as_str()), ("stream", "drop"));
         assert_eq!(reader.try_next(), None, "that was the end");
-        // When it comes back, the first event says that it has missed something.
+        // When the client reconnects, the first event says that it has missed events.
         assert_eq!(drain(&mut feed.subscribe(Some(last.seq))), ["resync"]);
     }
 }

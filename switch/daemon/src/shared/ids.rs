@@ -1,4 +1,4 @@
-//! Random ids.
+//! Random IDs.
 
 use vswitch_proto::id::RequestId;
 
@@ -6,7 +6,7 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
     rand::random()
 }
 
-/// Id of a request that is sent once.
+/// Returns a fresh ID for a request that is sent only once.
 pub fn random_request_id() -> RequestId {
     RequestId(random_bytes())
 }

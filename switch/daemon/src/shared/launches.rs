@@ -1,4 +1,4 @@
-//! Containers whose processes are being made and started, so that a stop can end that.
+//! Tracks containers that are being launched, so that a stop request can cancel the launch.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use vswitch_sys::lock;
 #[derive(Debug, Default)]
 pub struct Launches(Mutex<HashMap<ContainerId, watch::Sender<bool>>>);
 
-/// A launch. It is under way until this is dropped.
+/// Guard that marks a container's launch as in progress until it is dropped.
 pub struct Launching {
     daemon: Arc<Daemon>,
     id: ContainerId,
@@ -26,14 +26,14 @@ impl Launches {
         lock(&self.0).contains_key(id)
     }
 
-    /// Ends a launch; `false` if there is none.
+    /// Cancels a container's launch. Returns `false` if none is in progress.
     pub fn end(&self, id: &ContainerId) -> bool {
         lock(&self.0).get(id).map(|launch| launch.send_replace(true)).is_some()
     }
 }
 
 impl Launching {
-    /// Begins a launch. Those of one container come one after the other.
+    /// Marks a launch as in progress. Launches of the same container never overlap.
     pub fn new(daemon: &Arc<Daemon>, id: ContainerId) -> Launching {
         let (sender, is_ended) = watch::channel(false);
         lock(&daemon.launches.0).insert(id, sender);
@@ -45,7 +45,7 @@ impl Launching {
         tokio::select! {
             biased;
             Ok(_) = is_ended.wait_for(|is_ended| *is_ended) => {
-                Err(error(ErrorKind::Conflict, "it was stopped or removed before its command began"))
+                Err(error(ErrorKind::Conflict, "the container was stopped or removed before its command started"))
             }
             done = part => done,
         }

@@ -1,7 +1,6 @@
-//! The daemon's present knowledge: its configuration, the published state, the running containers, and faults.
+//! The daemon's shared data: its configuration, the published state, the running containers and known faults.
 //!
-//! The lowest room: all others read it, and it imports none of them. The state changes in
-//! [`control`](crate::control) only.
+//! The layers above all read this module, and it imports none of them. Only [`control`](crate::control) changes the state.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -50,21 +49,21 @@ use restarts::Restarts;
 use unanswered::Unanswered;
 use waits::Waits;
 
-/// MTU assumed for the network between hosts while it is not known, bytes.
+/// MTU assumed for the network between hosts until it is known, in bytes.
 pub const UNDERLAY_MTU: u32 = 1500;
 
-/// The daemon's parts and knowledge, shared by all rooms.
+/// The daemon's components and data, shared by all layers.
 pub struct Daemon {
     pub config: Config,
     pub dataplane: Dataplane,
     pub fdb: Arc<Fdb>,
-    /// Ports whose frames the kernel may forward, or the reason why there are none.
+    /// The fast path, or the reason why it is unavailable.
     pub fabric: Result<Fabric, String>,
     pub feed: Feed,
     pub cluster: ClusterHandle,
     pub started_at: Instant,
     pub problems: Arc<Problems>,
-    /// Why tunnels do not work although they are open, for a node behind a NAT. See [`nat`](crate::read::doctor::nat).
+    /// For a node behind a NAT, the reason why its tunnels are open but do not work. See [`nat`](crate::read::doctor::nat).
     pub nat_problem: Mutex<Option<String>>,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
@@ -78,7 +77,7 @@ pub struct Daemon {
     pub down_inside_changed: Notify,
     down_inside: Mutex<Arc<BTreeSet<EndpointId>>>,
     state: ArcSwap<State>,
-    /// Number of changes, for those who wait for one.
+    /// Counter that is incremented on every change, to wake tasks that wait for one.
     revision: watch::Sender<u64>,
     shims: Mutex<HashMap<ContainerId, Arc<Shim>>>,
     settings: ArcSwap<Settings>,
@@ -123,12 +122,13 @@ impl Daemon {
         }
     }
 
-    /// The fabric, if the interface of a port is in it.
+    /// Returns the fabric if the port's interface is connected to it.
     pub fn fabric_of(&self, port: PortId) -> Option<&Fabric> {
         self.fabric.as_ref().ok().filter(|fabric| fabric.has(port))
     }
 
-    /// Whether the interface of a port is in one of these namespaces. `None` if it does not exist. Blocks for a moment.
+    /// Returns whether a port's interface is in one of the given namespaces, or `None` if the interface does not exist. Blocks
+    /// briefly.
     pub fn is_in(&self, port: PortId, places: &[&NetNs]) -> Option<bool> {
         let Some(fabric) = self.fabric_of(port) else {
             return self.dataplane.locate(port).map(|place| places.contains(&&place));
@@ -137,7 +137,7 @@ impl Daemon {
         fabric.is_among(port, &links.collect::<Vec<_>>())
     }
 
-    /// Whether containers get veth interfaces, and not TAPs.
+    /// Returns whether containers get veth interfaces instead of TAPs.
     pub fn makes_veth(&self) -> bool {
         self.config.may_have_veth() && self.fabric.is_ok()
     }
@@ -146,7 +146,8 @@ impl Daemon {
         self.state.load_full()
     }
 
-    /// This node's state and the cluster's. This node's is read first, so that an endpoint's lease is in the other.
+    /// Returns a snapshot of the local state and the cluster state. The local state is read first, which guarantees that the
+    /// cluster state includes the lease of every local endpoint.
     pub fn snapshot(&self) -> Snapshot {
         let local = self.state();
         let cluster = self.cluster.in_effect();
@@ -188,7 +189,7 @@ impl Daemon {
         self.surroundings.store(Arc::new(surroundings));
     }
 
-    /// Changes with [`Daemon::state`], and with each [`Daemon::wake`].
+    /// Returns a receiver that is notified whenever [`Daemon::state`] changes or [`Daemon::wake`] is called.
     pub fn revisions(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }
@@ -207,7 +208,8 @@ impl Daemon {
         self.shims().get(id).cloned()
     }
 
-    /// Forgets the shim of a process that has ended, once the state says so too. Wakes those who wait for that.
+    /// Removes the shim of a container that has exited, and wakes the tasks waiting for that. Call this after the exit is
+    /// recorded in the state.
     pub fn forget_shim(&self, id: &ContainerId) -> Option<Arc<Shim>> {
         let shim = self.shims().remove(id);
         self.wake();
@@ -223,13 +225,13 @@ impl Daemon {
     }
 }
 
-/// Settings of interfaces. The MTU of the network between hosts is the configured one, or else the `measured` one.
+/// Returns the MTU settings for interfaces. A configured underlay MTU takes precedence over the `measured` one.
 pub fn interface_settings(config: &Config, measured: Option<u32>) -> Settings {
     let underlay_mtu = config.underlay_mtu.or(measured).unwrap_or(UNDERLAY_MTU);
     Settings { mtu: config.mtu, underlay_mtu }
 }
 
-/// Milliseconds since the Unix epoch.
+/// Returns the current time in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }

@@ -1,4 +1,4 @@
-//! Ports whose interface went away although nothing here removed it.
+//! Tracks ports whose interface was deleted or moved by another program.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,11 +14,11 @@ pub struct PortProblems(Mutex<BTreeMap<PortId, Problem>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Problem {
-    /// Deleted inside of its container, and to be made again.
+    /// The interface was deleted inside its container and will be recreated.
     Deleted,
-    /// Deleted inside of an orchestrator's container, and to be made again if that still exists.
+    /// The interface disappeared from an external runtime's container, and will be recreated if the container still exists.
     Lost,
-    /// In another namespace than that of its container.
+    /// The interface was moved out of its container's network namespace.
     Moved,
 }
 
@@ -29,11 +29,11 @@ impl Problem {
 
     pub fn text(self) -> &'static str {
         match self {
-            Problem::Deleted => "its interface was deleted inside of the container; it is made again",
+            Problem::Deleted => "the interface was deleted inside the container and will be recreated",
             Problem::Lost => {
-                "its interface is gone from the container; it is made again while the container runs"
+                "the interface disappeared from the container and will be recreated if the container is still running"
             }
-            Problem::Moved => "its interface was moved to another network namespace",
+            Problem::Moved => "the interface was moved to another network namespace",
         }
     }
 }
@@ -51,7 +51,7 @@ impl PortProblems {
         lock(&self.0).get(&port) == Some(&Problem::Moved)
     }
 
-    /// `false` if that was known already.
+    /// Records a port's problem. Returns `false` if the same problem was already recorded.
     fn set(&self, port: PortId, problem: Problem) -> bool {
         lock(&self.0).insert(port, problem) != Some(problem)
     }
@@ -61,12 +61,12 @@ impl PortProblems {
     }
 }
 
-/// Records the condition in which a port was found. A change of it is logged, and a new problem is an event too.
+/// Records the result of checking a port. Any change is logged, and a new problem also emits an event.
 pub fn report(daemon: &Daemon, container: &Container, interface: &str, port: PortId, found: Option<Problem>) {
     let name = container.name.as_str();
     let Some(problem) = found else {
         if daemon.port_problems.clear(port).is_some() {
-            tracing::info!(container = name, interface, "the interface is as it should be again");
+            tracing::info!(container = name, interface, "the interface has been restored");
         }
         return;
     };

@@ -1,5 +1,5 @@
-//! Facts about the interfaces of ports that only the kernel has: how many frames from a container did not fit the queue to its worker,
-//! and whether the container has the interface down.
+//! Caches port information that only the kernel has: how many frames from a container overflowed the queue to its worker, and
+//! whether the container has set the interface down.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,18 +10,18 @@ use super::fabric::Fabric;
 use vswitch_dataplane::netlink;
 use vswitch_proto::id::{MacAddr, PortId};
 
-/// TAPs whose counters are read at once: each takes a visit to its container's namespace.
+/// Maximum number of TAPs whose counters are read per call. Each read has to enter the container's namespace.
 const READ_AT_ONCE: usize = 256;
 
-/// Time for which all who ask share one reading.
+/// Time for which a reading is cached.
 const SHARED: Duration = Duration::from_millis(200);
 
-/// Interface of a port as it was read last.
+/// The most recently read state of a port's interface.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PortReading {
-    /// Frames that did not fit the queue to a worker since the interface was made.
+    /// Number of frames that overflowed the queue to the worker since the interface was created.
     pub lost_frames: u64,
-    /// Whether it is down in the container, which then gets no frames.
+    /// Whether the interface is down inside the container, in which case it receives no frames.
     pub is_down: bool,
 }
 
@@ -31,9 +31,9 @@ pub struct PortReadings(Mutex<LastReadings>);
 #[derive(Debug)]
 struct LastReadings {
     ports: BTreeMap<PortId, PortReading>,
-    /// Lost frames of ports that are gone.
+    /// Number of frames lost on ports that have since been removed.
     lost_earlier: u64,
-    /// First port that is looked at next.
+    /// The port at which the next reading starts.
     next: PortId,
     read_at: Option<Instant>,
 }
@@ -45,8 +45,8 @@ impl Default for LastReadings {
 }
 
 impl PortReadings {
-    /// Reads the interfaces of these ports, which have these MAC addresses, unless that was just done. Where there are very many
-    /// TAPs, it goes on with the next ones at each call. Blocks for a moment.
+    /// Reads the interfaces of the given ports, unless the cached reading is recent. If there are very many TAPs, each call reads
+    /// the next batch. Blocks briefly.
     pub fn read(&self, daemon: &Daemon, ports: &BTreeMap<PortId, MacAddr>) {
         self.read_by(Instant::now(), ports, |first| {
             let mut found = daemon.fabric.as_ref().map(Fabric::read_ports).unwrap_or_default();
@@ -64,15 +64,16 @@ impl PortReadings {
         });
     }
 
-    /// Notes what `look` finds, which gets the port to begin with, and returns the next one.
+    /// Stores the readings that `look` returns. `look` takes the port to start at, and also returns the port at which the next
+    /// call starts.
     fn read_by(
         &self,
         now: Instant,
         ports: &BTreeMap<PortId, MacAddr>,
         look: impl FnOnce(PortId) -> (Vec<(PortId, PortReading)>, PortId),
     ) {
-        // Held to the end: of two readers at once, the slower one would put back older numbers, and counters never decrease. The other
-        // one finds them read.
+        // Hold the lock throughout. Otherwise the slower of two concurrent readers could store older values, and counters must
+        // never decrease. The second reader uses the cached result.
         let mut known = self.lock();
         if known.read_at.is_some_and(|read_at| now.saturating_duration_since(read_at) < SHARED) {
             return;
@@ -92,7 +93,7 @@ impl PortReadings {
         self.lock().ports.get(&port).copied().unwrap_or_default()
     }
 
-    /// Lost frames of all ports, those that are gone included.
+    /// Returns the number of lost frames on all ports, including removed ones.
     pub fn lost_frames(&self) -> u64 {
         let known = self.lock();
         known.lost_earlier + known.ports.values().map(|reading| reading.lost_frames).sum::<u64>()

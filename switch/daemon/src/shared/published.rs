@@ -1,7 +1,7 @@
-//! Sockets of published ports, by container.
+//! Holds the sockets of each container's published ports.
 //!
-//! They are kept here for as long as the container has the ports, and duplicates of them are given to the data plane, which
-//! accepts connections. So a port stays taken while it moves to another interface of its container.
+//! The sockets stay open here for as long as the container publishes the ports. The data plane accepts connections on duplicates
+//! of them. A port therefore stays bound while it moves to another interface of its container.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -19,11 +19,11 @@ pub struct BoundPort {
 
 #[derive(Debug, Clone)]
 pub struct Open {
-    /// Port of the switch that they lead to.
+    /// The switch port that the sockets forward to.
     pub to: PortId,
     pub sockets: Vec<BoundPort>,
     pub is_given: bool,
-    /// Reason why a port is not open; `None` if all are.
+    /// The reason why a published port could not be opened, or `None` if all are open.
     pub problem: Option<String>,
 }
 
@@ -37,8 +37,8 @@ struct Sockets {
     reserved: HashMap<ContainerId, (Name, Vec<BoundPort>)>,
 }
 
-/// Ports that are bound for a container before it is said to have them. What the container does not get is closed when this
-/// is dropped.
+/// Guard for ports that are bound for a container before the change is committed. Dropping it closes the sockets that the
+/// container has not taken.
 #[derive(Debug)]
 pub struct Reserved {
     published: Arc<Published>,
@@ -59,7 +59,7 @@ impl Drop for Reserved {
 }
 
 impl Published {
-    /// Keeps sockets for a container until they are [taken](Published::take_reserved).
+    /// Reserves sockets for a container until they are [taken](Published::take_reserved).
     pub fn reserve(
         self: &Arc<Published>,
         container: ContainerId,
@@ -75,7 +75,7 @@ impl Published {
         lock(&self.0).reserved.remove(container).map(|(_, sockets)| sockets).unwrap_or_default()
     }
 
-    /// Name of another container for which a port was bound that `wanted` needs.
+    /// Returns the name of another container that has reserved a port which conflicts with `wanted`.
     pub fn reserved_for(&self, container: &ContainerId, wanted: &PublishedPort) -> Option<Name> {
         let sockets = lock(&self.0);
         let mut others = sockets.reserved.iter().filter(|(id, _)| *id != container).map(|(_, other)| other);
@@ -91,7 +91,7 @@ impl Published {
         lock(&self.0).open.get(container).cloned()
     }
 
-    /// Replaces the sockets of a container; `None` closes them.
+    /// Replaces a container's sockets, or closes them if `open` is `None`.
     pub fn set_open(&self, container: ContainerId, open: Option<Open>) {
         let mut sockets = lock(&self.0);
         match open {
@@ -104,7 +104,7 @@ impl Published {
         lock(&self.0).open.values().find(|open| open.to == port).cloned()
     }
 
-    /// Reasons why ports are not open, in the order of their texts.
+    /// Returns the reasons why published ports could not be opened, sorted alphabetically.
     pub fn problems(&self) -> Vec<String> {
         let sockets = lock(&self.0);
         let mut problems: Vec<String> =

@@ -1,7 +1,7 @@
-//! Restarts of containers, as far as the next ones depend on them.
+//! Tracks the backoff between automatic container restarts.
 //!
-//! The pause before a restart is Docker's: 100 ms, doubled with each one up to a minute, and 100 ms again after a run of
-//! ten seconds or a start by hand. The restart itself [waits](super::waits) like everything else.
+//! The delay follows Docker. It starts at 100 ms and doubles with each restart, up to one minute. It is reset when the container
+//! has run for ten seconds or is started manually. The restart itself is scheduled as a [pending action](super::waits).
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -15,17 +15,18 @@ use vswitch_sys::lock;
 
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Length of a run after which the next pause is the shortest again.
+/// Minimum run time after which the restart delay is reset.
 const LONG_RUN: Duration = Duration::from_secs(10);
 
-/// Pauses before restarts, by container. Nothing of it outlives the daemon.
+/// The current restart delay of each container. It is kept only in memory.
 #[derive(Debug, Default)]
 pub struct Restarts(Mutex<HashMap<ContainerId, Entry>>);
 
 #[derive(Debug, Default)]
 struct Entry {
     pause: Duration,
-    /// Number of restarts by hand that are stopping the container. Meanwhile it is not removed, even if started with --rm.
+    /// Number of manual restarts that are currently stopping the container. While it is nonzero, `--rm` does not remove the
+    /// container.
     kept: u32,
 }
 
@@ -37,7 +38,7 @@ impl Restarts {
         Pauses { first: entry.pause, longest: PAUSE_MAX }
     }
 
-    /// Starts with the shortest pause again: for a start by hand.
+    /// Resets a container's restart delay after a manual start.
     pub fn reset(&self, id: &ContainerId) {
         if let Some(entry) = lock(&self.0).get_mut(id) {
             entry.pause = Duration::ZERO;
@@ -48,7 +49,7 @@ impl Restarts {
         lock(&self.0).remove(id);
     }
 
-    /// Whether a restart by hand keeps the container from being removed at its end.
+    /// Returns whether a manual restart in progress prevents the container from being removed when it exits.
     pub fn is_kept(&self, id: &ContainerId) -> bool {
         lock(&self.0).get(id).is_some_and(|entry| entry.kept > 0)
     }
@@ -58,7 +59,7 @@ fn next_pause(last: Duration, lived: Duration) -> Duration {
     if last.is_zero() || lived >= LONG_RUN { PAUSE_MIN } else { (last * 2).min(PAUSE_MAX) }
 }
 
-/// Keeps a container from being removed at its end, until this is dropped.
+/// Guard that prevents `--rm` from removing a container when it exits.
 pub struct Kept<'a> {
     restarts: &'a Restarts,
     id: ContainerId,

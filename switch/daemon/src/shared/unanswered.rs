@@ -1,5 +1,5 @@
-//! Requests for overlay networks that the cluster has not answered. They may still be carried out, so a client that asks
-//! again asks for the same network, and learns what became of it.
+//! Remembers overlay network creation requests that the cluster has not replied to. Such a request may still take effect. If the
+//! client retries, the original request is reused, so the client learns its outcome.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use vswitch_proto::id::RequestId;
 use vswitch_state::shared::{Shared, SharedApplied};
 use vswitch_sys::lock;
 
-/// Requests that are remembered, the latest ones.
+/// Maximum number of requests remembered. The oldest is evicted first.
 const UNANSWERED_MAX: usize = 64;
 
 #[derive(Debug, Clone)]
@@ -23,7 +23,8 @@ pub struct Asked {
 #[derive(Debug, Default)]
 pub struct Unanswered(Mutex<VecDeque<Asked>>);
 
-/// A request that is under way. Dropped without an answer, also because the client went away, it is remembered.
+/// Guard for a request in progress. If it is dropped before the reply, for example because the client disconnected, the request
+/// is remembered.
 #[derive(Debug)]
 pub struct UnderWay<'a> {
     unanswered: &'a Unanswered,
@@ -35,7 +36,7 @@ impl Unanswered {
         UnderWay { unanswered: self, asked: Some(asked) }
     }
 
-    /// Takes out an earlier request for the same, unless it was refused or its network was removed since.
+    /// Removes and returns an identical earlier request, unless it was rejected or its network has since been removed.
     pub fn take(&self, request: &NetworkCreate, state: &Shared) -> Option<Asked> {
         let mut all = lock(&self.0);
         let at = all.iter().position(|asked| asked.request == *request)?;
@@ -49,7 +50,7 @@ impl Unanswered {
 }
 
 impl UnderWay<'_> {
-    /// The cluster has answered.
+    /// Marks the request as answered by the cluster.
     pub fn end(mut self) {
         self.asked = None;
     }

@@ -1,15 +1,15 @@
-//! The one place that tries again: everything that is wanted and not possible yet.
+//! The daemon's single retry mechanism, for actions that cannot be completed yet.
 //!
-//! A container may need another container, an address, a lease, a port or a mount that is there a moment later, above all after
-//! a boot, when the parts of a host appear in any order. A function that finds that something is not possible
-//! says what is [wanted](Wanted), why it is not possible and how it is tried again: [`Daemon::wait_for`]. It is then tried with
-//! growing pauses, and has an end only when it succeeds or is no longer wanted:
+//! A container may need another container, an address, a lease, a port or a mount that appears a moment later. This is most
+//! common after boot, when the parts of a host come up in any order. A function that cannot complete an action calls
+//! [`Daemon::wait_for`] with the [action](Wanted), the reason and a retry function. This creates a *wait*, which is retried with
+//! exponential backoff until it succeeds or is no longer needed:
 //!
-//! - An attempt that finds it superfluous returns `Ok`.
-//! - A change that takes the wish back, or fulfils it in another way, [removes](Waits::remove) the wait.
-//! - When something appears (an address, a container), what may need it is [hastened](Waits::hasten).
+//! - An attempt that finds the action unnecessary returns `Ok`.
+//! - A change that cancels the action, or completes it in another way, [removes](Waits::remove) the wait.
+//! - When a resource appears (an address, a container), the waits that may need it are [retried immediately](Waits::hasten).
 //!
-//! `ps`, `inspect` and `info` show what waits. A new reason is a line in the log, and an event if it concerns a container.
+//! `ps`, `inspect` and `info` show the waits. Each new reason is logged, and also emits an event if it concerns a container.
 
 use std::fmt;
 use std::pin::Pin;
@@ -27,35 +27,35 @@ use list::{Attempt, News, WaitList};
 pub use list::{Pauses, Shown};
 use vswitch_sys::lock;
 
-/// Attempts that begin together, and the pause before further ones.
+/// Maximum number of attempts started at once. `BETWEEN` is the delay before the next batch.
 const AT_ONCE: usize = 64;
 const BETWEEN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Wanted {
-    /// Start of a container by its restart policy.
+    /// Starting a container according to its restart policy.
     Start(ContainerId),
-    /// Answer to whether a container from before the daemon's start still runs.
+    /// Finding out whether a container started by a previous daemon is still running.
     Process(ContainerId),
-    /// Interface of a port, or its end.
+    /// Creating or removing a port's interface.
     Interface(ContainerId, PortId),
-    /// Interface in a network of another program's driver, or its end.
+    /// Creating or removing an interface in a third-party driver's network.
     External(ContainerId, EndpointId),
-    /// Return of addresses that another program has assigned.
+    /// Releasing addresses that a third-party IPAM driver assigned.
     Addresses(ContainerId, NetworkId),
     Routes(ContainerId),
     Link(ContainerId, PortId),
     Names(ContainerId),
     Published(ContainerId),
-    /// Addresses of an endpoint in an overlay network.
+    /// Obtaining an endpoint's addresses in an overlay network.
     Lease(ContainerId, EndpointId),
-    /// The cluster's knowledge that a Docker engine of this node has one of its networks.
+    /// Recording in the cluster that this node's Docker Engine uses an overlay network.
     Binding(NetworkId),
-    /// Address of this host at which other nodes reach it.
+    /// Waiting for this host to get the address at which other nodes reach it.
     Address,
-    /// Address at which metrics are read.
+    /// Binding the address of the metrics endpoint.
     Metrics,
-    /// A place in the cluster that this node is to join.
+    /// Joining the cluster.
     Membership,
 }
 
@@ -76,16 +76,16 @@ impl fmt::Display for Wanted {
             Wanted::Start(_) => "start",
             Wanted::Process(_) => "state",
             Wanted::Interface(..) | Wanted::External(..) => "interface",
-            Wanted::Addresses(..) => "return of addresses",
+            Wanted::Addresses(..) => "address release",
             Wanted::Routes(_) => "routes",
             Wanted::Link(..) => "link",
             Wanted::Names(_) => "names",
             Wanted::Published(_) => "published ports",
             Wanted::Lease(..) => "addresses",
-            Wanted::Binding(_) => "network of Docker's",
+            Wanted::Binding(_) => "Docker network",
             Wanted::Address => "address of this node",
             Wanted::Metrics => "address for metrics",
-            Wanted::Membership => "place in the cluster",
+            Wanted::Membership => "cluster membership",
         })
     }
 }
@@ -94,7 +94,7 @@ type AttemptFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
 type Again = Arc<dyn Fn() -> AttemptFuture + Send + Sync>;
 
-/// Everything that waits. Nothing of it outlives the daemon: its start finds again what is wanted.
+/// All actions that are waiting to be retried. They are kept only in memory, and the daemon rediscovers them at startup.
 #[derive(Default)]
 pub struct Waits {
     list: Mutex<WaitList<Again>>,
@@ -102,12 +102,12 @@ pub struct Waits {
 }
 
 impl Waits {
-    /// Ends a wait, because it is no longer wanted, or was done elsewhere. Returns whether there was one.
+    /// Removes a wait that is no longer needed or was completed elsewhere. Returns whether it existed.
     pub fn remove(&self, wanted: &Wanted) -> bool {
         lock(&self.list).remove(wanted)
     }
 
-    /// Has those tried at once that may need what has just appeared.
+    /// Immediately retries the waits that match `is_it`, because something they may need has just appeared.
     pub fn hasten(&self, is_it: impl Fn(&Wanted) -> bool) {
         lock(&self.list).hasten(is_it, Instant::now());
         self.has_changed.notify_one();
@@ -138,8 +138,10 @@ impl Waits {
 }
 
 impl Daemon {
-    /// Has something tried again that is not possible now. `again` gets the `context`, and returns the reason if it still is
-    /// not, and `Ok` when it is done or no longer wanted. The reason is reported if it is new.
+    /// Schedules retries of an action that cannot be completed now, and reports the reason if it is new.
+    ///
+    /// `again` is called with `context`. It returns `Ok` once the action is done or no longer needed, and otherwise the reason
+    /// why it is still blocked.
     pub fn wait_for<C, F, T>(&self, wanted: Wanted, reason: &str, pauses: Pauses, context: C, again: F)
     where
         C: Clone + Send + Sync + 'static,
@@ -151,7 +153,8 @@ impl Daemon {
         }
     }
 
-    /// [`Daemon::wait_for`] without a report, for callers that have told the reason. Returns whether it is new.
+    /// Schedules retries like [`Daemon::wait_for`], for callers that have already reported the reason. Returns whether the reason
+    /// is new.
     pub fn wait_in_silence<C, F, T>(
         &self,
         wanted: Wanted,
@@ -171,12 +174,16 @@ impl Daemon {
         is_new
     }
 
-    /// Reports in the log why something waits, and as an event if it concerns a container.
+    /// Logs why an action is blocked, and emits an event if it concerns a container.
     fn report_wait(&self, wanted: &Wanted, reason: &str) {
         let id = wanted.container();
         let state = self.state();
         let name = id.and_then(|id| state.container(&id)).map(|container| container.name.to_string());
-        tracing::warn!(container = name, error = reason, "not possible yet, it is tried again: {wanted}");
+        tracing::warn!(
+            container = name,
+            error = reason,
+            "cannot complete an action yet, will retry: {wanted}"
+        );
         let Some(id) = id else { return };
         let attributes = [("error".to_owned(), reason.to_owned())].into();
         let id = id.to_string();
@@ -193,17 +200,17 @@ impl Daemon {
                 let id = attempt.wanted.container();
                 let state = self.state();
                 let name = id.and_then(|id| state.container(&id)).map(|container| container.name.as_str());
-                tracing::info!(container = name, "nothing to wait for any more: {}", attempt.wanted);
+                tracing::info!(container = name, "action is no longer pending: {}", attempt.wanted);
             }
             Some(News::Over { had_reason: false }) | None => {}
         }
         self.waits.has_changed.notify_one();
-        // Those who wait for a container see whether it still waits.
+        // Wake the tasks that wait for a container, so that they see whether it is still blocked.
         self.wake();
     }
 }
 
-/// Tries what is due, each in a task of its own, for as long as the daemon runs.
+/// Runs each due attempt in its own task, for as long as the daemon runs.
 pub async fn keep(daemon: Arc<Daemon>) {
     loop {
         let due = lock(&daemon.waits.list).due(Instant::now(), AT_ONCE);
@@ -211,9 +218,10 @@ pub async fn keep(daemon: Arc<Daemon>) {
         for attempt in due {
             let daemon = Arc::clone(&daemon);
             tokio::spawn(async move {
-                // A task of its own, so that a panic ends this attempt and not the wait.
+                // Use a nested task, so that a panic fails only this attempt and the wait is still retried.
                 let tried = tokio::spawn((attempt.again)()).await;
-                let result = tried.unwrap_or_else(|error| Err(format!("vswitchd has a defect: {error}")));
+                let result =
+                    tried.unwrap_or_else(|error| Err(format!("internal error in vswitchd: {error}")));
                 daemon.finish(&attempt, result);
             });
         }

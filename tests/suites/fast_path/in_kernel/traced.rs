@@ -103,10 +103,10 @@ fn trace(lab: &Lab, from: usize, frame: Vec<u8>, members: &[Station]) -> Traced 
     let ask = || lab.http("GET", &path, "").parsed::<Trace>();
     let told = wait_until("both hosts tell", ask, |trace| !verdict(trace).starts_with("unknown: "));
     let verdict = verdict(&told);
-    let gets = |index: usize| match verdict.strip_suffix(" gets it") {
+    let gets = |index: usize| match verdict.strip_prefix("delivered to ") {
         Some(interface) => interface == format!("eth0 of {}", members[index].name),
         None => {
-            let is_for_all = verdict.starts_with("a copy each for ");
+            let is_for_all = verdict.starts_with("flooded to ");
             is_for_all && index != from && members[index].network == sender.network
         }
     };

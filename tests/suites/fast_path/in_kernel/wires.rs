@@ -137,7 +137,10 @@ fn an_impairment_or_a_failed_link_takes_effect_in_a_wire_under_traffic() {
     let pinging = Pinging::start(&lab, "r2", "192.0.2.1");
     let (out, into) = (end(&lab, "r1"), end(&lab, "r2"));
     lab.ok(&["impair", "set", "r1:eth1", "--delay=50ms"]);
-    assert_eq!(paths(&lab), ["slow: it is impaired", "slow: the other end is impaired or limited"]);
+    assert_eq!(
+        paths(&lab),
+        ["slow: the link is impaired", "slow: the other end is impaired or rate-limited"]
+    );
     let began = Instant::now();
     out.send(&told("<late>")).expect("it is sent");
     into.drain_until(b"<late>");
@@ -152,7 +155,7 @@ fn an_impairment_or_a_failed_link_takes_effect_in_a_wire_under_traffic() {
     wait_until_passes(&out, &into, "<whole again>");
 
     lab.ok(&["link", "down", "r2:eth1"]);
-    assert_eq!(paths(&lab), ["slow: its link is down"; 2]);
+    assert_eq!(paths(&lab), ["slow: the link is down"; 2]);
     // Without a carrier, the kernel may refuse to send it.
     (0..LOST).for_each(|_| drop(out.send(&told("<cut>"))));
     let mut arrived = into.drain();
@@ -168,9 +171,9 @@ fn an_impairment_or_a_failed_link_takes_effect_in_a_wire_under_traffic() {
 #[test]
 fn workers_pass_a_wires_frames_where_they_are_asked_to() {
     for (option, expected) in [
-        ("vswitch.rate=1gbit", "slow: it has a rate limit"),
-        ("vswitch.fastpath=off", "slow: asked for by its network"),
-        ("vswitch.checksums=on", "slow: asked for by its network"),
+        ("vswitch.rate=1gbit", "slow: the link has a rate limit"),
+        ("vswitch.fastpath=off", "slow: a network option disables the fast path"),
+        ("vswitch.checksums=on", "slow: a network option disables the fast path"),
     ] {
         let lab = wired(&["-o", option]);
         assert_eq!(paths(&lab), [expected; 2]);

@@ -1,4 +1,4 @@
-//! The address driver: pools and addresses of this node. Those of the cluster are [`leased`](super::leased).
+//! The IPAM driver for this node's local pools and addresses. Overlay networks are handled in [`leased`](super::leased).
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -21,16 +21,16 @@ use vswitch_state::Applied;
 
 const OPTIONS: &str = "vswitch.";
 
-/// Identifier of an address pool, which the engine keeps and sends back.
+/// ID of an address pool, which Docker Engine stores and sends back in later calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PoolId {
     Local(IpNet),
-    /// A subnet of a network of the cluster, which may not exist yet.
+    /// A subnet of an overlay network, which may not exist yet.
     Cluster {
         network: Name,
         subnet: IpNet,
     },
-    /// A pool of an existing network of the cluster, as earlier versions wrote it. Engines keep what they were given.
+    /// A pool of an existing overlay network, in the format of older versions. Docker Engine may still have such IDs stored.
     Former {
         network: NetworkId,
         ipv6: bool,
@@ -56,7 +56,7 @@ impl FromStr for PoolId {
             Some(("cluster", rest)) => cluster_pool(rest),
             _ => None,
         };
-        parsed.ok_or_else(|| invalid(format!("{text:?} is not a pool of vswitch")))
+        parsed.ok_or_else(|| invalid(format!("{text:?} is not a vswitch address pool")))
     }
 }
 
@@ -68,12 +68,14 @@ fn cluster_pool(text: &str) -> Option<PoolId> {
     Some(PoolId::Cluster { network: network.parse().ok()?, subnet: subnet.parse().ok()? })
 }
 
+/// Validates a request for an address pool.
+///
 /// # Errors
-/// For another driver's address space, a subnet of the other family, and an unknown option.
+/// Fails for another driver's address space, a subnet of the wrong IP version, or an unknown option.
 pub(super) fn check_request(request: &docker::RequestPool) -> Result<(), Error> {
     if request.address_space != ADDRESS_SPACE {
         return Err(invalid(format!(
-            "there is no address space {:?}; that of vswitch is {ADDRESS_SPACE}",
+            "there is no address space {:?}; vswitch uses {ADDRESS_SPACE}",
             request.address_space
         )));
     }
@@ -100,7 +102,7 @@ pub(super) fn parse_name(name: &str) -> Result<Name, Error> {
     name.parse().map_err(|e| invalid(format!("{NETWORK_OPTION}={name:?}: {e}")))
 }
 
-/// Gives the engine a subnet of this node: the one that it asks for, or a free one.
+/// Allocates a local subnet to Docker Engine: the requested one, or else a free one.
 pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Result<Answer, Error> {
     in_turn(Change::new(control), Some(Subject::Subnets), move |turn| async move {
         let control = &turn.control;
@@ -111,7 +113,7 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
             None => subnets::for_engine(&control.daemon.config, &seen, request.v6, &occupied)?,
         };
         occupied.extend(seen.shared.networks().flat_map(|n| &n.pools).map(|pool| pool.subnet));
-        // An existing pool can be used again. Its network, if forgotten, is removed once the new one has been checked.
+        // An existing pool can be reused. If its network is orphaned, it is removed once the new network has been validated.
         let new_subnet = request.pool.filter(|subnet| seen.local.address_pool(subnet).is_none());
         let request = DockerChange::RequestPool {
             subnet: request.pool.or(chosen),
@@ -131,7 +133,7 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
     .await
 }
 
-/// Ends the use of an address pool. A missing pool is not an error.
+/// Releases an address pool. A missing pool is not an error.
 pub async fn release_pool(control: &Control, subnet: IpNet) -> Result<Answer, Error> {
     in_turn(Change::new(control), Some(Subject::Subnets), move |turn| async move {
         if turn.control.state().address_pool(&subnet).is_some() {
@@ -162,7 +164,7 @@ pub async fn request_address(
     .await
 }
 
-/// Ends the use of an address; without one it has no effect. An address of a missing pool is not an error.
+/// Releases an address. Does nothing if `address` is `None` or the pool does not exist.
 pub async fn release_address(
     control: &Control,
     subnet: IpNet,
@@ -185,7 +187,7 @@ pub fn given(address: IpAddr, subnet: IpNet) -> Answer {
 }
 
 fn unexpected(applied: &Applied) -> Error {
-    error(ErrorKind::Failed, format!("vswitchd is confused: a request for addresses made {applied:?}"))
+    error(ErrorKind::Failed, format!("internal error in vswitchd: an address request returned {applied:?}"))
 }
 
 #[cfg(test)]
@@ -231,7 +233,7 @@ mod tests {
         for text in ["", "local/", "local/172.18.0.0", "172.18.0.0/16", "cluster/7/4", "cluster//10.5.0.0/24"]
         {
             assert!(
-                text.parse::<PoolId>().unwrap_err().message.contains("is not a pool of vswitch"),
+                text.parse::<PoolId>().unwrap_err().message.contains("is not a vswitch address pool"),
                 "{text}"
             );
         }

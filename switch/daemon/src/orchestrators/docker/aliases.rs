@@ -1,4 +1,4 @@
-//! Endpoints whose aliases the engine has not returned yet.
+//! Tracks endpoints whose aliases could not be fetched from Docker Engine yet.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -7,10 +7,10 @@ use vswitch_proto::id::EndpointId;
 
 use super::engine::EngineInventory;
 
-/// Attempts for one endpoint. An engine that fails as often with one container always does.
+/// Maximum number of attempts per endpoint. If Docker fails this often for one container, the failure is permanent.
 const ATTEMPTS_MAX: u8 = 5;
 
-/// Number of failed requests, by endpoint.
+/// Counts the failed alias requests for each endpoint.
 #[derive(Debug, Default)]
 pub struct AliasRetries(BTreeMap<EndpointId, u8>);
 
@@ -19,7 +19,7 @@ impl AliasRetries {
         self.0.get(endpoint).is_some_and(|attempts| *attempts < ATTEMPTS_MAX)
     }
 
-    /// Takes over the result of an inventory, and returns the endpoints that are given up.
+    /// Updates the counts from an inventory, and returns the endpoints that have just reached the attempt limit.
     pub fn follow(&mut self, inventory: &EngineInventory) -> Vec<EndpointId> {
         self.0.retain(|endpoint, attempts| {
             let is_given_up = *attempts >= ATTEMPTS_MAX;
@@ -48,7 +48,7 @@ mod tests {
     const ONE: EndpointId = EndpointId([1; 32]);
     const TWO: EndpointId = EndpointId([2; 32]);
 
-    /// EngineInventory with both endpoints, of which these were not answered.
+    /// Returns an inventory with both test endpoints, in which the alias requests for `unanswered` failed.
     fn inventory(unanswered: &[EndpointId]) -> EngineInventory {
         let endpoint = EngineEndpoint {
             container: ContainerId([7; 32]),
@@ -81,10 +81,10 @@ mod tests {
         assert_eq!(rounds.concat(), [ONE], "told once");
         assert_eq!(rounds.last(), Some(&vec![ONE]));
         assert!(!unanswered.is_due(&ONE));
-        // Not asked for, so not unanswered; and still given up.
+        // Its aliases were not requested this time, and it is still not retried.
         unanswered.follow(&inventory(&[]));
         assert!(!unanswered.is_due(&ONE));
-        // Until the endpoint is gone.
+        // The entry is kept until the endpoint is removed.
         unanswered.follow(&EngineInventory::default());
         assert_eq!(unanswered.follow(&inventory(&[ONE])), []);
         assert!(unanswered.is_due(&ONE));

@@ -1,5 +1,5 @@
-//! The place where a Docker call becomes a change of this node, or questions to the cluster where a network of the cluster is
-//! meant ([`leased`](super::leased)).
+//! Dispatches each Docker plugin call, either to a local change or, for an overlay network, to a cluster request
+//! ([`leased`](super::leased)).
 
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
@@ -8,7 +8,7 @@ use vswitch_proto::docker::{Answer, Call};
 use super::address::{self, PoolId, asked_network, check_request};
 use super::{Docker, connectivity, endpoint, leased, network};
 
-/// Carries out a call of the engine. Questions to the cluster are given up at `until`.
+/// Executes a call from Docker Engine. Requests to the cluster time out at `until`.
 pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer, Error> {
     let control = &docker.control;
     match call {
@@ -30,7 +30,7 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
         }
         Call::ReleasePool(request) => match request.pool.parse()? {
             PoolId::Local(subnet) => address::release_pool(control, subnet).await,
-            // A network that was made stays: other hosts may use it.
+            // Keep an overlay network that was already created, since other hosts may use it.
             PoolId::Cluster { network, subnet } => {
                 docker.planned.forget(&network, &subnet);
                 Ok(Answer::NOTHING)

@@ -1,8 +1,8 @@
-//! Published ports of the engine's containers.
+//! Publishes the ports of Docker's containers.
 //!
-//! The engine chooses the endpoint that has the default route of a container, and says so with the ports that are to lead
-//! there. When its choice changes, it takes the ports from one endpoint before it gives them to another one. Since engine 28, a
-//! container may have one endpoint for IPv4 and another one for IPv6: see [`families`](super::families).
+//! Docker Engine picks the endpoint that carries a container's default route, and asks that endpoint to publish the ports. When
+//! its choice changes, it revokes the ports from the old endpoint before it assigns them to the new one. Since Docker 28, a
+//! container may use one endpoint for IPv4 and another for IPv6; see [`families`](super::families).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,11 +30,11 @@ use crate::shared::random_request_id;
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_state::Container;
 
-/// Time until a container whose namespace cannot be found counts as ended. Soon after the daemon's start, namespaces that
-/// the engine hides are only found with the first inventory.
+/// Time after which a container whose namespace cannot be found is considered to have exited. Just after daemon startup,
+/// namespaces hidden in Docker's mount namespace are found only by the first inventory.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause between two looks for a namespace.
+/// Interval between attempts to find a namespace.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 pub async fn publish(control: &Control, request: docker::ProgramConnectivity) -> Result<Answer, Error> {
@@ -65,7 +65,7 @@ pub async fn revoke(control: &Control, request: docker::Endpoint) -> Result<Answ
     .await
 }
 
-/// Published ports of an endpoint, in the form in which the engine requests them.
+/// Returns an endpoint's published ports, in the format in which Docker Engine requests them.
 pub fn operational_info(docker: &Docker, request: &docker::Endpoint) -> Result<Answer, Error> {
     endpoint_in(&docker.control, &request.network, &request.endpoint)?;
     let state = docker.control.state();
@@ -75,7 +75,7 @@ pub fn operational_info(docker: &Docker, request: &docker::Endpoint) -> Result<A
     Ok(Answer::OperInfo(OperInfo { value: Connectivity { ports, is_ipv4_only: false } }))
 }
 
-/// Gives an endpoint the ports that are requested for it, and releases its others.
+/// Publishes the requested ports on an endpoint, and releases its other ports.
 async fn replace_ports(
     control: &Control,
     endpoint: ContainerId,
@@ -119,7 +119,7 @@ async fn replace_ports(
     done
 }
 
-/// Releases the ports of an endpoint: any of them may be requested again, and only one socket can have a port.
+/// Releases all ports of an endpoint. This comes first, because a port may be requested again and only one socket can bind it.
 async fn release(control: &Control, endpoint: ContainerId) -> Result<(), Error> {
     if control.state().container(&endpoint).is_none_or(|held| held.ports.is_empty()) {
         return Ok(());
@@ -128,7 +128,7 @@ async fn release(control: &Control, endpoint: ContainerId) -> Result<(), Error> 
     commit(control, random_request_id(), release, None).await.map(|_| ())
 }
 
-/// Gives the ports that an endpoint has lost to the one that has the same ports in the other family.
+/// Hands the ports that an endpoint has released to the sibling endpoint that publishes the same ports for the other IP version.
 async fn hand_back(control: &Control, released: &Container) {
     let state = control.state();
     for sibling in siblings(&state, released) {
@@ -140,7 +140,7 @@ async fn hand_back(control: &Control, released: &Container) {
     }
 }
 
-/// Binds ports for an endpoint: those of `before` where they answer a request, so that numbers which the host chose stay.
+/// Binds ports for an endpoint. Matching ports in `before` are reused, so that automatically chosen port numbers stay the same.
 async fn reserve_for(
     control: &Control,
     held: &Container,
@@ -178,7 +178,7 @@ fn request(binding: &PortBinding) -> Result<PortRequest, Error> {
     let protocol = match proto {
         PROTOCOL_TCP => Protocol::Tcp,
         PROTOCOL_UDP => Protocol::Udp,
-        // SCTP, for the present engines.
+        // The only other protocol that Docker currently sends is SCTP.
         _ => {
             return Err(invalid(format!(
                 "cannot publish port {port}: vswitch publishes TCP and UDP ports only"
@@ -208,8 +208,8 @@ fn binding(port: &PublishedPort) -> PortBinding {
     }
 }
 
-/// Endpoints with requested ports whose containers have ended without a call that says so, because the engine crashed or
-/// this daemon was away.
+/// Returns the endpoints that hold requested ports although their containers have exited. The exit goes unreported if Docker
+/// Engine crashed or this daemon was down.
 async fn ended_holders(
     control: &Control,
     endpoint: &ContainerId,
@@ -228,7 +228,7 @@ async fn ended_holders(
     ended
 }
 
-/// Whether a port that is in use may be the reason why a request fails.
+/// Returns whether a published port may conflict with a request.
 fn overlap(request: &PortRequest, port: &PublishedPort) -> bool {
     let is_same_address = request
         .host_ip
@@ -237,7 +237,7 @@ fn overlap(request: &PortRequest, port: &PublishedPort) -> bool {
     request.protocol == port.protocol && is_same_address && request.host_ports.is_some_and(is_in)
 }
 
-/// Whether the container of a joined endpoint has ended: its network namespace no longer exists.
+/// Returns whether the container of a joined endpoint has exited, judging by whether its network namespace still exists.
 async fn has_ended(control: &Control, holder: &Container, until: Instant) -> bool {
     let Some(path) = holder.owner().and_then(|owner| owner.sandbox.clone()) else { return true };
     let port =
@@ -252,7 +252,7 @@ async fn has_ended(control: &Control, holder: &Container, until: Instant) -> boo
             return true;
         }
         if Instant::now() >= until {
-            // An interface that was made anew waits beside the engine's own for an engine that does not come.
+            // If the interface was recreated in Docker's own namespace and never moved from there, its container has exited.
             let daemon = Arc::clone(&control.daemon);
             let is_waiting = move || {
                 let outside = orchestrator_interface::namespace(&daemon.config);

@@ -1,7 +1,7 @@
-//! Endpoints: a container's place in a network of the engine, and its interface.
+//! Handles Docker's endpoint calls. An endpoint is a container's connection to a Docker network, with its interface.
 //!
-//! The engine makes an endpoint before it says which container the endpoint is for. So the state has a container for each endpoint,
-//! with the endpoint's id ([`container_of`]): a [`ContainerId`] in this file is that of an endpoint.
+//! Docker Engine creates an endpoint before it reveals which container the endpoint is for. The state therefore has a container
+//! record for each endpoint, with the endpoint's ID ([`container_of`]). In this file, a [`ContainerId`] identifies an endpoint.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,10 +33,10 @@ use crate::host::orchestrator_interface;
 use crate::shared::error;
 use vswitch_state::{Container, Network, Snapshot, plan};
 
-/// Longest path that the kernel takes, bytes.
+/// Maximum path length that the kernel accepts, in bytes.
 const PATH_BYTES_MAX: usize = 4095;
 
-/// Makes an endpoint with its interface, and returns the addresses that the engine did not give.
+/// Creates an endpoint and its interface, and returns the addresses that Docker Engine did not specify.
 pub async fn create(
     docker: &Docker,
     request: docker::CreateEndpoint,
@@ -45,9 +45,9 @@ pub async fn create(
     let control = &docker.control;
     let endpoint = container_of(&request.endpoint);
     let mut change = Change::new(control);
-    // The same call may have come before.
+    // The call may be a repeat.
     if endpoint_in(control, &request.network, &request.endpoint)?.is_none() {
-        // Making room has a time limit of its own, by which this one is put off.
+        // `make_room` has its own timeout, so extend the deadline by the time that it takes.
         let begun = Instant::now();
         make_room(docker, &request.network).await;
         lease_without_addresses(&mut change, &request, until + begun.elapsed()).await?;
@@ -74,10 +74,10 @@ pub async fn create(
     .await
 }
 
-/// Owner of the engine's endpoint, if there is one.
+/// Returns the owner record of a Docker endpoint, or `None` if the endpoint does not exist.
 ///
 /// # Errors
-/// When the endpoint is in another network.
+/// Fails if the endpoint belongs to a different network.
 pub(super) fn endpoint_in(
     control: &Control,
     network: &NetworkId,
@@ -90,14 +90,15 @@ pub(super) fn endpoint_in(
             let endpoint = endpoint.short();
             let theirs = network.short();
             let ours = held.short();
-            let message = format!("endpoint {endpoint} is of network {ours}, not of {theirs}");
+            let message = format!("endpoint {endpoint} belongs to network {ours}, not to {theirs}");
             Err(error(ErrorKind::Conflict, message))
         }
         _ => Ok(found.and_then(Container::owner).cloned()),
     }
 }
 
-/// Leases the endpoint of a network of the cluster without addresses. For all others, the engine has asked for an address before.
+/// Leases an endpoint in an overlay network that has no IP addresses. In other overlay networks, Docker's earlier address request
+/// has already created the lease.
 async fn lease_without_addresses(
     change: &mut Change<'_>,
     request: &docker::CreateEndpoint,
@@ -130,7 +131,7 @@ fn rate(options: &BTreeMap<String, String>) -> Result<Option<Rate>, Error> {
     let mut rate = None;
     for (option, value) in options.iter().filter(|(option, _)| option.starts_with("vswitch.")) {
         if option != RATE_OPTION {
-            let message = format!("an endpoint has no option {option}: there is {RATE_OPTION}");
+            let message = format!("unknown endpoint option {option}: the only option is {RATE_OPTION}");
             return Err(invalid(message));
         }
         let parsed = value
@@ -191,18 +192,22 @@ fn reserved_endpoint(control: &Control, wanted: &Attachment) -> Result<NewEndpoi
     let mut reserved = seen.local.reservations().filter(|r| r.network == wanted.network);
     let found = reserved.find(|reservation| fits(&reservation.addresses) && is_leased(&seen, reservation));
     let found = found.ok_or_else(|| {
-        error(ErrorKind::Conflict, "its address is not reserved in the cluster; start the container again")
+        error(
+            ErrorKind::Conflict,
+            "the container's address is not reserved in the cluster; start the container again",
+        )
     })?;
     Ok(NewEndpoint { id: found.endpoint, lease: Some(found.addresses) })
 }
 
-/// Name of a container until the engine lists the endpoint's own.
+/// Returns a placeholder name for an endpoint's container, used until Docker Engine lists the real name.
 pub(super) fn provisional_name(endpoint: &EndpointId) -> Name {
     format!("docker-{}", endpoint.short()).parse().expect("letters, digits and a dash make a name")
 }
 
-/// Removes forgotten endpoints that have the addresses of a new one. An engine that crashed may never have reported the end
-/// of an endpoint, and its own address driver assigns the address again. A pool of ours never assigns one that is in use.
+/// Removes orphaned endpoints that have the same addresses as a new endpoint. After a crash, Docker may never report an
+/// endpoint's removal, and its own IPAM driver reassigns the address. The vswitch IPAM driver never assigns an address that is in
+/// use.
 async fn take_from_forgotten(control: &Control, create: &CreateContainer) -> Result<(), Error> {
     let state = control.state();
     let is_ours = |wanted: &Attachment| {
@@ -227,29 +232,32 @@ async fn take_from_forgotten(control: &Control, create: &CreateContainer) -> Res
     reclaim(control, forgotten).await
 }
 
+/// Checks that an endpoint has an interface.
+///
 /// # Errors
-/// When the endpoint has no interface: in a network of the cluster it has one only while its lease is in effect.
+/// Fails if it has none. In an overlay network, an endpoint has an interface only while its lease is in effect.
 async fn check_attached(control: &Control, endpoint: &ContainerId) -> Result<(), Error> {
     if is_attached(control, endpoint).await {
         return Ok(());
     }
     let message = format!(
-        "endpoint {} has no interface, since its address is not leased in the cluster at present; see vswitchctl \
+        "endpoint {} has no interface, since its address is currently not leased in the cluster; see vswitchctl \
          cluster health, and start the container again",
         endpoint.short()
     );
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Addresses of an endpoint that the engine did not give. To return those that it gave is an error to it.
+/// Returns the endpoint's addresses that Docker Engine did not specify. Docker treats it as an error if its own addresses are
+/// returned.
 fn missing_addresses(control: &Control, given: &Interface, container: &ContainerId) -> Option<Interface> {
     let seen = control.snapshot();
     let endpoint = seen.local.endpoints_of(container).next()?;
     let network = seen.view().network(&endpoint.network)?;
     let interface = endpoint.interface.as_ref()?;
     let ipv4 = interface.ipv4.filter(|_| given.ipv4.is_none()).map(IpAddr::V4);
-    // Where an engine's network of the cluster was let in without IPv6, by an earlier version, the engine asks for no
-    // IPv6 address and takes none.
+    // An older version may have bound a Docker network to an overlay network without IPv6. Docker then neither requests nor
+    // accepts an IPv6 address.
     let has_ipv6 = seen.local.network(&endpoint.network).is_some();
     let ipv6 = interface.ipv6.filter(|_| given.ipv6.is_none() && has_ipv6).map(IpAddr::V6);
     Some(Interface {
@@ -263,7 +271,7 @@ fn with_prefix(network: &Network, ip: IpAddr) -> Option<IpNet> {
     IpNet::new(ip, network.pool(ip.is_ipv6())?.subnet.prefix_len()).ok()
 }
 
-/// Ends an endpoint. A missing one is not an error.
+/// Deletes an endpoint. A missing endpoint is not an error.
 pub async fn delete(control: &Control, request: docker::Endpoint) -> Result<Answer, Error> {
     let endpoint = container_of(&request.endpoint);
     in_turn(Change::new(control), Some(Subject::Container(endpoint)), move |turn| async move {
@@ -275,7 +283,7 @@ pub async fn delete(control: &Control, request: docker::Endpoint) -> Result<Answ
     .await
 }
 
-/// Records that the engine puts an endpoint's interface into a container, and returns how it is set up there.
+/// Records that Docker Engine is moving an endpoint's interface into a container, and returns the settings to apply there.
 pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Error> {
     let docker::Join { network, endpoint, sandbox } = request;
     if !Path::new(&sandbox).is_absolute() || sandbox.len() > PATH_BYTES_MAX || sandbox.contains('\0') {
@@ -320,7 +328,8 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
     .await
 }
 
-/// Routes for a container. The engine cannot add one to a subnet that an interface of the container is in already.
+/// Returns the static routes for a container. Routes to subnets that the container is already attached to are omitted, since
+/// Docker cannot add them.
 fn static_routes(
     seen: &Snapshot,
     network: &Network,
@@ -341,7 +350,7 @@ fn static_routes(
     routes.filter(|route| !subnets.contains(&route.destination)).map(route).collect()
 }
 
-/// Records that the engine takes an endpoint's interface out of its container. A missing endpoint is not an error.
+/// Records that Docker Engine is removing an endpoint's interface from its container. A missing endpoint is not an error.
 pub async fn leave(control: &Control, request: docker::Endpoint) -> Result<Answer, Error> {
     let endpoint = container_of(&request.endpoint);
     in_turn(Change::new(control), Some(Subject::Container(endpoint)), move |turn| async move {

@@ -1,15 +1,15 @@
-//! Client of the engine's own API: its lists of networks and containers, and its events. It is only read.
+//! Read-only client for the Docker Engine API: its network list, container list and events.
 //!
-//! The plugin's calls contain neither names nor the removal of what an engine has forgotten. Both follow from the engine's
-//! lists, its [`EngineInventory`]. One is taken when the engine is found, a moment after each of its events, and at intervals without
-//! one. While the engine is away there is none, and nothing is concluded from that.
+//! Plugin calls carry no names, and never report objects that Docker has lost. Both are derived from Docker's lists, the
+//! [`EngineInventory`]. An inventory is taken when Docker is first reached, shortly after each of its events, and periodically in
+//! between. While Docker is unreachable there is no inventory, and no conclusions are drawn from that.
 //!
-//! The engine may delay its answer until a call to the plugin is answered, so an inventory waits in a task of its own.
+//! Docker may delay its response until a plugin call is answered, so inventories run in their own task.
 //!
-//! # An engine that was stopped stays so
-//! Where a service manager holds the engine's socket (`docker.socket`), each connection to it starts the engine, and
-//! one that is made while it is ending starts it again. So all lists are asked for on one connection that was made while the
-//! engine ran, and when the stream of its events has ended nothing connects until the next engine calls the plugin.
+//! # A stopped engine must stay stopped
+//! With socket activation (`docker.socket`), any connection starts Docker, and a connection made while it is stopping starts it
+//! again. All lists are therefore requested over one connection that was opened while Docker was running. After the event stream
+//! ends, no connection is made until Docker next calls the plugin.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -40,17 +40,17 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Time in which events are gathered for one inventory.
+/// Time for which events are batched before one inventory is taken.
 const GATHERING: Duration = Duration::from_millis(50);
 
-/// Largest answer, bytes: the list of some ten thousand containers.
+/// Maximum response size in bytes, enough for a list of tens of thousands of containers.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 
-/// Events that change what an engine has, or the names of it.
+/// Docker event actions that add, remove or rename containers, networks or endpoints.
 const ACTIONS: [&str; 9] =
     ["start", "die", "destroy", "rename", "connect", "disconnect", "create", "remove", "restart"];
 
@@ -58,46 +58,48 @@ const ACTIONS: [&str; 9] =
 pub struct EngineInventory {
     pub networks: BTreeMap<NetworkId, EngineNetwork>,
     pub endpoints: BTreeMap<EndpointId, EngineEndpoint>,
-    /// Endpoints whose aliases were requested, without an answer.
+    /// Endpoints for which the alias request failed.
     pub unanswered: BTreeSet<EndpointId>,
 }
 
 #[derive(Debug, Clone)]
 pub struct EngineNetwork {
-    /// `None` if it cannot be a name here.
+    /// The network's name, or `None` if it is not a valid vswitch name.
     pub name: Option<Name>,
-    /// Subnets of any address driver: the name of this plugin is that of its socket, and not known.
+    /// The network's subnets, from any IPAM driver. They cannot be filtered by driver, since this plugin's name depends on its
+    /// socket and is unknown here.
     pub pools: Vec<IpNet>,
 }
 
 #[derive(Debug, Clone)]
 pub struct EngineEndpoint {
     pub container: ContainerId,
-    /// `None` if it cannot be a name here.
+    /// The container's name, or `None` if it is not a valid vswitch name.
     pub name: Option<Name>,
-    /// `None` where they were not requested.
+    /// The endpoint's aliases, or `None` if they were not requested.
     pub aliases: Option<Vec<Name>>,
     pub addresses: Vec<IpAddr>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    #[error("the Docker engine cannot be reached: {0}")]
+    #[error("cannot reach Docker Engine: {0}")]
     Away(#[from] std::io::Error),
-    #[error("the Docker engine broke off: {0}")]
+    #[error("the connection to Docker Engine failed: {0}")]
     Broken(#[from] hyper::Error),
-    #[error("the Docker engine has ended")]
+    #[error("Docker Engine has stopped")]
     Ended,
-    #[error("the Docker engine did not answer {0} in time")]
+    #[error("Docker Engine did not respond to {0} in time")]
     Late(String),
-    #[error("the Docker engine answers {path} with {status}")]
+    #[error("Docker Engine responded to {path} with status {status}")]
     Refused { path: String, status: u16 },
-    #[error("what the Docker engine answers to {path} is not understood: {reason}")]
+    #[error("cannot parse Docker Engine's response to {path}: {reason}")]
     Foreign { path: String, reason: String },
 }
 
 impl EngineError {
-    /// Whether there is no engine: nothing listens at its socket, or only a service manager that would start it.
+    /// Returns whether the error means that Docker Engine is not running: nothing listens on its socket, or only a service
+    /// manager that would start it.
     pub fn is_absence(&self) -> bool {
         use std::io::ErrorKind::{ConnectionRefused, NotFound};
         match self {
@@ -110,9 +112,9 @@ impl EngineError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
-    /// Its lists may have changed.
+    /// Docker's lists may have changed.
     Changed,
-    /// It has ended, and must not be asked.
+    /// Docker has stopped, and must not be queried.
     Ended,
 }
 
@@ -120,13 +122,13 @@ type Sender = SendRequest<Empty<Bytes>>;
 
 pub struct EngineClient {
     socket: PathBuf,
-    /// Connection for the next request, if there was one before.
+    /// The connection of the previous request, kept for reuse.
     kept: Mutex<Option<Sender>>,
-    /// Whether the process that listens is not the engine but the service manager that starts it.
+    /// Whether the socket is held by a service manager that starts Docker on demand, instead of by Docker itself.
     is_activated: AtomicBool,
-    /// The engine's process id. 0 while it is not known.
+    /// PID of Docker Engine, or 0 if it is unknown.
     process: AtomicI32,
-    /// The service manager's process id.
+    /// PID of the service manager.
     manager: i32,
 }
 
@@ -137,15 +139,16 @@ impl EngineClient {
         EngineClient { socket, kept: Mutex::default(), is_activated, process, manager: 1 }
     }
 
-    /// Sends a signal whenever something may have changed: when the engine is found, after events, after each `interval`
-    /// without any, when it ends, and at intervals while it is away. Each notification of `calls` is a sign of an engine. Never
-    /// returns.
+    /// Watches Docker Engine and sends a signal whenever its lists may have changed. Never returns.
+    ///
+    /// A signal is sent when Docker is first reached, after events, after each `interval` without events, when Docker stops, and
+    /// periodically while it is unreachable. A notification on `calls` indicates that Docker is running.
     pub async fn watch(&self, interval: Duration, heard: &watch::Sender<Signal>, calls: &Notify) {
         loop {
             match self.events().await {
                 Ok(events) => match follow(events.into_body(), interval, heard).await {
                     Ok(()) | Err(EngineError::Broken(_)) => {
-                        tracing::debug!("the events of the engine ended");
+                        tracing::debug!("Docker's event stream ended");
                         heard.send_replace(Signal::Ended);
                         lock(&self.kept).take();
                         if self.is_activated.load(Ordering::Relaxed) {
@@ -154,12 +157,12 @@ impl EngineClient {
                         }
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "the events of the engine stopped");
+                        tracing::debug!(%error, "Docker's event stream failed");
                         heard.send_replace(Signal::Changed);
                     }
                 },
                 Err(error) => {
-                    tracing::debug!(%error, "the engine does not tell its events");
+                    tracing::debug!(%error, "cannot subscribe to Docker's events");
                     heard.send_replace(Signal::Changed);
                 }
             }
@@ -170,7 +173,8 @@ impl EngineClient {
         }
     }
 
-    /// Requests the engine's lists, and the aliases of containers that have one of the endpoints `nameless`.
+    /// Fetches Docker's networks and containers, and the aliases of containers that have an endpoint for which `nameless` returns
+    /// `true`.
     pub async fn inventory(
         &self,
         nameless: impl Fn(&EndpointId) -> bool,
@@ -193,15 +197,15 @@ impl EngineClient {
                 match self.json::<Inspected>(&format!("/containers/{id}/json")).await {
                     Ok(inspected) => {
                         networks = inspected.settings.unwrap_or_default().checked(id, &name);
-                        // The engine was asked, so an endpoint without names has none.
+                        // The aliases were requested, so a missing list means that there are none.
                         networks
                             .values_mut()
                             .for_each(|endpoint| _ = endpoint.aliases.get_or_insert_default());
                     }
-                    // It has ended since.
+                    // The container was removed in the meantime.
                     Err(EngineError::Refused { status: 404, .. }) => {}
                     Err(error) => {
-                        tracing::debug!(%error, "the aliases of a container are asked for again");
+                        tracing::debug!(%error, "cannot fetch a container's aliases; will retry");
                         inventory.unanswered.extend(networks.keys().filter(|endpoint| nameless(endpoint)));
                     }
                 }
@@ -211,8 +215,8 @@ impl EngineClient {
         Ok(inventory)
     }
 
-    /// Endpoints of a network, also those of containers that have not started yet, which the inventory lacks. A network that is
-    /// gone has none.
+    /// Fetches a network's endpoints, including those of containers that are still starting, which the inventory lacks. Returns
+    /// an empty set if the network does not exist.
     pub async fn endpoints_of(&self, network: &NetworkId) -> Result<BTreeSet<EndpointId>, EngineError> {
         match self.json::<InspectedNetwork>(&format!("/networks/{network}")).await {
             Ok(inspected) => Ok(inspected.checked()),
@@ -234,7 +238,7 @@ impl EngineClient {
         self.is_activated.store(is_activated, Ordering::Relaxed);
         self.process.store(listener.filter(|_| !is_activated).unwrap_or(0), Ordering::Relaxed);
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-        // It ends with the last request, or its answer; how is seen there.
+        // This task exits after the last response. Any error is reported through the requests.
         tokio::spawn(async move { _ = connection.await });
         Ok(sender)
     }
@@ -245,7 +249,8 @@ impl EngineClient {
         checked(response.status(), EVENTS).map(|()| response)
     }
 
-    /// Sends a request on the connection that was kept. If that fails, the next request makes another one.
+    /// Sends a request over the reused connection and parses the JSON response. If the connection fails, the next request opens a
+    /// new one.
     async fn json<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
         let kept = lock(&self.kept).take();
         let mut sender = match kept {
@@ -313,7 +318,7 @@ async fn follow(
     }
 }
 
-/// Whether a line is an event that changes what the engine has.
+/// Returns whether a line of the event stream is an event that changes Docker's lists.
 fn matters(line: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Event {
@@ -355,7 +360,7 @@ impl ListedNetwork {
 
 #[derive(Deserialize)]
 struct InspectedNetwork {
-    /// Endpoints by the container's id, or by something else where it is not known.
+    /// The network's endpoints, keyed by container ID, or by a placeholder if the container is unknown.
     #[serde(rename = "Containers", default)]
     containers: Option<HashMap<String, Member>>,
 }
@@ -397,7 +402,7 @@ struct InspectedState {
 
 #[derive(Deserialize)]
 struct ProcessState {
-    /// 0 for a container that does not run.
+    /// PID of the container's init process, or 0 if the container is not running.
     #[serde(rename = "Pid", default)]
     pid: u32,
 }
@@ -414,7 +419,7 @@ struct Attached {
     endpoint: String,
     #[serde(rename = "Aliases", default)]
     aliases: Option<Vec<String>>,
-    /// Newer engines have this in its place, with the container's name and short id.
+    /// Replaces `Aliases` in newer Docker versions, and also includes the container's name and short ID.
     #[serde(rename = "DNSNames", default)]
     dns_names: Option<Vec<String>>,
     #[serde(rename = "IPAddress", default)]
@@ -424,7 +429,7 @@ struct Attached {
 }
 
 impl Settings {
-    /// Valid endpoints. A container that does not run has some without an id.
+    /// Returns the valid endpoints. A container that is not running has endpoints without an ID, which are skipped.
     fn checked(self, container: ContainerId, name: &Option<Name>) -> BTreeMap<EndpointId, EngineEndpoint> {
         let attached = self.networks.unwrap_or_default().into_values();
         let endpoints = attached.filter_map(|attached| {
@@ -533,7 +538,7 @@ mod tests {
     #[tokio::test]
     async fn an_engine_that_ended_is_not_started_by_a_question() {
         let (_dir, listener, path) = listen();
-        // As if this process were the service manager.
+        // Pretend that this process is the service manager.
         let engine = EngineClient { manager: std::process::id() as i32, ..EngineClient::new(path) };
         let ((heard, mut hints), calls) = (watch::channel(Signal::Changed), Notify::new());
         let serve = async {

@@ -1,15 +1,15 @@
-//! Published ports of containers whose IPv4 and IPv6 gateways are different endpoints (`--gw-priority`, since engine 28).
+//! Publishes the ports of containers whose IPv4 and IPv6 gateways are on different endpoints (`--gw-priority`, since Docker 28).
 //!
-//! The engine asks each of the two endpoints to publish all ports. It does not say which family an endpoint is the gateway of, and
-//! versions differ in what they do say:
+//! Docker Engine asks both endpoints to publish all ports. It does not say which address family an endpoint is the gateway for,
+//! and its hints differ between versions:
 //!
-//! | engine | call for the IPv4 gateway | call for the IPv6 gateway |
+//! | Docker | Call for the IPv4 gateway | Call for the IPv6 gateway |
 //! | --- | --- | --- |
 //! | 28 | `no_proxy_6to4` | `no_proxy_6to4` |
-//! | 29 | `no_proxy_6to4`, if there is an IPv6 gateway already | plain |
+//! | 29 | `no_proxy_6to4`, if there is already an IPv6 gateway | no option |
 //!
-//! Engine 29 also leaves the ports of both families with an endpoint that remains the gateway of one. So what an endpoint gets
-//! follows from what the container's other endpoints have, which are those in the same network namespace.
+//! Docker 29 also leaves the ports of both families on an endpoint that remains the gateway for only one. An endpoint's families
+//! are therefore inferred from the ports of the container's other endpoints, which are those in the same network namespace.
 #![forbid(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,7 +19,7 @@ use vswitch_proto::docker::Connectivity;
 use vswitch_proto::id::ContainerId;
 use vswitch_state::{Container, State};
 
-/// Families of the host's addresses at which an endpoint has the container's ports.
+/// The address families of the host addresses on which an endpoint publishes the container's ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Families {
     Both,
@@ -27,7 +27,7 @@ pub enum Families {
     Ipv6,
 }
 
-/// Ports of an endpoint before another one takes some, and those that it keeps.
+/// An endpoint that loses ports to another endpoint: its ID, its previous ports, and the ports that it keeps.
 pub type Taken = (ContainerId, Vec<PublishedPort>, Vec<PublishedPort>);
 
 pub fn siblings<'a>(state: &'a State, endpoint: &Container) -> impl Iterator<Item = &'a Container> + use<'a> {
@@ -41,7 +41,7 @@ pub fn siblings<'a>(state: &'a State, endpoint: &Container) -> impl Iterator<Ite
 }
 
 impl Families {
-    /// Families that an endpoint gets, whose container has these ports at other endpoints.
+    /// Returns the address families for an endpoint, given the ports that its container publishes on other endpoints.
     pub fn of(options: &Connectivity, elsewhere: &[PublishedPort]) -> Families {
         let has = |ipv6| elsewhere.iter().any(|port| port.host_ip.is_ipv6() == ipv6);
         match (has(false), has(true)) {
@@ -49,7 +49,7 @@ impl Families {
             (false, false) => Families::Both,
             (true, false) => Families::Ipv6,
             (false, true) => Families::Ipv4,
-            // The other one has remained the gateway of the other family.
+            // Another endpoint has ports of both families, but remains the gateway for only one.
             (true, true) if options.is_ipv4_only => Families::Ipv4,
             (true, true) => Families::Ipv6,
         }
@@ -63,7 +63,7 @@ impl Families {
         }
     }
 
-    /// The part of a request that is for these families.
+    /// Restricts a port request to these address families. Returns `None` if nothing of it remains.
     pub fn limit(self, request: PortRequest) -> Option<PortRequest> {
         let any = match self {
             Families::Both => None,
@@ -74,7 +74,7 @@ impl Families {
         host_ip.is_none_or(|ip| self.has(&ip)).then_some(PortRequest { host_ip, ..request })
     }
 
-    /// Endpoints that lose ports to one that gets these families.
+    /// Returns the sibling endpoints that lose ports when another endpoint takes over these address families.
     pub fn taken_from(self, siblings: &[&Container]) -> Vec<Taken> {
         let is_left = |port: &&PublishedPort| !self.has(&port.host_ip);
         let taken = |sibling: &&Container| {
@@ -85,8 +85,8 @@ impl Families {
     }
 }
 
-/// Whether these ports are the result of these requests: the engine may repeat a call. `has_ipv6` says whether the host has
-/// IPv6 addresses, at which ports are published.
+/// Returns whether `ports` already fulfills `requests` exactly, as happens when Docker repeats a call. `has_ipv6` says whether
+/// the host can publish ports on IPv6 addresses.
 pub fn is_answered(requests: &[PortRequest], ports: &[PublishedPort], has_ipv6: bool) -> bool {
     let all = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
     let all = if has_ipv6 { &all[..] } else { &all[..1] };
@@ -107,7 +107,7 @@ fn may_take(request: &PortRequest, port: &PublishedPort) -> bool {
         && request.host_ports.is_none_or(|range| (range.first..=range.last).contains(&port.host_port))
 }
 
-/// The requests with the numbers of ports of the host that answered them before.
+/// Pins each request to the host port that fulfilled it before, if there is one.
 pub fn with_numbers(requests: &[PortRequest], before: &[PublishedPort]) -> Vec<PortRequest> {
     let mut used = Vec::new();
     let mut number = |request: &PortRequest| {
@@ -123,7 +123,7 @@ pub fn with_numbers(requests: &[PortRequest], before: &[PublishedPort]) -> Vec<P
     requests.iter().map(|request| PortRequest { host_ports: number(request), ..request.clone() }).collect()
 }
 
-/// Those of the `released` ports that an endpoint with these `ports` has in the other family only.
+/// Returns those of the `released` ports that `ports` contains only for the other address family.
 pub fn missing_family(ports: &[PublishedPort], released: &[PublishedPort]) -> Vec<PublishedPort> {
     let has = |ip: IpAddr, port: &PublishedPort| ports.contains(&PublishedPort { host_ip: ip, ..*port });
     let is_missing = |port: &&PublishedPort| match port.host_ip {
@@ -200,7 +200,7 @@ mod tests {
         assert!(!is_answered(from_ref(&one), &both) && is_answered(&[one], &[port("192.0.2.1", 8000, 80)]));
         assert!(!is_answered(&[range], &[port("0.0.0.0", 9000, 80), port("::", 9000, 80)]));
         assert!(!is_answered(from_ref(&any), &[port("0.0.0.0", 8001, 81), port("::", 8001, 81)]));
-        // The other family is missing, unless the host has none.
+        // The IPv6 port is missing, which matters only if the host has IPv6.
         assert!(!is_answered(from_ref(&any), &both[..1]));
         assert!(super::is_answered(from_ref(&any), &both[..1], false));
     }

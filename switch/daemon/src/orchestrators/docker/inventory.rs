@@ -1,4 +1,5 @@
-//! Changes that follow from an engine's lists: names for what has none yet, and the removal of what it has forgotten.
+//! Synchronizes the state with Docker Engine's lists: records the names of new objects, and removes orphaned objects that Docker
+//! no longer lists.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,20 +21,20 @@ use crate::shared::random_request_id;
 use vswitch_consensus::service::ClusterError;
 use vswitch_state::{ALIASES_MAX, Container, Phase, State};
 
-/// Longest time between two inventories without an event.
+/// Maximum interval between inventories when Docker sends no events.
 const INTERVAL_MAX: Duration = Duration::from_secs(15);
 
-/// Processes that are asked for after one inventory.
+/// Maximum number of container PIDs requested from Docker per inventory.
 const VISITED_AT_ONCE: usize = 64;
 
-/// Knowledge that is kept from one inventory to the next.
+/// State carried over from one inventory to the next.
 #[derive(Default)]
 struct Known {
     missing: Missing,
     unanswered: AliasRetries,
 }
 
-/// Follows the engine for as long as the daemon runs.
+/// Keeps the state in sync with Docker Engine for as long as the daemon runs.
 pub async fn keep(docker: Docker) {
     let config = &docker.control.daemon.config;
     let grace = Duration::from_secs(config.docker_grace_s.into());
@@ -52,18 +53,18 @@ pub async fn keep(docker: Docker) {
                 Signal::Ended => Err(EngineError::Ended),
             };
             match followed {
-                Ok(()) if std::mem::take(&mut is_away) => tracing::info!("the Docker engine is back"),
+                Ok(()) if std::mem::take(&mut is_away) => tracing::info!("Docker Engine is reachable again"),
                 Ok(()) => {}
                 Err(error) => {
-                    // What was there meanwhile is not known.
+                    // Restart the grace periods, since Docker's objects are unknown during the outage.
                     known.missing = Missing::default();
                     docker.control.daemon.engine_lists.unset(error.is_absence(), Instant::now());
-                    // A host without Docker lacks nothing.
+                    // Do not warn on a host that does not use Docker.
                     let is_missed =
                         !error.is_absence() || docker.control.state().docker_networks().next().is_some();
                     if is_missed && !std::mem::replace(&mut is_away, true) {
                         let engine = engine.socket().display();
-                        tracing::warn!(%error, %engine, "names of containers are not learned");
+                        tracing::warn!(%error, %engine, "cannot fetch container names from Docker");
                     }
                 }
             }
@@ -72,7 +73,7 @@ pub async fn keep(docker: Docker) {
     tokio::join!(watching, following);
 }
 
-/// Asks an engine, before something is taken from it. Returns those of the endpoints whose containers are being started.
+/// Queries Docker Engine before any of its objects is removed. Returns those of `endpoints` whose containers are still starting.
 pub async fn ask_engine(docker: &Docker, endpoints: Vec<ContainerId>) -> Vec<ContainerId> {
     take_census_once(docker).await;
     let daemon = &docker.control.daemon;
@@ -87,14 +88,14 @@ pub async fn ask_engine(docker: &Docker, endpoints: Vec<ContainerId>) -> Vec<Con
     match listed_by_networks(&engine, &docker.control.state(), &missing).await {
         Ok(listed) => listed.into_iter().map(|endpoint| super::container_of(&endpoint)).collect(),
         Err(error) => {
-            tracing::debug!(%error, "the engine did not answer");
+            tracing::debug!(%error, "Docker Engine did not respond");
             lists.unset(error.is_absence(), now);
             Vec::new()
         }
     }
 }
 
-/// Takes an inventory of an engine that no task follows. Also of one that was away at the last inventory and may be back.
+/// Takes a single inventory if no background task tracks Docker Engine, or if Docker was unreachable at the last inventory.
 async fn take_census_once(docker: &Docker) {
     let daemon = &docker.control.daemon;
     let state = docker.control.state();
@@ -105,19 +106,19 @@ async fn take_census_once(docker: &Docker) {
     }
     let engine = EngineClient::new(daemon.config.docker_host.clone());
     match engine.inventory(|_| false).await {
-        // The task that follows it will know more.
+        // Docker is back, so wake the background task to take a full inventory.
         Ok(_) if lists.is_followed() => {
             lists.unset(false, Instant::now());
             docker.calls.notify_waiters();
         }
         Ok(inventory) => {
             let mut missing = Missing::default();
-            // It made none since, which takes the plugin.
+            // Count objects as missing since daemon startup. Docker cannot have created any since then without the plugin.
             missing.due(&leftovers::missing(&state, &inventory), Duration::MAX, daemon.started_at);
             lists.set(missing.unlisted());
         }
         Err(error) => {
-            tracing::debug!(%error, "the engine did not answer");
+            tracing::debug!(%error, "Docker Engine did not respond");
             lists.unset(error.is_absence(), Instant::now());
         }
     }
@@ -135,16 +136,13 @@ async fn follow(
         let is_new = container.and_then(Container::owner).is_some_and(|owner| owner.workload.is_none());
         is_new || known.unanswered.is_due(endpoint)
     };
-    // The state is read first, so that a network that is made meanwhile is not missing.
+    // Read the state first, so that a network created in the meantime is not considered missing.
     let state = docker.control.state();
     let inventory = engine.inventory(nameless).await?;
     let due = known.missing.due(&leftovers::missing(&state, &inventory), grace, Instant::now());
     docker.control.daemon.engine_lists.set(known.missing.unlisted());
     for endpoint in known.unanswered.follow(&inventory) {
-        tracing::warn!(
-            endpoint = endpoint.short(),
-            "the Docker engine does not tell the aliases of its container"
-        );
+        tracing::warn!(endpoint = endpoint.short(), "cannot fetch a container's aliases from Docker Engine");
     }
     let starting = listed_by_networks(engine, &state, &due).await?;
     for leftover in due {
@@ -154,13 +152,13 @@ async fn follow(
         take_away(docker, leftover).await;
     }
     find_processes(docker, engine, &inventory).await;
-    // These may wait, the last one for the cluster.
+    // Do these last, since they may block. The second waits for the cluster.
     name(docker, &inventory).await;
     name_bindings(docker, &inventory).await;
     Ok(())
 }
 
-/// Removes something that the engine has forgotten, and reports it.
+/// Removes an orphaned object that Docker Engine no longer lists, and reports the removal.
 pub async fn take_away(docker: &Docker, leftover: Leftover) {
     if note(docker, leftover.removal()).await {
         let (what, id) = leftover.label();
@@ -168,8 +166,8 @@ pub async fn take_away(docker: &Docker, leftover: Leftover) {
     }
 }
 
-/// First processes of the containers whose namespaces are not visible under their paths. What is missing is found with one
-/// of the next inventories.
+/// Finds the init processes of containers whose namespace is not visible at its path. Any that are not found are retried in later
+/// inventories.
 async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &EngineInventory) {
     let state = docker.control.state();
     let found = &docker.control.host.first_processes;
@@ -189,14 +187,14 @@ async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &Engi
             Ok(None) => {}
             Err(error) => {
                 let container = listed.container.short();
-                tracing::debug!(%error, container, "the process of a container is not known");
+                tracing::debug!(%error, container, "cannot fetch a container's PID from Docker Engine");
             }
         }
     }
 }
 
-/// Endpoints of the networks that the endpoints which are due belong to: a container that takes its time to start is in
-/// no other list.
+/// Fetches the endpoints of every network that contains an endpoint due for removal. A container that is slow to start appears
+/// only in this list.
 async fn listed_by_networks(
     engine: &EngineClient,
     state: &State,
@@ -214,7 +212,7 @@ async fn listed_by_networks(
     Ok(listed)
 }
 
-/// Records the engine's names of its networks, and of the containers of its endpoints.
+/// Records Docker's names for its networks and for the containers of its endpoints.
 async fn name(docker: &Docker, inventory: &EngineInventory) {
     let state = docker.control.state();
     let cluster = docker.control.snapshot().shared;
@@ -228,10 +226,10 @@ async fn name(docker: &Docker, inventory: &EngineInventory) {
     for (id, endpoint) in &inventory.endpoints {
         let Some(change) = description(&state, id, endpoint) else { continue };
         let told = endpoint.aliases.as_ref().map_or(0, Vec::len);
-        // This is logged once: with the next inventory it is as described.
+        // This is logged only once, since the next inventory finds nothing to change.
         if note(docker, change).await && told > ALIASES_MAX {
             let container = endpoint.container.short();
-            tracing::warn!(container, told, "only the first {ALIASES_MAX} aliases of a container are known");
+            tracing::warn!(container, told, "only the first {ALIASES_MAX} aliases of a container are used");
         }
     }
 }
@@ -249,7 +247,7 @@ fn description(state: &State, id: &EndpointId, listed: &EngineEndpoint) -> Optio
     (!same).then_some(OwnedChange::Describe { endpoint, workload, name, aliases })
 }
 
-/// Tells the cluster the engine's names of the networks that are bound.
+/// Sends the names of the Docker networks that are bound to overlay networks to the cluster.
 async fn name_bindings(docker: &Docker, inventory: &EngineInventory) {
     let seen = docker.control.snapshot();
     let Some(node) = seen.node else { return };
@@ -260,8 +258,8 @@ async fn name_bindings(docker: &Docker, inventory: &EngineInventory) {
         }
         let change = SharedChange::Bind { network: binding.network, docker: binding.docker, name };
         if let Err(error) = docker.control.daemon.cluster.propose(change, random_request_id()).await {
-            tracing::debug!(%error, "other hosts do not know the name of a network so far");
-            // What is wrong with one is not wrong with the next.
+            tracing::debug!(%error, "cannot send a Docker network's name to the cluster yet");
+            // A rejection affects only this binding, but any other error would recur for the rest.
             if !matches!(error, ClusterError::Rejected(_)) {
                 return;
             }
@@ -269,11 +267,11 @@ async fn name_bindings(docker: &Docker, inventory: &EngineInventory) {
     }
 }
 
-/// Makes a change; `false` if it failed. It is tried again with the next inventory.
+/// Commits a change, and returns `false` if it failed. A failed change is retried after the next inventory.
 async fn note(docker: &Docker, change: impl Into<Command>) -> bool {
     let done = adjust(&docker.control, change).await;
     if let Err(error) = &done {
-        tracing::debug!(error = error.message, "a change after the engine's lists was refused");
+        tracing::debug!(error = error.message, "cannot update the state to match Docker's lists");
     }
     done.is_ok()
 }

@@ -1,13 +1,13 @@
-//! Networks of the cluster that an engine uses: the part of its calls that the cluster has to agree to.
+//! Handles the parts of Docker's calls that concern overlay networks and need the cluster's agreement.
 //!
-//! Like everything that waits for the cluster, this is done before a request takes its turn. The network itself is the address
-//! pool. Which network is meant is known from the pool's options, since pools are asked for before networks: one that is
-//! absent then is [`planned`](super::planned). The engine's network is bound to it afterwards ([`network`](super::network)),
-//! without the cluster.
+//! Like everything that waits for the cluster, this happens before a request takes its turn. The overlay network itself serves as
+//! the address pool. Docker requests pools before it creates a network, so the pool's options name the overlay network. If that
+//! network does not exist yet, it is [`planned`](super::planned). The Docker network is bound to it afterwards
+//! ([`network`](super::network)), without involving the cluster.
 //!
-//! An address is leased when it is asked for, under an endpoint id drawn here, and recorded as a [`Reservation`] until it is
-//! released: the engine's own endpoint comes later and is given these. Requests for the same interface are recognised by its
-//! MAC address, which is why the engine has to give it.
+//! An address is leased as soon as Docker requests it, under a generated endpoint ID, and is recorded as a [`Reservation`] until
+//! it is released. Docker's endpoint is created later and takes over the reservation. Requests for the same interface are matched
+//! by MAC address, which is why Docker must supply it.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -31,13 +31,13 @@ use vswitch_consensus::service::ClusterError;
 use vswitch_state::shared::SharedApplied;
 use vswitch_state::{Network, Rejected, Snapshot, default_gateway};
 
-/// Time to wait for a network that another node has just made.
+/// Timeout for a network that another node has just created to appear on this node.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time to wait for a released address, or a removed network, to be free everywhere.
+/// Timeout for the release of an address, or the removal of a network, to take effect in the cluster.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Address pool of a network of the cluster. One that is absent is planned.
+/// Returns the address pool of an overlay network. If the network does not exist, its creation is planned.
 pub async fn request_pool(
     docker: &Docker,
     name: &Name,
@@ -55,7 +55,7 @@ pub async fn request_pool(
     Ok(Answer::Pool(Pool { id: id.to_string(), subnet }))
 }
 
-/// As [`find_shared`], also for a network that another host has made a moment ago.
+/// Looks up an overlay network like [`find_shared`], but catches up with the cluster in case another host has just created it.
 pub async fn search_shared(docker: &Docker, name: &Name, until: Instant) -> Result<Option<Snapshot>, Error> {
     let cluster = &docker.control.daemon.cluster;
     let found = find_shared(docker, name);
@@ -66,7 +66,7 @@ pub async fn search_shared(docker: &Docker, name: &Name, until: Instant) -> Resu
     Ok(find_shared(docker, name))
 }
 
-/// The state that this node knows, if a network of the cluster is a part of it.
+/// Returns the current snapshot if it contains the named overlay network.
 fn find_shared(docker: &Docker, name: &Name) -> Option<Snapshot> {
     let seen = docker.control.snapshot();
     shared_network(&seen, name).is_some().then_some(seen)
@@ -76,19 +76,19 @@ pub(super) fn shared_network<'a>(seen: &'a Snapshot, name: &Name) -> Option<&'a 
     seen.shared.networks().find(|network| network.name == *name)
 }
 
-/// Subnet of a pool, if it fits the request. An engine that asks for no certain subnet, and gets one that overlaps with one of
-/// the host's `routes`, would ask for the next, again and again: it gets an error.
+/// Returns the network's subnet if it matches the pool request. If Docker requested no particular subnet and this one overlaps
+/// with the host's `routes`, this fails, because Docker would otherwise keep requesting another subnet forever.
 fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]) -> Result<IpNet, Error> {
     if !network.kind.has_addresses() {
         return Err(invalid(format!(
-            "network {} has no addresses: use --ipam-driver null in place of vswitch",
+            "network {} has no addresses: use --ipam-driver null instead of vswitch",
             network.name
         )));
     }
     let pool = network.pool(request.v6).ok_or_else(|| no_ipv6(&network.name))?;
     if request.pool.is_some_and(|asked| asked != pool.subnet) {
         let message = format!(
-            "network {} has the subnet {}; leave out --subnet, or give that one",
+            "network {} has the subnet {}; omit --subnet, or specify that subnet",
             network.name, pool.subnet
         );
         return Err(error(ErrorKind::Conflict, message));
@@ -96,7 +96,7 @@ fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]
     if request.sub_pool.is_some() && request.sub_pool != pool.ip_range {
         let range = pool.ip_range.unwrap_or(pool.subnet);
         let message = format!(
-            "network {} hands out addresses of {range}; leave out --ip-range, or give that one",
+            "network {} assigns addresses from {range}; omit --ip-range, or specify that range",
             network.name
         );
         return Err(error(ErrorKind::Conflict, message));
@@ -108,8 +108,8 @@ fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]
         return Err(error(
             ErrorKind::Conflict,
             format!(
-                "the subnet {subnet} of network {} overlaps with the route {route} of this host; add --subnet {subnet} to \
-                 have it here all the same",
+                "the subnet {subnet} of network {} overlaps with the route {route} of this host; add --subnet {subnet} to use \
+                 it anyway",
                 network.name
             ),
         ));
@@ -136,8 +136,8 @@ async fn plan_shared_pool(
     })
 }
 
-/// Makes a network that is absent, if it was planned, and returns its id if it was made here. One that another host makes at
-/// the same time is as good. Whether it is what the engine asked for is checked when it is bound.
+/// Creates a planned overlay network if it does not exist, and returns its ID if this call created it. If another host creates it
+/// concurrently, that network is used. Whether it matches Docker's request is checked when it is bound.
 pub async fn make_network(
     docker: &Docker,
     name: &Name,
@@ -183,7 +183,9 @@ pub async fn request_address(
 
 fn find_pool(docker: &Docker, pool: PoolId) -> Result<(Name, IpNet), Error> {
     let (id, ipv6) = match pool {
-        PoolId::Local(subnet) => return Err(invalid(format!("{subnet} is not a pool of the cluster"))),
+        PoolId::Local(subnet) => {
+            return Err(invalid(format!("{subnet} is not an address pool of an overlay network")));
+        }
         PoolId::Cluster { network, subnet } => return Ok((network, subnet)),
         PoolId::Former { network, ipv6 } => (network, ipv6),
     };
@@ -196,7 +198,7 @@ fn find_pool(docker: &Docker, pool: PoolId) -> Result<(Name, IpNet), Error> {
     }
 }
 
-/// Whether this node is in a cluster whose state it does not have yet.
+/// Returns whether this node is a cluster member but has not loaded the cluster state yet.
 fn is_out_of_view(docker: &Docker, seen: &Snapshot) -> bool {
     seen.node.is_none() && docker.control.daemon.cluster.node().is_some()
 }
@@ -222,7 +224,7 @@ async fn request_known_address(
             Some(address) if address != pool.gateway => return Err(other_gateway(network, pool.gateway)),
             _ => pool.gateway,
         },
-        // The engine's network was bound to an earlier network of this name.
+        // The Docker network is bound to an earlier overlay network with the same name.
         Some(_) if !seen.local.docker_networks().any(|docker| docker.network == network.id) => {
             return Err(gone());
         }
@@ -235,8 +237,7 @@ async fn request_known_address(
     Ok(given(address, subnet))
 }
 
-/// Address in a network that the engine is about to make: the one that it asks for, which is checked when the network is
-/// made.
+/// Returns the requested address in a network that is only planned. The address is fully validated when the network is created.
 fn planned_address(
     planned: &Planned,
     name: &Name,
@@ -258,7 +259,7 @@ fn planned_address(
     Ok(given(address, subnet))
 }
 
-/// Address that the interface has reserved, or a new lease for it.
+/// Returns the address that is already reserved for an interface, or leases a new one.
 async fn lease_address(
     docker: &Docker,
     network: &Network,
@@ -267,7 +268,7 @@ async fn lease_address(
     wanted: Option<IpAddr>,
     until: Instant,
 ) -> Result<IpAddr, Error> {
-    // The same call again gets the same answer, also while the first one is carried out.
+    // Serialize calls per interface, so that a repeated call gets the same response even while the first is still running.
     let _turn = in_time(until, async { Ok(docker.planned.turn(mac).lock().await) }).await?;
     let family = |reservation: &Reservation| {
         let addresses = reservation.addresses;
@@ -276,7 +277,7 @@ async fn lease_address(
     let mut attachment = Attachment { mac: Some(mac), ..Attachment::to(network.id, Scope::Cluster) };
     let before = reservation(docker, &network.id, |r| r.addresses.mac == mac);
     if let Some(before) = before {
-        // Once an endpoint uses it, the request is for another one with the same MAC address.
+        // If an endpoint already uses the reservation, this request is for a different endpoint with the same MAC address.
         if docker.control.state().endpoint(&before.endpoint).is_some() {
             return Err(mac_in_use(network, mac));
         }
@@ -286,11 +287,11 @@ async fn lease_address(
             Some(address) if is_leased && wanted.is_none_or(|wanted| wanted == address) => {
                 return Ok(address);
             }
-            // The address of the other family stays what it is.
+            // Keep the address of the other IP version.
             _ if is_leased => {
                 (attachment.ipv4, attachment.ipv6) = (before.addresses.ipv4, before.addresses.ipv6);
             }
-            // Another endpoint may have it by now.
+            // The lease was lost, so another endpoint may have the address by now.
             _ => {}
         }
         give_back(docker, before.endpoint, until).await?;
@@ -339,9 +340,8 @@ async fn give_back(docker: &Docker, endpoint: EndpointId, until: Instant) -> Res
     ask(docker, SharedChange::Release { endpoints: vec![endpoint] }, until).await.map(|_| ())
 }
 
-/// Releases an address of a pool of the cluster. Without the cluster it is free here, and there as soon as the cluster
-/// answers again. If the network is not in view, the reservation is found by the address, among those of networks that are
-/// not.
+/// Releases an address in an overlay network. If the cluster is unreachable, the address is released locally at once and in the
+/// cluster later. If the network is unknown, the reservation is looked up by address among those of unknown networks.
 pub async fn release_address(
     docker: &Docker,
     pool: PoolId,
@@ -366,7 +366,7 @@ pub async fn release_address(
     Ok(Answer::NOTHING)
 }
 
-/// Settles leases and bindings, for a while. What is not settled in time is settled later.
+/// Reconciles leases and bindings with the cluster, up to a timeout. Any remaining work is completed later.
 pub async fn settle_by(docker: &Docker, until: Instant) {
     _ = timeout_at(until.min(Instant::now() + RELEASE_TIMEOUT), settle_soon(&docker.control)).await;
 }
@@ -374,16 +374,16 @@ pub async fn settle_by(docker: &Docker, until: Instant) {
 /// Proposes a change to the cluster.
 ///
 /// # Errors
-/// When the cluster refuses it, or does not answer by `until`.
+/// Fails if the cluster rejects the change or does not respond by `until`.
 pub async fn ask(docker: &Docker, change: SharedChange, until: Instant) -> Result<SharedApplied, Error> {
-    // A release that comes late does no harm.
+    // Only a network removal needs a warning that it may still take effect. A late release is harmless.
     let may_last = matches!(change, SharedChange::RemoveNetwork { .. });
     let failed = |error: ClusterError| cluster_failed(if may_last { error } else { error.without_effect() });
     let asked = docker.control.daemon.cluster.propose(change, random_request_id());
     in_time(until, async { asked.await.map_err(failed) }).await
 }
 
-/// Records what was leased or released.
+/// Records a reservation or its release in the local state.
 async fn note(docker: &Docker, change: DockerChange) -> Result<(), Error> {
     adjust(&docker.control, change).await
 }
@@ -396,23 +396,25 @@ pub(super) async fn in_time<T>(
 }
 
 fn late() -> Error {
-    error(ErrorKind::NoQuorum, "the cluster does not answer in time: see vswitchctl cluster health")
+    error(ErrorKind::NoQuorum, "the cluster did not respond in time: see vswitchctl cluster health")
 }
 
 fn gone() -> Error {
     error(
         ErrorKind::NotFound,
-        "its network of the cluster is gone; remove the Docker network and create it again",
+        "the overlay network no longer exists; remove the Docker network and create it again",
     )
 }
 
 fn no_ipv6(name: &Name) -> Error {
-    invalid(format!("network {name} has no IPv6 subnet; leave out --ipv6, or make it anew with --ipv6"))
+    invalid(format!(
+        "network {name} has no IPv6 subnet; omit --ipv6, or recreate the overlay network with --ipv6"
+    ))
 }
 
 fn other_gateway(network: &Network, gateway: IpAddr) -> Error {
     invalid(format!(
-        "network {} has the gateway {gateway}; leave out --gateway, or give that one",
+        "network {} has the gateway {gateway}; omit --gateway, or specify that gateway",
         network.name
     ))
 }
@@ -425,7 +427,7 @@ fn mac_in_use(network: &Network, mac: MacAddr) -> Error {
 
 fn no_aux(network: &Network) -> Error {
     invalid(format!(
-        "auxiliary addresses of network {} are set when it is made; leave out --aux-address, or make it anew",
+        "auxiliary addresses of network {} are set when it is created; omit --aux-address, or recreate the network",
         network.name
     ))
 }

@@ -1,8 +1,8 @@
-//! Leftovers of an engine: endpoints, networks, pools and addresses that are kept here and that it does not list.
+//! Finds orphaned objects: endpoints, networks, pools and addresses that vswitchd has but Docker Engine does not list.
 //!
-//! A call that makes something comes before the engine lists it, and a call that ends something may come after it stopped
-//! to. So what is missing is only taken away after it has been missing for a while, in every [`EngineInventory`] of that time, and
-//! none of these failed. A container's address goes after its endpoint.
+//! Docker calls the plugin to create an object before it lists the object, and may stop listing it before it calls to remove it.
+//! An object is therefore removed only after it has been missing from every [`EngineInventory`] for a grace period, during which
+//! no inventory failed. A container's address is removed after its endpoint.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use super::engine::EngineInventory;
 use crate::shared::engine_lists::Unlisted;
 use vswitch_state::{Interface, State};
 
-/// Something that the engine no longer lists, in the order of removal.
+/// An orphaned object that Docker Engine no longer lists. The variants are in removal order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Leftover {
     Endpoint(ContainerId),
@@ -38,7 +38,7 @@ impl Leftover {
         }
     }
 
-    /// Kind and identifier, for the log and for events.
+    /// Returns the object's kind and ID, for the log and for events.
     pub fn label(self) -> (&'static str, String) {
         match self {
             Leftover::Endpoint(id) => ("endpoint", id.to_string()),
@@ -50,12 +50,12 @@ impl Leftover {
     }
 }
 
-/// Leftovers, and since when each is missing.
+/// The orphaned objects, each with the time at which it was first missing.
 #[derive(Debug, Default)]
 pub struct Missing(BTreeMap<Leftover, Instant>);
 
 impl Missing {
-    /// Leftovers that have been missing for `grace`, of those that are missing now.
+    /// Records which objects are currently missing, and returns those that have been missing for at least `grace`.
     pub fn due(&mut self, now_missing: &BTreeSet<Leftover>, grace: Duration, now: Instant) -> Vec<Leftover> {
         self.0.retain(|leftover, _| now_missing.contains(leftover));
         for leftover in now_missing {
@@ -91,7 +91,7 @@ pub fn missing(state: &State, inventory: &EngineInventory) -> BTreeSet<Leftover>
     });
     missing.extend(unused.map(|r| Leftover::Reservation(r.endpoint)));
 
-    // A list of networks may be short: what a listed endpoint is in is there.
+    // The network list may be incomplete, so a network also counts as present if one of its endpoints is listed.
     let in_engine: BTreeSet<NetworkId> = state
         .docker_endpoints()
         .filter(|(container, _)| listed(&container.id))

@@ -1,13 +1,13 @@
-//! A Docker engine: this daemon is its network and address plugin.
+//! The network and IPAM plugin for Docker Engine.
 //!
-//! All calls come through [`server`] to `calls`, which makes a change of each. Every call may come again, with the same body or
-//! after a restart of either side, so each change first checks whether it is made already. A call that fails changes nothing.
+//! [`server`] receives all calls, and `calls` turns each into a change. Docker may repeat any call, with the same body or after
+//! either side restarts, so each change first checks whether it has already been applied. A failed call changes nothing.
 //!
-//! Names, and the removal of what the engine has forgotten, are not in the plugin's calls: they follow from the engine's own
-//! lists (`inventory`).
+//! Plugin calls carry no names, and never report objects that Docker has lost. Both are derived from Docker's own lists
+//! (`inventory`).
 //!
 //! # An endpoint's interface
-//! The engine moves it into the container, renames it, and gives it its addresses: see `host::orchestrator_interface`.
+//! Docker moves the interface into the container, renames it, and assigns its addresses; see `host::orchestrator_interface`.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub use plugin::{Plugin, refuse_waiting_calls, start};
 
 use planned::Planned;
 
-/// Everything that calls and inventories need. Cheap to clone; each connection has one.
+/// Handle to everything that plugin calls and inventories need. Cheap to clone; each connection has its own.
 #[derive(Clone)]
 pub struct Docker {
     control: Control,
@@ -52,13 +52,13 @@ impl Docker {
         Docker { control, planned: Arc::default(), calls: Arc::default() }
     }
 
-    /// Docker for the calls of a client with these places for changes.
+    /// Returns a handle for one client, whose concurrent changes are limited by the semaphore `places`.
     fn of(&self, places: Arc<Semaphore>) -> Docker {
         Docker { control: self.control.of(places), ..self.clone() }
     }
 }
 
-/// Container that stands for the engine's endpoint in the state.
+/// Returns the ID of the container record that represents a Docker endpoint in the state.
 fn container_of(endpoint: &EndpointId) -> ContainerId {
     ContainerId(endpoint.0)
 }

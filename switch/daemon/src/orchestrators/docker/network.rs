@@ -1,4 +1,4 @@
-//! Networks that an engine makes and removes.
+//! Handles Docker's calls to create and delete networks.
 
 use std::sync::Arc;
 
@@ -29,8 +29,8 @@ use vswitch_state::egress::{check_prefix_options, spell_alike};
 use vswitch_state::plan::Settings;
 use vswitch_state::{Network, Pool, Snapshot, State};
 
-/// Makes a network for the engine: one of this node, or a binding to one of the cluster, which is made first if it is absent.
-/// Afterwards all nodes know of the binding, if the cluster answers.
+/// Creates a Docker network, either as a local network or as a binding to an overlay network, which is created first if
+/// necessary. If the cluster responds, all nodes know about the binding when this returns.
 pub async fn create(
     docker: &Docker,
     mut request: docker::CreateNetwork,
@@ -54,11 +54,15 @@ pub async fn create(
         docker.planned.forget_network(&name);
     }
     if let (Err(_), Some(network)) = (&done, made) {
-        // No other node uses it: it was made for this.
+        // The overlay network was created for this call, so no other node uses it.
         let remove = ask(docker, SharedChange::RemoveNetwork { network }, until).await;
         if let Err(error) = remove {
             let network = network.short();
-            tracing::warn!(network, "the engine did not take it, and it stays: {}", error.message);
+            tracing::warn!(
+                network,
+                "cannot remove the overlay network of a failed Docker network: {}",
+                error.message
+            );
         }
     } else {
         settle_by(docker, until).await;
@@ -66,7 +70,8 @@ pub async fn create(
     done
 }
 
-/// The kind of network that a request asks for. The option for a wire is not one of the network's own, and is taken out.
+/// Returns the kind of network that a request specifies. The wire option is removed from the request, since it is not stored with
+/// the network.
 fn take_kind(request: &mut docker::CreateNetwork) -> Result<NetworkKind, Error> {
     let has_addresses = request.ipv4.iter().all(|data| data.address_space != NO_ADDRESS_SPACE);
     let is_wire = match request.options.generic.remove(WIRE_OPTION).as_deref() {
@@ -82,7 +87,7 @@ fn take_kind(request: &mut docker::CreateNetwork) -> Result<NetworkKind, Error> 
     }
 }
 
-/// Removes a network of the engine. One of the cluster stays there.
+/// Removes a Docker network. An overlay network that it was bound to stays in the cluster.
 pub async fn delete(docker: &Docker, network: NetworkId, until: Instant) -> Result<Answer, Error> {
     let state = docker.control.state();
     let is_shared = state.docker_network(&network).is_some_and(|network| network.scope == Scope::Cluster);
@@ -100,7 +105,7 @@ pub async fn delete(docker: &Docker, network: NetworkId, until: Instant) -> Resu
     done
 }
 
-/// Makes a network of this node, or binds the engine's to one of the cluster.
+/// Creates a local network, or binds the Docker network to an overlay network.
 async fn create_here(
     control: &Control,
     planned: Arc<Planned>,
@@ -136,8 +141,8 @@ async fn create_here(
     .await
 }
 
-/// Removes networks that the engine has forgotten and that overlap with these subnets: it uses the subnets again long before
-/// its leftovers are removed. Removes nothing if `change`, which needs the subnets, is going to be refused anyway.
+/// Removes orphaned Docker networks that overlap with the `wanted` subnets, since Docker reuses subnets long before the grace
+/// period ends. Removes nothing if `change`, which needs the subnets, would be rejected anyway.
 pub async fn take_subnets_from_forgotten(
     control: &Control,
     wanted: &[IpNet],
@@ -156,7 +161,7 @@ pub async fn take_subnets_from_forgotten(
     if in_the_way.is_empty() || !in_the_way.iter().all(is_forgotten) {
         return Ok(());
     }
-    // An empty state refuses only what is wrong with the change itself.
+    // Applying the change to an empty state reveals errors in the change itself.
     let trial = Envelope { request_id: random_request_id(), at_ms: 0, command: change.clone().into() };
     State::new().apply(&trial).map_err(|refusal| rejected(&refusal))?;
     for network in in_the_way {
@@ -166,12 +171,13 @@ pub async fn take_subnets_from_forgotten(
     Ok(())
 }
 
-/// Name of a network until the engine lists its own.
+/// Returns a placeholder name for a network, used until Docker Engine lists the real name.
 fn provisional_name(network: &NetworkId) -> Name {
     format!("docker-{}", network.short()).parse().expect("letters, digits and a dash make a name")
 }
 
-/// A network of this node. The host's routes do not matter: the engine has chosen the subnet, and nothing of it is routed.
+/// Builds the command that creates a local network. The host's routes are not checked, since Docker chose the subnet and the host
+/// does not route it.
 fn local(
     seen: &Snapshot,
     planned: &Planned,
@@ -179,14 +185,14 @@ fn local(
     kind: NetworkKind,
 ) -> Result<CreateNetwork, Error> {
     if !kind.has_addresses() {
-        // The pool of the driver `null` is that of all addresses.
+        // The `null` IPAM driver returns a pool that covers all addresses.
         request.ipv4.clear();
     } else if request.ipv4.is_empty() {
-        return Err(invalid("a network of vswitch has an IPv4 subnet; leave out --ipv4=false"));
+        return Err(invalid("a vswitch network needs an IPv4 subnet; omit --ipv4=false"));
     }
     if let Some(name) = of_cluster(seen, planned, &request) {
         return Err(invalid(format!(
-            "its addresses are those of the network {name}; add -o {NETWORK_OPTION}={name}"
+            "the requested addresses belong to the overlay network {name}; add -o {NETWORK_OPTION}={name}"
         )));
     }
     let ipv6 = !request.ipv6.is_empty();
@@ -207,7 +213,7 @@ fn local(
     })
 }
 
-/// Name of the network of the cluster whose address pool the request has, if it has one.
+/// Returns the name of the overlay network whose address pool the request uses, if any.
 fn of_cluster(seen: &Snapshot, planned: &Planned, request: &docker::CreateNetwork) -> Option<Name> {
     let ours = request.ipv4.iter().filter(|data| data.address_space == ADDRESS_SPACE);
     let mut subnets =
@@ -219,7 +225,7 @@ fn of_cluster(seen: &Snapshot, planned: &Planned, request: &docker::CreateNetwor
     })
 }
 
-/// Binding of the engine's network to one of the cluster, whose addresses it has to have.
+/// Builds the binding of a Docker network to an overlay network, after checking that their addresses and options match.
 fn bind(
     seen: &Snapshot,
     settings: Settings,
@@ -241,7 +247,7 @@ fn bind(
     Ok(DockerNetwork { id: request.network, network: network.id, scope: Scope::Cluster, internal })
 }
 
-/// Checks a request that concerns a network of the cluster without addresses.
+/// Validates a binding request in which the Docker network or the overlay network has no addresses.
 fn check_kind<'a>(
     name: &Name,
     network: Option<&'a Network>,
@@ -250,31 +256,31 @@ fn check_kind<'a>(
     let flag = if kind == NetworkKind::Wire { "--wire" } else { "--ipam-driver null" };
     let Some(network) = network else {
         return Err(invalid(format!(
-            "there is no network {name} in the cluster: first make it with vswitchctl network create -d \
+            "there is no network {name} in the cluster: first create it with vswitchctl network create -d \
              overlay {flag} {name}"
         )));
     };
     match (network.kind, kind) {
         (NetworkKind::Addressed, _) => {
             let how = with_addresses(name);
-            Err(invalid(format!("network {name} has addresses: add {how} in place of --ipam-driver null")))
+            Err(invalid(format!("network {name} has addresses: add {how} instead of --ipam-driver null")))
         }
         (_, NetworkKind::Addressed) => {
             Err(invalid(format!("network {name} has no addresses: add --ipam-driver null")))
         }
         (NetworkKind::Unaddressed, NetworkKind::Wire) => {
-            Err(invalid(format!("network {name} is not a wire: leave out -o {WIRE_OPTION}=on")))
+            Err(invalid(format!("network {name} is not a wire: omit -o {WIRE_OPTION}=on")))
         }
         _ => Ok(network),
     }
 }
 
-/// Flags with which an engine's network has the addresses of one of the cluster.
+/// Returns the `docker network create` flags that select an overlay network's addresses.
 fn with_addresses(name: &Name) -> String {
     format!("--ipam-driver vswitch --ipam-opt {NETWORK_OPTION}={name}")
 }
 
-/// Checks that a request has the addresses of a network of the cluster.
+/// Checks that a request uses the address pools of the overlay network.
 fn check_pools<'a>(
     seen: &Snapshot,
     name: &Name,
@@ -285,23 +291,25 @@ fn check_pools<'a>(
     let mut data = request.ipv4.iter().chain(&request.ipv6);
     if data.any(|data| data.address_space != ADDRESS_SPACE) {
         return Err(invalid(format!(
-            "network {name} is shared by all hosts, so its addresses are vswitch's: add {how}"
+            "network {name} is shared by all hosts, so vswitch must assign its addresses: add {how}"
         )));
     }
     let network = network.ok_or_else(|| {
-        invalid(format!("there is no network {name} in the cluster: add {how}; with that, try again"))
+        invalid(format!("there is no network {name} in the cluster: add {how} and try again"))
     })?;
     for data in request.ipv4.iter().chain(&request.ipv6) {
         let fits = |pool: &&Pool| {
             Some(pool.subnet) == data.pool && data.gateway.is_none_or(|g| g.addr() == pool.gateway)
         };
-        // The right subnet, and addresses of it that this node alone hands out.
+        // Reject a matching subnet if it comes from a local pool, whose addresses this node assigns on its own.
         let is_local = data.pool.is_some_and(|pool| seen.local.address_pool(&pool).is_some());
         if is_local || !network.pools.iter().any(|pool| fits(&pool)) {
-            return Err(invalid(format!("its addresses are not those of the network {name}: add {how}")));
+            return Err(invalid(format!(
+                "the requested addresses do not come from the overlay network {name}: add {how}"
+            )));
         }
     }
-    // Its containers have leases of both families, and all hosts answer for both.
+    // Containers in a dual-stack overlay network lease both IPv4 and IPv6 addresses, and all hosts respond for both.
     if let Some(pool) = network.pool(true).filter(|_| request.ipv6.is_empty()) {
         return Err(invalid(format!(
             "network {name} has IPv6, so its containers need it here too: add --ipv6 --subnet {}",
@@ -311,7 +319,8 @@ fn check_pools<'a>(
     Ok(network)
 }
 
-/// Address pool of a new network. The engine does not pass an ip-range on; that of a pool of ours is known.
+/// Builds the address pool of a new network. Docker does not pass on `--ip-range`, so the range is known only for vswitch's own
+/// pools.
 fn pool(seen: &Snapshot, data: IpamData) -> Result<PoolRequest, Error> {
     let no_pool = || invalid("a subnet is missing; use --ipam-driver default or vswitch");
     let subnet = data.pool.ok_or_else(no_pool)?;

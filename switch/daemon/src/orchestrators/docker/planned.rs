@@ -1,8 +1,8 @@
-//! Planned networks of the cluster: an engine has asked for their pools, and has not made them yet.
+//! Tracks planned overlay networks, for which Docker Engine has requested address pools but has not created the network yet.
 //!
-//! An engine asks for pools before it makes a network, and nothing may be left of a network that is refused. So a network
-//! that is absent is planned when its pools are requested, and made when the engine makes its own, with the options that
-//! come then. Plans end with the daemon: the engine gets an error, and its user repeats the command.
+//! Docker requests pools before it creates a network, and a rejected network must leave nothing behind. A missing overlay network
+//! is therefore only planned when its pools are requested. It is created when Docker creates its own network, with the options
+//! given then. Plans are lost when the daemon stops: Docker gets an error, and the user repeats the command.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -16,26 +16,26 @@ use vswitch_proto::id::{MacAddr, Name};
 use crate::shared::error;
 use vswitch_sys::lock;
 
-/// More than an engine makes at a time. Beyond that the oldest plan is forgotten.
+/// Maximum number of plans, which is more than Docker creates at once. Beyond it, the oldest plan is evicted.
 const PLANS_MAX: usize = 256;
 
-/// Subnets that an engine may pass over.
+/// Maximum number of subnets that Docker may reject for one network.
 const PASSED_MAX: usize = 16;
 
-/// Calls for one interface are carried out one after the other, those for others seldom wait for them.
+/// Number of locks that serialize calls per interface. Different interfaces rarely share a lock.
 const TURNS: usize = 32;
 
 #[derive(Debug)]
 struct Plan {
     subnet: IpNet,
     ip_range: Option<IpNet>,
-    /// Subnets that the engine has passed over.
+    /// Subnets that Docker has already rejected.
     passed: Vec<IpNet>,
     /// Sequence number; larger means newer.
     turn: u64,
 }
 
-/// Plans by the network's name, and whether it is the IPv6 subnet.
+/// The plans, keyed by network name and by whether the subnet is IPv6.
 #[derive(Debug, Default)]
 pub struct Planned {
     plans: Mutex<BTreeMap<(Name, bool), Plan>>,
@@ -43,8 +43,8 @@ pub struct Planned {
 }
 
 impl Planned {
-    /// Plans the subnet that `choose` returns, whose argument are the ones to avoid. An engine that repeats a request for any
-    /// subnet has found that the one before overlaps with something of its host.
+    /// Plans the subnet that `choose` returns when given the subnets to avoid. If Docker repeats a request for an arbitrary
+    /// subnet, the previous subnet overlapped with something on its host and is avoided.
     pub fn plan(
         &self,
         name: &Name,
@@ -56,7 +56,8 @@ impl Planned {
         let before = plans.remove(&key).filter(|_| request.pool.is_none());
         let passed = before.map_or_else(Vec::new, |plan| [plan.passed, vec![plan.subnet]].concat());
         if passed.len() > PASSED_MAX {
-            let message = format!("the engine takes no subnet for network {name}; give one with --subnet");
+            let message =
+                format!("Docker rejected every subnet offered for network {name}; specify one with --subnet");
             return Err(error(ErrorKind::Conflict, message));
         }
         let others = plans.iter().filter(|((other, _), _)| other != name).map(|(_, plan)| plan.subnet);
@@ -88,7 +89,8 @@ impl Planned {
         lock(&self.plans).retain(|(other, _), _| other != name);
     }
 
-    /// Request for the planned network with the engine's options, if it has the planned subnets.
+    /// Builds the request that creates the planned network with Docker's options. Returns `None` if Docker's subnets are not the
+    /// planned ones.
     pub fn network(&self, name: &Name, request: &docker::CreateNetwork) -> Option<NetworkCreate> {
         let plans = lock(&self.plans);
         let pool = |(ipv6, data): (bool, &IpamData)| {
@@ -115,7 +117,7 @@ impl Planned {
         })
     }
 
-    /// Lock of an interface, which is held while a call for it is carried out.
+    /// Returns the lock to hold while handling a call for the interface with this MAC address.
     pub fn turn(&self, mac: MacAddr) -> &tokio::sync::Mutex<()> {
         let [.., last] = mac.0;
         &self.turns[usize::from(last) % TURNS]
@@ -126,7 +128,10 @@ fn forget_oldest(plans: &mut BTreeMap<(Name, bool), Plan>, planned: &Name) {
     let others = plans.iter().filter(|((name, _), _)| name != planned);
     let oldest = others.min_by_key(|(_, plan)| plan.turn).map(|(key, _)| key.clone());
     if let Some(key) = oldest {
-        tracing::warn!(network = key.0.as_str(), "too many networks are asked for at once");
+        tracing::warn!(
+            network = key.0.as_str(),
+            "too many networks are being created at once; discarding the oldest request"
+        );
         plans.remove(&key);
     }
 }
@@ -239,7 +244,7 @@ mod tests {
             plan(&planned, &name_of(n), &given, "10.5.0.0/24");
         }
         let has = |n: usize| planned.has(&name(&name_of(n)), &net("10.5.0.0/24"));
-        // The other subnet of the network whose plan is the oldest.
+        // Plan the IPv6 subnet of the network that has the oldest plan.
         plan(&planned, &name_of(0), &docker::RequestPool { v6: true, ..asked("", "") }, "fd05::/64");
         assert_eq!(lock(&planned.plans).len(), PLANS_MAX);
         assert!(has(0) && !has(1) && has(2));

@@ -1,8 +1,9 @@
-//! The plugin socket: made here, or passed on by a service manager, which keeps it while there is no daemon.
+//! Sets up the plugin socket. The daemon either creates it or inherits it from a service manager, which keeps it open while no
+//! daemon runs.
 //!
-//! Early calls wait in it. An engine starts its containers once, as soon as it runs, and does not retry what was refused:
-//! those on a network of the cluster need a leader by then. So while the daemon is young, the calls that need a leader wait
-//! for one.
+//! Early calls wait in the socket's queue. Docker starts its containers once, right after it starts, and does not retry rejected
+//! calls. Containers in an overlay network need a cluster leader at that point, so shortly after daemon startup, calls that need
+//! a leader wait for one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,25 +24,25 @@ use crate::socket::{self, remove_socket};
 use vswitch_sys::listeners;
 use vswitch_sys::vitals::Vitals;
 
-/// Time from the daemon's start during which calls that need a leader of the cluster wait for one.
+/// Period after daemon startup during which calls that need a cluster leader wait for one.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for which a daemon that cannot start waits for the engine's next call, and its limit for all calls together.
+/// Time that a daemon which failed to start waits for Docker's next call. `REFUSALS_TIMEOUT` limits the total time.
 const NEXT_CALL_TIMEOUT: Duration = Duration::from_millis(250);
 const REFUSALS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Whether this process got far enough to serve the engine.
+/// Whether this process got far enough to serve Docker's calls.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Default)]
 pub struct Plugin {
     tasks: Vec<JoinHandle<()>>,
-    /// The socket, if it was made here.
+    /// Path of the socket, if this daemon created it.
     made: Option<PathBuf>,
 }
 
 impl Plugin {
-    /// Stops the tasks. Calls that were not answered are left to the next daemon.
+    /// Stops the plugin's tasks. Unanswered calls are left for the next daemon.
     pub fn stop(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
         if let Some(path) = self.made {
@@ -50,7 +51,7 @@ impl Plugin {
     }
 }
 
-/// Serves the engine, if the configuration or the service manager asks for it.
+/// Starts serving Docker Engine, if the plugin is configured or the service manager passed a socket.
 pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let passed = listeners::passed_on().context("cannot take over the sockets of the service manager")?;
     let config = &docker.control.daemon.config;
@@ -80,8 +81,8 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     Ok(plugin)
 }
 
-/// Answers the calls that wait in the service manager's socket with the reason why the daemon cannot start. They would otherwise
-/// wait for as long as that reason lasts. After a successful start this does nothing, and leaves the calls to the next daemon.
+/// Responds to the calls queued in the service manager's socket with the reason why the daemon cannot start. They would otherwise
+/// hang until the problem is fixed. After a successful start this does nothing, and leaves the calls for the next daemon.
 pub fn refuse_waiting_calls(reason: &str) {
     if HAS_STARTED.load(Ordering::Relaxed) {
         return;
@@ -99,12 +100,11 @@ pub fn refuse_waiting_calls(reason: &str) {
         refusals.join_all().await;
         std::io::Result::Ok(())
     };
-    // The daemon's own error has been reported, and is the one that matters.
+    // Ignore errors: the startup error has been reported and is the one that matters.
     let _ = runtime.block_on(async { timeout(REFUSALS_TIMEOUT, refusing).await });
 }
 
-/// Soon after the daemon's start, delays a call that the cluster has to agree to until there is a leader. Later no call
-/// waits here.
+/// Delays a call that needs the cluster until there is a leader, but only shortly after daemon startup.
 pub async fn wait_for_leader(docker: &Docker, call: &Call) {
     let daemon = &docker.control.daemon;
     let left = LEADER_TIMEOUT.saturating_sub(daemon.started_at.elapsed());
@@ -114,7 +114,7 @@ pub async fn wait_for_leader(docker: &Docker, call: &Call) {
     }
 }
 
-/// Whether the cluster makes something for a call: a network, or an interface's lease.
+/// Returns whether a call requires the cluster to create a network or a lease.
 fn needs_leader(call: &Call, is_known: impl Fn(&Name) -> bool) -> bool {
     let is_unknown = |options: &BTreeMap<String, String>| {
         let name = options.get(NETWORK_OPTION).and_then(|name| name.parse::<Name>().ok());

@@ -1,12 +1,13 @@
-//! The plugin side of a Docker engine: HTTP on a unix socket, one path per call, written at [`vswitch_proto::docker`].
+//! The HTTP server of the Docker plugin, on a Unix socket. Each call has its own path, documented in [`vswitch_proto::docker`].
 //!
-//! The engine waits for an answer without a deadline, and delays other calls meanwhile. So every call is answered within
-//! `DEADLINE`, with an error if need be; its change may still be made, and the repeated call is then answered as done. Calls
-//! that need a leader of the cluster may take longer when the daemon has just started, see `wait_for_leader`. An idle
-//! connection is never closed from here: the engine might repeat a call on it without its body.
+//! Docker waits for a response indefinitely, and delays other calls in the meantime. Every call therefore gets a response within
+//! `DEADLINE`, if necessary an error. Its change may still complete, in which case a repeated call succeeds. Just after daemon
+//! startup, calls that need a cluster leader may take longer; see `wait_for_leader`. The server never closes an idle connection,
+//! since Docker might retry a call on it without the body.
 //!
-//! Errors have status 200: the engine then shows their text as it is. Bounds: bodies of `BODY_BYTES_MAX`, and as many
-//! connections and large bodies as `Bounds::of_plugin` says; one that has sent half a request gives way to others.
+//! Errors use status 200, so that Docker shows their text unchanged. Bodies are limited to `BODY_BYTES_MAX`, and
+//! `Bounds::of_plugin` limits the number of connections and large bodies. A connection that has sent only part of a request may
+//! be evicted.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -41,20 +42,20 @@ use crate::admission::{Bounds, Class, Connection, Gate, SMALL_BODY_BYTES_MAX};
 use crate::containers::inside::refuse_inside;
 use vswitch_sys::process;
 
-/// Time for the rest of a request after its head.
+/// Timeout for receiving a request's body after its headers.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for a call. On a busy host the kernel takes seconds to make and remove interfaces when tens of
-/// containers start or end at once: its lock for that (RTNL) is one for the whole host.
+/// Timeout for a call. When dozens of containers start or stop at once on a busy host, creating and removing interfaces takes
+/// seconds, because the kernel's RTNL lock is global.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Time for questions to the cluster. The rest is for the answer.
+/// Timeout for a call's requests to the cluster. The rest of the deadline is left for local work.
 const CLUSTER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// A container's published ports come twice, with some hundred bytes for each: all that a protocol has are 6.5 MB.
+/// Maximum size of a request body. Docker sends each published port twice, and all ports of one protocol take 6.5 MB.
 const BODY_BYTES_MAX: usize = 8 << 20;
 
-/// Part of a body that is logged.
+/// Maximum number of body bytes written to the debug log.
 const LOGGED_BYTES_MAX: usize = 4 << 10;
 
 const IPAM: &str = "/IpamDriver.";
@@ -64,18 +65,18 @@ enum Dispatch {
     Call(Call),
 }
 
-/// Reason why a request is not carried out.
+/// The reason why a request is rejected before it is executed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     #[error("{0} is not a call of a network or address plugin")]
     NoSuchCall(String),
-    #[error("{call}: the request has no body; the engine has lost it, try again")]
+    #[error("{call}: the request has no body because Docker lost it; try again")]
     Empty { call: String },
     #[error("{call}: {reason}")]
     Malformed { call: String, reason: String },
 }
 
-/// Serves until the task is dropped, and its connections with it.
+/// Serves plugin calls until the task is dropped, which also closes all connections.
 pub async fn serve(listener: UnixListener, docker: Docker) {
     let gate = Gate::new(Bounds::of_plugin(process::descriptors_max()));
     let mut connections = JoinSet::new();
@@ -102,7 +103,7 @@ fn turn_away(connections: &mut JoinSet<()>, gate: &Arc<Gate>, stream: UnixStream
 }
 
 async fn serve_connection(stream: UnixStream, connection: Arc<Connection>, docker: Docker) {
-    // One that has never sent anything may be a spare one of the engine's.
+    // A connection that has sent nothing may be one of Docker's spare connections, so it is not evicted.
     if has_sent(&stream).await {
         connection.gives_way();
     }
@@ -125,14 +126,14 @@ async fn serve_connection(stream: UnixStream, connection: Arc<Connection>, docke
     tokio::select! {
         served = served => {
             if let Err(error) = served {
-                tracing::debug!(%error, "a connection of the engine ended");
+                tracing::debug!(%error, "a connection from Docker Engine ended");
             }
         }
-        () = connection.evicted() => tracing::warn!("a connection to the plugin socket with half a request gave way"),
+        () = connection.evicted() => tracing::warn!("evicted a plugin connection that had sent an incomplete request"),
     }
 }
 
-/// Waits for the first byte of a client, and leaves it to be read. A client that ends its connection has sent none.
+/// Waits for a client's first byte without consuming it. Returns `false` if the client closes the connection first.
 async fn has_sent(stream: &UnixStream) -> bool {
     let peek = || recv(stream.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK).map_err(io::Error::from);
     stream.async_io(Interest::READABLE, peek).await.is_ok_and(|bytes| bytes > 0)
@@ -145,11 +146,11 @@ pub(super) async fn refuse(stream: UnixStream, reason: String) {
         std::future::ready(Ok::<_, Infallible>(response))
     });
     if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "a client was not told that there is no place for it");
+        tracing::debug!(%error, "cannot send the rejection to a client");
     }
 }
 
-/// Refusal with the error keys of both drivers, since the request was not read.
+/// Builds a rejection that has the error keys of both the network and the IPAM protocol, since the request was not read.
 fn refused_unread(message: &str) -> Response<Body> {
     let body = json(&serde_json::json!({ "Err": message, "Error": message }));
     response(StatusCode::TOO_MANY_REQUESTS, body).map(Body::new)
@@ -171,7 +172,7 @@ async fn answer(docker: &Docker, request: Request<Incoming>) -> Response<Full<By
     match answer {
         Ok(body) => response(StatusCode::OK, body),
         Err(message) => {
-            tracing::warn!(call = path, message, "refused a call of the Docker engine");
+            tracing::warn!(call = path, message, "refused a call from Docker Engine");
             let status = if is_known(&path) { StatusCode::OK } else { StatusCode::NOT_FOUND };
             response(status, refusal(&path, &message))
         }
@@ -179,11 +180,10 @@ async fn answer(docker: &Docker, request: Request<Incoming>) -> Response<Full<By
 }
 
 fn late(path: &str, timeout: Duration) -> String {
-    format!("vswitchd did not get to {path} within {} s; try again", timeout.as_secs())
+    format!("vswitchd did not complete {path} within {} s; try again", timeout.as_secs())
 }
 
-/// Result of a call, if it comes before the deadline. The argument of `carry_out` is the time at which to give up questions to
-/// the cluster.
+/// Runs a call with the `DEADLINE` timeout. `carry_out` receives the time at which requests to the cluster must give up.
 async fn in_time<F>(path: &str, carry_out: impl FnOnce(Instant) -> F) -> Result<Vec<u8>, String>
 where
     F: Future<Output = Result<Vec<u8>, String>>,
@@ -194,7 +194,7 @@ where
 
 async fn receive(request: Request<Incoming>, path: &str) -> Result<Dispatch, String> {
     if request.method() != Method::POST {
-        return Err(format!("{path} takes POST only"));
+        return Err(format!("{path} accepts only POST"));
     }
     let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect().await;
     let body = body.map_err(|error| match error.downcast::<LengthLimitError>() {
@@ -205,7 +205,7 @@ async fn receive(request: Request<Incoming>, path: &str) -> Result<Dispatch, Str
     });
     let body = body?.to_bytes();
     let told = &body[..body.len().min(LOGGED_BYTES_MAX)];
-    tracing::debug!(call = path, body = %String::from_utf8_lossy(told), "the Docker engine asks");
+    tracing::debug!(call = path, body = %String::from_utf8_lossy(told), "received a call from Docker Engine");
     parse(path, &body).map_err(|refused| refused.to_string())
 }
 
@@ -214,7 +214,7 @@ async fn carry_out(docker: &Docker, asked: Call, until: Instant) -> Result<Vec<u
     Ok(json(&answer))
 }
 
-/// Decodes a request, for fuzzing: any bytes are refused or a call.
+/// Decodes a request, for fuzzing. Any input must either be rejected or yield a call.
 pub fn check(path: &str, body: &[u8]) -> Result<(), Refused> {
     parse(path, body).map(|_| ())
 }
@@ -245,14 +245,14 @@ fn parse(path: &str, body: &[u8]) -> Result<Dispatch, Refused> {
     Ok(Dispatch::Call(call))
 }
 
-/// Answer to a call that does not depend on its body, which may be missing.
+/// Returns the response to a call that does not depend on its body, which may be missing.
 fn always(path: &str) -> Option<Vec<u8>> {
     let answer = match path {
         "/Plugin.Activate" => json(&Manifest { implements: ["NetworkDriver", "IpamDriver"] }),
         "/NetworkDriver.GetCapabilities" => {
             json(&DriverCapabilities { scope: "local", connectivity_scope: "global" })
         }
-        // From Docker 28 on. Each network needs its gateway, which also answers for names.
+        // Sent by Docker 28 and later. Every network needs its gateway address, which is also its DNS server.
         "/NetworkDriver.GwAllocCheck" => json(&serde_json::json!({ "SkipIPv4": false, "SkipIPv6": false })),
         "/NetworkDriver.DiscoverNew" | "/NetworkDriver.DiscoverDelete" => json(&Answer::NOTHING),
         "/IpamDriver.GetCapabilities" => {
@@ -271,7 +271,7 @@ fn is_empty(body: &[u8]) -> bool {
     body.trim_ascii().is_empty()
 }
 
-/// The engine takes 404 for "this plugin does without that call".
+/// Returns whether the plugin implements a call. Others get status 404, which Docker takes to mean "not implemented".
 fn is_known(path: &str) -> bool {
     !matches!(parse(path, b""), Err(Refused::NoSuchCall(_)))
 }
@@ -335,7 +335,7 @@ mod tests {
         let late = in_time("/NetworkDriver.Join", |_| std::future::pending()).await;
         assert_eq!(start.elapsed().as_secs(), DEADLINE.as_secs());
         assert!(late.unwrap_err().contains("/NetworkDriver.Join within 10 s"));
-        // What the cluster does not answer ends before, with its own reason.
+        // A cluster request times out earlier, with its own error message.
         let start = Instant::now();
         let refused = in_time("/IpamDriver.RequestAddress", |until| async move {
             tokio::time::sleep_until(until).await;

@@ -1,10 +1,11 @@
-//! Room in wires for containers that start again.
+//! Frees the ends of wires for containers that Docker restarts.
 //!
-//! A wire has two ends. An engine that was killed never reports the end of its endpoints, and makes new ones for the containers that
-//! it starts again. In other networks, a forgotten endpoint is found by its address, which the engine assigns again.
+//! A wire has two ends. If Docker Engine is killed, it never reports the removal of its endpoints, and creates new ones when it
+//! restarts the containers. In other networks, an orphaned endpoint is recognized when Docker reassigns its address, but a wire
+//! has no addresses.
 //!
-//! An engine starts those containers before it answers any request, so it cannot be asked then. While it is not known what the
-//! engine has, an endpoint is forgotten if its interface has ended with the network namespace of its container.
+//! Docker restarts those containers before it serves any API request, so it cannot be queried at that point. While its lists are
+//! unknown, an endpoint counts as orphaned if its interface was destroyed with its container's network namespace.
 
 use std::time::{Duration, Instant};
 
@@ -19,13 +20,13 @@ use crate::host::blocking;
 use crate::shared::engine_lists::Listed;
 use vswitch_state::Container;
 
-/// Time for finding and removing forgotten endpoints, while the engine waits.
+/// Timeout for finding and removing orphaned endpoints while Docker waits.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause between two checks whether the kernel has removed an interface.
+/// Interval between checks of whether the kernel has removed an interface.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Removes forgotten endpoints from a wire that has no room for another one.
+/// Removes orphaned endpoints from a wire whose two ends are both taken.
 pub async fn make_room(docker: &Docker, network: &NetworkId) {
     let seen = docker.control.snapshot();
     let Some((_, wire)) = seen.view().docker_network(network) else { return };
@@ -34,7 +35,7 @@ pub async fn make_room(docker: &Docker, network: &NetworkId) {
     }
     let endpoints = seen.local.docker_endpoints().map(|(endpoint, _)| endpoint);
     let ends: Vec<&Container> = endpoints.filter(|end| end.attachment(&wire.id).is_some()).collect();
-    // What is not found in time stays, and the new endpoint is refused.
+    // An orphaned endpoint that is not found in time stays, and the new endpoint is rejected.
     _ = timeout(TIMEOUT, take_forgotten(docker, &ends)).await;
 }
 
@@ -57,8 +58,8 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
     }
 }
 
-/// Whether an endpoint's interface has ended with the network namespace of its container. Waits for the kernel, which removes it
-/// a moment later. A namespace may also be hidden in the engine's own mounts: then the interface is still there.
+/// Returns whether an endpoint's interface was destroyed with its container's network namespace. The kernel removes it with a
+/// short delay, so this waits. If the namespace is merely hidden in Docker's mount namespace, the interface still exists.
 async fn has_ended(control: &Control, endpoint: &Container) -> bool {
     let state = control.state();
     let port = state.endpoints_of(&endpoint.id).find_map(|endpoint| Some(endpoint.interface.as_ref()?.port));

@@ -1,4 +1,4 @@
-//! Findings about the network between the hosts, from what its nodes have seen of a trial.
+//! Turns the nodes' underlay probe results into findings about the network between the hosts.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -11,13 +11,13 @@ use vswitch_proto::id::{Name, NodeId};
 
 use crate::host::underlay_trial::{Arrived, Sent, Underlay};
 
-/// Least that `--underlay-mtu` takes: that of IPv6.
+/// Minimum value that `--underlay-mtu` accepts, which is the minimum MTU of IPv6.
 const UNDERLAY_MTU_MIN: u32 = 1280;
 
-/// Ways between two nodes that a finding names.
+/// Maximum number of node-to-node paths that one finding lists.
 const NAMED_MAX: usize = 6;
 
-/// A node with what it has seen.
+/// A node and its probe results.
 #[derive(Debug, Clone)]
 pub struct Tried {
     pub node: NodeId,
@@ -25,17 +25,17 @@ pub struct Tried {
     pub underlay: Underlay,
 }
 
-/// The way from one node to another.
+/// The path from one node to another, with the probes that were sent and received on it.
 struct Way<'a> {
     from: &'a Tried,
     to: &'a Tried,
     sent: &'a Sent,
     arrived: Option<&'a Arrived>,
-    /// Datagrams of the kernel's VXLAN device, which sends the frames of the fast path.
+    /// Received probes that were sent by the kernel's VXLAN device, which the fast path uses.
     arrived_by_device: Option<&'a Arrived>,
 }
 
-/// Finds what is wrong. Ways of the same fault are one finding.
+/// Derives findings from the probe results. Paths with the same fault are combined into one finding.
 pub fn judge(nodes: &[Tried]) -> Vec<Finding> {
     let ways: Vec<Way<'_>> = nodes.iter().flat_map(|from| ways_from(from, nodes)).collect();
     let mut findings = Vec::new();
@@ -46,8 +46,8 @@ pub fn judge(nodes: &[Tried]) -> Vec<Finding> {
             node: Some(node.name.clone()),
             severity: Severity::Warning,
             message: format!(
-                "the name server {} does not answer, so containers find no names beyond their networks by it: correct \
-                 /etc/resolv.conf, or start that server",
+                "DNS server {} does not answer, so containers cannot resolve external names through it: fix /etc/resolv.conf, \
+                 or start that server",
                 server.ip()
             ),
         }));
@@ -60,9 +60,9 @@ pub fn judge(nodes: &[Tried]) -> Vec<Finding> {
 fn ways_from<'a>(from: &'a Tried, nodes: &'a [Tried]) -> impl Iterator<Item = Way<'a>> {
     let sent = from.underlay.sent.iter();
     sent.filter_map(move |sent| {
-        // Without tunnels, that is the fault, which the node tells itself.
+        // Skip a receiver that has no tunnel endpoint. That node reports this fault itself.
         let to = nodes.iter().find(|node| node.node == sent.to && node.underlay.vtep.is_some())?;
-        // Without a source, it was not sent to the tunnel endpoint in the end.
+        // An unspecified source means that the probe was not delivered to the tunnel endpoint.
         let is_from = |arrived: &&Arrived| arrived.from == from.node && !arrived.source.is_unspecified();
         let arrived = |is_by_device| {
             let arrived = to.underlay.arrived.iter().filter(is_from);
@@ -73,15 +73,15 @@ fn ways_from<'a>(from: &'a Tried, nodes: &'a [Tried]) -> impl Iterator<Item = Wa
     })
 }
 
-/// Faults that one host is to be mended for.
+/// Returns the faults that must be fixed on this particular host.
 fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
     let Some(vtep) = node.underlay.vtep else { return Vec::new() };
     let port = vtep.port();
     let mut faults = Vec::new();
     if let Some(mac) = node.underlay.rival {
         faults.push(format!(
-            "another machine, with the MAC address {mac}, has {}, the address of the tunnels, too: give one of them \
-             another address",
+            "another machine (MAC address {mac}) also uses this host's tunnel endpoint address {}: change the address of one \
+             of the two machines",
             vtep.ip()
         ));
     }
@@ -94,38 +94,38 @@ fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
     };
     if from_here.iter().any(|way| is_refused(way)) || ways.iter().any(is_shut_out) {
         faults.push(format!(
-            "the firewall of this host drops datagrams of UDP port {port}, by which containers reach those on other \
-             hosts: allow them, for example with `firewall-cmd --add-port={port}/udp` or `ufw allow {port}/udp`; \
+            "this host's firewall blocks UDP port {port}, which carries container traffic between hosts: open the port, for \
+             example with `firewall-cmd --add-port={port}/udp` or `ufw allow {port}/udp`; \
              `nft list ruleset` shows the rules"
         ));
     }
     for way in from_here.iter().filter(|way| way.sent.error.is_some() && !is_refused(way)) {
         faults.push(format!(
-            "nothing can be sent to {}, the tunnel endpoint of node {}: correct the route, which `ip route get {0}` \
-             shows, or start vswitchd there with `--vtep` and an address that is reached from here",
+            "cannot send to {}, the tunnel endpoint of node {}: fix the route (see `ip route get {0}`), or start vswitchd on \
+             that node with `--vtep` set to an address that this host can reach",
             way.sent.vtep, way.to.name
         ));
     }
     let sources: BTreeSet<IpAddr> = from_here.iter().filter_map(|way| other_source(way, vtep.ip())).collect();
     faults.extend(sources.into_iter().map(|source| {
         format!(
-            "datagrams of this host come from {source} and not from {}, its tunnel endpoint, so that others drop them: \
-             exempt UDP port {port} from address translation, or start vswitchd here with `--vtep {source}`",
+            "this host's VXLAN packets have source address {source} instead of its tunnel endpoint {}, so other nodes drop \
+             them: exempt UDP port {port} from NAT, or start vswitchd here with `--vtep {source}`",
             vtep.ip()
         )
     }));
     faults
 }
 
-/// Source address of datagrams, if it is not that of the tunnel endpoint: the one with which they arrive or, while none of the kernel's
-/// VXLAN device has arrived, the one that the kernel would choose.
+/// Returns the source address of a path's probes if it differs from the tunnel endpoint. This is the address that they arrived
+/// with or, if no probe from the kernel's VXLAN device arrived, the address that the kernel would choose.
 fn other_source(way: &Way<'_>, vtep: IpAddr) -> Option<IpAddr> {
     let arrived = [way.arrived, way.arrived_by_device].into_iter().flatten();
     let other = arrived.map(|arrived| arrived.source).find(|source| *source != vtep);
     other.or(way.sent.other_source.filter(|_| way.arrived_by_device.is_none()))
 }
 
-/// Datagrams that have left one host and not reached the other.
+/// Reports probes that left one host and never reached the other.
 fn lost(ways: &[Way<'_>]) -> Option<String> {
     let is_lost = |way: &&Way<'_>| {
         way.arrived.is_none() && way.sent.error.is_none() && !way.to.underlay.seen.contains(&way.from.node)
@@ -133,13 +133,13 @@ fn lost(ways: &[Way<'_>]) -> Option<String> {
     let lost: Vec<&Way<'_>> = ways.iter().filter(is_lost).collect();
     let port = lost.first()?.to.underlay.vtep?.port();
     Some(format!(
-        "no datagram to UDP port {port} arrives {}: open the port in the firewalls between the hosts; if one has another \
-         address for the others, start vswitchd there with `--vtep`",
+        "packets to UDP port {port} are lost {}: open the port in the firewalls between the hosts; if the other nodes reach a \
+         host at a different address, start vswitchd on that host with `--vtep`",
         named(&lost)
     ))
 }
 
-/// Datagrams of the kernel's VXLAN device that have not reached the other host, while those of sockets have.
+/// Reports paths on which probes from vswitchd's sockets arrived, but probes from the kernel's VXLAN device did not.
 fn lost_by_device(ways: &[Way<'_>]) -> Option<String> {
     let is_lost = |way: &&Way<'_>| {
         let is_told = way.sent.is_by_device && way.to.underlay.tells_devices;
@@ -149,13 +149,14 @@ fn lost_by_device(ways: &[Way<'_>]) -> Option<String> {
     let lost: Vec<&Way<'_>> = ways.iter().filter(is_lost).collect();
     let port = lost.first()?.to.underlay.vtep?.port();
     Some(format!(
-        "datagrams of the kernel's VXLAN device do not arrive {}, and those of vswitchd do: allow UDP port {port} from all \
-         source ports in the firewalls between the hosts, or start vswitchd with `--ports tap`, which needs no such device",
+        "packets sent by the kernel's VXLAN device are lost {}, although packets sent by vswitchd arrive: allow UDP port \
+         {port} from all source ports in the firewalls between the hosts, or start vswitchd with `--ports tap`, which does \
+         not use that device",
         named(&lost)
     ))
 }
 
-/// Paths that take shorter packets than vswitchd sends.
+/// Reports paths whose MTU is smaller than the packets that vswitchd sends.
 fn cut(ways: &[Way<'_>]) -> Option<String> {
     let longest = |way: &Way<'_>| Some(way.arrived?.packet_bytes);
     let is_cut = |way: &&Way<'_>| longest(way).is_some_and(|bytes| bytes < way.from.underlay.mtu);
@@ -165,23 +166,23 @@ fn cut(ways: &[Way<'_>]) -> Option<String> {
     let shorter = if bytes < UNDERLAY_MTU_MIN {
         String::new()
     } else {
-        // Docker has given their interfaces the MTU, which vswitchd does not change.
+        // Docker's containers need a restart, because Docker sets the MTU of their interfaces and vswitchd does not change it.
         format!(
-            "start vswitchd on all nodes with `--underlay-mtu {bytes}`, and after that Docker's containers again, or "
+            "start vswitchd on all nodes with `--underlay-mtu {bytes}` and then restart the Docker containers, or "
         )
     };
     Some(format!(
-        "packets of {mtu} bytes do not arrive {}, and those of {bytes} do: {shorter}raise the MTU between the hosts",
+        "packets of {mtu} bytes are lost {}, but packets of {bytes} bytes arrive: {shorter}raise the MTU between the hosts",
         named(&cut)
     ))
 }
 
 fn named(ways: &[&Way<'_>]) -> String {
-    let named = ways.iter().take(NAMED_MAX).map(|way| format!("from {} on {}", way.from.name, way.to.name));
+    let named = ways.iter().take(NAMED_MAX).map(|way| format!("from {} to {}", way.from.name, way.to.name));
     let named = named.collect::<Vec<String>>().join(", ");
     match ways.len().saturating_sub(NAMED_MAX) {
         0 => named,
-        more => format!("{named}, and on {more} more ways"),
+        more => format!("{named}, and on {more} more paths"),
     }
 }
 
@@ -199,7 +200,7 @@ mod tests {
         Arrived { from: NodeId(from), source: vtep(from), packet_bytes: MTU, is_by_device: false }
     }
 
-    /// Three nodes between which everything arrives.
+    /// Returns three nodes between which all probes arrive.
     fn healthy() -> [Tried; 3] {
         [1, 2, 3].map(|node| {
             let others = || (1..=3).filter(move |other| *other != node);
@@ -223,7 +224,7 @@ mod tests {
         })
     }
 
-    /// The only finding after a change, with the number of its node.
+    /// Applies `change` to healthy nodes, and returns the single resulting finding with the number of its node.
     fn only(change: impl FnOnce(&mut [Tried; 3])) -> (Option<u64>, String) {
         let mut nodes = healthy();
         change(&mut nodes);
@@ -249,7 +250,7 @@ mod tests {
         let (node, one_way) = only(|nodes| nodes[1].underlay.arrived.retain(|a| a.from != NodeId(1)));
         assert_eq!(node, None);
         assert!(
-            one_way.starts_with("no datagram to UDP port 4789 arrives from host1 on host2: open "),
+            one_way.starts_with("packets to UDP port 4789 are lost from host1 to host2: open "),
             "{one_way}"
         );
         let (_, none) = only(|nodes| nodes.iter_mut().for_each(|node| node.underlay.arrived.clear()));
@@ -262,7 +263,7 @@ mod tests {
         let (node, lost) = only(by_device);
         assert_eq!(node, None);
         assert!(
-            lost.contains("VXLAN device do not arrive from host1 on host2, and those of vswitchd do"),
+            lost.contains("VXLAN device are lost from host1 to host2, although packets sent by vswitchd"),
             "{lost}"
         );
         let mut nodes = healthy();
@@ -280,10 +281,16 @@ mod tests {
             nodes[0].underlay.arrived[1].packet_bytes = 1450;
             nodes[2].underlay.arrived[0].packet_bytes = 1400;
         });
-        assert!(cut.contains("from host1 on host3, from host3 on host1, and those of 1400 do"), "{cut}");
-        assert!(cut.contains("`--underlay-mtu 1400`, and after that Docker's containers again"), "{cut}");
+        assert!(
+            cut.contains("from host1 to host3, from host3 to host1, but packets of 1400 bytes arrive"),
+            "{cut}"
+        );
+        assert!(cut.contains("`--underlay-mtu 1400` and then restart the Docker containers"), "{cut}");
         let (_, short) = only(|nodes| nodes[0].underlay.arrived[1].packet_bytes = 576);
-        assert!(short.ends_with("and those of 576 do: raise the MTU between the hosts"), "{short}");
+        assert!(
+            short.ends_with("but packets of 576 bytes arrive: raise the MTU between the hosts"),
+            "{short}"
+        );
     }
 
     #[test]
@@ -318,7 +325,12 @@ mod tests {
         assert_eq!(judge(&mended), [], "a translation on the way gives it the right address");
         let mac = vswitch_proto::id::MacAddr([2, 0, 0, 0, 0, 9]);
         let (node, double) = only(|nodes| nodes[2].underlay.rival = Some(mac));
-        assert!(node == Some(3) && double.contains("02:00:00:00:00:09, has 10.8.0.3, "), "{double}");
+        assert!(
+            node == Some(3)
+                && double
+                    .contains("02:00:00:00:00:09) also uses this host's tunnel endpoint address 10.8.0.3: "),
+            "{double}"
+        );
     }
 
     #[test]

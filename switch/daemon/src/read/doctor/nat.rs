@@ -1,8 +1,8 @@
 //! Checks the tunnels of a node behind a NAT whose `--vtep` differs from its `--advertise`.
 //!
-//! That is correct if the nodes share a private network for VXLAN, and a common mistake if they do not: the node joins, its sockets
-//! open, and no packet passes. Only probes can tell the two cases apart, so such a node runs the doctor's trial whenever the members
-//! of the cluster change, and reports a failure as a problem until a trial passes.
+//! Such a setup is correct if the nodes share a private network for VXLAN. Otherwise it is a common mistake: the node joins and
+//! its sockets open, but no packet gets through. Only probes can distinguish the two cases. The node therefore runs the underlay
+//! probe of `doctor` whenever the cluster's membership changes, and reports a problem until a probe succeeds.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use crate::control::reconcile::follow_cluster;
 use crate::host::tunnels::nat_address;
 use crate::shared::random_bytes;
 
-/// The pause between two trials doubles from the first value to the second while they fail.
+/// Initial interval between probes. While they fail, it doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Runs for as long as the daemon does.
+/// Probes the tunnels whenever needed, for as long as the daemon runs.
 pub async fn keep(control: Control) {
     let daemon = &control.daemon;
     let Some(vtep) = daemon.config.vtep else { return std::future::pending().await };
@@ -48,7 +48,7 @@ pub async fn keep(control: Control) {
         let (_, mut tried) = examine(&control, trial).await;
         tried.retain(|node| node.underlay.vtep.is_some());
         match unreachable_peer(daemon.cluster.node(), &tried) {
-            // The first trial may overlap with the start of another node's tunnels.
+            // Ignore the first failure, because another node may still have been opening its tunnels.
             Some(peer) if is_repeated => report(&control, Some(message(peer, vtep, advertised))).await,
             Some(_) => {}
             None if tried.len() > 1 => {
@@ -62,7 +62,7 @@ pub async fn keep(control: Control) {
     }
 }
 
-/// A node with which this one could not exchange probes in both directions.
+/// Returns a node with which this node could not exchange probes in both directions.
 fn unreachable_peer(me: Option<NodeId>, tried: &[Tried]) -> Option<&Name> {
     let here = tried.iter().find(|node| Some(node.node) == me)?;
     let passes = |from: &Tried, to: &Tried| {
@@ -75,8 +75,8 @@ fn unreachable_peer(me: Option<NodeId>, tried: &[Tried]) -> Option<&Name> {
 
 fn message(peer: &Name, vtep: IpAddr, advertised: IpAddr) -> String {
     format!(
-        "VXLAN packets do not pass between node {peer} and {vtep}, the --vtep of this host behind a NAT: if other nodes \
-         reach it at {advertised} only, restart vswitchd without --vtep; otherwise run `vswitchctl doctor`"
+        "VXLAN packets are lost between node {peer} and this host's --vtep {vtep}, which is behind a NAT: if other nodes can \
+         reach this host only at {advertised}, restart vswitchd without --vtep; otherwise run `vswitchctl doctor`"
     )
 }
 

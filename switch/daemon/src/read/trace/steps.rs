@@ -1,4 +1,4 @@
-//! The steps of a frame through this node's switch, in words.
+//! Describes each step that a frame takes through this node's switch.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -26,7 +26,7 @@ use vswitch_fastpath::host_guard;
 use vswitch_state::View;
 use vswitch_state::plan::link_settings;
 
-/// The steps up to now, with what names the places on the way.
+/// The trace steps collected so far, with the state needed to name ports and hosts.
 pub struct Steps<'a> {
     daemon: &'a Daemon,
     view: View<'a>,
@@ -35,14 +35,14 @@ pub struct Steps<'a> {
     node: Name,
     steps: Vec<TraceStep>,
     may_drop: Vec<DropReason>,
-    /// The frame, if another host gets it.
+    /// The frame to continue tracing with, if it is tunneled to another host.
     pub onward: Option<Onward>,
 }
 
-/// A frame for another host.
+/// A frame that is tunneled to another host.
 #[derive(Debug)]
 pub struct Onward {
-    /// Tunnel endpoint of that host.
+    /// Tunnel endpoint of the receiving host.
     pub vtep: IpAddr,
     pub vni: Vni,
     pub frame: Vec<u8>,
@@ -67,20 +67,20 @@ impl<'a> Steps<'a> {
         self.steps.push(TraceStep { node: self.node.clone(), step: step.into(), result: result.into() });
     }
 
-    /// The whole way, after the last step.
+    /// Finishes the trace and returns it.
     pub fn end(self, drop: Option<TraceDrop>) -> Trace {
         let may_drop = self.may_drop.iter().filter(|_| drop.is_none()).map(|reason| reason.name().into());
         Trace { steps: self.steps, may_drop: may_drop.collect(), drop }
     }
 
-    /// MAC address of the gateway or endpoint of a port's network that has an IP address.
+    /// Returns the MAC address of the gateway or endpoint that has `address` in the port's network.
     pub fn neighbor(&self, port: PortId, address: IpAddr) -> Option<MacAddr> {
         let (_, network) = self.tables.port(port)?;
         let gateway = network.gateway.filter(|gateway| gateway.has(address)).map(|gateway| gateway.mac);
         gateway.or_else(|| network.neighbors.get(&address).copied())
     }
 
-    /// Whether only the containers themselves know the addresses in a port's network.
+    /// Returns whether the port's network has no IP addresses managed by vswitch.
     pub fn is_unaddressed(&self, port: PortId) -> bool {
         self.tables.port(port).is_some_and(|(_, network)| !network.kind.has_addresses())
     }
@@ -90,7 +90,7 @@ impl<'a> Steps<'a> {
         let way = trace::trace(self.tables, &self.daemon.fdb, frame, ingress, Instant::now());
         self.note("packet", Summary(frame.bytes()).to_string());
         self.note("ingress", self.entrance(ingress, way.decision.entry.as_ref()));
-        // A wire without another end has no carrier either, but that is not the reason.
+        // A wire with only one end also has no carrier, but the missing receiver is the real reason.
         if let Ingress::Port(port) = ingress
             && way.outcome != Outcome::Dropped(DropReason::NoReceiver)
             && let Some(reason) = self.sender_link(port)
@@ -99,13 +99,13 @@ impl<'a> Steps<'a> {
         }
         if let Some(entry) = &way.decision.entry {
             use DropReason::{LinkLocal, Oversized, UnknownVtep};
-            // Dropped for another reason before that.
+            // These drops happen before the source address is checked.
             let is_unseen = matches!(way.outcome, Outcome::Dropped(LinkLocal | Oversized | UnknownVtep));
             let source = match (way.decision.learn, way.found, &way.outcome) {
-                (_, Some(Found::OtherEnd), _) => "not looked at",
-                _ if is_unseen => "not looked at",
-                (None, None, Outcome::Dropped(_)) => "refused",
-                (Some(_), ..) => "unknown, and learned from this frame",
+                (_, Some(Found::OtherEnd), _) => "not checked",
+                _ if is_unseen => "not checked",
+                (None, None, Outcome::Dropped(_)) => "rejected",
+                (Some(_), ..) => "not registered, and is learned from this frame",
                 (None, ..) => "registered",
             };
             self.note("source", format!("{} is {source}", frame.ethernet().source()));
@@ -115,7 +115,7 @@ impl<'a> Steps<'a> {
             if let Side::Port(port, settings) = entry.side {
                 let bytes = frame.packet_bytes();
                 let mtu = settings.mtu;
-                self.note("mtu", format!("{bytes} bytes, of at most {mtu}"));
+                self.note("mtu", format!("{bytes} bytes (limit {mtu})"));
                 self.note("path", self.path(port, entry, frame, &way));
             }
         }
@@ -131,7 +131,7 @@ impl<'a> Steps<'a> {
         if let Outcome::Delivered(to) = way.outcome
             && self.link(to).is_some_and(|link| link.is_down)
         {
-            self.note("link", format!("that of {} is down", self.places.interface(to)));
+            self.note("link", format!("the link of {} is down", self.places.interface(to)));
             return Some(self.end_dropped(DropReason::LinkDown, frame));
         }
         if let Outcome::Delivered(to) = way.outcome
@@ -144,17 +144,17 @@ impl<'a> Steps<'a> {
         reason.map(|reason| self.dropped(reason, frame))
     }
 
-    /// Settings of the link between a port and its container.
+    /// Returns the settings of the link between a port and its container.
     fn link(&self, port: PortId) -> Option<LinkSettings> {
         let (network, endpoint, _) = self.places.endpoint(port)?;
         Some(link_settings(self.view, network, &endpoint.container))
     }
 
-    /// Notes what the sender's link does to its frames. Returns the reason if none of them passes.
+    /// Adds a step if the sender's link is down or impaired. Returns a drop reason if the link passes no frames at all.
     fn sender_link(&mut self, port: PortId) -> Option<DropReason> {
         let LinkSettings { impairment, is_down, .. } = self.link(port)?;
         if is_down {
-            self.note("link", format!("that of {} is down", self.places.interface(port)));
+            self.note("link", format!("the link of {} is down", self.places.interface(port)));
             return Some(DropReason::LinkDown);
         }
         let impairment = impairment?;
@@ -168,12 +168,12 @@ impl<'a> Steps<'a> {
         None
     }
 
-    /// Notes what is wrong with a receiver's interface inside of its container. Returns whether it can take frames.
+    /// Adds a step if the receiver's interface is misconfigured inside its container. Returns whether it can receive frames.
     async fn examine_receiver(&mut self, host: &Host, port: PortId) -> bool {
         let Some((_, endpoint, _)) = self.places.endpoint(port) else { return true };
         let Some(container) = self.view.local.container(&endpoint.container) else { return true };
         let described = interfaces(self.view, container, 0, &self.daemon.settings()).interfaces;
-        // Another program sets bare ones up as it likes.
+        // Skip bare interfaces, which another program configures.
         let is_wanted = |wanted: &&Interface| wanted.endpoint_id == endpoint.id && !wanted.is_bare;
         let Some(wanted) = described.iter().find(is_wanted) else { return true };
         let present = match host.look_inside(container).await {
@@ -224,13 +224,13 @@ impl<'a> Steps<'a> {
             Found::Learned(at, age) => {
                 format!("{destination} was seen {} s ago: {}", age.as_secs(), self.location(at))
             }
-            Found::OtherEnd => "not looked at: the network is a wire, with one other end".into(),
-            Found::Group => format!("{destination} is for all, or for a group"),
-            Found::Nowhere => format!("{destination} is unknown, so the frame is for all"),
+            Found::OtherEnd => "not checked: a wire delivers every frame to its other end".into(),
+            Found::Group => format!("{destination} is a broadcast or multicast address"),
+            Found::Nowhere => format!("{destination} is unknown, so the frame is flooded"),
         }
     }
 
-    /// Whether the kernel alone forwards the frame, or a worker, and why.
+    /// Describes whether the frame takes the fast path or the slow path, and why.
     fn path(
         &self,
         port: PortId,
@@ -239,16 +239,16 @@ impl<'a> Steps<'a> {
         way: &trace::Trace<'_>,
     ) -> String {
         let own = |port| self.daemon.fabric_of(port).and_then(|fabric| fabric.path(port, self.tables));
-        let slow = |reason: &str| format!("slow, by a worker: {reason}");
+        let slow = |reason: &str| format!("slow (userspace): {reason}");
         match own(port) {
-            None => return slow("the interface is a TAP"),
+            None => return slow("the sender has a TAP interface"),
             Some(PortPath::Slow(reason)) => return slow(&reason.to_string()),
             Some(PortPath::Fast) => {}
         }
         let receiver = match (way.found, &way.outcome) {
             (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Delivered(to)) => match own(*to) {
                 Some(path) => path,
-                None => return slow("the receiver has a TAP"),
+                None => return slow("the receiver has a TAP interface"),
             },
             (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Tunneled(_)) => {
                 let has_device = self.daemon.fabric.as_ref().is_ok_and(Fabric::has_tunnel);
@@ -258,9 +258,9 @@ impl<'a> Steps<'a> {
                 if !self.tables.outside.is_host(*to)
                     && self.daemon.fabric_of(port).is_some_and(|fabric| fabric.has_translated(port)) =>
             {
-                return slow("it decides about the first packet, and the kernel may carry the rest");
+                return slow("a worker handles the first packet, and may offload the rest to the kernel");
             }
-            _ => return slow("only frames between registered endpoints are forwarded by the kernel"),
+            _ => return slow("the kernel forwards only frames between registered endpoints"),
         };
         if let PortPath::Slow(reason) = receiver {
             return slow(&reason.to_string());
@@ -283,7 +283,7 @@ impl<'a> Steps<'a> {
         closer_look_for_host(host, host_guard(&self.tables.outside), frame)
     }
 
-    /// Notes why the frame may be dropped for what the tables do not say.
+    /// Records the drop reasons that the forwarding tables cannot predict, such as rate limits and full queues.
     fn warn(&mut self, way: &trace::Trace<'_>) {
         match way.decision.charge {
             Some(Budget::Storm) => self.may_drop.push(DropReason::StormControl),
@@ -311,32 +311,32 @@ impl<'a> Steps<'a> {
 
     fn verdict(&self, outcome: &Outcome) -> (String, Option<DropReason>) {
         let told = match outcome {
-            Outcome::Delivered(to) => format!("{} gets it", self.places.interface(*to)),
-            Outcome::Tunneled(vtep) => format!("sent to {} in VXLAN", self.places.host(*vtep)),
+            Outcome::Delivered(to) => format!("delivered to {}", self.places.interface(*to)),
+            Outcome::Tunneled(vtep) => format!("sent to {} over VXLAN", self.places.host(*vtep)),
             Outcome::Flooded { ports, vteps } => {
                 let receivers = ports.iter().map(|port| self.places.interface(*port));
                 let hosts = vteps.iter().map(|vtep| self.places.host(*vtep));
-                format!("a copy each for {}", listed(receivers.chain(hosts), ports.len() + vteps.len()))
+                format!("flooded to {}", listed(receivers.chain(hosts), ports.len() + vteps.len()))
             }
             Outcome::Answered => "answered by the switch".into(),
             Outcome::Forwarded(to, service) => self.beyond(*to, *service),
-            Outcome::Returned => "for the client of a published port".into(),
-            Outcome::Collected => "kept until all fragments have come".into(),
+            Outcome::Returned => "returned to the client of a published port".into(),
+            Outcome::Collected => "held until all fragments have arrived".into(),
             Outcome::Dropped(reason) => return (format!("dropped: {}", reason.name()), Some(*reason)),
         };
         (told, None)
     }
 
-    /// The end of a packet that a socket of this host sends on.
+    /// Describes where the gateway forwards a packet that leaves its network.
     fn beyond(&self, to: IpAddr, service: Service) -> String {
         let (protocol, port) = match service {
             Service::Tcp(port) => (Protocol::Tcp, port),
             Service::Udp(port) => (Protocol::Udp, port),
-            Service::Echo => return format!("the gateway pings {to} for it, from this host"),
+            Service::Echo => return format!("the gateway forwards the ping from this host to {to}"),
         };
         let at = std::net::SocketAddr::new(to, port);
         if !self.tables.outside.is_host(to) {
-            return format!("the gateway sends it on to {at}, from this host");
+            return format!("the gateway forwards the packet from this host to {at}");
         }
         let wanted = PublishedPort {
             protocol,
@@ -347,13 +347,16 @@ impl<'a> Steps<'a> {
         };
         match self.published().find(|(_, published)| published.overlaps(&wanted)) {
             Some((name, published)) => {
-                format!("port {port} of this host leads to port {} of {name}", published.container_port)
+                format!(
+                    "port {port} of this host is forwarded to port {} of {name}",
+                    published.container_port
+                )
             }
-            None => format!("given to what listens on port {port} of this host, if anything does"),
+            None => format!("delivered to port {port} of this host, if a program listens there"),
         }
     }
 
-    /// Published ports of this host, each with the name of its container.
+    /// Returns this host's published ports, each with the name of its container.
     fn published(&self) -> impl Iterator<Item = (&'a Name, PublishedPort)> + use<'a> {
         let here = self.view.local.containers().flat_map(|c| c.ports.iter().map(|port| (&c.name, *port)));
         let services = self.view.shared.services();
@@ -363,13 +366,13 @@ impl<'a> Steps<'a> {
         )
     }
 
-    /// Cause and remedy of a drop.
+    /// Describes the cause of a drop and how to fix it.
     fn dropped(&self, reason: DropReason, frame: &Frame<'_>) -> TraceDrop {
         let remedy = self.published_instead(reason, frame).unwrap_or_else(|| reason.remedy().into());
         TraceDrop { reason: reason.name().into(), cause: reason.cause().into(), remedy }
     }
 
-    /// Advice to use the published port of a container that is not reached directly.
+    /// Suggests using a published port if isolation blocks direct access to the destination container.
     fn published_instead(&self, reason: DropReason, frame: &Frame<'_>) -> Option<String> {
         if !matches!(reason, DropReason::EgressIsolated | DropReason::Isolated) {
             return None;
@@ -381,16 +384,16 @@ impl<'a> Steps<'a> {
         let container = self.view.local.container(&endpoint.container)?;
         let port = container.ports.first()?;
         Some(format!(
-            "Use its published port, {}:{} for port {}, or connect the two to one network.",
+            "Use the published port {}:{} to reach port {}, or connect both containers to the same network.",
             HOST_NAMES[0], port.host_port, port.container_port
         ))
     }
 }
 
-/// Most receivers of a flooded frame that are named.
+/// Maximum number of receivers listed by name for a flooded frame.
 const NAMED_MAX: usize = 8;
 
-/// Joins the first of `count` names. The others are not looked up: each takes a search through all endpoints.
+/// Joins the first few of `count` names. The rest are not looked up, because each lookup searches all endpoints.
 fn listed(names: impl Iterator<Item = String>, count: usize) -> String {
     let named = names.take(NAMED_MAX).collect::<Vec<String>>().join(", ");
     let more = count.saturating_sub(NAMED_MAX);

@@ -1,5 +1,5 @@
-//! The way between the fabric and this host for connections that the kernel translates ([`vswitch_fastpath::nat`]): a veth pair, and
-//! programs on the interfaces by which this host reaches others. It exists while a network wants it.
+//! Connects the fabric to this host for kernel NAT ([`vswitch_fastpath::nat`]). This *crossing* consists of a veth pair
+//! (`vswitch0` on the host) and eBPF programs on the host's external interfaces. It exists only while a network uses kernel NAT.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -15,38 +15,38 @@ use vswitch_sys::netns::NetNs;
 
 use super::{Fabric, FabricError};
 
-/// Name of the end in the fabric.
+/// Name of the veth pair's end in the fabric.
 pub(super) const FABRIC_END: &str = "crossing";
 
-/// Name of this host's end. The kernel puts the first free number at its end.
+/// Name pattern of the veth pair's end on the host. The kernel replaces `%d` with the first free number.
 const HOST_END: &str = "vswitch%d";
 
-/// Reason why there is no way to this host.
+/// The reason why kernel NAT could not be set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Obstacle {
     reason: String,
-    /// Whether the kernel has refused a program, as it would do each time.
+    /// Whether the kernel rejected an eBPF program, in which case retrying is pointless.
     is_final: bool,
 }
 
 impl Fabric {
-    /// The connections to the outside that the kernel translates.
+    /// Returns the handle to the connections that are offloaded to kernel NAT.
     pub fn nat(&self) -> Nat {
         self.fast().nat()
     }
 
-    /// Whether connections beyond their networks may pass the kernel alone.
+    /// Returns whether kernel NAT is set up, so that outbound connections can be offloaded.
     pub fn has_crossing(&self) -> bool {
         self.nat().is_open()
     }
 
-    /// Why sockets carry all connections beyond their networks.
+    /// Returns the reason why kernel NAT is not set up and all outbound connections use host sockets.
     pub fn why_no_crossing(&self) -> String {
         let reason = self.obstacle().as_ref().map(|obstacle| obstacle.reason.clone());
-        reason.unwrap_or_else(|| "no network has use for the kernel's way".into())
+        reason.unwrap_or_else(|| "no network uses kernel NAT".into())
     }
 
-    /// Whether the kernel may carry new connections of a port beyond its network.
+    /// Returns whether a port's new outbound connections may be offloaded to the kernel.
     pub fn has_translated(&self, port: PortId) -> bool {
         let nat = self.nat();
         nat.is_open() && nat.admits(port)
@@ -56,7 +56,7 @@ impl Fabric {
         !network.is_slow && network.kind.has_addresses() && network.is_translated.unwrap_or(self.translates)
     }
 
-    /// Ports of networks whose connections to the outside the kernel may translate.
+    /// Returns the container ports of all networks that use kernel NAT.
     pub(super) fn translated<'a>(&self, tables: &'a Tables) -> BTreeSet<PortId> {
         let networks = tables.networks.values().map(|network| &**network);
         let networks = networks.filter(|network| self.translates(network));
@@ -66,9 +66,10 @@ impl Fabric {
         networks.flat_map(of_containers).collect()
     }
 
-    /// Opens or closes the way as the networks want it, and has workers end the connections that are no longer allowed.
+    /// Sets up or removes kernel NAT as the networks require, and instructs the workers to close connections that are no longer
+    /// allowed.
     pub(super) fn follow_crossing(&self, dataplane: &Dataplane) {
-        // Several changes may be followed at the same time. The last one to be here sees the newest tables.
+        // Several changes may be applied concurrently. The last one to take this lock sees the newest tables.
         let mut is_needed = self.needs_crossing();
         let is_wanted = dataplane.tables().networks.values().any(|network| self.translates(network));
         let was_needed = std::mem::replace(&mut *is_needed, is_wanted);
@@ -78,21 +79,21 @@ impl Fabric {
         if (is_wanted || was_needed)
             && let Err(error) = dataplane.check_flows()
         {
-            tracing::warn!(%error, "connections beyond their networks are not checked");
+            tracing::warn!(%error, "cannot check the open outbound connections");
         }
         if was_needed && !is_wanted {
             self.close_crossing();
         }
     }
 
-    /// Restores what others have removed of the way, and prepares further interfaces of this host.
+    /// Restores parts of kernel NAT that other programs have removed, and attaches to additional host interfaces.
     pub(super) fn mend_crossing(&self) {
         if *self.needs_crossing() {
             self.restore_crossing();
         }
     }
 
-    /// Publishes the host's current configuration to the workers, if any network wants the kernel path.
+    /// Publishes the host's current firewall and routing policy to the workers, if any network uses kernel NAT.
     pub fn inspect_host(&self, is_firewall_changed: bool) {
         let is_needed = *self.needs_crossing();
         if is_needed {
@@ -111,8 +112,8 @@ impl Fabric {
         }
     }
 
-    /// Returns the index of this host's end of the veth pair. Creates the pair if it is missing or that end was moved to another namespace,
-    /// and sets that end up.
+    /// Returns the interface index of the veth pair's host end, and brings that end up. Recreates the pair if it is missing or
+    /// the host end was moved to another namespace.
     fn require_pair(&self, here: &NetNs) -> Result<u32, FabricError> {
         let fabric_end = netlink::link(&self.namespace, FABRIC_END)?;
         let host_end =
@@ -138,7 +139,7 @@ impl Fabric {
         self.obstacle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens the way, or restores it. Sockets serve without it, so a reason against it is not a fault, and is logged once.
+    /// Sets up or repairs kernel NAT. A failure is only logged once, since connections fall back to host sockets.
     fn restore_crossing(&self) {
         if self.obstacle().as_ref().is_some_and(|obstacle| obstacle.is_final) {
             return;
@@ -149,7 +150,7 @@ impl Fabric {
         });
         let before = std::mem::replace(&mut *self.obstacle(), obstacle.clone());
         if let Some(Obstacle { reason, is_final }) = obstacle.filter(|found| before.as_ref() != Some(found)) {
-            tracing::info!("connections beyond their networks do not pass the kernel alone: {reason}");
+            tracing::info!("outbound connections cannot be offloaded to the kernel: {reason}");
             if is_final {
                 self.close_crossing();
             }
@@ -165,8 +166,8 @@ impl Fabric {
         let has_changed = self.leaves_bridges.load(Ordering::Relaxed) != leaves_bridges;
         if has_changed || !nat.is_open() || nat.lacks_uplink() {
             let found = netlink::interfaces(&here)?;
-            // The programs would know the ends of no connection that the host's address translation changes, nor of IPv6 packets of more
-            // than 64 KiB, which have another header.
+            // Exclude interfaces on which the eBPF programs could not match connections: bridges where the host's own NAT
+            // rewrites addresses, and interfaces with IPv6 packets above 64 KiB, which have an extra header.
             let is_left = |interface: &Interface| {
                 leaves_bridges && interface.is_bridge || interface.gro_bytes > netlink::GSO_BYTES
             };
@@ -185,28 +186,29 @@ impl Fabric {
         Ok(fast.recycle()?)
     }
 
-    /// Removes the way, see [`remove`].
+    /// Tears down kernel NAT; see [`remove`].
     pub(super) fn close_crossing(&self) {
         remove(&self.namespace, &mut self.fast());
     }
 }
 
-/// Removes the way between a fabric and this host, and the programs from this host's interfaces.
+/// Removes the veth pair between a fabric and this host, and the eBPF programs on the host's interfaces.
 pub(super) fn remove(fabric: &NetNs, fast: &mut FastPath) {
     let mut close = || {
-        // An earlier process may have used any of them.
+        // A previous daemon may have attached to any of the interfaces.
         let interfaces = netlink::interfaces(&NetNs::current()?)?;
         fast.close_crossing(interfaces.into_iter().map(|interface| interface.index))?;
         netlink::delete_link(fabric, FABRIC_END)?;
         Ok::<_, FabricError>(())
     };
     if let Err(error) = close() {
-        tracing::warn!(%error, "a part of the way from the fast path to this host is left");
+        tracing::warn!(%error, "cannot remove all kernel NAT interfaces and eBPF programs");
     }
 }
 
-/// Removes the programs of an earlier fabric, which has ended, from this host's interfaces. They would still take what remote ends send to
-/// its connections, also if those ends are another connection's by then. `fabric` is the inode of its namespace.
+/// Removes the eBPF programs of a destroyed fabric from this host's interfaces. They would otherwise keep intercepting packets
+/// for its old connections, even after a new connection reuses the same addresses and ports. `fabric` is the inode number of its
+/// namespace.
 pub(super) fn remove_programs_of(fabric: u64) {
     let remove = || {
         let found = netlink::interfaces(&NetNs::current()?)?;
@@ -214,6 +216,6 @@ pub(super) fn remove_programs_of(fabric: u64) {
         Ok::<_, FabricError>(())
     };
     if let Err(error) = remove() {
-        tracing::warn!(%error, "programs of an earlier fast path are left on this host's interfaces");
+        tracing::warn!(%error, "cannot remove old eBPF programs from this host's interfaces");
     }
 }

@@ -58,16 +58,16 @@ impl SlowReason {
 impl fmt::Display for SlowReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            SlowReason::LinkDown => "its link is down",
-            SlowReason::Impaired => "it is impaired",
-            SlowReason::RateLimited => "it has a rate limit",
-            SlowReason::Unaddressed => "its network has no addresses",
-            SlowReason::Isolated => "its network is isolated",
-            SlowReason::NetworkOption => "asked for by its network",
-            SlowReason::WireToHost => "one end is the host",
-            SlowReason::UserspaceTunnel => "tunnels are the workers'",
+            SlowReason::LinkDown => "the link is down",
+            SlowReason::Impaired => "the link is impaired",
+            SlowReason::RateLimited => "the link has a rate limit",
+            SlowReason::Unaddressed => "the network has no IP addresses",
+            SlowReason::Isolated => "the network is isolated",
+            SlowReason::NetworkOption => "a network option disables the fast path",
+            SlowReason::WireToHost => "the wire ends at the host",
+            SlowReason::UserspaceTunnel => "VXLAN is received in userspace",
             SlowReason::OtherEndIsTap => "the other end is a TAP",
-            SlowReason::OtherEndIsSlow => "the other end is impaired or limited",
+            SlowReason::OtherEndIsSlow => "the other end is impaired or rate-limited",
         })
     }
 }

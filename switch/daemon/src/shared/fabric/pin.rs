@@ -1,8 +1,8 @@
-//! Files in /run that fabrics are mounted on, one for each data directory. In that directory the mount would prevent its
-//! removal.
+//! Manages the files in /run that fabrics are bind-mounted on, one per data directory. A mount inside the data directory would
+//! prevent its removal.
 //!
-//! Earlier versions used one name for several directories, such as `/srv/a-b` and `/srv/a/b`, and did not mark their fabrics. What
-//! such a version has left belongs to the directory whose containers have interfaces in it.
+//! Older versions mapped several directories, such as `/srv/a-b` and `/srv/a/b`, to the same file name, and did not mark their
+//! fabrics. A fabric left by such a version belongs to the data directory whose containers have interfaces in it.
 
 use std::ffi::OsString;
 use std::fs;
@@ -16,10 +16,10 @@ use vswitch_sys::netns::NetNs;
 
 const DIRECTORY: &str = "/run";
 
-/// Longest part of a file's name that stands for a directory, bytes. The kernel takes names of 255.
+/// Maximum length of the encoded directory path in a file name, in bytes. The kernel limits file names to 255 bytes.
 const NAME_BYTES_MAX: usize = 240;
 
-/// File of a data directory's fabric. No other directory has the same one.
+/// Returns the path of the file that a data directory's fabric is mounted on. It is unique to that directory.
 pub(super) fn path(data_dir: &Path) -> PathBuf {
     let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into());
     let mut name = Vec::new();
@@ -31,50 +31,52 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
         }
     }
     if name.len() > NAME_BYTES_MAX {
-        // Such a name begins as no other one: those of paths begin with a dash.
+        // This cannot collide with an encoded path, which always starts with a dash.
         let found = fs::metadata(&data_dir).map_or((0, 0), |found| (found.dev(), found.ino()));
         name = format!(".{:x}.{:x}", found.0, found.1).into();
     }
     Path::new(DIRECTORY).join(OsString::from_vec([b"vswitchd", &name[..], b".netns"].concat()))
 }
 
-/// Mounts a fabric on its file. Below the mount, the file has the inode of its namespace, see [`lost`].
+/// Mounts a fabric on its file. The file underneath the mount stores the namespace's inode number; see [`lost`].
 pub(super) fn mount(fabric: &NetNs, file: &Path) -> io::Result<()> {
     NetNs::unpin(file)?;
     fs::write(file, fabric.id().inode.to_string())?;
     fabric.pin(file)
 }
 
-/// Inode of the namespace that was mounted on a file. It has ended with its mount, as happens where a daemon has mounts of its own.
+/// Returns the inode number of the namespace that used to be mounted on `file`. The namespace is destroyed with its mount, for
+/// example when a daemon with a private mount namespace exits.
 pub(super) fn lost(file: &Path) -> Option<u64> {
     fs::read_to_string(file).ok()?.parse().ok()
 }
 
-/// Further file in /run that belongs to one data directory only.
+/// Returns the path of another file in /run that is unique to a data directory.
 pub fn file_beside(data_dir: &Path, extension: &str) -> PathBuf {
     path(data_dir).with_extension(extension)
 }
 
-/// File that earlier versions have used for a data directory, and for others whose paths differ in dashes and slashes only.
+/// Returns the file that older versions used for a data directory. Directories whose paths differ only in dashes and slashes
+/// shared it.
 fn shared(data_dir: &Path) -> PathBuf {
     let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into());
     let name = data_dir.to_string_lossy().replace('/', "-");
     Path::new(DIRECTORY).join(format!("vswitchd{name}.netns"))
 }
 
-/// File for a fabric of an earlier version whose data directory has yet to be found.
+/// Returns the file that holds an older version's fabric until its data directory is identified.
 fn aside(shared: &Path) -> PathBuf {
     shared.with_extension("netns.earlier")
 }
 
-/// Fabrics of earlier versions that may be those of a data directory.
+/// Fabrics left by older versions that may belong to a data directory.
 pub struct Earlier {
     own: PathBuf,
     found: Vec<(PathBuf, NetNs)>,
 }
 
 impl Earlier {
-    /// Looks for them, unless the data directory has a fabric of this version.
+    /// Looks for older versions' fabrics, unless the data directory already has a fabric of this version.
     pub fn find(data_dir: &Path) -> Option<Earlier> {
         let own = path(data_dir);
         let shared = shared(data_dir);
@@ -87,8 +89,9 @@ impl Earlier {
         (!found.is_empty()).then_some(Earlier { own, found })
     }
 
-    /// Moves the one that has interfaces of this data directory's containers to the directory's file, which no other one keeps.
-    /// `containers` are their network namespaces, as far as these can be opened.
+    /// Moves the fabric that has interfaces of this data directory's containers to the directory's own file, and moves any other
+    /// fabric away from that file. `containers` holds the containers' network namespaces, with `None` for each that cannot be
+    /// opened.
     pub fn settle(self, containers: &[Option<NetNs>]) -> io::Result<()> {
         let is_joined = |fabric: &NetNs| {
             let mut known = containers.iter().flatten();

@@ -1,4 +1,4 @@
-//! Readings of the interfaces in the fabric.
+//! Reads the state and counters of the interfaces in the fabric.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,13 @@ use super::{Fabric, port_of};
 use crate::shared::port_readings::PortReading;
 
 impl Fabric {
-    /// Reads the interfaces of all ports. Blocks for a moment.
+    /// Reads the state and counters of all ports' interfaces. Blocks briefly.
     pub fn read_ports(&self) -> Vec<(PortId, PortReading)> {
         let (taps, ends): (Vec<LinkReading>, Vec<LinkReading>) = netlink::link_readings(&self.namespace)
             .unwrap_or_default()
             .into_iter()
             .partition(|reading| reading.link.is_tap);
-        // A host end that is down itself was set down here, as by `vswitchctl link down`.
+        // Ignore host ends that are themselves down: vswitchd did that, for example for `vswitchctl link down`.
         let without_peer = ends.iter().filter(|end| end.link.up && !end.has_carrier);
         let down: BTreeSet<PortId> = without_peer.filter_map(|end| port_of(&end.link.name)).collect();
         let reading = |tap: &LinkReading| {

@@ -1,7 +1,8 @@
-//! The kernel's VXLAN device, by which frames between registered endpoints of several hosts pass without a worker.
+//! Manages the kernel's VXLAN device, which carries frames between registered endpoints on different hosts without involving a
+//! worker.
 //!
-//! The device has the UDP port of tunnel endpoints. So it gets all frames from other hosts; those that are not for the fast path
-//! reach the workers by TAPs, one for each worker. Workers send by sockets of their own, as without this device.
+//! The device owns the VXLAN UDP port, so it receives all frames from other hosts. Frames that are not eligible for the fast path
+//! reach the workers through TAPs, one per worker. Workers always send through their own sockets.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,15 +19,15 @@ use vswitch_sys::netns::NetNs;
 
 use super::{Fabric, FabricError, since};
 
-/// Begin of the device's name; its UDP port follows.
+/// Prefix of the VXLAN device's name. The UDP port number is appended.
 const DEVICE: &str = "vxlan";
 
-/// MTU of the TAPs, which receive packets only.
+/// MTU of the tunnel TAPs, which only receive packets.
 const MTU: u32 = 65_521;
 
 impl Fabric {
-    /// Has the kernel receive frames from other hosts at `local`, the address and UDP port of the tunnel endpoint. A device that
-    /// an earlier daemon has left is taken over.
+    /// Creates the VXLAN device, so that the kernel receives frames from other hosts at `local`, the tunnel endpoint's address
+    /// and UDP port. A device left by a previous daemon is reused.
     pub fn open_tunnel(
         &self,
         local: SocketAddr,
@@ -42,7 +43,7 @@ impl Fabric {
         }
         let opened = self.open_taps(&name, local.ip(), dataplane, workers);
         if opened.is_err() {
-            // The first failure is reported.
+            // Report the original error, not a cleanup failure.
             let _ = self.close_tunnel(dataplane);
         }
         opened
@@ -81,14 +82,14 @@ impl Fabric {
 
     /// Closes the tunnel endpoint and releases its UDP port. Idempotent.
     pub fn close_tunnel(&self, dataplane: &Dataplane) -> Result<(), FabricError> {
-        // An earlier process may have left endpoints without this one ever having a device.
+        // A previous daemon may have left remote endpoints in the maps, even if this process never had a VXLAN device.
         let device = self.device().take().unwrap_or_default();
         self.fast().set_remote_endpoints(&[], device)?;
         self.close_taps(dataplane)?;
         Ok(self.remove_devices()?)
     }
 
-    /// Removes the TAPs by which workers get frames from other hosts. Idempotent.
+    /// Removes the TAPs through which workers receive frames from other hosts. Idempotent.
     pub fn close_taps(&self, dataplane: &Dataplane) -> Result<(), FabricError> {
         let mut taps = FIRST_TUNNEL_TAP..;
         while let Some(tap) = dataplane.detach(PortId(taps.next().unwrap_or(u32::MAX)))? {
@@ -103,19 +104,20 @@ impl Fabric {
         devices.try_for_each(|device| netlink::delete_link(&self.namespace, &device.name).map(drop))
     }
 
-    /// Whether another program has removed a part of what receives the frames from other hosts.
+    /// Returns whether another program has removed the VXLAN device, its eBPF program or one of the tunnel TAPs.
     pub fn is_tunnel_broken(&self, dataplane: &Dataplane) -> bool {
         let Some(device) = *self.device() else { return false };
         let is_dead = |port: PortId| port.0 >= FIRST_TUNNEL_TAP;
         !self.fast().has_tunnel(device) || dataplane.find_dead().into_iter().any(is_dead)
     }
 
-    /// Whether the kernel receives the frames from other hosts.
+    /// Returns whether the kernel's VXLAN device receives the frames from other hosts.
     pub fn has_tunnel(&self) -> bool {
         self.device().is_some()
     }
 
-    /// Sends a [probe](vswitch_datapath::frame::probe) by the kernel's VXLAN device. `None` without it.
+    /// Sends a [probe](vswitch_datapath::frame::probe) through the kernel's VXLAN device. Returns `None` if there is no such
+    /// device.
     pub fn send_probe(
         &self,
         dataplane: &Dataplane,
@@ -128,13 +130,13 @@ impl Fabric {
         dataplane.write_uncounted(PortId(FIRST_TUNNEL_TAP), &frame)
     }
 
-    /// Datagrams that the kernel has exchanged with other hosts since this process began.
+    /// Returns the VXLAN device's fast path counters since this process started.
     pub fn tunnel_counts(&self) -> Counts {
         since(self.tunnels_before, self.fast().tunnel_counts().unwrap_or_default())
     }
 }
 
-/// The registered endpoints on other hosts that frames may be exchanged with.
+/// Returns the registered endpoints on other hosts that the fast path may exchange frames with.
 pub(super) fn far_endpoints(tables: &Tables) -> Vec<((Vni, RemoteName), RemoteEndpoint)> {
     let mut all = Vec::new();
     for (&vni, network) in tables.networks.iter().filter(|(_, network)| !network.is_slow) {
@@ -156,13 +158,13 @@ pub(super) fn far_endpoints(tables: &Tables) -> Vec<((Vni, RemoteName), RemoteEn
     all
 }
 
-/// The other end of the wire that a port is in, if that is on another host.
+/// Returns the other end of a port's wire, if that end is on another host.
 fn far_end(tables: &Tables, port: PortId) -> Option<(RemoteName, RemoteEndpoint)> {
     let Some(Verdict::Tunnel(vtep)) = wire_verdict(tables, port) else { return None };
     Some((RemoteName::OtherEndOf(port), RemoteEndpoint { vtep, ipv4: None, ipv6: None }))
 }
 
-/// The IP addresses of each registered endpoint.
+/// Maps the MAC address of each registered endpoint to its IP addresses.
 fn addresses(network: &Network) -> HashMap<MacAddr, (Option<Ipv4Addr>, Option<Ipv6Addr>)> {
     let mut addresses = HashMap::<MacAddr, (Option<Ipv4Addr>, Option<Ipv6Addr>)>::new();
     for (ip, mac) in &network.neighbors {

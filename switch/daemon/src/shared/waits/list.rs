@@ -1,4 +1,4 @@
-//! The list itself, without a clock: `now` is an argument.
+//! The retry queue itself. It reads no clock: `now` is an argument.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::Wanted;
 
-/// Pauses before attempts: each is twice the one before, up to a limit.
+/// Exponential backoff between attempts: each delay is twice the previous one, up to a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pauses {
     pub first: Duration,
@@ -15,7 +15,7 @@ pub struct Pauses {
 }
 
 impl Pauses {
-    /// Pauses for what another program, the host or a person changes.
+    /// The default backoff, for conditions that depend on another program, the host or a user.
     pub const USUAL: Pauses = Pauses { first: Duration::from_millis(250), longest: Duration::from_secs(10) };
 
     fn after(self, last: Duration) -> Duration {
@@ -23,19 +23,19 @@ impl Pauses {
     }
 }
 
-/// Something wanted that is not possible yet. `A` is how it is tried again.
+/// An action that cannot be completed yet. `A` is its retry function.
 #[derive(Debug)]
 struct Wait<A> {
     again: A,
     pauses: Pauses,
-    /// One line; empty if nothing is wrong and only its time has not come.
+    /// One line that says why the action is blocked. Empty if the action is only scheduled for later.
     reason: String,
     since: Instant,
     attempts: u32,
     pause: Duration,
-    /// `None` while an attempt is under way.
+    /// Time of the next attempt, or `None` while an attempt is running.
     next: Option<Instant>,
-    /// Tells this wait from an earlier or later one for the same.
+    /// Distinguishes this wait from earlier and later waits for the same action.
     number: u64,
 }
 
@@ -43,14 +43,14 @@ struct Wait<A> {
 pub struct Shown {
     pub wanted: Wanted,
     pub reason: String,
-    /// Time since it was first wanted.
+    /// Time since the action was first requested.
     pub waited: Duration,
     pub attempts: u32,
-    /// Time until the next attempt; `None` while one is under way.
+    /// Time until the next attempt, or `None` while an attempt is running.
     pub next: Option<Duration>,
 }
 
-/// An attempt that is due. Its result is given to [`WaitList::finish`].
+/// An attempt that is due. Pass its result to [`WaitList::finish`].
 #[derive(Debug)]
 pub struct Attempt<A> {
     pub wanted: Wanted,
@@ -77,7 +77,7 @@ impl<A> Default for WaitList<A> {
 }
 
 impl<A: Clone> WaitList<A> {
-    /// Adds a wait, or continues the one for the same. Returns whether the reason is a new one.
+    /// Adds a wait, or updates the existing wait for the same action. Returns whether the reason is new.
     pub fn add(&mut self, wanted: Wanted, reason: &str, pauses: Pauses, again: A, now: Instant) -> bool {
         self.drawn += 1;
         let earlier = self.waits.remove(&wanted);
@@ -97,13 +97,13 @@ impl<A: Clone> WaitList<A> {
         is_new && !reason.is_empty()
     }
 
-    /// Ends a wait: it is no longer wanted, or was done elsewhere. Returns whether there was one. The result of
-    /// an attempt that is under way counts for nothing.
+    /// Removes a wait that is no longer needed or was completed elsewhere. Returns whether it existed. The result of a running
+    /// attempt is then ignored.
     pub fn remove(&mut self, wanted: &Wanted) -> bool {
         self.waits.remove(wanted).is_some()
     }
 
-    /// Attempts that are due, those that have waited longest first, and at most so many.
+    /// Returns up to `at_once` attempts that are due, the most overdue first, and marks them as running.
     pub fn due(&mut self, now: Instant, at_once: usize) -> Vec<Attempt<A>> {
         let due = self.waits.iter().filter_map(|(wanted, wait)| Some((wait.next?, *wanted)));
         let mut due: Vec<(Instant, Wanted)> = due.filter(|(next, _)| *next <= now).collect();
@@ -117,7 +117,7 @@ impl<A: Clone> WaitList<A> {
         due.into_iter().filter_map(begin).collect()
     }
 
-    /// Records the result of an attempt. An error is the reason why it waits on.
+    /// Records the result of an attempt. An error gives the reason why the action is still blocked.
     pub fn finish(&mut self, attempt: &Attempt<A>, result: Result<(), String>, now: Instant) -> Option<News> {
         let wait = self.waits.get_mut(&attempt.wanted).filter(|wait| wait.number == attempt.number)?;
         let Err(reason) = result else {
@@ -133,11 +133,11 @@ impl<A: Clone> WaitList<A> {
         is_new.then_some(News::Reason(reason))
     }
 
-    /// Has those tried at once that wait for a reason: what they wait for may be there by now.
+    /// Makes the blocked waits that match `is_it` due immediately, since what they need may have appeared.
     pub fn hasten(&mut self, is_it: impl Fn(&Wanted) -> bool, now: Instant) {
         let waits = self.waits.iter_mut().filter(|(wanted, wait)| !wait.reason.is_empty() && is_it(wanted));
         for (_, wait) in waits {
-            // The pause is the shortest again, since the rest may follow in a moment.
+            // Reset the backoff, since anything else that is missing may appear shortly.
             wait.pause = wait.pauses.first;
             wait.next = wait.next.map(|next| next.min(now));
         }

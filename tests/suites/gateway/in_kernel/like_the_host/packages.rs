@@ -36,7 +36,7 @@ fn assert_plain(mut comparison: Comparison, earlier: Vec<Pair>) {
     let mut pairs = comparison.offloaded_pairs();
     pairs.extend(earlier);
     pairs.iter().for_each(|pair| exchange_some(&pair.near, &pair.far));
-    assert_eq!(gateway_info(&comparison.site), "kernel: the host's firewall and routes are plain");
+    assert_eq!(gateway_info(&comparison.site), "kernel: the host's firewall and routes allow offloading");
     std::thread::sleep(super::SILENCE);
     wait_until("all are offloaded", || comparison.reasons(&pairs), |all| *all == [""; 8]);
     comparison.site.lab.kill9();
