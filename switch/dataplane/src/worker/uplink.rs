@@ -1,17 +1,21 @@
-//! The way out of the networks: flows of containers, mapped to sockets of this host.
+//! The NAT gateway, which connects containers to external networks by mapping their flows to host sockets.
 //!
 //! # Theory of operation
-//! Each worker has the flows of the containers whose ports it reads. A flow is a socket of this host, together with what is
-//! needed to write its data to the container as packets. The container's packets to destinations outside its network come in by
-//! [`Uplink::take`]. All sockets are in one epoll set, and that set is one source of the worker's engine; [`Uplink::serve`]
-//! does a bounded part of what they have.
+//! Each worker owns the flows of the containers whose ports it reads. A flow consists of a host socket and the state needed to
+//! turn the socket's data into packets for the container. [`Uplink::take`] handles packets that a container sends to destinations
+//! outside its network. All sockets are in one epoll set, which the worker's I/O engine polls as a single source. Each call to
+//! [`Uplink::serve`] handles a limited amount of socket activity.
+//!
+//! A flow takes one of two paths:
+//!
+//! - A *proxied* flow passes its data through the host socket (userspace NAT).
+//! - A *kernel NAT* flow is translated by eBPF programs. For TCP, the socket then only reserves the host port; see
+//!   [`translated_tcp`].
 //!
 //! # Invariants
-//! 1. Every call on a socket is non-blocking.
-//! 2. The number of flows is bounded, for each container and for the worker.
-//! 3. A flow ends with the port of its container.
-//!
-//! Where the kernel can translate a TCP connection, its socket only keeps the port of this host, see [`translated_tcp`].
+//! 1. Every socket call is non-blocking.
+//! 2. The number of flows is limited per container and per worker.
+//! 3. A container's flows are closed when its port is detached.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -74,37 +78,38 @@ mod tcp;
 mod translated_tcp;
 mod udp;
 
-/// Most events taken from the kernel at once.
+/// Maximum number of events per `epoll_wait`.
 const EVENTS_MAX: usize = 64;
 
-/// Number of flows that are described at once; frames wait meanwhile.
+/// Number of flows per page of a flow listing. The worker forwards no frames while it builds a page.
 const PAGE_FLOWS: usize = 512;
 
-/// Most flows of one worker, each with a descriptor.
+/// Maximum number of flows per worker. Each flow uses a file descriptor.
 const FLOWS_MAX: usize = 65_536;
 
-/// Number of sockets that are closed in a round when a container is gone, or others need their room. Each takes some microseconds.
+/// Maximum number of sockets closed per round, when a container is removed or flows are evicted. Each close takes a few
+/// microseconds.
 const CLOSED_AT_ONCE: usize = 64;
 
-/// Reciprocal of the part of this process's descriptors that the flows of all workers may have.
+/// Divisor of the process's file descriptor limit. The flows of all workers together may use `1 / DESCRIPTORS_PART` of the limit.
 const DESCRIPTORS_PART: u64 = 2;
 
 new_key_type! {
-    /// Key of a flow of one worker. No later flow gets it.
+    /// Identifies a flow within a worker. Keys are never reused.
     pub(super) struct FlowKey;
 }
 
-/// Addresses that identify a flow, as its container sees them.
+/// The addresses that identify a flow, as seen by its container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct FlowTuple {
     pub(super) port: PortId,
     pub(super) protocol: u8,
     pub(super) container: SocketAddr,
-    /// `None` for a mapping that is the same for all remote addresses.
+    /// The remote address, or `None` for a mapping that serves all remote addresses.
     pub(super) remote: Option<SocketAddr>,
 }
 
-/// The container's side of a flow.
+/// The switch port, network and MAC address of a flow's container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ContainerSide {
     pub(super) port: PortId,
@@ -112,11 +117,11 @@ pub(super) struct ContainerSide {
     pub(super) mac: MacAddr,
 }
 
-/// A listening socket of this host for a port of a container.
+/// A published port: a listening host socket and the container port that it forwards to.
 #[derive(Debug)]
 pub struct Publication {
     pub listener: Listener,
-    /// Port on which the container serves.
+    /// The port that the container listens on.
     pub container_port: u16,
 }
 
@@ -130,87 +135,88 @@ pub enum Listener {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FlowInfo {
     pub port: PortId,
-    /// IANA's protocol number.
+    /// IP protocol number.
     pub protocol: u8,
     pub container: SocketAddr,
-    /// `None` for a mapping that is the same for all remote addresses.
+    /// The remote address, or `None` for a mapping that serves all remote addresses.
     pub remote: Option<SocketAddr>,
-    /// Address of the host's socket.
+    /// Local address of the host socket.
     pub host: Option<SocketAddr>,
-    /// Why a socket carries its data; `None` if the kernel translates it.
+    /// Why the flow is proxied through a host socket, or `None` if it is offloaded to the kernel.
     pub socket_reason: Option<SocketReason>,
     pub state: &'static str,
-    /// Payload that came from the container, bytes.
+    /// Payload bytes sent by the container.
     pub sent_bytes: u64,
-    /// Payload that the container got, bytes.
+    /// Payload bytes received by the container.
     pub received_bytes: u64,
     pub age: Duration,
     /// Time since the last packet in either direction.
     pub idle: Duration,
 }
 
-/// Part of a worker's list of flows.
+/// One page of a worker's flow list.
 #[derive(Default)]
 pub(super) struct FlowPage {
     pub(super) flows: Vec<FlowInfo>,
-    /// The last flow of this part; `None` if there was none.
+    /// Key of the last flow on this page, or `None` if there are no more flows.
     pub(super) last: Option<FlowKey>,
 }
 
-/// Whether a flow goes on after it was served.
+/// Whether to keep or remove a flow after it has been served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum After {
     Keep,
     End,
 }
 
-/// State that the flows of a worker share.
+/// State shared by all flows of a worker.
 pub(super) struct Io {
     epoll: Epoll,
     scheduler: FlowScheduler,
-    /// Connections to published ports that do not have a flow yet.
+    /// Accepted connections to published ports that have no flow yet.
     accepted: Vec<AcceptedConnection>,
-    /// Room for one frame with its virtio-net header.
+    /// Buffer for one frame with its virtio-net header.
     pub(super) room: Box<[u8]>,
-    /// Cost of what the present call has written.
+    /// Cost accumulated during the current call.
     pub(super) cost: Cost,
     receive_buffer: ReceiveBuffer,
     send_batch: SendBatch,
-    /// Limits on ICMP errors to containers.
+    /// Per-container rate limits for ICMP errors.
     errors: Map<PortId, IcmpRateLimit>,
-    /// Identification of the next packet to a container that is sent in fragments.
+    /// IP identification for the next fragmented packet to a container.
     next_id: u32,
-    /// Number of connections that each container has begun and that are not open yet.
+    /// Number of outbound connections of each container that are still in the handshake.
     opening: Map<PortId, u32>,
-    /// Translated connections whose clients have not answered yet.
+    /// Counts of inbound kernel NAT connections whose clients have not completed the handshake.
     half_open: HalfOpen,
-    /// Data of each container that sockets did not take yet, bytes.
+    /// Bytes buffered for each container because its host sockets could not accept them yet.
     held: Map<PortId, usize>,
-    /// Whether sockets for IPv4 and IPv6 have a peek offset, see [`vswitch_sys::tcp::can_peek_from`].
+    /// Whether IPv4 and IPv6 sockets support a peek offset. See [`vswitch_sys::tcp::can_peek_from`].
     can_peek_from: [bool; 2],
-    /// Buffer for data that has to be read only to reach the data after it.
+    /// Buffer for data that is read only to skip over it, on kernels without a peek offset.
     scratch: Box<[u8]>,
     /// Index of the worker's counters.
     index: usize,
     counters: Arc<Counters>,
     names: names::Resolver,
     hairpins: Arc<HairpinTable>,
-    /// The forwarding database, which knows the clients that other nodes serve.
+    /// The forwarding database, which also tracks the clients that connect through other nodes.
     fdb: Arc<Fdb>,
-    /// `None` until a TCP port is published, and without the privileges for it.
+    /// Checks that a container accepts a client before the host does. `None` until a TCP port is published, or if the daemon
+    /// lacks the privileges.
     screener: Option<Screener>,
-    /// Whether SYNs may wait for the screener.
+    /// Whether held SYNs may be waiting in the screener's queue.
     has_held_syns: bool,
     raw_sender: Option<PacketSender>,
-    /// Ports of this host for connections of containers.
+    /// Allocator of local host ports for container flows.
     ports: LocalPorts,
-    /// Connections that the kernel translates, until there is a translator.
+    /// Handle to kernel NAT. It moves into `translator` when the translator is opened.
     nat: Option<Nat>,
-    /// `None` as long as all flows are sockets.
+    /// The kernel NAT state. `None` until a flow needs it.
     translator: Option<Translator>,
-    /// Whether first packets of clients may wait for the translator.
+    /// Whether client SYNs may be waiting in the translator's queue.
     has_clients: bool,
-    /// Flows that the kernel could not translate.
+    /// Connections that cannot use kernel NAT and must be restarted as proxied connections.
     unfit: Vec<UnfitFlow>,
 }
 
@@ -219,31 +225,31 @@ impl Io {
         &self.counters.of_worker(self.index).gateway
     }
 
-    /// Counts payload that a container has sent; without datagrams if it belongs to a stream.
+    /// Counts payload sent by a container. `datagrams` is 0 for stream data.
     fn count_sent(&self, datagrams: usize, bytes: usize) {
         self.cells().add(GatewayCounter::SentDatagrams, datagrams as u64);
         self.cells().add(GatewayCounter::SentBytes, bytes as u64);
     }
 
-    /// Counts payload for a container, as [`Io::count_sent`] does.
+    /// Counts payload received by a container, like [`Io::count_sent`].
     fn count_received(&self, datagrams: usize, bytes: usize) {
         self.cells().add(GatewayCounter::ReceivedDatagrams, datagrams as u64);
         self.cells().add(GatewayCounter::ReceivedBytes, bytes as u64);
     }
 
-    /// Connections that the kernel translates, with or without a translator.
+    /// Returns the kernel NAT handle, whether or not the translator has been opened.
     fn nat(&self) -> Option<&Nat> {
         self.translator.as_ref().map(Translator::nat).or(self.nat.as_ref())
     }
 
-    /// Opens the translator's sockets, which no worker needs whose flows are all sockets.
+    /// Opens the translator and its sockets. This is done lazily, because a worker that only proxies flows does not need them.
     fn open_translator(&mut self) {
         let Some(nat) = self.nat.take() else { return };
         self.translator = Translator::open(nat);
         let first_packets = self.translator.as_ref().and_then(|translator| translator.first_packets.as_ref());
         let event = EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, FIRST_PACKETS);
         if let Some(Err(error)) = first_packets.map(|first_packets| self.epoll.add(first_packets, event)) {
-            tracing::info!(%error, "published ports use sockets only");
+            tracing::info!(%error, "cannot offload published ports");
             self.translator.iter_mut().for_each(|translator| translator.first_packets = None);
         }
     }
@@ -253,12 +259,12 @@ impl Io {
         self.scheduler.schedule(key, events);
     }
 
-    /// Schedules one call of [`Flow::expire`] for a flow, at this time or earlier.
+    /// Schedules one call to [`Flow::expire`] for a flow, at this time or earlier.
     pub(super) fn wake_at(&mut self, key: FlowKey, at: Instant) {
         self.scheduler.wake_at(key, at);
     }
 
-    /// As [`Io::wake_at`], but up to some milliseconds later, together with other flows.
+    /// Like [`Io::wake_at`], but rounds the time up by a few milliseconds so that several flows share one wakeup.
     fn wake_about(&mut self, key: FlowKey, at: Instant) {
         self.scheduler.wake_at(key, self.scheduler.next_tick(at));
     }
@@ -269,17 +275,17 @@ pub(super) struct Uplink {
     keys: Map<FlowTuple, FlowKey>,
     /// Number of flows of each container.
     counts: Map<PortId, u32>,
-    /// Claims of the connections whose containers may also have clients of other nodes.
+    /// Address claims for inbound connections to containers that can also have clients through other nodes.
     claims: Map<FlowTuple, ClientClaim>,
     mappings: Mappings,
     fragments: Reassembler,
     flows_max: usize,
     displaceable: Displaceable,
-    /// Rules by which the translated flows of each port were checked last.
+    /// The rules against which each port's kernel NAT flows were last checked.
     checked: Map<PortId, CheckedRules>,
-    /// The [epoch](Nat::epoch) of the host's routes and firewall at that check.
+    /// The [epoch](Nat::epoch) of the host's routes and firewall at the last check.
     checked_epoch: u64,
-    /// Flows of containers that are gone, whose sockets are still open.
+    /// Flows of removed containers whose sockets have yet to be closed.
     closing: Vec<Flow>,
     io: Io,
     descriptor: SharedFd,
@@ -349,17 +355,17 @@ impl Uplink {
         })
     }
 
-    /// The epoll set with all sockets, for the worker's engine.
+    /// Returns the epoll descriptor that covers all gateway sockets, for the worker's I/O engine to poll.
     pub(super) fn descriptor(&self) -> &SharedFd {
         &self.descriptor
     }
 
-    /// Containers that are clients of this host's published ports.
+    /// Returns the table of local containers that are connected to this host's published ports.
     pub(super) fn hairpins(&self) -> &HairpinTable {
         &self.io.hairpins
     }
 
-    /// Replaces the published ports of a container's port. Connections that were accepted go on.
+    /// Replaces the published ports of the container on `port`. Connections that were already accepted stay open.
     pub(super) fn publish(&mut self, port: PortId, publications: Vec<Publication>) -> io::Result<()> {
         let mut tcp = Vec::new();
         let mut udp = Vec::new();
@@ -373,7 +379,7 @@ impl Uplink {
         udp::publish(self, port, udp)
     }
 
-    /// Describes the next flows after `after`, in the order of the keys.
+    /// Returns the page of flows that follows the key `after`, in key order.
     pub(super) fn list(&self, after: Option<FlowKey>) -> FlowPage {
         let now = Instant::now();
         let rest = self.flows.iter().skip_while(|(key, _)| after.is_some_and(|after| *key <= after));
@@ -385,10 +391,10 @@ impl Uplink {
         page
     }
 
-    /// Handles a container's packet to a destination outside its network.
+    /// Handles a packet from a container to a destination outside its network.
     ///
     /// # Errors
-    /// The reason why it is dropped.
+    /// The drop reason, if the packet is dropped.
     pub(super) fn take(
         &mut self,
         tx: &TxContext<'_>,
@@ -414,7 +420,7 @@ impl Uplink {
         taken.map(|()| self.io.cost)
     }
 
-    /// Gives a whole packet to its flow. The container is told if it cannot reach its destination.
+    /// Passes a complete (reassembled) packet to its flow. If the destination is unreachable, the container gets an ICMP error.
     fn pass(
         &mut self,
         tx: &TxContext<'_>,
@@ -446,10 +452,10 @@ impl Uplink {
         passed
     }
 
-    /// Handles a container's packet to the gateway itself, which has to be a query for a name.
+    /// Handles a packet from a container to the gateway itself. Only DNS queries are accepted.
     ///
     /// # Errors
-    /// The reason why it is dropped.
+    /// The drop reason, if the packet is dropped.
     pub(super) fn resolve(
         &mut self,
         tx: &TxContext<'_>,
@@ -464,17 +470,17 @@ impl Uplink {
         Ok(self.io.cost)
     }
 
-    /// Cost of what the last packet has caused, also if it was dropped.
+    /// Returns the cost of handling the last packet, even if it was dropped.
     pub(super) fn last_cost(&self) -> Cost {
         self.io.cost
     }
 
-    /// Sends what has waited for more packets of the same kind. To be called after the frames that a worker has read at once.
+    /// Sends the UDP datagrams that are waiting in the send batch. Call this after each burst of frames.
     pub(super) fn end_burst(&mut self, tx: &TxContext<'_>) {
         udp::flush(self, tx);
     }
 
-    /// Serves sockets and timers: each container with something to do for its share of this round of the worker.
+    /// Handles socket events and timers. Each container with pending work is served up to its budget for this round.
     pub(super) fn serve(&mut self, tx: &TxContext<'_>, round: u64) -> Readiness {
         let may_be_more = self.collect(tx);
         if self.io.has_clients {
@@ -491,33 +497,33 @@ impl Uplink {
         }
     }
 
-    /// Has another timer of the worker end its waits, as the uplink's own does.
+    /// Adds another timer to the gateway's epoll set, so that the timer wakes the worker.
     pub(super) fn wake_with(&self, timer: &TimerFd) -> io::Result<()> {
         let events = EpollFlags::EPOLLIN | EpollFlags::EPOLLET;
         Ok(self.io.epoll.add(timer, EpollEvent::new(events, TIMER))?)
     }
 
-    /// Schedules a call of [`Uplink::serve`] at once.
+    /// Schedules an immediate call to [`Uplink::serve`].
     pub(super) fn serve_soon(&mut self) {
         self.io.scheduler.fire_timer();
     }
 
-    /// Ends the part of a round in which packets of containers are read.
+    /// Marks the end of a round's read phase, and schedules the delayed ACKs that are due.
     pub(super) fn end_reading(&mut self) {
         self.io.scheduler.end_reading();
     }
 
-    /// Whether a flow waits to send an acknowledgement, so the worker must not sleep.
+    /// Whether any flow has a delayed ACK pending. If so, the worker must not sleep.
     pub(super) fn has_delayed_acks(&self) -> bool {
         self.io.scheduler.has_delayed_acks()
     }
 
-    /// Whether packets of containers have left something to do for [`Uplink::serve_ready`].
+    /// Whether there is pending work for [`Uplink::serve_ready`].
     pub(super) fn has_work(&self) -> bool {
         self.io.scheduler.has_ready() || self.io.scheduler.needs_timer() || !self.closing.is_empty()
     }
 
-    /// Serves flows that are ready already, as [`Uplink::serve`] does.
+    /// Serves the flows that are already marked ready. Unlike [`Uplink::serve`], it does not poll for new events.
     pub(super) fn serve_ready(&mut self, tx: &TxContext<'_>, round: u64) -> Readiness {
         while let Some((key, events)) = self.io.scheduler.next(round) {
             let Some(flow) = self.flows.get_mut(key) else { continue };
@@ -550,10 +556,10 @@ impl Uplink {
         }
     }
 
-    /// Notes which sockets are ready, and wakes flows whose time has come. Returns whether there may be more events.
+    /// Polls for socket events, marks their flows as ready, and runs expired timers. Returns whether more events may be pending.
     fn collect(&mut self, tx: &TxContext<'_>) -> bool {
         let mut events = [EpollEvent::empty(); EVENTS_MAX];
-        // An interrupted call is repeated with the next event.
+        // If the call is interrupted, it is retried on the next event.
         let count = self.io.epoll.wait(&mut events, EpollTimeout::ZERO).unwrap_or(0);
         for event in &events[..count] {
             match event.data() {
@@ -572,21 +578,21 @@ impl Uplink {
         count == EVENTS_MAX
     }
 
-    /// The flow between these ends.
+    /// Looks up a flow by its address tuple.
     fn find(&mut self, tuple: &FlowTuple) -> Option<(FlowKey, &mut Flow, &mut Io)> {
         let key = *self.keys.get(tuple)?;
         Some((key, self.flows.get_mut(key)?, &mut self.io))
     }
 
-    /// The flow with this key.
+    /// Looks up a flow by its key.
     fn flow(&mut self, key: FlowKey) -> Option<(&mut Flow, &mut Io)> {
         Some((self.flows.get_mut(key)?, &mut self.io))
     }
 
-    /// Adds a flow, whose sockets are polled from now on.
+    /// Adds a flow and starts polling its sockets.
     ///
     /// # Errors
-    /// When there are too many.
+    /// Fails if a flow limit is reached or the sockets cannot be polled.
     fn add(&mut self, tuple: FlowTuple, flow: Flow) -> Result<FlowKey, DropReason> {
         self.admit(tuple.port)?;
         let key = self.flows.insert(flow);
@@ -604,21 +610,21 @@ impl Uplink {
         Ok(key)
     }
 
-    /// Ends a flow and closes its socket.
+    /// Removes a flow and closes its socket.
     pub(super) fn remove(&mut self, key: FlowKey) {
         if let Some(flow) = self.end(key) {
             flow.close(&mut self.io);
         }
     }
 
-    /// Ends a flow that is over, or idle.
+    /// Removes a flow that is closed or idle. Its socket may be released later.
     fn retire(&mut self, key: FlowKey) {
         if let Some(flow) = self.end(key) {
             flow.retire(&mut self.io);
         }
     }
 
-    /// Ends a flow, which is to be closed.
+    /// Removes a flow from all tables and returns it. The caller must close it.
     fn end(&mut self, key: FlowKey) -> Option<Flow> {
         let mut flow = self.flows.remove(key)?;
         if !matches!(flow, Flow::Listen(_)) {
@@ -645,39 +651,41 @@ impl Uplink {
         Some(flow)
     }
 
-    /// Frees a port of this host, for TCP and UDP. The flow that has it ends; its container's next datagram gets another port.
+    /// Frees a host port for both TCP and UDP, by closing any flow that occupies it. The container's next UDP datagram gets a
+    /// different host port.
     pub(super) fn release_host_port(&mut self, tx: &TxContext<'_>, port: u16) {
         self.io.names.leave(port);
         let occupies = |flow: &Flow| match flow {
             Flow::Udp(mapping) => mapping.occupies(port),
             Flow::Lookup(lookup) => lookup.tuple().container.port() == port,
-            // A connection can have the port of a service ([`vswitch_sys::tcp::connect`]).
+            // A TCP connection can share its local port with a listening socket ([`vswitch_sys::tcp::connect`]).
             Flow::Tcp(_) | Flow::Translated(_) | Flow::Echo(_) | Flow::Listen(_) | Flow::Stream(_) => false,
         };
         let found = self.flows.iter().filter(|(_, flow)| occupies(flow)).map(|(key, _)| key);
         let found: Vec<FlowKey> = found.collect();
         for key in found {
             if let Some(Flow::Lookup(lookup)) = self.end(key) {
-                // Its clients wait for the response.
+                // Restart the DNS lookup from another port, because its clients are still waiting for a response.
                 names::repeat(self, tx, *lookup);
             }
         }
     }
 
-    /// Takes over the flows of a port that an earlier process has left to the kernel.
+    /// Adopts the offloaded flows of a port that a previous daemon process left in the kernel.
     pub(super) fn take_over(&mut self, tx: &TxContext<'_>, port: PortId) {
         translated_tcp::take_over(self, port, tx.now);
         self.claim_taken_over(tx, port);
         udp::take_over(self, tx, port);
     }
 
-    /// Checks the flows that the kernel carries: all of them after a change of the host, otherwise those of ports whose rules have changed.
+    /// Rechecks the offloaded flows. After a change to the host's routes or firewall, all flows are checked. Otherwise, only the
+    /// flows of ports whose rules have changed are checked.
     pub(super) fn check_translated(&mut self, tx: &TxContext<'_>) {
         let Uplink { flows, io, checked, checked_epoch, .. } = self;
         let nat = io.translator.as_ref().map(Translator::nat).or(io.nat.as_ref()).cloned();
         let epoch = nat.as_ref().map_or(0, Nat::epoch);
         let is_host_changed = std::mem::replace(checked_epoch, epoch) != epoch;
-        // The queue may hold packets that passed the earlier firewall.
+        // Drain the queue, which may hold packets that were accepted by the previous firewall rules.
         io.has_clients |= is_host_changed;
         let mut are_changed: Map<PortId, bool> = Map::default();
         for (key, flow) in flows.iter() {
@@ -700,7 +708,7 @@ impl Uplink {
                     io.wake_at(key, tx.now);
                     false
                 }
-                // Its next clients may be another way's.
+                // The listener must decide again whether new clients are offloaded or proxied.
                 Flow::Listen(_) => true,
                 _ => false,
             };
@@ -708,19 +716,20 @@ impl Uplink {
                 io.scheduler.schedule(key, EpollFlags::empty());
             }
         }
-        // The next flow of a port without any may begin under other rules than these.
+        // Drop the cached rules of ports without flows, because their next flow may start under different rules.
         checked.retain(|port, _| are_changed.contains_key(port));
         if self.io.scheduler.has_ready() || self.io.scheduler.needs_timer() {
             self.io.scheduler.fire_timer();
         }
     }
 
-    /// Ends all flows of a port.
+    /// Closes all flows of a port.
     pub(super) fn forget(&mut self, port: PortId) {
         let keys: Vec<FlowKey> =
             self.flows.iter().filter(|(_, flow)| flow.tuple().port == port).map(|(key, _)| key).collect();
         for key in keys {
-            // Connections may be many. Ports of this host have to be free at once.
+            // TCP connections can be numerous, so they are closed gradually. Other flows are closed now, to free their host
+            // ports.
             let connection = self.end(key).filter(|flow| matches!(flow, Flow::Tcp(_) | Flow::Translated(_)));
             self.closing.extend(connection);
         }
@@ -739,7 +748,7 @@ impl Uplink {
     }
 }
 
-/// Numbers of the timer, and of the queues of clients' first packets, among the events; no key of a flow has them.
+/// Epoll tokens for the timer and for the two queues of client SYNs. They never collide with a flow key.
 const TIMER: u64 = 0;
 const FIRST_PACKETS: u64 = 1;
 const HELD_SYNS: u64 = 2;

@@ -1,4 +1,4 @@
-//! Room for further flows: each container has a bound, and connections that are over or idle give way.
+//! Admission of new flows. Each container has a flow limit, and closed or idle connections are evicted to make space.
 
 use std::time::{Duration, Instant};
 
@@ -9,23 +9,24 @@ use vswitch_proto::id::PortId;
 
 use super::{CLOSED_AT_ONCE, FlowKey, Uplink};
 
-/// Most flows of one container.
+/// Maximum number of flows per container.
 const FLOWS_PER_PORT_MAX: u32 = 16_384;
 
-/// Time for which idle flows are not looked for again, after a container has found none that could give way to its own. A search
-/// looks at all flows.
+/// Time to wait after an unsuccessful search for evictable flows before searching again for the same container. A search scans
+/// all flows.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
-/// Number of connections that give way at once, if that makes room. It is small so that the kernel can reuse their memory for the next
-/// connections: it caches only a few freed entries.
+/// Number of connections evicted at once, provided that this frees enough space. It is small so that the kernel can reuse the
+/// freed memory for new connections, since the kernel caches only a few freed entries.
 const DISPLACED_AT_ONCE: usize = 8;
 
-/// Connections that may give way to others.
+/// Cached candidates for eviction.
 #[derive(Debug, Default)]
 pub(super) struct Displaceable {
-    /// Keys that the last search among a container's connections has found, the next one last; `None`: among all.
+    /// Candidates from the last search, with the next one to evict at the end. The map key is the container that was searched, or
+    /// `None` for a search of all containers.
     keys: Map<Option<PortId>, Vec<FlowKey>>,
-    /// Time at which a search found none, for each container.
+    /// For each container, the last time that a search found no candidate.
     exhausted: Map<PortId, Instant>,
 }
 
@@ -37,7 +38,7 @@ impl Displaceable {
 }
 
 impl Uplink {
-    /// Checks whether a container may have another flow, and ends idle ones if not.
+    /// Checks whether a container may open another flow. At the limit, it first tries to evict closed or idle connections.
     pub(super) fn admit(&mut self, port: PortId) -> Result<(), DropReason> {
         if !self.has_room(port) {
             self.displace(port, Instant::now());
@@ -47,12 +48,13 @@ impl Uplink {
 
     fn has_room(&self, port: PortId) -> bool {
         let count = self.counts.get(&port).copied().unwrap_or(0);
-        // No container may have more than what is left for the others.
+        // A container may not have more flows than remain available to the others.
         let left = self.flows_max.saturating_sub(self.flows.len());
         count < FLOWS_PER_PORT_MAX && (count as usize) < left
     }
 
-    /// Ends connections that may give way to one of a container: its own, or any if the worker has too many.
+    /// Evicts connections to make space for a container. If the container is at its own limit, only its own connections are
+    /// evicted. Otherwise, any container's connections can be evicted.
     fn displace(&mut self, port: PortId, now: Instant) {
         let exhausted = self.displaceable.exhausted.get(&port);
         if exhausted.is_some_and(|at| now.saturating_duration_since(*at) < SEARCH_PAUSE) {
@@ -70,13 +72,13 @@ impl Uplink {
         }
     }
 
-    /// Ends some of the connections that the last search has found, to make room for `port`. Returns whether there was one.
+    /// Evicts some candidates from the last search to make space for `port`. Returns whether any were evicted.
     fn displace_found(&mut self, port: PortId, of: Option<PortId>, now: Instant) -> bool {
         let mut count = 0;
         while (count < DISPLACED_AT_ONCE || count < CLOSED_AT_ONCE && !self.has_room(port))
             && let Some(key) = self.displaceable.keys.get_mut(&of).and_then(Vec::pop)
         {
-            // Since then it may have ended, or begun anew.
+            // The connection may have been removed or reopened since the search.
             if self.flows.get(key).is_some_and(|flow| flow.yields(now).is_some()) {
                 self.retire(key);
                 count += 1;
@@ -86,8 +88,8 @@ impl Uplink {
         count > 0
     }
 
-    /// Connections that may give way, the next one last: all that are over; if there are none, some that are
-    /// idle.
+    /// Finds candidates for eviction, with the next one to evict at the end. Returns all closed connections, or some idle
+    /// connections if none are closed.
     fn find_displaceable(&self, of: Option<PortId>, now: Instant) -> Vec<FlowKey> {
         let found = self.flows.iter().filter_map(|(key, flow)| {
             let is_wanted = of.is_none_or(|port| flow.tuple().port == port);
@@ -96,7 +98,7 @@ impl Uplink {
         let mut found: Vec<((bool, Instant), FlowKey)> = found.collect();
         found.sort_unstable_by(|a, b| b.cmp(a));
         let open = found.iter().take_while(|((is_open, _), _)| *is_open).count();
-        // The next search may find closed ones, which go first.
+        // Return only a few idle connections, because the next search may find closed connections, which should be evicted first.
         let first = if open < found.len() { open } else { open.saturating_sub(CLOSED_AT_ONCE) };
         found.into_iter().skip(first).map(|(_, key)| key).collect()
     }

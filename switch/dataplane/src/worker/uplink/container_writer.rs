@@ -1,4 +1,4 @@
-//! Datagrams and ICMP messages to a container, as packets that its interface takes.
+//! Builds UDP and ICMP packets for a container, and segments or fragments them to suit its interface.
 
 use std::io::IoSlice;
 
@@ -12,7 +12,7 @@ use vswitch_datapath::gateway::fragments;
 use vswitch_datapath::gateway::packet::{Envelope, HOPS};
 use vswitch_datapath::gateway::udp::{self, Ports};
 
-/// Most pieces of a frame's payload.
+/// Maximum number of I/O slices in a frame's payload.
 pub(super) const PIECES_MAX: usize = 16;
 
 /// Writes packets to one container.
@@ -21,13 +21,13 @@ pub(super) struct ContainerWriter<'a> {
     pub(super) port: PortId,
     pub(super) mtu: usize,
     pub(super) envelope: Envelope,
-    /// Identification of the next packet that is sent in fragments; unique for a worker, and so for each container.
+    /// IP identification for the next fragmented packet. It is unique per worker, and therefore per container.
     pub(super) next_id: &'a mut u32,
 }
 
 impl ContainerWriter<'_> {
-    /// Writes datagrams of `segment_bytes` bytes each, of which only the last may be shorter: in one frame, if the container's
-    /// interface takes that. Their payload is gathered from at most [`PIECES_MAX`] pieces, none of which ends in a datagram.
+    /// Writes UDP datagrams of `segment_bytes` bytes each; only the last may be shorter. They are sent as one GSO frame if the
+    /// container's interface supports that. `payload` has at most [`PIECES_MAX`] slices, and no datagram may span two slices.
     pub(super) fn write_datagrams(
         &mut self,
         ports: Ports,
@@ -67,7 +67,7 @@ impl ContainerWriter<'_> {
         self.tx.write(self.port, pieces)
     }
 
-    /// Writes a complete transport message of a header of 8 bytes and its payload, in fragments if it is longer than the
+    /// Writes a transport message that consists of an 8-byte header and a payload. The message is fragmented if it exceeds the
     /// container's MTU.
     pub(super) fn write_message(&mut self, protocol: u8, header: &[u8; 8], payload: &[u8]) -> Cost {
         let mut room = [0; fragments::HEADERS_MAX];
@@ -82,7 +82,7 @@ impl ContainerWriter<'_> {
         let mut cost = Cost::default();
         for (fragment, range) in fragments::parts(&self.envelope, bytes, self.mtu, id) {
             let length = fragments::write_headers(&self.envelope, protocol, fragment, range.len(), &mut room);
-            // Only the first one has the header, which is as long as the shortest fragment.
+            // Only the first fragment contains the header. The header always fits, because 8 bytes is the minimum fragment size.
             let first: &[u8] = if range.start == 0 { header } else { &[] };
             let payload = &payload[range.start.saturating_sub(header.len())..range.end - header.len()];
             let pieces = [&room[..length], first, payload];

@@ -1,4 +1,4 @@
-//! Sockets of this host that send datagrams for containers.
+//! Host sockets that send UDP datagrams and ICMP messages on behalf of containers.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
@@ -14,62 +14,62 @@ use vswitch_datapath::frame::{DATAGRAMS_MAX, SEND_BYTES_MAX};
 use vswitch_datapath::gateway::packet::{HOPS, Packet};
 use vswitch_sys::udp::{self, Failure};
 
-/// Requested size of a socket's receive buffer, bytes: what comes while its worker serves others.
+/// Requested size of a socket's receive buffer, in bytes. It holds the data that arrives while the worker serves other flows.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Most errors that are taken from a socket at once.
+/// Maximum number of errors read from a socket's error queue at once.
 const FAILURES_MAX: usize = 64;
 
-/// Largest part of a datagram that is repeated in an error to its container.
+/// Maximum number of payload bytes quoted in an ICMP error to a container.
 pub(super) const QUOTED_BYTES: usize = 512;
 
-/// Errors that a socket had.
+/// Summary of the errors read from a socket's error queue.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Failures {
     count: usize,
-    /// MTU of the path, if this host has refused a datagram for its length.
+    /// The path MTU, if the host rejected a datagram as too large.
     pub(super) mtu: Option<u32>,
 }
 
 impl Failures {
-    /// Whether there were any, so that the next call on the socket may succeed.
+    /// Whether any errors were read. If so, retrying the failed socket call may succeed.
     pub(super) fn are_some(self) -> bool {
         self.count > 0
     }
 
-    /// Whether there may be more.
+    /// Whether the read limit was reached, so more errors may be queued.
     pub(super) fn are_cut(self) -> bool {
         self.count == FAILURES_MAX
     }
 }
 
-/// The reason to count for a datagram that a socket of this host did not take.
+/// Maps a send error of a host socket to a drop reason.
 pub(super) fn refusal(error: &io::Error) -> DropReason {
     match error.raw_os_error() {
         Some(libc::EAGAIN | libc::ENOBUFS) => DropReason::EgressFull,
-        // A rule of this host's firewall, or a broadcast address of its networks.
+        // The host's firewall blocked the datagram, or the destination is a broadcast address of a host network.
         Some(libc::EPERM | libc::EACCES) => DropReason::EgressDenied,
         _ => DropReason::EgressUnreachable,
     }
 }
 
-/// A socket that sends datagrams of a container, with the IP options of the container's last packet.
+/// A host socket that sends a container's datagrams. Its TTL and fragmentation settings follow the container's last packet.
 pub(super) struct DatagramSocket {
     fd: OwnedFd,
     is_ipv6: bool,
-    /// Whether a socket of IPv6 serves IPv4, too.
+    /// Whether this is a dual-stack IPv6 socket, which also handles IPv4.
     is_dual: bool,
-    /// Bound to a loopback address, so that no other host can be reached.
+    /// Whether the socket is bound to a loopback address and therefore cannot reach other hosts.
     is_loopback: bool,
-    /// Time to live, or hop limit. At first that of the host, for which [`HOPS`] stands.
+    /// Current TTL or hop limit. The initial value, [`HOPS`], represents the host's default.
     hops: u8,
     may_fragment: Option<bool>,
-    /// UDP port that it sends from; 0 for ICMP.
+    /// Local UDP port, or 0 for ICMP.
     port: u16,
 }
 
 impl DatagramSocket {
-    /// Opens a UDP socket on one of these ports, or on one that the kernel chooses.
+    /// Opens a UDP socket on the first free port in `ports`, or on an ephemeral port if none is free.
     pub(super) fn open_udp(
         is_ipv6: bool,
         ports: impl IntoIterator<Item = u16>,
@@ -90,7 +90,7 @@ impl DatagramSocket {
         Ok(DatagramSocket { port, ..socket })
     }
 
-    /// Takes over a socket that clients of a published port send to.
+    /// Wraps the socket of a published UDP port.
     pub(super) fn published(socket: UdpSocket) -> io::Result<DatagramSocket> {
         socket.set_nonblocking(true)?;
         let local = socket.local_addr()?;
@@ -104,19 +104,20 @@ impl DatagramSocket {
     }
 
     fn exchange(socket: OwnedFd, is_ipv6: bool) -> io::Result<DatagramSocket> {
-        // Without either of them only speed is lost.
+        // GRO and the larger buffer only improve performance, so ignore errors.
         let _ = udp::coalesce_received(&socket);
         if setsockopt(&socket, RcvBufForce, &BUFFER_BYTES).is_err() {
             let _ = setsockopt(&socket, RcvBuf, &BUFFER_BYTES);
         }
         if is_ipv6 {
-            // The eBPF programs that may carry the flow later cannot compute the kernel's label, and a flow must keep one label.
+            // Disable automatic flow labels. A flow must keep one label, and the eBPF programs that may take over the flow cannot
+            // compute the kernel's label.
             udp::disable_flow_labels(&socket)?;
         }
         DatagramSocket::new(socket, is_ipv6)
     }
 
-    /// Takes over a non-blocking datagram socket.
+    /// Wraps a non-blocking datagram socket.
     pub(super) fn new(socket: OwnedFd, is_ipv6: bool) -> io::Result<DatagramSocket> {
         udp::keep_failures(&socket, is_ipv6)?;
         Ok(DatagramSocket {
@@ -130,7 +131,7 @@ impl DatagramSocket {
         })
     }
 
-    /// Address of this host that it sends from, as far as that is fixed.
+    /// Returns the socket's local address. The IP address is unspecified unless the socket is bound to one.
     pub(super) fn local_address(&self) -> Option<SocketAddr> {
         let name = getsockname::<SockaddrStorage>(self.fd.as_raw_fd()).ok()?;
         let ipv4 = name.as_sockaddr_in().map(|name| SocketAddr::V4((*name).into()));
@@ -145,18 +146,19 @@ impl DatagramSocket {
         self.is_ipv6
     }
 
-    /// Whether it can send to this address.
+    /// Whether the socket can send to this address.
     pub(super) fn reaches(&self, ip: IpAddr) -> bool {
         (self.is_ipv6 == ip.is_ipv6() || self.is_dual) && (!self.is_loopback || ip.is_loopback())
     }
 
-    /// Gives the next datagrams the hop limit and the fragmentation of the container's packet. The gateway is a hop.
+    /// Applies the hop limit and the Don't Fragment setting of a container's packet to subsequent datagrams. The gateway counts
+    /// as one hop.
     pub(super) fn adopt_ip_options(&mut self, packet: &Packet<'_>) {
         let hops = if packet.hops == HOPS { HOPS } else { packet.hops.saturating_sub(1).max(1) };
-        // The options exist on every socket, and the values are valid.
+        // Errors are not expected, because every socket has these options and the values are valid.
         let is_ipv6 = self.is_ipv6 && !(self.is_dual && packet.destination.is_ipv4());
         if self.is_dual {
-            // Each version of IP has its own options.
+            // IPv4 and IPv6 have separate options, so a dual-stack socket cannot use the cached values.
             (self.hops, self.may_fragment) = (0, None);
         }
         if hops != self.hops && udp::set_hops(&self.fd, is_ipv6, hops).is_ok() {
@@ -169,8 +171,8 @@ impl DatagramSocket {
         }
     }
 
-    /// Sends a datagram, or several of `segment_bytes` bytes each, from an address of this host or from the one that the kernel
-    /// chooses.
+    /// Sends one datagram, or several datagrams of `segment_bytes` bytes each. If `from` is `None`, the kernel chooses the source
+    /// address.
     pub(super) fn send(
         &self,
         from: Option<IpAddr>,
@@ -179,7 +181,7 @@ impl DatagramSocket {
         segment_bytes: Option<u16>,
     ) -> io::Result<()> {
         let to = match to {
-            // A socket for both families names IPv4 addresses in this way.
+            // A dual-stack socket needs an IPv4-mapped address.
             SocketAddr::V4(to) if self.is_ipv6 => {
                 SocketAddrV6::new(to.ip().to_ipv6_mapped(), to.port(), 0, 0).into()
             }
@@ -199,7 +201,8 @@ impl DatagramSocket {
         let at_once = (SEND_BYTES_MAX / each).clamp(1, DATAGRAMS_MAX);
         for group in payload.chunks(at_once * each) {
             let sent = send(group, Some(each as u16));
-            // Neither the kernel nor the device can cut it, or the segments exceed the MTU: they have errors of their own.
+            // These errors mean that GSO is unsupported or that the segments exceed the MTU. Send the datagrams individually, so
+            // that each gets its own result.
             let is_refused =
                 |e: &io::Error| matches!(e.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE));
             if sent.as_ref().is_err_and(is_refused) {
@@ -211,7 +214,7 @@ impl DatagramSocket {
         Ok(())
     }
 
-    /// Reads errors from the socket, and passes those that ICMP has reported to `relay`, with the beginning of the datagram.
+    /// Reads the socket's error queue. Calls `relay` for each ICMP error, with the start of the datagram that caused it.
     pub(super) fn take_failures(&self, mut relay: impl FnMut(&Failure, &[u8])) -> Failures {
         let mut failures = Failures::default();
         let mut quoted = [0; QUOTED_BYTES];

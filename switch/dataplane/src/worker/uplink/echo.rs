@@ -1,7 +1,7 @@
-//! ICMP echo: each identifier that a container pings a host with has a socket of this host, connected to that host.
+//! Proxies ICMP echo (ping). Each combination of a container's echo identifier and a destination gets a connected host socket.
 //!
-//! The kernel gives echo sockets to the groups of `ping_group_range`; where it does not, raw ones do the same for a process with
-//! CAP_NET_RAW. Without either, echo requests are refused.
+//! Ping sockets are used if the daemon's group is in `ping_group_range`. Otherwise raw sockets are used, which require
+//! CAP_NET_RAW. If neither is available, echo requests are rejected.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -29,21 +29,21 @@ use vswitch_datapath::gateway::icmp::Problem;
 use vswitch_datapath::gateway::packet::{Envelope, PROTOCOL_ICMP, Packet, pseudo_header};
 use vswitch_sys::icmp::{self, EchoSocketKind};
 
-/// Length of the header of an echo request: type, code, checksum, identifier and number.
+/// Length of an echo header: type, code, checksum, identifier and sequence number.
 const HEADER_BYTES: usize = 8;
 
-/// Type of an answer.
+/// ICMP and ICMPv6 types of an echo reply.
 const REPLY: u8 = 0;
 const REPLY_V6: u8 = 129;
 
-/// An identifier of a container, and the socket for its echo requests to one host.
+/// Maps a container's echo identifier and one destination to a host socket.
 pub(in super::super) struct EchoMapping {
-    /// The identifier is the container's port.
+    /// The flow's addresses. The echo identifier is stored as the container's port number.
     tuple: FlowTuple,
     mac: MacAddr,
     socket: DatagramSocket,
     kind: EchoSocketKind,
-    /// Identifier that a raw socket sends.
+    /// Echo identifier used on the wire if the socket is a raw socket.
     id: u16,
     /// Address that the socket is connected to.
     host: IpAddr,
@@ -52,7 +52,7 @@ pub(in super::super) struct EchoMapping {
 
 /// An echo request.
 struct Request<'a> {
-    /// Type, code, and room for the checksum.
+    /// Type, code and a zeroed checksum field.
     begin: [u8; 4],
     id: [u8; 2],
     number: [u8; 2],
@@ -60,10 +60,10 @@ struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// `None` for other messages, and for damaged ones.
+    /// Parses an echo request. Returns `None` for any other message or a bad checksum.
     fn parse(packet: &Packet<'a>) -> Option<Request<'a>> {
         let (&[kind, code, _, _, a, b, c, d], data) = packet.transport.split_first_chunk::<HEADER_BYTES>()?;
-        // Only ICMPv6 covers the addresses.
+        // Only the ICMPv6 checksum includes a pseudo-header.
         let (request, sum) = match packet.protocol {
             PROTOCOL_ICMP => (8, Sum::default()),
             protocol => {
@@ -77,7 +77,7 @@ impl<'a> Request<'a> {
         (is_request && is_intact).then_some(Request { begin, id: [a, b], number: [c, d], data })
     }
 
-    /// The request's header with another identifier.
+    /// Builds the request's header with the identifier replaced by `id`.
     fn header(&self, id: u16, needs_checksum: bool) -> [u8; HEADER_BYTES] {
         let mut header = [0; HEADER_BYTES];
         header[..4].copy_from_slice(&self.begin);
@@ -91,7 +91,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Takes a packet from a container.
+/// Handles an ICMP echo request from a container.
 pub(super) fn take(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -120,7 +120,8 @@ pub(super) fn take(
     }
 }
 
-/// Answers for the gateway itself. Requests that come in one piece are answered by [`gateway::answer`], without this.
+/// Replies to a fragmented echo request addressed to the gateway itself. Unfragmented requests are handled by [`gateway::answer`]
+/// instead.
 ///
 /// [`gateway::answer`]: vswitch_datapath::gateway::answer
 fn answer_large(
@@ -145,12 +146,12 @@ fn answer_large(
     Ok(())
 }
 
-/// The header of an echo reply to a container, with the identifier and number of `header`.
+/// Builds the header of an echo reply to a container, with the identifier and sequence number from `header`.
 fn reply(envelope: &Envelope, protocol: u8, header: [u8; HEADER_BYTES], data: &[u8]) -> [u8; HEADER_BYTES] {
     let bytes = header.len() + data.len();
     let (kind, sum) = match protocol {
         PROTOCOL_ICMP => (REPLY, Sum::default()),
-        // Only ICMPv6 covers the addresses.
+        // Only the ICMPv6 checksum includes a pseudo-header.
         protocol => (REPLY_V6, envelope.pseudo_header(protocol, bytes)),
     };
     let mut header = [kind, 0, 0, 0, header[4], header[5], header[6], header[7]];
@@ -159,14 +160,14 @@ fn reply(envelope: &Envelope, protocol: u8, header: [u8; HEADER_BYTES], data: &[
     header
 }
 
-/// The reason to count if there is no socket for echo requests.
+/// Maps a failure to open an echo socket to a drop reason. A permission error is logged once.
 fn refuse(error: &io::Error) -> DropReason {
     static SAID: Once = Once::new();
     if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EACCES)) {
         SAID.call_once(|| {
             tracing::warn!(
-                "containers cannot ping hosts beyond their networks: vswitchd may not open ICMP sockets; widen the sysctl \
-                 net.ipv4.ping_group_range, or give vswitchd the capability CAP_NET_RAW"
+                "containers cannot ping hosts beyond their networks: vswitchd is not permitted to open ICMP sockets; add its group \
+                 to the sysctl net.ipv4.ping_group_range, or grant it the CAP_NET_RAW capability"
             );
         });
         return DropReason::EgressDenied;
@@ -176,7 +177,7 @@ fn refuse(error: &io::Error) -> DropReason {
 
 impl EchoMapping {
     fn open(tuple: FlowTuple, mac: MacAddr, host: IpAddr, now: Instant) -> io::Result<EchoMapping> {
-        /// Identifier of the next raw socket. They see each other's answers, so no two have the same.
+        /// Echo identifier for the next raw socket. Raw sockets receive each other's replies, so each needs a unique identifier.
         static NEXT_ID: AtomicU16 = AtomicU16::new(1);
         let (socket, kind) = icmp::open_echo(host.is_ipv6())?;
         connect(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(host, 0)))?;
@@ -197,7 +198,7 @@ impl EchoMapping {
     ) -> Result<(), DropReason> {
         io.cost += Cost::sent(1, packet.transport.len());
         self.socket.adopt_ip_options(packet);
-        // The kernel computes all other checksums.
+        // The kernel computes the checksum, except for raw IPv4 sockets.
         let header = request.header(self.id, self.kind == EchoSocketKind::Raw && !self.socket.is_ipv6());
         let message = [IoSlice::new(&header), IoSlice::new(request.data)];
         let mut is_repeated = false;
@@ -212,7 +213,7 @@ impl EchoMapping {
                 io.report(tx, self.tuple.port, packet, None, Problem::TooBig { mtu });
                 return Err(DropReason::EgressTooBig);
             }
-            // The error may be that of an earlier request.
+            // The error may belong to an earlier request, so retry once.
             if is_repeated || !failures.are_some() {
                 return Err(refusal(&error));
             }
@@ -220,7 +221,7 @@ impl EchoMapping {
         }
     }
 
-    /// Addresses of packets to the container.
+    /// Returns the MAC and IP addresses for packets to the container.
     fn answer(&self, tx: &TxContext<'_>) -> Option<Envelope> {
         let (_, network) = tx.tables.port(self.tuple.port)?;
         let source = self.tuple.remote?.ip();
@@ -228,7 +229,7 @@ impl EchoMapping {
         Some(Envelope { gateway: network.gateway?.mac, container: self.mac, source, destination })
     }
 
-    /// Writes received answers to the container. Returns whether there may be more.
+    /// Forwards received echo replies to the container. Returns whether more may be waiting.
     fn receive(&mut self, io: &mut Io, tx: &TxContext<'_>) -> bool {
         if let Err(error) = io.receive_buffer.fill(&self.socket) {
             return error.kind() != io::ErrorKind::WouldBlock;
@@ -250,7 +251,8 @@ impl EchoMapping {
         io.receive_buffer.is_full()
     }
 
-    /// Reads what the socket has received, and returns the header and the data of the answer for the container.
+    /// Parses a received message, and returns the header and data of the echo reply for the container. Returns `None` if the
+    /// message is not a reply for this mapping.
     fn read<'a>(&self, envelope: &Envelope, received: &'a [u8]) -> Option<([u8; HEADER_BYTES], &'a [u8])> {
         let is_ipv4 = envelope.destination.is_ipv4();
         let has_ip_header = self.kind == EchoSocketKind::Raw && is_ipv4;
@@ -264,7 +266,7 @@ impl EchoMapping {
         Some((reply(envelope, self.tuple.protocol, header, data), data))
     }
 
-    /// Reads errors from the socket, and relays those of other hosts to the container.
+    /// Reads the socket's error queue, and relays ICMP errors from other hosts to the container.
     fn take_failures(&self, io: &mut Io, tx: &TxContext<'_>) -> Failures {
         let answer = self.answer(tx);
         self.socket.take_failures(|failure, message| {
@@ -272,7 +274,8 @@ impl EchoMapping {
             else {
                 return;
             };
-            // Type, code and number are those of the container's request.
+            // The quoted type, code and sequence number already match the container's request. Only the identifier must be
+            // restored.
             let Some(mut header) = message.first_chunk::<HEADER_BYTES>().copied() else { return };
             if self.kind == EchoSocketKind::Raw && header[4..6] != self.id.to_be_bytes() {
                 return;

@@ -1,4 +1,4 @@
-//! The kinds of flows.
+//! The kinds of flows in the NAT gateway, and the operations common to all of them.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Instant;
@@ -10,7 +10,7 @@ use slotmap::Key as _;
 use super::translated_tcp::TranslatedFlow;
 use super::{After, FlowInfo, FlowKey, FlowTuple, Io, TxContext, echo, names, published_tcp, tcp, udp};
 
-/// A socket of this host with its container.
+/// A flow in the NAT gateway: a host socket and the state that links it to a container.
 pub(super) enum Flow {
     Tcp(Box<tcp::Connection>),
     Translated(Box<TranslatedFlow>),
@@ -35,7 +35,7 @@ impl Flow {
         }
     }
 
-    /// Whether it is a connection that is over, and that another one between the same ends may replace.
+    /// Whether the flow is a closed TCP connection, which a new connection with the same addresses may replace.
     pub(super) fn is_closed(&self) -> bool {
         match self {
             Flow::Tcp(flow) => flow.is_closed(),
@@ -44,8 +44,8 @@ impl Flow {
         }
     }
 
-    /// Whether it is still open, and the time since which it is idle, if it may give way to another one. The least of them does so
-    /// first.
+    /// Returns the flow's eviction rank, or `None` if it may not be evicted. The rank consists of whether the connection is still
+    /// open and when it was last active. The lowest rank is evicted first.
     pub(super) fn yields(&self, now: Instant) -> Option<(bool, Instant)> {
         match self {
             Flow::Tcp(flow) => flow.yields(now),
@@ -54,12 +54,13 @@ impl Flow {
         }
     }
 
-    /// Has the flow served when there are events of its sockets.
+    /// Registers the flow's sockets with `epoll`.
     pub(super) fn poll(&self, key: FlowKey, epoll: &Epoll) -> nix::Result<()> {
         let add = |socket: BorrowedFd<'_>, events| {
             let mut event = EpollEvent::new(events | EpollFlags::EPOLLET, key.data().as_ffi());
             match epoll.add(socket, event) {
-                // The daemon keeps sockets of published ports. An earlier duplicate had this number, and its events go on.
+                // The daemon keeps published sockets open, so epoll can still have an entry for an earlier duplicate with this
+                // descriptor number.
                 Err(Errno::EEXIST) => epoll.modify(socket, &mut event),
                 added => added,
             }
@@ -67,9 +68,9 @@ impl Flow {
         let stream = EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT | EpollFlags::EPOLLRDHUP;
         match self {
             Flow::Tcp(flow) => flow.socket().map_or(Ok(()), |socket| add(socket.as_fd(), stream)),
-            // Its socket receives nothing.
+            // The reservation socket receives no data.
             Flow::Translated(_) => Ok(()),
-            // There is an event of EPOLLOUT for each datagram that was sent.
+            // Do not poll for EPOLLOUT, which would fire for every datagram sent.
             Flow::Udp(flow) => {
                 flow.sockets().iter().try_for_each(|socket| add(socket.as_fd(), EpollFlags::EPOLLIN))
             }
@@ -80,14 +81,15 @@ impl Flow {
         }
     }
 
-    /// Closes its sockets.
+    /// Closes the flow's sockets.
     pub(super) fn close(self, io: &mut Io) {
         if let Flow::Translated(flow) = self {
             flow.end(io);
         }
     }
 
-    /// Closes its sockets, soon or at once. The caller must not need its ends immediately.
+    /// Closes the flow's sockets, possibly after a short delay. The caller must not rely on reusing the flow's addresses
+    /// immediately.
     pub(super) fn retire(self, io: &mut Io) {
         match self {
             Flow::Translated(flow) => flow.retire(io),
@@ -95,7 +97,7 @@ impl Flow {
         }
     }
 
-    /// Time of the last use, for flows that give way to others.
+    /// Returns the time of last use for UDP and echo mappings, which are evicted in LRU order. Returns `None` for other flows.
     pub(super) fn last_use(&self) -> Option<Instant> {
         match self {
             Flow::Tcp(_) | Flow::Translated(_) | Flow::Listen(_) | Flow::Lookup(_) | Flow::Stream(_) => None,
@@ -114,7 +116,7 @@ impl Flow {
         }
     }
 
-    /// Reacts to events of the socket.
+    /// Handles events on the flow's sockets.
     pub(super) fn serve(
         &mut self,
         key: FlowKey,
@@ -133,7 +135,7 @@ impl Flow {
         }
     }
 
-    /// Reacts to a time set by [`Io::wake_at`], which may be an earlier one.
+    /// Handles a timer set by [`Io::wake_at`]. The timer may fire earlier than the flow last requested.
     pub(super) fn expire(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         match self {
             Flow::Tcp(flow) => flow.expire(key, io, tx),
@@ -141,7 +143,7 @@ impl Flow {
             Flow::Udp(flow) => flow.expire(key, io, tx),
             Flow::Echo(flow) => flow.expire(key, io, tx),
             Flow::Listen(_) => {
-                // Connections are accepted only there.
+                // Connections are accepted only in `serve`, so schedule a call to it.
                 io.reschedule(key, EpollFlags::EPOLLIN);
                 After::Keep
             }

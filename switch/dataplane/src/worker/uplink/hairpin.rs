@@ -1,11 +1,12 @@
-//! Containers of this host that use its published ports.
+//! Hairpin connections: containers that connect to a port published on their own host.
 //!
-//! A container reaches a published port as it reaches any service of the host: by a socket. So the worker of the server accepts a
-//! connection of the host itself. [`HairpinTable`] has the container that this socket belongs to, and the server sees its
-//! client's own address ([`LocalClient::addresses_for`]).
+//! A container reaches a published port like any other host service, through a host socket. The server's worker therefore accepts
+//! a connection that appears to come from the host itself. [`HairpinTable`] maps that socket back to the client container, so
+//! that the server sees the client's real address ([`LocalClient::addresses_for`]).
 //!
-//! A client in the server's network would get the answers directly, and refuse them: for its kernel, the connection is one with
-//! the host. So the switch takes these packets for the uplink ([`HairpinTable::is_hairpinned_reply`]).
+//! If the client is in the server's network, the server's replies would reach it directly. The client would reject them, because
+//! it believes that it is connected to the host. The switch therefore redirects these replies to the NAT gateway
+//! ([`HairpinTable::is_hairpinned_reply`]).
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -21,18 +22,18 @@ use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::headers::{Headers, PROTOCOL_TCP};
 use vswitch_datapath::gateway::clients::LocalClient;
 
-/// Connections between containers of this host by published ports, shared by all workers.
+/// The connections between local containers that go through published ports. All workers share this table.
 #[derive(Debug, Default)]
 pub(in super::super) struct HairpinTable {
     sockets: Mutex<Map<HairpinSocket, LocalClient>>,
     replies: RwLock<Set<HairpinFlow>>,
-    /// Number of `replies`. Without any, frames between containers are not looked at.
+    /// Number of entries in `replies`. While it is zero, frames between containers are not inspected.
     reply_count: AtomicUsize,
     divert: Option<Divert>,
 }
 
-/// Diverts the packets from a container to a client in its network to a worker, or ends that. The arguments are the network, the
-/// addresses of container and client, and whether the packets are diverted.
+/// Callback that starts or stops diverting a server container's replies from the fast path to a worker. Its arguments are the
+/// network, the server's address, the client's address, and whether to divert.
 #[derive(Clone)]
 pub struct Divert(pub Arc<Diversion>);
 
@@ -44,16 +45,16 @@ impl std::fmt::Debug for Divert {
     }
 }
 
-/// A socket of this host, as the service that it leads to sees it.
+/// Identifies a client's host socket, as seen by the service that it connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum HairpinSocket {
-    /// Its own address, and that of the service.
+    /// A TCP socket, identified by its local address and the service's address.
     Tcp(SocketAddr, SocketAddr),
-    /// Its port, which is the same for all services of one IP version.
+    /// A UDP socket, identified by its local port and IP version. One socket is used for all services.
     Udp { port: u16, is_ipv6: bool },
 }
 
-/// A connection whose replies would reach the client directly, without the gateway.
+/// A connection whose replies would bypass the gateway and reach the client directly unless they are diverted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct HairpinFlow {
     vni: Vni,
@@ -61,7 +62,7 @@ struct HairpinFlow {
     client: SocketAddr,
 }
 
-/// An entry of the table, which is removed when this is dropped.
+/// A guard that removes its entry from the hairpin table when it is dropped.
 #[derive(Debug)]
 pub(super) struct HairpinGuard {
     hairpins: Arc<HairpinTable>,
@@ -74,7 +75,7 @@ enum HairpinEntry {
     Replies(HairpinFlow),
 }
 
-/// An address without IPv6 scope and flow label. A mapped IPv4 address becomes an IPv4 one.
+/// Normalizes an address: removes the IPv6 scope and flow label, and converts an IPv4-mapped address to IPv4.
 fn plain(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -96,14 +97,15 @@ impl HairpinTable {
         Box::new(HairpinGuard { hairpins: Arc::clone(self), entry })
     }
 
-    /// Begins to connect for a container to a service of this host, by calling `connect`.
+    /// Calls `connect` to start a container's connection to a service on this host, and registers the new socket.
     pub(super) fn connect(
         self: &Arc<Self>,
         client: LocalClient,
         to: SocketAddr,
         connect: impl FnOnce() -> io::Result<TcpStream>,
     ) -> io::Result<(TcpStream, Box<HairpinGuard>)> {
-        // The port is only known afterwards, and another worker may accept the connection before. It has to wait for the entry.
+        // Hold the lock while connecting. The local port is known only afterward, and another worker that accepts the connection
+        // first must wait for the entry.
         let mut sockets = self.sockets();
         let stream = connect()?;
         let socket = HairpinSocket::Tcp(plain(stream.local_addr()?), to);
@@ -111,14 +113,15 @@ impl HairpinTable {
         Ok((stream, self.guard(HairpinEntry::Socket(socket, client))))
     }
 
-    /// Adds the port from which a container sends datagrams to services of this host.
+    /// Registers the host port from which a container sends UDP datagrams to services on this host.
     pub(super) fn add_datagram_socket(self: &Arc<Self>, client: LocalClient, port: u16) -> Box<HairpinGuard> {
         let socket = HairpinSocket::Udp { port, is_ipv6: client.address.is_ipv6() };
         self.sockets().insert(socket, client);
         self.guard(HairpinEntry::Socket(socket, client))
     }
 
-    /// The container behind a client of a published TCP port. `host` returns the address that the client connects to.
+    /// Returns the local container that a client of a published TCP port belongs to, if any. `host` returns the address that the
+    /// client connected to.
     pub(super) fn client(
         &self,
         tx: &TxContext<'_>,
@@ -132,7 +135,7 @@ impl HairpinTable {
         self.sockets().get(&socket).copied()
     }
 
-    /// The container behind the sender of a datagram.
+    /// Returns the local container that sent a UDP datagram, if any.
     pub(super) fn sender(&self, tx: &TxContext<'_>, sender: SocketAddr) -> Option<LocalClient> {
         let sender = plain(sender);
         if !tx.tables.outside.is_host(sender.ip()) {
@@ -141,10 +144,10 @@ impl HairpinTable {
         self.sockets().get(&HairpinSocket::Udp { port: sender.port(), is_ipv6: sender.is_ipv6() }).copied()
     }
 
-    /// Diverts the replies of a container to a client in its own network to the uplink.
+    /// Starts diverting a container's replies to the NAT gateway, for a client in the same network.
     ///
     /// # Errors
-    /// When the replies cannot be diverted from the fast path.
+    /// Fails if the replies cannot be diverted from the fast path.
     pub(super) fn expect(
         self: &Arc<Self>,
         vni: Vni,
@@ -166,7 +169,7 @@ impl HairpinTable {
         divert(flow.vni, flow.container, flow.client, is_diverted)
     }
 
-    /// Whether a frame from one container to another is a reply in a connection that the uplink has between them.
+    /// Whether a frame between two containers is a reply in a hairpin connection, and so must go through the NAT gateway.
     #[inline]
     pub(in super::super) fn is_hairpinned_reply(&self, decision: &Decision<'_>, frame: &Frame<'_>) -> bool {
         self.reply_count.load(Ordering::Relaxed) > 0
@@ -191,7 +194,7 @@ impl HairpinTable {
 }
 
 impl HairpinGuard {
-    /// Whether the entry is that of a client's socket.
+    /// Whether the entry registers a client's socket, as opposed to diverted replies.
     pub(super) fn is_of_socket(&self) -> bool {
         matches!(self.entry, HairpinEntry::Socket(..))
     }
@@ -202,7 +205,7 @@ impl Drop for HairpinGuard {
         match &self.entry {
             HairpinEntry::Socket(socket, client) => {
                 let mut sockets = self.hairpins.sockets();
-                // The port may be another container's by now.
+                // The port may have been reassigned to another container in the meantime.
                 if sockets.get(socket) == Some(client) {
                     sockets.remove(socket);
                 }
@@ -212,7 +215,7 @@ impl Drop for HairpinGuard {
                 if replies.remove(flow)
                     && let Err(error) = self.hairpins.divert(flow, false)
                 {
-                    tracing::warn!(%error, "packets between two containers keep passing a worker");
+                    tracing::warn!(%error, "cannot return traffic between two containers to the fast path");
                 }
                 self.hairpins.reply_count.store(replies.len(), Ordering::Relaxed);
             }

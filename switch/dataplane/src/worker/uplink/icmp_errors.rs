@@ -1,4 +1,5 @@
-//! ICMP errors to containers, from the gateway itself and from what is beyond it, and ICMP errors from containers to the outside.
+//! ICMP errors in the NAT gateway. It sends errors to containers, both its own and those from external hosts, and forwards errors
+//! from containers to external hosts.
 
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
@@ -17,12 +18,13 @@ use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::icmp::{self, ContainerError, IcmpRateLimit, Problem, Quote};
 use vswitch_datapath::gateway::packet::Packet;
 
-/// Smallest MTU that a container may report to the outside. With less, it could make a name server fragment its responses to the host.
+/// Minimum MTU that a container may report to an external host. With a lower MTU, a container could force a DNS server to
+/// fragment its responses to the host.
 const REPORTED_MTU_MIN: u32 = 1280;
 
 impl Io {
-    /// Tells a container about a packet that does not reach its destination, unless it got too many errors lately. The error
-    /// comes from `reporter`, or from the gateway.
+    /// Sends a container an ICMP error about an undeliverable packet, subject to the container's rate limit. The source address
+    /// is `reporter`, or the gateway if `reporter` is `None`.
     pub(super) fn report(
         &mut self,
         tx: &TxContext<'_>,
@@ -42,12 +44,12 @@ impl Io {
         }
     }
 
-    /// Whether another error to or from a container is within its rate limit.
+    /// Whether another ICMP error to or from a container is within its rate limit.
     fn admits_error(&mut self, port: PortId, now: Instant) -> bool {
         self.errors.entry(port).or_insert_with(|| IcmpRateLimit::new(now)).admit(now)
     }
 
-    /// The raw sockets, which are opened on first use. `None` for an ordinary user's daemon, or without CAP_NET_RAW.
+    /// Returns the raw sockets, which are opened on first use. Returns `None` if the daemon is rootless or lacks CAP_NET_RAW.
     pub(super) fn raw_sender(&mut self) -> Option<&PacketSender> {
         if self.raw_sender.is_none() && !features::is_in_user_namespace() {
             self.raw_sender = PacketSender::open().ok();
@@ -55,17 +57,17 @@ impl Io {
         self.raw_sender.as_ref()
     }
 
-    /// Sends an IP packet by the route for the host's address `from`, and returns whether the kernel has taken it.
+    /// Sends a raw IP packet, using the route for the source address `from`. Returns whether the kernel accepted the packet.
     pub(super) fn send_raw(&mut self, packet: &[u8], from: IpAddr, to: IpAddr) -> bool {
         self.cost += Cost::written(packet.len());
         self.raw_sender().is_some_and(|sender| sender.send_from(packet, from, to).is_ok())
     }
 }
 
-/// Handles a container's error about a packet of one of its own flows, and passes it on to the remote end.
+/// Handles an ICMP error that a container sends about a packet of one of its flows, and forwards it to the remote peer.
 ///
 /// # Errors
-/// The reason why it is dropped.
+/// The drop reason, if the error message is dropped.
 pub(super) fn take(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -88,7 +90,8 @@ pub(super) fn take(
     let is_for_gateway = entry.network.gateway.is_some_and(|gateway| gateway.has(seen.ip()));
     let ends = ends.map_err(|reason| if is_for_gateway { DropReason::GatewayUnhandled } else { reason })?;
     let Some([host, remote]) = ends else { return Ok(()) };
-    // The receiver lowers its path MTU for everything that it sends to this host. Between nodes, that would include the tunnels.
+    // The recipient lowers its path MTU for all traffic to this host. If the recipient is a cluster node, that would also affect
+    // the tunnels.
     if let Problem::TooBig { mtu } = error.problem
         && (mtu < REPORTED_MTU_MIN || tx.tables.outside.is_node(remote.ip()))
     {
@@ -99,7 +102,8 @@ pub(super) fn take(
     if uplink.io.send_raw(packet, host.ip(), remote.ip()) { Ok(()) } else { Err(DropReason::EgressInvalid) }
 }
 
-/// Applies an error to a TCP flow. Returns this host's end and the remote one if the error has to be passed on.
+/// Applies a container's ICMP error to a TCP flow. If the error must be forwarded, returns the host's address and the remote
+/// address.
 fn take_of_tcp(
     uplink: &mut Uplink,
     tuple: &FlowTuple,
@@ -116,9 +120,9 @@ fn take_of_tcp(
             }
             return Ok(Some(ends));
         }
-        // With a socket, the segment was the gateway's own.
+        // In a proxied connection, the gateway itself built the oversized segment.
         (Flow::Tcp(flow), Problem::TooBig { mtu }) => flow.lower_mtu(mtu, key, io),
-        // Other errors do not end a connection once it is open (RFC 1122 section 4.2.3.9).
+        // Other ICMP errors do not abort an established connection (RFC 1122 section 4.2.3.9).
         (Flow::Tcp(flow), _) => {
             if let Some(listener) = flow.waiting_listener() {
                 screening::note_refusal(uplink, listener);
@@ -130,11 +134,12 @@ fn take_of_tcp(
     Ok(None)
 }
 
-/// The error of a router or host beyond the gateway, for the container; `None` for an error of this host.
+/// Converts an ICMP error from an external router or host for relaying to a container. Returns `None` for an error that this host
+/// generated locally.
 pub(super) fn relayed(failure: &Failure) -> Option<Problem> {
     const PARAMETER_PROBLEM_V4: u8 = 12;
     let report = failure.report?;
-    // The kernel has taken the pointer out of its byte (icmp_unreach of net/ipv4/icmp.c).
+    // The kernel shifts the pointer out of the top byte (icmp_unreach in net/ipv4/icmp.c), so shift it back.
     let is_pointer = report.kind == PARAMETER_PROBLEM_V4;
     let rest = if is_pointer { failure.info << 24 } else { failure.info };
     Some(Problem::Relayed { kind: report.kind, code: report.code, rest })

@@ -1,5 +1,5 @@
-//! Flows without a beginning and an end of their own: mappings of UDP and of ICMP echo. A container that has too many loses the
-//! one that it has not used for longest.
+//! NAT mappings for the connectionless protocols, UDP and ICMP echo. When a container has too many mappings, its least recently
+//! used mapping is evicted.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,26 +14,26 @@ use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::gateway::dns;
 
-/// Most mappings of one container.
+/// Maximum number of mappings per container.
 const MAPPINGS_PER_PORT_MAX: usize = 2048;
 
-/// Most mappings of one worker. Each takes a port of this host, which has 28,232 of them for all its sockets by default.
+/// Maximum number of mappings per worker. Each mapping uses a host port, and by default the host has only 28,232 ephemeral ports.
 const MAPPINGS_MAX: usize = 8192;
 
-/// Number of mappings from which the least recently used one is chosen, the oldest ones.
+/// Number of mappings, from the front of the queue, that are compared to find the least recently used one.
 const CANDIDATES: usize = 32;
 
-/// Time after which an unused mapping ends (RFC 4787 section 4.3, RFC 5508 section 3.2).
+/// Idle timeout of a mapping that has received no reply (RFC 4787 section 4.3, RFC 5508 section 3.2).
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Time after which a mapping ends that was used in both directions.
+/// Idle timeout of a mapping that has carried traffic in both directions.
 const TIMEOUT_ANSWERED: Duration = Duration::from_secs(300);
 
-/// Time after which a mapping ends that was only used for DNS queries. RFC 4787 allows less for such ports, and a resolver, which
-/// waits for a few seconds at most, takes a new one for each query.
+/// Idle timeout of a mapping that has only sent DNS queries. RFC 4787 allows a shorter timeout for such ports. A resolver waits a
+/// few seconds at most, and uses a new port for each query.
 const TIMEOUT_QUERIES: Duration = Duration::from_secs(30);
 
-/// The use of a mapping.
+/// Usage statistics of a mapping.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MappingUsage {
     pub(super) began: Instant,
@@ -41,7 +41,7 @@ pub(super) struct MappingUsage {
     pub(super) sent_bytes: u64,
     pub(super) received_bytes: u64,
     is_answered: bool,
-    /// Whether it has sent to anything but name servers.
+    /// Whether the mapping has sent to any port other than the DNS port.
     has_other_peers: bool,
 }
 
@@ -59,7 +59,7 @@ impl MappingUsage {
         }
     }
 
-    /// Notes the port of a remote end that it sends to.
+    /// Records a destination port that the mapping sends to.
     pub(super) fn note_peer_port(&mut self, port: u16) {
         self.has_other_peers |= port != dns::PORT;
     }
@@ -74,7 +74,7 @@ impl MappingUsage {
         self.received_bytes += bytes as u64;
     }
 
-    /// Time at which it ends, if it is not used until then.
+    /// Returns the time at which the mapping expires if it stays idle.
     pub(super) fn ends_at(&self) -> Instant {
         self.last
             + match (self.has_other_peers, self.is_answered) {
@@ -107,7 +107,7 @@ impl MappingUsage {
     }
 }
 
-/// The mappings of all containers, oldest first.
+/// The eviction queues for the mappings of all containers.
 #[derive(Debug, Default)]
 pub(super) struct Mappings {
     queues: Map<PortId, MappingQueue>,
@@ -118,12 +118,12 @@ pub(super) struct Mappings {
 #[derive(Debug, Default)]
 struct MappingQueue {
     count: usize,
-    /// Keys in the order in which they are considered, among them some of mappings that have ended.
+    /// Keys in the order in which they are considered for eviction. May include keys of removed mappings.
     order: VecDeque<FlowKey>,
 }
 
 impl Mappings {
-    /// The container that has to give up a mapping before `port` gets another one.
+    /// Returns the container that must lose a mapping before `port` can get a new one, or `None` if no limit is reached.
     fn debtor(&self, port: PortId) -> Option<PortId> {
         if self.queues.get(&port).is_some_and(|queue| queue.count >= MAPPINGS_PER_PORT_MAX) {
             return Some(port);
@@ -134,7 +134,7 @@ impl Mappings {
 
     fn add(&mut self, port: PortId, key: FlowKey, last_use: impl Fn(FlowKey) -> Option<Instant>) {
         let queue = self.queues.entry(port).or_default();
-        // More ended ones are removed than added, so the queue is at most twice as long as it has to be.
+        // Check two old keys for each new key, so that the queue stays at most twice as long as necessary.
         for _ in 0..2 {
             if let Some(key) = queue.order.pop_front().filter(|key| last_use(*key).is_some()) {
                 queue.order.push_back(key);
@@ -145,7 +145,7 @@ impl Mappings {
         self.count += 1;
     }
 
-    /// Notes that a mapping has ended.
+    /// Records that one of a container's mappings was removed.
     pub(super) fn remove(&mut self, port: PortId) {
         let Some(queue) = self.queues.get_mut(&port) else { return };
         queue.count -= 1;
@@ -155,7 +155,7 @@ impl Mappings {
         }
     }
 
-    /// The least recently used of the container's oldest mappings.
+    /// Returns the least recently used mapping among the first few in the container's queue.
     fn least_used(&mut self, port: PortId, last_use: impl Fn(FlowKey) -> Option<Instant>) -> Option<FlowKey> {
         let order = &mut self.queues.get_mut(&port)?.order;
         let mut found = None;
@@ -177,7 +177,7 @@ impl Mappings {
 }
 
 impl Uplink {
-    /// Adds a mapping. Another one gives way to it if there are too many.
+    /// Adds a mapping, and evicts another mapping if a limit is reached.
     pub(super) fn add_mapping(
         &mut self,
         tx: &TxContext<'_>,
@@ -197,7 +197,7 @@ impl Uplink {
         let flows = &self.flows;
         self.mappings.add(tuple.port, key, |key| flows.get(key).and_then(Flow::last_use));
         self.io.wake_at(key, tx.now + TIMEOUT_QUERIES);
-        // A socket is opened, and another one may be closed.
+        // Charge for opening a socket and possibly closing another.
         self.io.cost += Cost::ASKED;
         Ok(key)
     }
@@ -211,7 +211,7 @@ mod tests {
 
     use super::*;
 
-    /// Mappings with the times of their last use, as an uplink has them.
+    /// A minimal stand-in for the NAT gateway: mappings and their times of last use.
     struct TestUplink {
         mappings: Mappings,
         flows: SlotMap<FlowKey, (PortId, Instant)>,
@@ -223,7 +223,7 @@ mod tests {
             TestUplink { mappings: Mappings::default(), flows: SlotMap::with_key(), now: Instant::now() }
         }
 
-        /// Adds a mapping of a port, and returns the port that has lost one for it.
+        /// Adds a mapping for a port. Returns its key, and the port whose mapping was evicted, if any.
         fn add(&mut self, port: u32) -> (FlowKey, Option<PortId>) {
             self.now += Duration::from_millis(1);
             let flows = &self.flows;

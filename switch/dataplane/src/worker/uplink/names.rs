@@ -1,7 +1,7 @@
-//! Names: queries of containers, to the gateway or to a server beyond it.
+//! Handles DNS queries from containers, whether they are addressed to the gateway or to an external server.
 //!
-//! Names that the networks know are answered at once. For other names that the gateway is asked for, the servers of this host
-//! are asked, or those that the container was given, by a [`lookup`]. Queries over TCP come by a [`stream`].
+//! Names that the container networks define are answered immediately. Other queries to the gateway are forwarded by a [`lookup`]
+//! to the host's DNS servers, or to the servers configured for the container. Queries over TCP arrive through a [`stream`].
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -24,19 +24,19 @@ pub(super) use stream::Stream;
 mod lookup;
 pub(super) mod stream;
 
-/// Servers that this host asks for names.
+/// The host's upstream DNS servers.
 pub type NameServers = Arc<ArcSwap<Servers>>;
 
-/// Most clients that wait for one lookup.
+/// Maximum number of clients that can wait for one lookup.
 const CLIENTS_MAX: usize = 1024;
 
-/// State that the lookups and streams of a worker share.
+/// DNS state shared by all lookups and TCP streams of a worker.
 pub(super) struct Resolver {
     servers: NameServers,
     cache: dns::Cache,
     silent: Silent,
     lookups: Map<(PortId, Arc<QuestionKey>), FlowKey>,
-    /// Number of lookups for each container.
+    /// Number of active lookups for each container.
     asking: Map<PortId, u32>,
     streams: stream::StreamTable,
 }
@@ -49,7 +49,7 @@ struct WaitingClient {
     reply_to: ResponsePath,
 }
 
-/// Path of a response to its client.
+/// How a DNS response is delivered to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ResponsePath {
     Datagram(Envelope, Ports),
@@ -62,16 +62,17 @@ impl Resolver {
         Resolver { servers, cache, silent, lookups, asking, streams }
     }
 
-    /// Stops listening on a TCP port of this host.
+    /// Closes the resolver's internal TCP listener if it uses this host port.
     pub(super) fn leave(&mut self, port: u16) {
         self.streams.leave(port);
     }
 
-    /// Forgets a flow that has ended.
+    /// Removes the resolver's state for a flow that was closed.
     pub(super) fn forget(&mut self, key: FlowKey, flow: &Flow) {
         match flow {
             Flow::Lookup(lookup) => {
-                // After its end, a lookup listens on beside a new one.
+                // A finished lookup may still be listening for late responses, while a new lookup for the same question owns this
+                // entry.
                 if self.lookups.get(&lookup.name) == Some(&key) {
                     self.lookups.remove(&lookup.name);
                 }
@@ -87,7 +88,8 @@ impl Resolver {
     }
 }
 
-/// Takes a datagram for a name server. `None` if it is to pass like any other packet.
+/// Handles a UDP datagram if it is a DNS query that the gateway should answer. Returns `None` if the packet should be handled
+/// like any other.
 pub(super) fn take(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -111,7 +113,7 @@ pub(super) fn take(
     answer(uplink, tx, entry, side.port, reply_to, server, query)
 }
 
-/// Answers a query, or begins to. `None` if the gateway cannot.
+/// Answers a query, or starts an upstream lookup for it. Returns `None` if the gateway does not handle the query.
 fn answer(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -137,7 +139,7 @@ fn answer(
     }
 }
 
-/// Answers a client from the cache, or by a lookup.
+/// Answers a client from the cache, or queues it for an upstream lookup.
 fn ask(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -151,7 +153,7 @@ fn ask(
     wait(uplink, tx, (client.port, Arc::new(key)), client)
 }
 
-/// Adds a client to the lookup for its question, which begins if there is none.
+/// Adds a client to the lookup for its question, and starts that lookup if necessary.
 fn wait(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,

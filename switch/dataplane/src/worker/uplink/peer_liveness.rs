@@ -1,4 +1,4 @@
-//! Finds out whether a remote end is still there when its container asks, see [`peer_liveness`].
+//! Checks whether the remote peer of a proxied TCP connection is still alive, on behalf of the container. See [`peer_liveness`].
 //!
 //! [`peer_liveness`]: vswitch_datapath::gateway::tcp::peer_liveness
 
@@ -9,22 +9,23 @@ use std::time::{Duration, Instant};
 use vswitch_datapath::gateway::tcp::peer_liveness::{Evidence, PeerCheck};
 use vswitch_sys::tcp;
 
-/// Inaccuracy of the kernel's times, with a margin.
+/// Tolerance for the limited precision of the kernel's TCP timestamps, including a safety margin.
 const TOLERANCE: Duration = Duration::from_millis(20);
 
-/// Whether the remote end has given the awaited evidence. Probes it first if the check is new.
+/// Whether the remote peer has shown the sign of life that `check` requires. For a new check, it starts keepalive probes if
+/// needed.
 pub(super) fn has_responded(socket: &TcpStream, check: &PeerCheck, now: Instant) -> io::Result<bool> {
     match check.evidence {
         Evidence::Acknowledgement => {
             if tcp::is_acknowledged(socket)? {
                 return Ok(true);
             }
-            // One of earlier data may have been under way.
+            // Any packet since the check began also counts, because the peer may have acknowledged only earlier data so far.
             let waited = now.saturating_duration_since(check.since);
             Ok(waited > TOLERANCE && tcp::silence(socket)? + TOLERANCE < waited)
         }
         Evidence::AnyPacket => {
-            // A remote end that has sent something so recently is there.
+            // A peer that has sent a packet this recently is alive.
             let is_there = tcp::silence(socket)? < tcp::PROBE_IDLE_MIN;
             match (is_there, check.is_new) {
                 (false, true) => tcp::probe(socket)?,

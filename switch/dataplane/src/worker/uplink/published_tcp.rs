@@ -1,7 +1,8 @@
-//! Published TCP ports: listening sockets of this host, whose connections are carried to a container. The container sees the
-//! client's own address if it can answer to that ([`ClientAddresses`]). Where the kernel can translate a connection, the socket does
-//! not accept it ([`translated_tcp::clients`](super::translated_tcp::clients)). [`screening`] keeps the socket from accepting clients
-//! that the container would refuse.
+//! Published TCP ports: listening host sockets whose connections are forwarded to a container.
+//!
+//! The container sees the client's real address if it can reply to that address ([`ClientAddresses`]). Connections that can use
+//! kernel NAT are not accepted by the socket ([`translated_tcp::clients`](super::translated_tcp::clients)). [`screening`]
+//! prevents the socket from accepting clients that the container would refuse.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -27,45 +28,45 @@ use vswitch_sys::tcp;
 
 pub(super) mod screening;
 
-/// Most connections accepted before other flows have their turn.
+/// Maximum number of connections accepted before other flows are served.
 const BURST: usize = 16;
 
-/// Pause after an error that is not one connection's. Usually there are too many open files.
+/// Pause after an accept error that is not specific to one connection. The usual cause is too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Number of addresses that are tried for a client whose own one is in use.
+/// Maximum number of source addresses to try for a client whose own address and port are already in use.
 const PORTS_TRIED: usize = 32;
 
-/// A listening socket.
+/// The listening socket of a published TCP port.
 pub(in super::super) struct PublishedTcpPort {
     tuple: FlowTuple,
     listener: TcpListener,
     choice: ClientChoice,
     screening: Screening,
-    /// The filter that the socket has. `None` until the worker has set one.
+    /// The socket's current eBPF filter. `None` until the worker has set the filter for the first time.
     filter: Option<Filter>,
 }
 
-/// The SYNs that a listening socket hands to the worker.
+/// Selects which SYNs a listening socket passes to the worker instead of answering them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Filter {
     Nothing,
-    /// Those whose connections the kernel can translate.
+    /// SYNs that the eBPF program on the external interface has marked (*sealed*) as eligible for kernel NAT.
     Sealed,
     Holding(Hold),
 }
 
-/// A client of a published port, as its container sees it.
+/// The addresses of a client's connection to a published port, as seen by the container.
 pub(super) struct ClientEnds {
     pub(super) port: PortId,
     pub(super) addresses: TcpAddresses,
-    /// The gateway's address, which can stand for the client's.
+    /// The gateway's address, which replaces the client's address if that is already in use.
     gateway: Option<IpAddr>,
-    /// Whether the container's replies would reach the client without the gateway.
+    /// Whether the container's replies would bypass the gateway and reach the client directly.
     is_direct: bool,
 }
 
-/// Addresses of a connection to a container, with the guards that bring the container's replies to this worker.
+/// The reserved addresses of an inbound connection, with the guards that route the container's replies to this worker.
 pub(super) struct ReservedEnds {
     pub(super) tuple: FlowTuple,
     pub(super) hairpin: Option<Box<HairpinGuard>>,
@@ -77,12 +78,12 @@ pub(in super::super) struct AcceptedConnection {
     pub(super) ends: ClientEnds,
     /// The flow of the listening socket.
     pub(super) listener: FlowKey,
-    /// Why the kernel does not carry it.
+    /// Why the connection is proxied rather than offloaded.
     pub(super) reason: SocketReason,
     pub(super) socket: TcpStream,
 }
 
-/// Replaces the published TCP ports of a container: sockets with the ports that the container serves on.
+/// Replaces the published TCP ports of a container. `sockets` pairs each container port with its listening socket.
 pub(super) fn publish(uplink: &mut Uplink, port: PortId, sockets: Vec<(u16, TcpListener)>) -> io::Result<()> {
     let mut replaced = Vec::new();
     let mut served = Set::default();
@@ -100,7 +101,7 @@ pub(super) fn publish(uplink: &mut Uplink, port: PortId, sockets: Vec<(u16, TcpL
     }
     for (container_port, listener) in sockets {
         let container = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), container_port);
-        // Its own address distinguishes it from others for the same port.
+        // The listener's address distinguishes it from other listeners for the same container port.
         let remote = Some(listener.local_addr()?);
         let tuple = FlowTuple { port, protocol: PROTOCOL_TCP, container, remote };
         listener.set_nonblocking(true)?;
@@ -114,7 +115,8 @@ pub(super) fn publish(uplink: &mut Uplink, port: PortId, sockets: Vec<(u16, TcpL
         let key = key.map_err(|_| io::Error::other("the container has too many flows"))?;
         if let Some((Flow::Listen(flow), io)) = uplink.flow(key) {
             flow.screening.register(key, io);
-            // This replaces the filter with which the daemon opened the socket, or one that an earlier process left on Podman's.
+            // Replace the socket's initial filter. It was set by the daemon or, on a socket from Podman, by a previous daemon
+            // process.
             flow.renew_filter(io, now);
             io.reschedule(key, EpollFlags::empty());
         }
@@ -136,15 +138,15 @@ impl PublishedTcpPort {
         &mut self.choice
     }
 
-    /// Ends what the worker has done to the socket, which may serve again.
+    /// Removes the socket's filter and unregisters the socket, so that it can be published again.
     pub(super) fn leave(&mut self, io: &mut Io) {
-        // After an error the filter stays, and the worker passes its packets back to the socket.
+        // If this fails, the filter stays attached, and the worker passes the filtered SYNs back to the socket.
         let _ = tcp::set_filter(&self.listener, None);
         self.choice.leave(io);
         self.screening.leave(io);
     }
 
-    /// Gives the socket the filter that fits the present state.
+    /// Updates the socket's filter to match the current offload and screening state.
     fn renew_filter(&mut self, io: &Io, now: Instant) {
         let translates = self.choice.translates();
         let wanted = match self.screening.hold(translates, now).filter(|_| io.screener.is_some()) {
@@ -169,7 +171,7 @@ impl PublishedTcpPort {
         }
     }
 
-    /// Accepts connections, unless the kernel translates them.
+    /// Accepts pending connections and updates the socket's filter. Connections that use kernel NAT never reach the accept queue.
     pub(super) fn serve(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         self.choice.renew(&self.listener, &self.tuple, key, io, tx);
         self.screening.expire_probes(io, tx.now);
@@ -189,7 +191,7 @@ impl PublishedTcpPort {
         for _ in 0..BURST {
             io.cost += Cost::written(0);
             match tcp::accept(&self.listener) {
-                // A container without an address has no connections: the client's is closed.
+                // If the container has no address, `admit` returns `None`, which closes the client's connection.
                 Ok((socket, client)) => {
                     let admitted = self.admit(key, socket, client, io, tx);
                     io.accepted.extend(admitted);
@@ -214,10 +216,10 @@ impl PublishedTcpPort {
         io: &mut Io,
         tx: &TxContext<'_>,
     ) -> Option<AcceptedConnection> {
-        // A socket for both families maps IPv4 addresses.
+        // A dual-stack socket reports IPv4 clients as IPv4-mapped addresses.
         let client = SocketAddr::new(client.ip().to_canonical(), client.port());
         if self.filter != Some(Filter::Nothing) {
-            // It has inherited the filter of the listening socket.
+            // Remove the filter that the accepted socket inherited from the listener.
             let _ = tcp::set_filter(&socket, None);
         }
         self.screening.note_accepted(client);
@@ -259,7 +261,7 @@ impl PublishedTcpPort {
 }
 
 impl ClientEnds {
-    /// Ends of the flow to the container.
+    /// Returns the flow tuple for these addresses.
     fn tuple(&self) -> FlowTuple {
         let TcpAddresses { envelope, source_port, destination_port } = self.addresses;
         FlowTuple {
@@ -270,10 +272,10 @@ impl ClientEnds {
         }
     }
 
-    /// Finds an address for the client that no other flow of the container has, if possible its own, and reserves it.
+    /// Reserves a client address that none of the container's other flows uses. The client's real address is preferred.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no free address is found.
     pub(super) fn reserve(
         &mut self,
         uplink: &mut Uplink,
@@ -293,14 +295,14 @@ impl ClientEnds {
                 Ok(claim) => {
                     return Ok(ReservedEnds { tuple, hairpin: self.expect_replies(uplink, tx)?, claim });
                 }
-                // The client uses the same port for a connection to another node.
+                // The client already uses this source port for a connection through another node.
                 Err(_) => self.next_port(),
             }
         }
         Err(DropReason::EgressFlows)
     }
 
-    /// Diverts the container's packets to the uplink if they would reach its client directly.
+    /// Diverts the container's replies to the NAT gateway if they would otherwise reach the client directly.
     fn expect_replies(
         &self,
         uplink: &Uplink,
@@ -312,7 +314,8 @@ impl ClientEnds {
         guard.transpose().map_err(|_| DropReason::EgressFlows)
     }
 
-    /// Replaces the client's address by another port of the gateway. Returns false if the network has no gateway.
+    /// Replaces the client's address with the gateway's address, or tries the next port if it was already replaced. Returns false
+    /// if the network has no gateway.
     fn stand_in(&mut self) -> bool {
         let Some(gateway) = self.gateway else { return false };
         self.is_direct = false;
@@ -323,9 +326,9 @@ impl ClientEnds {
     }
 
     fn next_port(&mut self) {
-        /// A prime, so that all ports have their turn.
+        /// Step between candidate ports. It is prime, so that the sequence covers all ports.
         const STEP: u16 = 2039;
-        /// Servers may trust clients with lower ports.
+        /// First unprivileged port. Lower ports are skipped, because servers may trust clients that use them.
         const UNPRIVILEGED: u16 = 1024;
         let next = self.addresses.source_port.wrapping_add(STEP);
         self.addresses.source_port = if next < UNPRIVILEGED { next + STEP } else { next };

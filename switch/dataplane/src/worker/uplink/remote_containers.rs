@@ -1,11 +1,12 @@
-//! Containers on other hosts whose published ports this host serves.
+//! Serves cluster-wide published ports for containers that run on other hosts.
 //!
-//! Each has a port in the tables, without a device. Packets to it leave through a tunnel, from the gateway's MAC address; the
-//! other host sends the answers back through the same tunnel. Any worker may read them here, and queues them for the one that
-//! has the flows of the port.
+//! Each remote container has a switch port in the tables, but no device. Packets to it are sent through a tunnel from the
+//! gateway's MAC address, and the other host returns the replies through the same tunnel. Any worker may receive those replies,
+//! and queues them for the worker that owns the port's flows.
 //!
-//! In the other direction, other hosts serve the ports of this host's containers. Their clients and this host's must not look the same
-//! to a container, so connections claim their addresses in the table that all workers share ([`Uplink::claim_client`]).
+//! Likewise, other hosts serve the published ports of this host's containers. A container must never see two different clients
+//! with the same address. Each connection therefore claims its addresses in a table that all workers share
+//! ([`Uplink::claim_client`]).
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -19,18 +20,18 @@ use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_datapath::forward::{ClientClaim, DropReason, EntryPoint, Ingress, Side, Tunnel};
 use vswitch_datapath::frame::Frame;
 
-/// Most frames that wait for a worker. More are lost, as in a full queue of a device.
+/// Maximum number of frames queued for a worker. Further frames are dropped.
 const QUEUED_MAX: usize = 256;
 
-/// A frame from a tunnel, after its virtio-net header.
+/// A frame from a tunnel, preceded by its virtio-net header, that is queued for another worker.
 pub(in super::super) struct QueuedFrame {
     tunnel: Tunnel,
     raw: Box<[u8]>,
 }
 
-/// Queues between a worker and the others.
+/// The queues that connect a worker to the other workers.
 pub(in super::super) struct PeerWorkers {
-    /// Number of this worker.
+    /// Index of this worker.
     pub(super) index: usize,
     to: Vec<(SyncSender<QueuedFrame>, Wake)>,
     from: Receiver<QueuedFrame>,
@@ -38,7 +39,7 @@ pub(in super::super) struct PeerWorkers {
 }
 
 impl PeerWorkers {
-    /// Connects as many workers as there are wakes.
+    /// Creates the queues between all workers. `wakes` has one entry per worker.
     pub(in super::super) fn connect(wakes: &[Wake], divert: Option<&Divert>) -> Vec<PeerWorkers> {
         let (to, from): (Vec<_>, Vec<_>) = wakes.iter().map(|_| sync_channel(QUEUED_MAX)).unzip();
         let to: Vec<_> = to.into_iter().zip(wakes.iter().cloned()).collect();
@@ -52,7 +53,7 @@ impl PeerWorkers {
         self.to.len()
     }
 
-    /// Gives a frame to the worker that has the flows of a port. Returns false if that is this one.
+    /// Queues a frame for the worker that owns a port's flows. Returns false if this worker should handle the frame itself.
     fn pass_on(&self, port: PortId, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<bool, DropReason> {
         let owner = port.0 as usize % self.count();
         let Side::Tunnel(vtep) = entry.side else { return Ok(false) };
@@ -63,23 +64,25 @@ impl PeerWorkers {
         let (queue, wake) = &self.to[owner];
         let tunnel = Tunnel { vni: entry.vni, vtep };
         queue.try_send(QueuedFrame { tunnel, raw }).map_err(|_| DropReason::EgressFull)?;
-        // It fails only if the worker has been woken very often already.
+        // The write fails only if the eventfd counter is saturated, in which case the worker wakes up anyway.
         let _ = wake.write(1);
         Ok(true)
     }
 }
 
-/// The network of a container on this host whose ports other nodes may publish, too.
+/// Returns the network of a local container if it is an overlay network, where other nodes can also publish the container's
+/// ports.
 pub(super) fn shared_network(tx: &TxContext<'_>, port: PortId) -> Option<Vni> {
     let (found, network) = tx.tables.port(port)?;
     (port.0 < FIRST_REMOTE_PORT && network.overlay.is_some()).then_some(found.vni)
 }
 
 impl Uplink {
-    /// Claims the addresses of a client's TCP connection. `None` if no other node can have clients of this container.
+    /// Claims the addresses of a client's TCP connection. Returns `None` if no claim is needed, because the container cannot have
+    /// clients through other nodes.
     ///
     /// # Errors
-    /// When a connection through another node uses them.
+    /// Fails if a connection through another node already uses the addresses.
     pub(super) fn claim_client(
         &self,
         tx: &TxContext<'_>,
@@ -90,12 +93,12 @@ impl Uplink {
         claim.map(Some).ok_or(DropReason::EgressFlows)
     }
 
-    /// Keeps a claim until the flow with these ends is removed.
+    /// Keeps a claim until the flow with this tuple is removed.
     pub(super) fn keep_claim(&mut self, tuple: FlowTuple, claim: Option<ClientClaim>) {
         self.claims.extend(claim.map(|claim| (tuple, claim)));
     }
 
-    /// Claims the addresses of a port's connections that the kernel has carried across a restart of the daemon.
+    /// Claims the addresses of a port's offloaded connections that survived a restart of the daemon.
     pub(super) fn claim_taken_over(&mut self, tx: &TxContext<'_>, port: PortId) {
         if shared_network(tx, port).is_none() {
             return;
@@ -108,10 +111,11 @@ impl Uplink {
         }
     }
 
-    /// Finds the port whose flows a packet belongs to. `None` if another worker has them: then the packet is in its queue.
+    /// Returns the port whose flows a packet belongs to. If another worker owns that port, it queues the packet for that worker
+    /// and returns `None`.
     ///
     /// # Errors
-    /// The reason to drop the packet.
+    /// The drop reason, if the packet is dropped.
     pub(super) fn port_of(
         &self,
         entry: &EntryPoint<'_>,
@@ -127,7 +131,7 @@ impl Uplink {
         Ok((!is_passed_on).then_some(port))
     }
 
-    /// Handles the packets that other workers have read for this one, and returns their number.
+    /// Handles the packets that other workers have queued for this worker, and returns their number.
     pub(in super::super) fn take_queued(&mut self, tx: &TxContext<'_>) -> usize {
         let mut count = 0;
         while let Ok(QueuedFrame { tunnel, raw }) = self.peers.from.try_recv() {

@@ -1,10 +1,11 @@
-//! The order in which a worker serves the flows of its containers.
+//! Schedules the order in which a worker serves the NAT gateway's flows.
 //!
-//! Containers with something to do take turns, and each has its share of every round of the worker, however many flows it has
-//! ([`share`](super::super::share)). A flow has at most one timer. That may fire too early, and is then set again: flows move
-//! their deadlines with almost every packet.
+//! Containers with pending work are served round-robin. Each container gets the same budget per round, regardless of how many
+//! flows it has ([`share`](super::super::share)). A flow has at most one timer. Flows extend their deadlines with almost every
+//! packet, so the timer is allowed to fire early and is then set again.
 //!
-//! A flow that only has to acknowledge data does so in the first round without more of it, or when much has come.
+//! A flow that only needs to acknowledge data delays its ACK until a round brings no more data, or until a lot of data has
+//! accumulated.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -20,23 +21,23 @@ use super::super::share::{Account, Cost};
 use super::FlowKey;
 use vswitch_datapath::forward::tables::Map;
 
-/// Shortest time for which the timer is set for a later deadline. Flows that are due meanwhile are woken together.
+/// Minimum timer duration for a deadline in the future. Flows that become due within this time share one wakeup.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Interval at which flows that can wait are woken together. Each connection through the kernel is looked at twice, thousands may
-/// begin in a second, and each timer event costs as much as a connection.
+/// Granularity of timers that need not be precise. Thousands of offloaded connections can start per second, and each is checked
+/// twice. A timer event costs as much as setting up a connection, so these checks share wakeups.
 const TICK: Duration = Duration::from_millis(6);
 
 pub(super) struct FlowScheduler {
     flows: SecondaryMap<FlowKey, ScheduledFlow>,
     queues: Map<PortId, ContainerQueue>,
-    /// Containers with ready flows, each once.
+    /// Containers that have ready flows, without duplicates.
     containers: VecDeque<PortId>,
-    /// Flows that send an acknowledgement after the first round without data from their containers, each once.
+    /// Flows with a delayed ACK, without duplicates. Each sends its ACK after the first round that brings it no data.
     delayed_acks: Vec<FlowKey>,
     timers: BTreeSet<(Instant, FlowKey)>,
     pub(super) timer: TimerFd,
-    /// Time for which `timer` is set.
+    /// The time at which `timer` will fire.
     set_for: Option<Instant>,
     first_tick: Instant,
 }
@@ -44,19 +45,19 @@ pub(super) struct FlowScheduler {
 /// Scheduling state of a flow.
 struct ScheduledFlow {
     port: PortId,
-    /// Events of its sockets that it has not handled.
+    /// Socket events that the flow has not handled yet.
     events: EpollFlags,
-    /// Whether it is in its container's queue.
+    /// Whether the flow is in its container's ready queue.
     is_ready: bool,
     delayed_ack: DelayedAck,
     wakes_at: Option<Instant>,
 }
 
-/// Whether a flow waits for more data before it sends an acknowledgement.
+/// The state of a flow's delayed ACK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DelayedAck {
     None,
-    /// Data came in this round.
+    /// Data arrived in the current round.
     Fresh,
     Old,
 }
@@ -91,19 +92,19 @@ impl FlowScheduler {
     }
 
     pub(super) fn remove_flow(&mut self, key: FlowKey) {
-        // Its entry in the queue is skipped later.
+        // The flow's entry in the ready queue is left in place and skipped later.
         if let Some(at) = self.flows.remove(key).and_then(|flow| flow.wakes_at) {
             self.timers.remove(&(at, key));
         }
     }
 
-    /// Forgets a container, whose flows are gone.
+    /// Removes a container's queue after its flows have been removed.
     pub(super) fn forget(&mut self, port: PortId) {
         self.queues.remove(&port);
         self.containers.retain(|&other| other != port);
     }
 
-    /// Schedules a flow to be served in one of the next rounds, after the others of its container.
+    /// Marks a flow as ready. It is served after the container's other ready flows.
     pub(super) fn schedule(&mut self, key: FlowKey, events: EpollFlags) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         flow.events |= events;
@@ -118,7 +119,7 @@ impl FlowScheduler {
         queue.flows.push_back(key);
     }
 
-    /// Delays the acknowledgement of a flow until the first round without more data for it.
+    /// Delays a flow's ACK until the first round that brings it no more data.
     pub(super) fn delay_ack(&mut self, key: FlowKey) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         if std::mem::replace(&mut flow.delayed_ack, DelayedAck::Fresh) == DelayedAck::None {
@@ -126,12 +127,12 @@ impl FlowScheduler {
         }
     }
 
-    /// Whether a flow waits for a round without data, so the worker must not sleep.
+    /// Whether any flow has a delayed ACK pending. If so, the worker must not sleep.
     pub(super) fn has_delayed_acks(&self) -> bool {
         !self.delayed_acks.is_empty()
     }
 
-    /// Ends the reading of a round.
+    /// Marks the end of a round's read phase. Flows with a delayed ACK that received no data in this round become ready.
     pub(super) fn end_reading(&mut self) {
         let mut delayed_acks = std::mem::take(&mut self.delayed_acks);
         delayed_acks.retain(|&key| {
@@ -150,13 +151,13 @@ impl FlowScheduler {
         !self.containers.is_empty()
     }
 
-    /// Whether a flow is to be woken before the timer fires.
+    /// Whether the timer must be set, because it is unarmed or would fire after the earliest deadline.
     pub(super) fn needs_timer(&self) -> bool {
         let first = self.timers.first();
         first.is_some_and(|(at, _)| self.set_for.is_none_or(|set_for| *at < set_for))
     }
 
-    /// The next ready flow with its events, of a container that has not used up its share of this round.
+    /// Returns the next ready flow and its events. Containers that have used up their budget for this round are skipped.
     pub(super) fn next(&mut self, round: u64) -> Option<(FlowKey, EpollFlags)> {
         let mut passed_over = 0;
         while passed_over < self.containers.len() {
@@ -179,14 +180,14 @@ impl FlowScheduler {
         None
     }
 
-    /// Charges a container for what was done for one of its flows.
+    /// Charges a container for the work done on one of its flows.
     pub(super) fn charge(&mut self, port: PortId, cost: Cost, round: u64) {
         if let Some(queue) = self.queues.get_mut(&port) {
             queue.account.charge(cost, round);
         }
     }
 
-    /// Schedules the expiry of a flow at this time, or earlier.
+    /// Schedules a flow's timer for this time, unless it is already set for an earlier time.
     pub(super) fn wake_at(&mut self, key: FlowKey, at: Instant) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         match flow.wakes_at {
@@ -198,13 +199,13 @@ impl FlowScheduler {
         self.timers.insert((at, key));
     }
 
-    /// The first multiple of [`TICK`] after this time.
+    /// Returns the first multiple of [`TICK`] after this time.
     pub(super) fn next_tick(&self, at: Instant) -> Instant {
         let past = at.saturating_duration_since(self.first_tick).as_nanos() % TICK.as_nanos();
         at + (TICK - Duration::from_nanos(past as u64))
     }
 
-    /// Takes a flow whose time has come.
+    /// Removes an expired timer and returns its flow.
     pub(super) fn next_expired(&mut self, now: Instant) -> Option<FlowKey> {
         let &(at, key) = self.timers.first().filter(|(at, _)| *at <= now)?;
         self.timers.remove(&(at, key));
@@ -214,35 +215,35 @@ impl FlowScheduler {
         Some(key)
     }
 
-    /// Makes the timer fire at once, for work that no event announces.
+    /// Fires the timer immediately, to wake the worker for work that has no event of its own.
     pub(super) fn fire_timer(&mut self) {
         self.set_for = Some(Instant::now());
-        // A valid time is always accepted.
+        // Setting a valid time cannot fail.
         let soon = Expiration::OneShot(TimeSpec::from_duration(Duration::from_micros(1)));
         let _ = self.timer.set(soon, TimerSetTimeFlags::empty());
     }
 
     /// Resets the timer after it has fired.
     pub(super) fn timer_fired(&mut self) {
-        // It is non-blocking, and its value does not matter.
+        // The timer is non-blocking, and its expiration count does not matter.
         let _ = self.timer.wait();
         self.set_for = None;
     }
 
-    /// Sets the timer for the first deadline, unless it fires before that anyway.
+    /// Sets the timer for the earliest deadline, unless it is already set to fire sooner.
     pub(super) fn set_timer(&mut self, now: Instant) {
         let Some(&(at, _)) = self.timers.first().filter(|_| self.needs_timer()) else { return };
         self.set_for = Some(at);
         let rest = Expiration::OneShot(TimeSpec::from_duration(time_to_wait(at, now)));
-        // A valid time is always accepted.
+        // Setting a valid time cannot fail.
         let _ = self.timer.set(rest, TimerSetTimeFlags::empty());
     }
 }
 
-/// Time after which the timer fires for a deadline: at once if that has passed.
+/// Returns the timer duration for a deadline. If the deadline has passed, the timer fires immediately.
 fn time_to_wait(deadline: Instant, now: Instant) -> Duration {
     let rest = deadline.saturating_duration_since(now);
-    // Zero would switch the timer off.
+    // A zero duration would disarm the timer.
     if rest.is_zero() { Duration::from_micros(1) } else { rest.max(PAUSE) }
 }
 
@@ -255,7 +256,7 @@ mod tests {
 
     const NONE: EpollFlags = EpollFlags::empty();
 
-    /// An agenda with this many flows for each port.
+    /// Creates a scheduler with the given number of flows for each port.
     fn scheduler(flows: &[usize]) -> (FlowScheduler, Vec<Vec<FlowKey>>) {
         let (mut scheduler, mut slots) = (FlowScheduler::new().unwrap(), SlotMap::<FlowKey, ()>::with_key());
         let mut keys = vec![];

@@ -1,8 +1,9 @@
-//! TCP flows of containers: a [`Machine`] for each, and the host's socket that it maps to.
+//! Proxies TCP connections through host sockets. Each connection has a TCP state machine ([`Machine`]) that faces the container,
+//! and a host socket that faces the remote peer.
 //!
-//! Up to 64 KiB pass with one read of the socket and one write to the container's TAP, whose kernel cuts them into segments. The
-//! other way, the payload of a frame goes to the socket from where it lies. What the socket does not take is held here: at most a
-//! window for each flow, and [`HELD_BYTES_MAX`] for each container.
+//! Toward the container, up to 64 KiB are moved with one socket read and one write of a GSO frame to the TAP. In the other
+//! direction, a frame's payload is written to the socket directly from the frame buffer. Data that the socket cannot accept yet
+//! is buffered here, up to one window per flow and [`HELD_BYTES_MAX`] per container.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, IoSlice, Write};
@@ -34,55 +35,57 @@ use vswitch_datapath::gateway::tcp::segment::{
 use vswitch_datapath::gateway::tcp::{Action, Drained, Machine, Taken};
 use vswitch_sys::tcp;
 
-/// Most copies to a container before other flows have their turn.
+/// Maximum number of data frames written to a container before other flows are served.
 const BURST: usize = 8;
 
-/// Most connections that a container has begun and that are not open yet.
+/// Maximum number of outbound connections per container that are still in the handshake.
 const OPENING_MAX: u32 = 1024;
 
-/// Most data that is held for all flows of a container, early segments included.
+/// Maximum number of bytes buffered for all flows of a container, including out-of-order segments.
 const HELD_BYTES_MAX: usize = 32 << 20;
 
-/// Most unacknowledged data for a container, where the kernel copies it again with each read of later data.
+/// Maximum number of unacknowledged bytes sent to a container, on kernels without a peek offset. Those kernels copy all
+/// unacknowledged data again on every read.
 const OUTSTANDING_MAX: u32 = 128 << 10;
 
-/// A TCP flow with its socket.
+/// A TCP connection that is proxied through a host socket.
 pub(in super::super) struct Connection {
     tuple: FlowTuple,
     addresses: TcpAddresses,
-    /// `None` when both directions have ended and only the container may still ask.
+    /// The host socket. `None` once both directions are closed and the flow remains only to answer retransmissions from the
+    /// container.
     socket: Option<TcpStream>,
     machine: Machine,
-    /// Whether it counts against [`OPENING_MAX`].
+    /// Whether the connection counts against [`OPENING_MAX`].
     is_opening: bool,
-    /// Data from the container that the socket had no room for.
+    /// Data from the container that the socket could not accept yet.
     held: Vec<u8>,
     reorder: ReorderQueue,
-    /// Whether the kernel lets a read begin after data that stays in the socket's queue.
+    /// Whether the kernel supports peeking at an offset into the socket's receive queue.
     can_peek_from: bool,
-    /// Position in the socket's queue at which the next peek begins. `None`: every one begins at 0.
+    /// The socket's current peek offset. `None` if no offset has been set, in which case every peek starts at 0.
     peeks_from: Option<u32>,
     opened_at: Instant,
     sent_bytes: u64,
     received_bytes: u64,
-    /// Entry of a connection between two containers by a published port.
+    /// Hairpin table entry, if this connection links two local containers through a published port.
     hairpin: Option<Box<HairpinGuard>>,
-    /// The flow of the listening socket that has accepted it.
+    /// The flow of the listening socket that accepted this connection, if it is inbound.
     listener: Option<FlowKey>,
-    /// Why the kernel does not carry it.
+    /// Why the connection is proxied rather than offloaded.
     reason: SocketReason,
 }
 
-/// Result of a container's packet.
+/// The result of handling a TCP segment from a container.
 pub(super) enum Outcome {
     Flow(After),
-    /// The packet begins another flow between the same ends.
+    /// The segment starts a new connection with the same addresses and ports.
     Renewed,
-    /// The kernel cannot translate the flow.
+    /// The connection cannot use kernel NAT and must be restarted as a proxied connection.
     Unfit(UnfitFlow),
 }
 
-/// Takes a packet from a container.
+/// Handles a TCP segment from a container.
 pub(super) fn take(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -110,7 +113,7 @@ pub(super) fn take(
         let outcome = match flow {
             Flow::Tcp(flow) => flow.take(&segment, payload, parts, key, io, tx),
             Flow::Translated(flow) => flow.take(&segment, payload, packet, io, tx),
-            // Nothing else has the ends of a packet with valid addresses.
+            // No other kind of flow can match a packet with valid addresses.
             _ => return Err(DropReason::EgressInvalid),
         };
         match outcome {
@@ -130,18 +133,18 @@ pub(super) fn take(
         return Ok(());
     }
     let Some(addresses) = addresses(entry, side, &tuple) else { return Err(DropReason::EgressInvalid) };
-    // A container on another host leaves by that one.
+    // Only local containers may open connections. A container on another host uses that host's gateway.
     if segment.flags & (SYN | ACK | RST) == SYN && entry.port().is_some() {
         return begin(uplink, tx, entry, tuple, addresses, packet, &segment);
     }
-    // From before a restart, or for a flow that was idle for too long.
+    // The connection is unknown: it predates a restart of the daemon, or it has timed out.
     if let Some(refusal) = segment.refusal(payload.len()) {
         uplink.io.write_segment(tx, tuple.port, &addresses, &refusal);
     }
     Err(DropReason::EgressUnknown)
 }
 
-/// Addresses of packets to the container of a flow. `None` if the network has no gateway.
+/// Returns the addresses for packets to a flow's container, or `None` if the network has no gateway.
 fn addresses(entry: &EntryPoint<'_>, side: ContainerSide, tuple: &FlowTuple) -> Option<TcpAddresses> {
     let gateway = entry.network.gateway?;
     let remote = tuple.remote?;
@@ -154,7 +157,7 @@ fn addresses(entry: &EntryPoint<'_>, side: ContainerSide, tuple: &FlowTuple) -> 
     Some(TcpAddresses { envelope, source_port: remote.port(), destination_port: tuple.container.port() })
 }
 
-/// Begins to connect for a container that has sent a SYN.
+/// Opens an outbound connection in response to a container's SYN. It uses kernel NAT if possible, and a host socket otherwise.
 fn begin(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -176,7 +179,7 @@ fn begin(
     if uplink.io.opening.get(&tuple.port).is_some_and(|opening| *opening >= OPENING_MAX) {
         return Err(DropReason::EgressFlows);
     }
-    // The gateway's own address stands for this host.
+    // If `reach` changed the destination, the container is connecting to the host through the gateway's address.
     let begun = match ip == addresses.envelope.source {
         true => translated_tcp::begin(uplink, tx, tuple, addresses, packet, syn),
         false => Err(SocketReason::Host),
@@ -184,10 +187,10 @@ fn begin(
     begun.or_else(|reason| connect(uplink, tx, tuple, addresses, syn, ip, is_resolver, reason))
 }
 
-/// Begins a flow again that the kernel cannot translate.
+/// Restarts a connection that cannot use kernel NAT as a proxied connection.
 ///
 /// # Errors
-/// The reason why there is none.
+/// The drop reason, if the connection cannot be opened.
 pub(super) fn begin_anew(uplink: &mut Uplink, tx: &TxContext<'_>, flow: UnfitFlow) -> Result<(), DropReason> {
     let UnfitFlow { tuple, addresses, syn, reason } = flow;
     let ip = addresses.envelope.source;
@@ -197,7 +200,7 @@ pub(super) fn begin_anew(uplink: &mut Uplink, tx: &TxContext<'_>, flow: UnfitFlo
     connect(uplink, tx, tuple, addresses, &syn, ip, false, reason)
 }
 
-/// Begins a flow that is a socket, which connects to `ip` or to the host's name servers.
+/// Opens a proxied connection. Its socket connects to `ip`, or to the gateway's DNS resolver if `is_resolver` is true.
 fn connect(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -242,10 +245,10 @@ fn connect(
     Ok(())
 }
 
-/// Begins a connection to a container, for a client of its published port.
+/// Opens a connection to a container for a client that its published port has accepted.
 ///
 /// # Errors
-/// The reason why the client's connection is reset instead.
+/// The drop reason, if the connection cannot be opened. The client's connection is then reset.
 pub(super) fn open(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -254,7 +257,7 @@ pub(super) fn open(
     let AcceptedConnection { mut ends, listener, socket, reason } = accepted;
     let reserved = uplink.admit(ends.port).and_then(|()| ends.reserve(uplink, tx));
     let ReservedEnds { tuple, hairpin, claim } = reserved.inspect_err(|_| {
-        // Otherwise it would look like a connection that was served.
+        // Reset the connection, because a normal close would look to the client as if it had been served.
         let _ = tcp::reset_on_close(&socket);
     })?;
     let mtu = tx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu);
@@ -269,25 +272,25 @@ pub(super) fn open(
     Ok(())
 }
 
-/// First sequence number of a flow. Other hosts cannot guess it, and the next flow between the same ends has a later one (RFC
-/// 6528).
+/// Returns the initial sequence number for a connection (RFC 6528). Other hosts cannot guess it, and it increases between
+/// successive connections with the same addresses.
 fn first(tuple: &FlowTuple, now: Instant) -> Seq {
     static KEY: std::sync::OnceLock<(RandomState, Instant)> = std::sync::OnceLock::new();
     let (key, begin) = KEY.get_or_init(|| (RandomState::new(), now));
-    // The clock of Linux (net/core/secure_seq.c).
+    // Use the same 64 ns clock as Linux (net/core/secure_seq.c).
     let ticks = now.saturating_duration_since(*begin).as_nanos() >> 6;
     Seq((key.hash_one(tuple) as u32).wrapping_add(ticks as u32))
 }
 
 impl Io {
-    /// Removes a connection from those that count against [`OPENING_MAX`].
+    /// Stops counting one of a container's connections against [`OPENING_MAX`].
     pub(super) fn settle(&mut self, port: PortId) {
         if let Some(opening) = self.opening.get_mut(&port) {
             *opening = opening.saturating_sub(1);
         }
     }
 
-    /// Returns what an ended flow has taken of its container's limits.
+    /// Releases what a removed connection counted against its container's limits.
     pub(super) fn forget(&mut self, flow: &Connection) {
         if flow.is_opening {
             self.settle(flow.tuple.port);
@@ -295,14 +298,14 @@ impl Io {
         self.release(flow.tuple.port, flow.held.len() + flow.reorder.bytes());
     }
 
-    /// Returns the room of data that is no longer held to its container.
+    /// Subtracts `bytes` from the amount of data buffered for a container.
     fn release(&mut self, port: PortId, bytes: usize) {
         if let Some(held) = self.held.get_mut(&port) {
             *held = held.saturating_sub(bytes);
         }
     }
 
-    /// Tells a container why its SYN, whose number was `seq`, has led to no connection.
+    /// Sends a container an ICMP error about its SYN with the sequence number `seq`.
     pub(super) fn report_syn(
         &mut self,
         tx: &TxContext<'_>,
@@ -311,7 +314,7 @@ impl Io {
         seq: Seq,
         problem: Problem,
     ) {
-        // The part by which the container finds its socket: ports and sequence number.
+        // Quote the ports and the sequence number, which the container needs to find its socket.
         let mut syn = [0; 8];
         syn[..2].copy_from_slice(&addresses.destination_port.to_be_bytes());
         syn[2..4].copy_from_slice(&addresses.source_port.to_be_bytes());
@@ -336,7 +339,7 @@ impl Io {
 }
 
 impl Connection {
-    /// `can_peek_from`: see [`tcp::can_peek_from`].
+    /// Creates a connection. For `can_peek_from`, see [`tcp::can_peek_from`].
     fn new(
         tuple: FlowTuple,
         addresses: TcpAddresses,
@@ -376,18 +379,19 @@ impl Connection {
         self.socket.as_ref()
     }
 
-    /// The listening socket that has accepted this connection, as long as the container has not answered.
+    /// Returns the listener that accepted this connection, if the container has not answered the SYN yet.
     pub(super) fn waiting_listener(&self) -> Option<FlowKey> {
         self.listener.filter(|_| self.machine.is_opening())
     }
 
-    /// Sends smaller segments from now on, because the container has reported this MTU.
+    /// Lowers the MSS to fit an MTU that the container has reported.
     pub(super) fn lower_mtu(&mut self, mtu: u32, key: FlowKey, io: &mut Io) {
         self.machine.lower_mss(mss(mtu, self.tuple.container.is_ipv6()));
         io.reschedule(key, EpollFlags::empty());
     }
 
-    /// Handles a segment of the container, which came as a number of segments, and those that have waited for it.
+    /// Handles a segment from the container, followed by any out-of-order segments that it unblocks. `parts` is the number of
+    /// segments in the GSO frame.
     fn take(
         &mut self,
         segment: &Segment,
@@ -438,7 +442,7 @@ impl Connection {
         if self.machine.is_urgent() {
             return Outcome::Flow(self.proceed(key, io, tx));
         }
-        // A single segment is rather a request, whose sender may wait.
+        // Delay the ACK only for GSO frames. A single segment is probably a request, and its sender may be waiting for the ACK.
         if parts > 1 && self.machine.may_delay_ack() {
             io.scheduler.delay_ack(key);
         } else {
@@ -447,14 +451,14 @@ impl Connection {
         Outcome::Flow(After::Keep)
     }
 
-    /// Gives data to the socket, and holds the rest.
+    /// Writes data to the socket, and buffers whatever the socket does not accept.
     fn give(&mut self, data: &[u8], io: &mut Io) {
         let taken = if self.held.is_empty() { self.send(data, io) } else { Ok(0) };
         match taken {
             Ok(taken) => {
                 let rest = &data[taken..];
                 let held = io.held.entry(self.tuple.port).or_default();
-                // The container sends again what is not acknowledged.
+                // Data over the buffer limit is not acknowledged, so the container will retransmit it.
                 let accepted = if *held + rest.len() > HELD_BYTES_MAX { taken } else { data.len() };
                 let rest = &rest[..accepted - taken];
                 *held += rest.len();
@@ -463,12 +467,12 @@ impl Connection {
                 io.cells().add(GatewayCounter::SentBytes, accepted as u64);
                 self.machine.accept(accepted, !self.held.is_empty());
             }
-            // What the remote end has sent before is still in the socket.
+            // The socket has failed, but it may still hold data from the remote peer that must be delivered first.
             Err(_) => self.machine.note_readable(false, true),
         }
     }
 
-    /// Sends data, and returns how much of it the socket has taken.
+    /// Writes data to the socket, and returns the number of bytes accepted.
     fn send(&self, data: &[u8], io: &mut Io) -> io::Result<usize> {
         let Some(mut socket) = self.socket.as_ref() else { return Ok(0) };
         let sent = match socket.write(data) {
@@ -509,7 +513,7 @@ impl Connection {
         self.proceed(key, io, tx)
     }
 
-    /// Reports to the container why the host's socket is not connected.
+    /// Reports a failed connection attempt to the container, with an ICMP error or a reset.
     fn refuse(&mut self, io: &mut Io, tx: &TxContext<'_>) {
         io.cells().add(GatewayCounter::FailedConnects, 1);
         let error = self.socket.as_ref().and_then(|socket| socket.take_error().ok().flatten());
@@ -532,7 +536,7 @@ impl Connection {
         self.machine.may_yield(now).then(|| (!self.machine.is_closed(), self.machine.active_at()))
     }
 
-    /// Description for `vswitchctl flow ls`.
+    /// Describes the connection for `vswitchctl flow ls`.
     pub(super) fn info(&self, now: Instant) -> FlowInfo {
         FlowInfo {
             port: self.tuple.port,
@@ -549,7 +553,7 @@ impl Connection {
         }
     }
 
-    /// Gives the socket what it had no room for.
+    /// Writes buffered data to the socket.
     fn flush(&mut self, io: &mut Io, now: Instant) {
         match self.send(&self.held, io) {
             Ok(sent) => {
@@ -569,12 +573,12 @@ impl Connection {
         if self.reorder.expire(tx.now) {
             self.machine.report_gap();
         }
-        // What there is to send counts for the container's share.
+        // Send from the scheduler, so that the work is charged to the container's budget.
         io.reschedule(key, EpollFlags::empty());
         After::Keep
     }
 
-    /// Does the machine's next actions, about one burst of them.
+    /// Executes the state machine's pending actions, up to one burst.
     fn proceed(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         if self.is_opening && !self.machine.is_opening() {
             self.is_opening = false;
@@ -598,25 +602,25 @@ impl Connection {
                     copies += 1;
                 }
                 Action::Discard(bytes) => self.discard(bytes),
-                // An error is an event as well.
+                // Ignore errors here, because they also trigger a socket event.
                 Action::Shut => _ = self.socket.as_ref().map(|socket| socket.shutdown(Shutdown::Write)),
                 Action::CheckPeer(check) => {
                     let answer = self
                         .socket
                         .as_ref()
                         .map(|socket| peer_liveness::has_responded(socket, &check, tx.now));
-                    // After an error there is an event as well.
+                    // Ignore errors here, because they also trigger a socket event.
                     if matches!(answer, Some(Ok(true))) {
                         self.machine.peer_responded();
                     }
                 }
                 Action::Close => {
-                    // Another socket may get its port.
+                    // Remove the socket's hairpin entry, because another socket may reuse its port.
                     self.hairpin = self.hairpin.take().filter(|hairpin| !hairpin.is_of_socket());
                     self.socket = None;
                 }
                 Action::End { aborts } => {
-                    // A socket that is still there resets its connection.
+                    // If the socket is kept, dropping the flow resets the connection.
                     self.socket = self.socket.take().filter(|_| aborts);
                     return After::End;
                 }
@@ -633,13 +637,13 @@ impl Connection {
         }
     }
 
-    /// Copies a part of the socket's queue to the container.
+    /// Sends part of the socket's receive queue to the container. The data stays queued until the container acknowledges it.
     fn copy(&mut self, mut segment: Segment, offset: u32, bytes: usize, io: &mut Io, tx: &TxContext<'_>) {
         let at = self.addresses.payload_at(&segment);
         match self.peek(offset, at..at + bytes, io) {
             Ok(0) => self.machine.drain(Drained::End),
             Ok(copied) => {
-                // A read also ends before urgent data (tcp(7)).
+                // A short read does not prove that the queue is drained, because reads also stop at urgent data (tcp(7)).
                 let is_all = copied < bytes && self.queued() <= offset as usize + copied;
                 self.machine.copied(&mut segment, copied, is_all, tx.now);
                 self.addresses.write(&segment, copied, self.machine.mss(), &mut io.room);
@@ -650,14 +654,14 @@ impl Connection {
             }
             Err(e) => match e.kind() {
                 ErrorKind::WouldBlock => self.machine.drain(Drained::Empty),
-                // It is tried again.
+                // The state machine will retry the copy.
                 ErrorKind::Interrupted => {}
                 _ => self.machine.drain(Drained::Error),
             },
         }
     }
 
-    /// Reads a part of the socket's queue into the room for frames, without removing it.
+    /// Peeks at part of the socket's receive queue, and stores the data in the frame buffer.
     fn peek(&mut self, offset: u32, range: Range<usize>, io: &mut Io) -> io::Result<usize> {
         let Some(socket) = self.socket.as_ref() else { return Ok(0) };
         let room = &mut io.room[range];
@@ -673,15 +677,15 @@ impl Connection {
         Ok(copied)
     }
 
-    /// Length of the socket's queue, bytes.
+    /// Returns the number of bytes in the socket's receive queue.
     fn queued(&self) -> usize {
         self.socket.as_ref().and_then(|socket| tcp::queued(socket).ok()).unwrap_or(0)
     }
 
-    /// Removes the beginning of the socket's queue, which the container has.
+    /// Discards data that the container has acknowledged from the front of the socket's receive queue.
     fn discard(&mut self, bytes: u32) {
         let Some(socket) = self.socket.as_ref() else { return };
-        // The bytes are there: they were read. Each call ends before urgent data.
+        // These bytes were already peeked, so they are in the queue. Loop because each call stops at urgent data.
         let mut left = bytes as usize;
         while left > 0
             && let Ok(removed @ 1..) = tcp::discard(socket, left)
@@ -692,11 +696,11 @@ impl Connection {
     }
 }
 
-/// A socket that is closed before its flow has ended resets the connection: otherwise the remote end would take what it got so
-/// far for everything.
+/// Resets the connection if the flow is dropped while its socket is still open. After a normal close, the remote peer would
+/// mistake truncated data for a complete stream.
 impl Drop for Connection {
     fn drop(&mut self) {
-        // After an error the remote end gets a reset anyway.
+        // If this fails, the remote peer gets a reset anyway.
         let _ = self.socket.as_ref().map(tcp::reset_on_close);
     }
 }

@@ -1,15 +1,20 @@
-//! TCP flows that the kernel translates, without a socket of this host between their ends ([`vswitch_fastpath::nat`]).
+//! TCP connections that use kernel NAT: eBPF programs translate their packets, and no host socket carries their data
+//! ([`vswitch_fastpath::nat`]).
 //!
-//! The first packet of each takes the slow path. The worker has checked it as that of any other flow; it reserves a pair of ends in
-//! this host, tells the kernel, and sends the packet. From then on it only looks now and then whether the connection goes on. Those of
-//! clients of published ports begin in [`clients`].
+//! The SYN of each connection takes the slow path. The worker checks it against the same rules as any other flow. It then
+//! reserves the connection's addresses and ports on the host, installs the translation in the kernel, and sends the SYN. After
+//! that, the worker only checks periodically whether the connection is still alive. Inbound connections to published ports are
+//! set up in [`clients`].
 //!
-//! [`offload`] decides whether a flow's packets may bypass the host's network stack.
+//! [`offload`] decides whether a connection's packets may bypass the host's network stack.
 //!
-//! All other connections are flows of [`tcp`](super::tcp): those to this host itself, those of ports without a fast path, and all that begin
-//! while the host or their route is not plain. The host's NAT may send an answer elsewhere: then the reservation gets it, and the flow starts
-//! again as a socket. So does one whose first packet comes again without any answer: eBPF programs may translate the address of a service
-//! only for this host's sockets.
+//! All other connections are proxied by [`tcp`](super::tcp). These are connections to the host itself, connections from ports
+//! without the fast path, and connections that start while the host or the route is not plain. A connection also restarts as a
+//! proxied connection in two cases:
+//!
+//! - The host's own NAT rewrites the reply, so that the reply reaches the reservation socket instead of the eBPF program.
+//! - The container retransmits its SYN without any reply. Third-party eBPF programs may translate a service address only for host
+//!   sockets.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
@@ -51,56 +56,59 @@ pub(super) use rules::CheckedRules;
 pub(super) use translator::Translator;
 pub(super) use uplink_routes::UplinkRoute;
 
-/// Time until the first look at a new flow, and the longest one between two looks. In between it grows with the flow's age.
+/// Delay before the first check of a new connection, and the maximum interval between checks. The interval grows with the
+/// connection's age.
 const FIRST_LOOK: Duration = Duration::from_millis(10);
 const LOOK_MAX: Duration = Duration::from_secs(10);
 
-/// Age of a flow from which on its first packet comes again because there was no answer. Containers wait for a second, and a copy that
-/// comes earlier was made on the way.
+/// Minimum connection age at which a repeated SYN counts as a retransmission. Containers retransmit after one second, so an
+/// earlier copy must have been duplicated in transit.
 const SENT_AGAIN_FROM: Duration = Duration::from_millis(500);
 
-/// Shortest [`syn_time`].
+/// Minimum value of [`syn_time`].
 const SYN_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// Shortest time for which the kernel still translates a closed connection, whose last packets may be sent again.
+/// Minimum time for which the kernel keeps translating a closed connection, in case its last packets are retransmitted.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Age from which a connection's reservation is polled, so that `ss -K` ends it at once. A younger one is checked often enough.
+/// Connection age at which the worker starts polling the reservation socket, so that `ss -K` takes effect immediately. Younger
+/// connections are checked often enough anyway.
 const POLLED_FROM: Duration = Duration::from_millis(500);
 
-/// Time until the first check of a connection that an earlier process has left.
+/// Delay before the first check of a connection inherited from a previous daemon process.
 const TAKEN_OVER_FOR: Duration = Duration::from_millis(500);
 
-/// Time for which a client may not answer a container: twice the longest pause after which that answers again.
+/// Timeout for a client that does not complete the handshake. It is twice the longest interval between the container's SYN-ACK
+/// retransmissions.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(64);
 
-/// A flow that the kernel translates.
+/// A TCP connection that uses kernel NAT.
 pub(in super::super) struct TranslatedFlow {
     tuple: FlowTuple,
     addresses: TcpAddresses,
     translation: Translation,
     reservation: Reservation,
-    /// Whether the reservation is in the worker's epoll set.
+    /// Whether the reservation socket is in the worker's epoll set.
     is_polled: bool,
     offload: Offload,
-    /// Fields of the container's last packet that passed the worker.
+    /// IP header fields from the container's last packet that went through the worker.
     ip_fields: IpFields,
-    /// The segment that has begun the connection.
+    /// The SYN that opened the connection.
     syn: Segment,
-    /// Whether nothing has come from the remote end, and the flow counts as one that is opening.
+    /// Whether the remote peer has sent nothing yet, so the connection counts against the handshake limits.
     is_opening: bool,
-    /// Packets of container and remote end until the last look.
+    /// Traffic sent by the container and by the remote peer, as of the last check.
     sent: [Sent; 2],
     opened_at: Instant,
-    /// Number of the last reset about which the container was asked.
+    /// Sequence number of the last remote reset that the container was probed about.
     asked_about: Option<u32>,
-    /// Time of the last look at which there were new packets.
+    /// Time of the last check that found new packets.
     active_at: Instant,
-    /// Time of the first look at which it was closed.
+    /// Time of the first check that found the connection closed.
     closed_at: Option<Instant>,
 }
 
-/// A flow that has to begin anew, as a socket.
+/// A connection that cannot use kernel NAT and must be restarted as a proxied connection.
 pub(super) struct UnfitFlow {
     pub(super) tuple: FlowTuple,
     pub(super) addresses: TcpAddresses,
@@ -108,15 +116,15 @@ pub(super) struct UnfitFlow {
     pub(super) reason: SocketReason,
 }
 
-/// Reason why a socket carries a flow after an error that may pass.
+/// Maps a transient error to the reason that is shown for the resulting proxied flow.
 pub(super) fn not_ready<E>(_: E) -> SocketReason {
     SocketReason::NotReady
 }
 
-/// Begins a flow that the kernel translates, for a container that may have another one ([`Uplink::admit`]).
+/// Opens an outbound connection with kernel NAT. The caller must have checked the container's flow limit ([`Uplink::admit`]).
 ///
 /// # Errors
-/// The reason why a socket has to carry it.
+/// The reason why the connection must be proxied instead.
 pub(super) fn begin(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -138,18 +146,19 @@ pub(super) fn begin(
         return Err(obstacle.reason);
     }
     let own = tx.tables.ports.get(&tuple.port).ok_or(SocketReason::NotReady)?;
-    // The kernel's programs give answers to no other MAC address, for example that of a nested container.
+    // The eBPF programs deliver replies only to the port's own MAC address, so they cannot serve a nested container, for example.
     if own.mac != addresses.envelope.container {
         return Err(SocketReason::Mac);
     }
-    // Packets from another IP address are for workers, so the programs would never see the connection end.
+    // Packets from any other IP address go to the workers, so the eBPF programs would never see the connection close.
     if !own.has(tuple.container.ip()) {
         return Err(SocketReason::Ip);
     }
     if let Some(reason) = translator.unfit.find(remote, tx.now) {
         return Err(reason);
     }
-    // The container's own port is kept if it can be: the remote end may remember another container's connection from other ones.
+    // Preserve the container's source port if possible. With another port, the remote peer might still have state from another
+    // container's connection.
     let port = Some(tuple.container.port()).filter(|port| uplink.io.ports.is_for_connections(*port));
     let (reservation, translation) =
         translator.translate(&tuple, &addresses, remote, port.unwrap_or_default(), syn.seq, tx.now)?;
@@ -162,15 +171,16 @@ pub(super) fn begin(
     if let Err(error) = sent {
         let _ = flow.translation.remove();
         return match error.kind() {
-            // Conntrack has no room. The container retransmits the packet.
+            // The conntrack table is full. The container will retransmit the SYN.
             ErrorKind::PermissionDenied if conntrack::is_full() => Ok(()),
-            // The error does not tell a drop from a reject. A socket retries after the first, and fails after the second.
+            // The error does not distinguish a firewall drop from a reject. A socket does: it retries after a drop and fails
+            // after a reject.
             ErrorKind::PermissionDenied => Err(SocketReason::Blocked),
             _ => Err(SocketReason::NotReady),
         };
     }
     translator.expect_packets(&flow.reservation, tuple);
-    // It was admitted.
+    // The caller has already checked the flow limit.
     let key = uplink.add(tuple, Flow::Translated(Box::new(flow))).map_err(not_ready)?;
     uplink.io.cells().add(GatewayCounter::TranslatedFlows, 1);
     *uplink.io.opening.entry(tuple.port).or_default() += 1;
@@ -178,7 +188,7 @@ pub(super) fn begin(
     Ok(())
 }
 
-/// State of a connection, by what its ends have sent.
+/// The state of a connection, derived from the packets that both sides have sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Connecting,
@@ -189,7 +199,8 @@ enum State {
 
 impl State {
     fn of([container, remote]: &[Sent; 2]) -> State {
-        // The container accepts no reset with another number (RFC 5961 section 3.2), and none of its own was forged.
+        // A remote reset counts only with the exact sequence number that the container expects (RFC 5961 section 3.2). The
+        // container's own resets are always genuine.
         let is_reset = container.reset_at.is_some() || remote.reset_at == Some(container.acknowledged);
         let has_ended = |one: &Sent, other: &Sent| one.finished_at == Some(other.acknowledged);
         match (container.finished_at, remote.finished_at) {
@@ -240,19 +251,19 @@ impl TranslatedFlow {
         self.translation.connection().is_published
     }
 
-    /// Returns what it has taken of its container's limits, and of the translator.
+    /// Releases what the connection counted against its container's limits, and unregisters its reservation socket.
     pub(super) fn leave(&mut self, io: &mut Io) {
         self.settle(io);
         if let Some(translator) = &mut io.translator {
             translator.served.remove(&self.reservation.socket.cookie());
         }
         if self.is_polled {
-            // The socket may serve another connection. A stale event would be ignored.
+            // The socket may be reused for another connection. If this fails, stale events are ignored.
             let _ = io.epoll.delete(self.reservation.socket.stream());
         }
     }
 
-    /// Notes that it is open, or never will be.
+    /// Stops counting the connection against the handshake limits, because it is established or has failed.
     fn settle(&mut self, io: &mut Io) {
         if std::mem::take(&mut self.is_opening) {
             if self.is_published() {
@@ -263,7 +274,7 @@ impl TranslatedFlow {
         }
     }
 
-    /// Takes a packet of the container that the kernel's programs have left to the worker.
+    /// Handles a segment from the container that the eBPF programs passed to the worker.
     pub(super) fn take(
         &mut self,
         segment: &Segment,
@@ -274,7 +285,7 @@ impl TranslatedFlow {
     ) -> Outcome {
         let is_first = segment.flags & (SYN | ACK | RST) == SYN;
         if is_first {
-            // A container that connects to the address of a client begins a connection of its own, to which other rules apply.
+            // A SYN toward a client's address starts a new outbound connection, which is subject to different rules.
             if self.is_published() || segment.seq != self.syn.seq {
                 return Outcome::Renewed;
             }
@@ -297,7 +308,7 @@ impl TranslatedFlow {
         if self.offload.is_probing() && segment.flags == ACK && payload.is_empty() {
             let mut probe = header.to_vec();
             probe[4..8].copy_from_slice(&segment.seq.0.wrapping_sub(1).to_be_bytes());
-            // There may be further probes.
+            // Ignore errors, because the probe may be repeated.
             let _ = translator.send(&connection, self.ip_fields, &probe, &mut io.room);
         }
         let parts = payload.len().div_ceil(part_bytes).max(1);
@@ -308,7 +319,7 @@ impl TranslatedFlow {
             if index + 1 < parts {
                 part[13] &= !(FIN | PSH);
             }
-            // What is lost is sent again.
+            // If the send fails, the container will retransmit the segment.
             if translator.send(&connection, self.ip_fields, &part, &mut io.room).is_ok() && !is_first {
                 self.note_passed(Direction::Outbound, translator, tx.now);
             }
@@ -317,8 +328,9 @@ impl TranslatedFlow {
         Outcome::Flow(After::Keep)
     }
 
-    /// Whether a first packet that comes again has had no answer at all, from a destination that may answer only sockets. One that has
-    /// answered other connections has lost the packet.
+    /// Whether a retransmitted SYN suggests that the destination is reachable only through a host socket. This is the case if
+    /// neither this connection nor any recent one has had a reply from it. If other connections have had replies, the SYN was
+    /// simply lost.
     fn is_unanswered(&self, io: &Io, now: Instant) -> bool {
         let destination = self.translation.connection().remote;
         now.saturating_duration_since(self.opened_at) >= SENT_AGAIN_FROM
@@ -331,27 +343,27 @@ impl TranslatedFlow {
                 .is_some_and(|translator| translator.answering.find(destination, now).is_none())
     }
 
-    /// The flow as one that has to begin anew.
+    /// Returns the data needed to restart this connection as a proxied connection.
     fn as_unfit(&self, reason: SocketReason) -> UnfitFlow {
         UnfitFlow { tuple: self.tuple, addresses: self.addresses, syn: self.syn, reason }
     }
 
-    /// Forgets a reset of the container when the first packet comes again: it has refused a client, or reset an older connection that the
-    /// remote end still knew.
+    /// Clears a recorded reset from the container when the SYN is retransmitted. The container either refused a client, or reset
+    /// an older connection that the remote peer still had open.
     fn forget_refusal(&mut self) {
         if self.translation.sent().is_ok_and(|[container, _]| container.reset_at.is_some()) {
             self.restart();
         }
     }
 
-    /// Forgets what was sent: the connection begins again, or the next one between the same ends.
+    /// Clears the recorded traffic, for a new handshake or a new connection with the same addresses.
     fn restart(&mut self) {
-        // After an error it seems to be over and is removed. Then the next attempt has another translation.
+        // If this fails, the connection appears closed and is removed. The next attempt then gets a new translation.
         let _ = self.translation.restart();
         (self.sent, self.closed_at, self.asked_about) = Default::default();
     }
 
-    /// Looks whether the connection goes on, and may do so.
+    /// Runs the periodic check of a connection: whether it is still alive, and whether it is still allowed.
     pub(super) fn look(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         let Ok(sent) = self.translation.sent() else { return After::End };
         let state = State::of(&sent);
@@ -369,7 +381,7 @@ impl TranslatedFlow {
             io.report_syn(tx, self.tuple.port, &self.addresses, self.syn.seq, Problem::HostUnreachable);
             return After::End;
         }
-        // What is lost again and again is sent each time after twice as long.
+        // Retransmission intervals double, so linger for as long again as the connection has stayed active since it closed.
         let busy = self.active_at.saturating_duration_since(self.closed_at.unwrap_or(self.active_at));
         let idle_max = match state {
             State::Closed => LINGER + busy,
@@ -380,7 +392,7 @@ impl TranslatedFlow {
         if idle >= idle_max {
             return After::End;
         }
-        // A container may go on after a reset that the remote end has not accepted.
+        // The container may keep sending after a reset that the remote peer has not accepted.
         let is_over = state == State::Closed && busy.is_zero();
         if let Some(translator) = io.translator.as_mut().filter(|_| is_over) {
             self.delete_entry(translator);
@@ -404,28 +416,29 @@ impl TranslatedFlow {
         After::Keep
     }
 
-    /// Whether the reservation of an open connection was aborted, as by `ss -K`.
+    /// Whether the reservation socket of an open connection was aborted, for example by `ss -K`.
     fn is_killed(&self, state: State) -> bool {
         let error = || self.reservation.socket.stream().take_error().ok().flatten();
         matches!(state, State::Established | State::HalfClosed)
             && error().is_some_and(|error| error.kind() == ErrorKind::ConnectionAborted)
     }
 
-    /// Whether this host has given up the first packet, as it would for its own programs: nothing has answered, or a neighbour is not
-    /// there.
+    /// Whether the connection attempt has failed by the host's own standards: the SYN timed out, or neighbor resolution failed.
     fn is_given_up(&self, age: Duration) -> bool {
         matches!(self.reservation.socket.stream().take_error(), Ok(Some(_)))
             || age >= SYN_TIME_MIN && age >= syn_time()
     }
 
-    /// Whether an answer to the container's first packet has reached the reservation without passing the program on the uplink.
+    /// Whether a reply to the container's SYN reached the reservation socket without going through the eBPF program on the
+    /// external interface.
     fn misses_answers(&mut self) -> bool {
         let strays = tcp::strays(self.reservation.socket.stream()).unwrap_or(self.reservation.strays);
         strays != std::mem::replace(&mut self.reservation.strays, strays) && self.may_be_natted_by_host()
     }
 
-    /// Asks the container whether it has accepted a reset of the remote end, if that is not certain: data may have come just before,
-    /// which was not acknowledged yet. For a connection that it no longer has, the answer is a reset, otherwise an acknowledgement.
+    /// Probes the container to find out whether it accepted a reset from the remote peer. This is uncertain if unacknowledged
+    /// data arrived just before the reset. The container responds with a reset if the connection is closed, and with an ACK
+    /// otherwise. Returns whether a probe was sent.
     fn ask_container(&mut self, state: State, sent: &[Sent; 2], io: &mut Io, tx: &TxContext<'_>) -> bool {
         let reset_at = sent[1].reset_at;
         if matches!(state, State::Closed | State::Connecting) || reset_at == self.asked_about {
@@ -436,7 +449,7 @@ impl TranslatedFlow {
         true
     }
 
-    /// Asks the container for a packet, as a keep-alive probe does.
+    /// Sends the container a keepalive probe, to which it must respond.
     fn write_question(&self, [container, remote]: &[Sent; 2], io: &mut Io, tx: &TxContext<'_>) {
         let seq = Seq(container.acknowledged.wrapping_sub(1));
         let ack = Seq(remote.acknowledged);
@@ -444,7 +457,8 @@ impl TranslatedFlow {
         io.write_segment(tx, self.tuple.port, &self.addresses, &question);
     }
 
-    /// Ends a connection that the kernel can no longer translate. One that was not answered yet begins anew, as a socket.
+    /// Aborts a connection that can no longer use kernel NAT. An outbound connection that is still in the handshake is restarted
+    /// as a proxied connection.
     fn give_up(&mut self, are_missed: bool, io: &mut Io, tx: &TxContext<'_>) {
         if let (true, false, Some(translator)) = (are_missed, self.is_published(), &mut io.translator) {
             translator.unfit.add(self.translation.connection().remote, SocketReason::HostNat, tx.now);
@@ -456,7 +470,7 @@ impl TranslatedFlow {
             let reason = if are_missed { SocketReason::HostNat } else { SocketReason::NotReady };
             io.unfit.push(self.as_unfit(reason));
         } else {
-            // The container's answers are for this worker from here on, which refuses them. See `end`.
+            // Stop translating, so that the container's responses reach this worker, which resets them. See `end`.
             let _ = self.translation.stop();
             let next = Seq(self.sent[0].acknowledged);
             let reset = Segment { seq: next, flags: RST, ..Segment::default() };
@@ -465,7 +479,7 @@ impl TranslatedFlow {
         }
     }
 
-    /// Notes what was sent since the last look.
+    /// Updates the counters and the activity time with the traffic since the last check.
     fn count(&mut self, sent: [Sent; 2], io: &mut Io, now: Instant) {
         let [container, remote] = std::mem::replace(&mut self.sent, sent);
         if [container.packets, remote.packets] != sent.map(|sent| sent.packets) {
@@ -480,17 +494,17 @@ impl TranslatedFlow {
         {
             translator.answering.add(self.translation.connection().remote, (), now);
         }
-        // A container that refuses a client has answered, too.
+        // The handshake is also over if the container has refused the client.
         if sent[1].packets > 0 || sent[0].reset_at.is_some() {
             self.settle(io);
         }
     }
 
-    /// Whether the rules, and the host, still allow the connection as it is.
+    /// Whether the current network rules and host configuration still allow this connection.
     pub(super) fn is_allowed(&self, io: &Io, tx: &TxContext<'_>) -> bool {
         let Connection { container, remote, gateway_mac, container_mac, is_published, .. } =
             *self.translation.connection();
-        // The flows of a removed port end with it.
+        // The flows of a removed port are closed when the port is detached.
         let Some((port, network)) = tx.tables.port(self.tuple.port) else { return true };
         let has_gateway = network.gateway.is_some_and(|gateway| gateway.mac == gateway_mac);
         let is_seen = || {
@@ -518,7 +532,7 @@ impl TranslatedFlow {
         may_yield.then_some((state != State::Closed, self.active_at))
     }
 
-    /// Description for `vswitchctl flow ls`.
+    /// Describes the connection for `vswitchctl flow ls`.
     pub(super) fn info(&self, now: Instant) -> FlowInfo {
         let sent = self.translation.sent().unwrap_or(self.sent);
         let is_active = sent != self.sent;
@@ -542,15 +556,16 @@ impl TranslatedFlow {
         }
     }
 
-    /// Ends the translation. If a container's connection is over, its ends are freed a moment later.
+    /// Removes the translation. For a closed outbound connection, a background thread releases the reserved addresses shortly
+    /// afterward.
     pub(super) fn retire(mut self, io: &mut Io) {
         let Some(translator) = io.translator.as_mut().filter(|_| self.is_closed()) else {
             return self.end(io);
         };
         self.delete_entry(translator);
         if self.is_published() {
-            // At once, since a client that finds its ends taken has the socket serve all clients for a while. Nothing can be done about
-            // an error.
+            // Release inbound connections immediately. If a client reconnects while its addresses are still reserved, the port
+            // falls back to proxying all clients for a while. Errors cannot be handled here.
             let _ = self.translation.remove();
             translator.reservations.release(self.reservation);
         } else if let Ok(disabled) = self.translation.disable() {
@@ -558,7 +573,7 @@ impl TranslatedFlow {
         }
     }
 
-    /// Ends the translation. The remote end is told unless the connection is over.
+    /// Removes the translation, and sends the remote peer a reset unless the connection is already closed.
     pub(super) fn end(mut self, io: &mut Io) {
         let connection = *self.translation.connection();
         let sent = self.translation.sent().unwrap_or(self.sent);
@@ -566,10 +581,10 @@ impl TranslatedFlow {
         if let Some(translator) = io.translator.as_mut().filter(|_| is_over) {
             self.delete_entry(translator);
         }
-        // Nothing can be done about an error.
+        // Errors cannot be handled here.
         let _ = self.translation.remove();
         let Some(translator) = &io.translator else { return };
-        // The socket of a client would keep the published port, which may have been removed.
+        // Reuse only outbound sockets. An inbound socket would stay bound to the published port, which may have been unpublished.
         if is_over && !connection.is_published {
             return translator.reservations.release(self.reservation);
         }
@@ -577,22 +592,22 @@ impl TranslatedFlow {
         let expected = sent[1].acknowledged;
         if !is_over && expected != 0 {
             translator.send_empty(&connection, self.ip_fields, expected, 0, RST, &mut io.room);
-            // An end that has not acknowledged its last data yet ignores the reset. It answers a question, and this host, which has
-            // no such connection now, refuses the answer with the right number.
+            // A peer that has not yet acknowledged the latest data ignores the reset, so also send a keepalive probe. The peer
+            // responds, and the host, which no longer has the connection, resets it with the correct sequence number.
             let (seq, ack) = (expected.wrapping_sub(1), sent[0].acknowledged);
             translator.send_empty(&connection, self.ip_fields, seq, ack, ACK, &mut io.room);
         }
     }
 }
 
-/// Time for which this host tries to connect to a silent destination, for its own programs (ip-sysctl.rst, `tcp_syn_retries`).
+/// Returns the host's connect timeout for a destination that does not respond (`tcp_syn_retries` in ip-sysctl.rst).
 fn syn_time() -> Duration {
     let retries = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_syn_retries");
     let retries = retries.ok().and_then(|text| text.trim().parse::<u32>().ok()).unwrap_or(6);
     Duration::from_secs((2 << retries.min(10)) - 1)
 }
 
-/// Takes over the flows of a port that an earlier process has left to the kernel.
+/// Adopts the kernel NAT connections of a port that a previous daemon process left in the kernel.
 pub(in super::super) fn take_over(uplink: &mut Uplink, port: PortId, now: Instant) {
     let nat = uplink.io.translator.as_ref().map(|translator| &translator.nat).or(uplink.io.nat.as_ref());
     let left = nat.map(|nat| nat.take_over(port)).unwrap_or_default();
@@ -607,7 +622,7 @@ pub(in super::super) fn take_over(uplink: &mut Uplink, port: PortId, now: Instan
         let reservation = translator
             .and_then(|translator| translator.reservations.reserve_again(host, remote, is_published).ok());
         let Some(reservation) = reservation else {
-            // Both ends are told when they send something.
+            // Each side gets a reset the next time it sends.
             let _ = translation.remove();
             continue;
         };
@@ -625,7 +640,7 @@ pub(in super::super) fn take_over(uplink: &mut Uplink, port: PortId, now: Instan
         let flow = TranslatedFlow::new(tuple, addresses, translation, reservation, now);
         let is_opening = is_published && State::of(&sent) == State::Connecting;
         let flow = TranslatedFlow { sent, is_opening, offload, ..flow };
-        // It was admitted.
+        // The flow limit was checked above.
         if let Ok(key) = uplink.add(tuple, Flow::Translated(Box::new(flow))) {
             if is_opening {
                 uplink.io.half_open.add(port);
@@ -657,10 +672,10 @@ mod tests {
         let state = |container, remote| State::of(&[container, remote]);
         assert_eq!(state(end(Some(50), 90), end(Some(90), 50)), State::Closed);
         for (container, remote) in [
-            // The last data of one end has not arrived.
+            // One side's last data has not been acknowledged.
             (end(Some(50), 90), end(Some(90), 49)),
             (end(Some(50), 89), end(Some(90), 50)),
-            // A stranger's FIN, while the remote end still sends.
+            // A forged FIN, while the remote peer is still sending.
             (end(Some(50), 90), end(Some(12_345), 50)),
             (end(Some(50), 90), end(Some(10), 50)),
             (end(None, 90), end(Some(90), 50)),

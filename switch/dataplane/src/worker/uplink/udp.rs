@@ -1,11 +1,11 @@
-//! UDP: each port of a container that sends out of its network has a socket of this host, for all that it sends to.
+//! Proxies UDP. Each UDP source port of a container is mapped to one host socket, which serves all external destinations.
 //!
-//! The socket is not connected, so a remote host sees the same address and port as every other one. What came in at once is given
-//! to the container at once, and the other way round. Errors that the socket gets, of routers on the way and of this host, become
-//! ICMP errors to the container.
+//! The socket is not connected, so all remote hosts see the same address and port (endpoint-independent mapping). Datagrams that
+//! arrive as a batch are forwarded as a batch, in both directions. Socket errors, whether from routers or from the host itself,
+//! are converted to ICMP errors for the container.
 //!
-//! A published port has the sockets that its clients send to (`published`). Where the kernel can translate datagrams, those that are
-//! many pass beside the socket (`shortcuts`).
+//! A published port uses the sockets that its clients send to (`published`). If kernel NAT is available, busy flows are offloaded
+//! and bypass the socket (`shortcuts`).
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -48,47 +48,47 @@ pub(super) use receive_buffer::ReceiveBuffer;
 pub(super) use send_batch::{SendBatch, flush};
 pub(super) use shortcuts::take_over;
 
-/// Longest datagram that waits for others. Longer ones gain little.
+/// Maximum size of a datagram that is queued for a batched send. Larger datagrams gain little from batching.
 const WAITING_BYTES_MAX: usize = 2048;
 
-/// Time for which a route is used before the rules are checked again.
+/// Time for which a route is cached before the egress rules are checked again.
 const ROUTE_TIME: Duration = Duration::from_secs(1);
 
 const _: () = assert!(PIECES_MAX >= udp::RECEIVED_MAX);
 
-/// A port of a container with its sockets of this host.
+/// Maps a container's UDP port to its host sockets.
 pub(in super::super) struct UdpMapping {
     tuple: FlowTuple,
-    /// MAC address that the container has sent from.
+    /// Source MAC address of the container's packets.
     mac: MacAddr,
-    /// One, but for published ports.
+    /// The host sockets. Only a published port can have more than one.
     sockets: Vec<DatagramSocket>,
-    /// Route of the last datagram.
+    /// Cached route of the last datagram sent.
     route: Option<CachedRoute>,
     peers: Peers,
-    /// An address of this host, and the gateway's address that stands for it.
+    /// The host address that the container reaches through the gateway's address, followed by that gateway address.
     host: Option<(IpAddr, IpAddr)>,
     usage: MappingUsage,
     published: Option<Box<PublishedUdpPort>>,
-    /// Present if the container uses services of this host.
+    /// Hairpin table entry, present once the container has sent to a service on this host.
     hairpin: Option<Box<HairpinGuard>>,
     shortcuts: Shortcuts,
 }
 
-/// Route to a destination.
+/// A cached decision on how to send to one destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CachedRoute {
-    /// Destination as the container has it.
+    /// The destination as the container sees it.
     seen: SocketAddr,
-    /// Address of this host to send from, if it is not the kernel's choice.
+    /// Source address on the host, or `None` to let the kernel choose.
     from: Option<IpAddr>,
     to: SocketAddr,
-    /// Index of the socket.
+    /// Index of the sending socket in the mapping's `sockets`.
     socket: usize,
     until: Instant,
 }
 
-/// Takes a packet from a container.
+/// Handles a UDP packet from a container.
 pub(super) fn take(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -100,13 +100,13 @@ pub(super) fn take(
     let container = SocketAddr::new(packet.source, datagram.source);
     let tuple = FlowTuple { port: side.port, protocol: PROTOCOL_UDP, container, remote: None };
     let remote = SocketAddr::new(packet.destination, datagram.destination);
-    // Answers to clients of a published port leave by its socket.
+    // Replies to the clients of a published port are sent from the published socket.
     let published = published::find(uplink, side.port, datagram.source, remote);
     let key = match published.or_else(|| uplink.find(&tuple).map(|(key, ..)| key)) {
         Some(key) => key,
         None if entry.port().is_none() => return Err(DropReason::EgressUnknown),
         None => {
-            // No socket is opened for what is forbidden.
+            // Check the egress rules first, so that no socket is opened for a forbidden destination.
             egress::reach(tx.tables, entry.network, remote.ip(), Service::Udp(remote.port()))?;
             let mapping = UdpMapping::open(tuple, side.mac, remote.port(), &mut uplink.io.ports, tx.now)?;
             uplink.add_mapping(tx, tuple, Flow::Udp(Box::new(mapping)))?
@@ -140,7 +140,8 @@ pub(super) fn take(
     Ok(())
 }
 
-/// The ends of a container's UDP flow as they are on the wire: this host's, and the remote one. `None` if there is no such flow.
+/// Returns the external addresses of a container's UDP flow: first the host's, then the remote peer's. Returns `None` if there is
+/// no such flow.
 pub(super) fn outer_ends(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -164,7 +165,7 @@ pub(super) fn outer_ends(
     Some([SocketAddr::new(own.to_canonical(), mapping.sockets[socket].port()), to])
 }
 
-/// A datagram that a container has sent earlier, as far as it is known.
+/// The known parts of a datagram that a container sent earlier, for quoting in an ICMP error.
 struct SentDatagram<'a> {
     container: SocketAddr,
     remote: SocketAddr,
@@ -172,18 +173,18 @@ struct SentDatagram<'a> {
     payload: &'a [u8],
 }
 
-/// Failure of a socket to take datagrams.
+/// The reason why a socket could not send datagrams.
 struct Refused {
     reason: DropReason,
-    /// MTU of the path, if they exceed it.
+    /// The path MTU, if the datagrams exceeded it.
     mtu: Option<u32>,
 }
 
-/// Key of a remote end among the peers of a mapping: the address of its host. Containers of other networks may have the address
-/// of a node, so there the port belongs to the key.
+/// Returns the key under which a mapping tracks a remote peer. Normally this is only the IP address. For a cluster node the key
+/// includes the port, because containers of other networks share the node's address.
 fn peer(tx: &TxContext<'_>, remote: SocketAddr) -> SocketAddr {
     match remote.ip() {
-        // A service may answer from another loopback address than it was asked at.
+        // A service may reply from a different loopback address than the one that the request was sent to.
         ip if ip.is_loopback() => SocketAddr::new(Ipv4Addr::LOCALHOST.into(), remote.port()),
         ip if tx.tables.outside.is_node(ip) => remote,
         ip => SocketAddr::new(ip, 0),
@@ -191,7 +192,7 @@ fn peer(tx: &TxContext<'_>, remote: SocketAddr) -> SocketAddr {
 }
 
 impl UdpMapping {
-    /// `remote_port`: that of the first datagram.
+    /// Opens a mapping with a new host socket. `remote_port` is the destination port of the first datagram.
     fn open(
         tuple: FlowTuple,
         mac: MacAddr,
@@ -199,8 +200,8 @@ impl UdpMapping {
         ports: &mut LocalPorts,
         now: Instant,
     ) -> Result<UdpMapping, DropReason> {
-        // The port of a query is drawn from as many as possible: with it, an attacker could forge the response (RFC 5452
-        // section 9.2).
+        // For DNS queries, let the kernel pick from the whole ephemeral range. An attacker who guesses the source port could
+        // forge the response (RFC 5452 section 9.2).
         let common = (remote_port != dns::PORT).then(|| ports.for_datagrams());
         let socket = DatagramSocket::open_udp(tuple.container.is_ipv6(), common.into_iter().flatten());
         Ok(UdpMapping::new(tuple, mac, vec![socket.map_err(|_| DropReason::EgressUnreachable)?], now))
@@ -245,7 +246,7 @@ impl UdpMapping {
             if failures.mtu.is_some() {
                 return Err(Refused { reason: DropReason::EgressTooBig, mtu: failures.mtu });
             }
-            // The error may be that of an earlier datagram to another destination.
+            // The error may belong to an earlier datagram to another destination, so retry once.
             if is_repeated || !failures.are_some() {
                 let reason = refusal(&error);
                 if reason != DropReason::EgressFull {
@@ -257,7 +258,7 @@ impl UdpMapping {
         }
     }
 
-    /// The way to a destination, if it may be reached.
+    /// Returns the route to a destination, or a drop reason if the container may not reach it.
     fn route(
         &mut self,
         tx: &TxContext<'_>,
@@ -297,7 +298,8 @@ impl UdpMapping {
         Ok(CachedRoute { seen, from, to: SocketAddr::new(ip, seen.port()), socket, until })
     }
 
-    /// Tells the other workers whose datagrams come from this socket, before the first one to this host is sent.
+    /// Registers the socket in the hairpin table before its first datagram to this host, so that other workers can identify the
+    /// sending container.
     fn register_use_of_host(
         &mut self,
         hairpins: &Arc<HairpinTable>,
@@ -311,7 +313,8 @@ impl UdpMapping {
         }
     }
 
-    /// Finds the sender's address as the container sees it, and the container's own one. `None` if the sender is unknown.
+    /// Checks the sender of a received message. Returns the sender's address as the container sees it, and the container's IP
+    /// address. Returns `None` if the sender is unknown.
     fn admit(
         &mut self,
         hairpins: &HairpinTable,
@@ -323,7 +326,7 @@ impl UdpMapping {
         if let Some(published) = &mut self.published {
             let local = hairpins.sender(tx, message.source);
             let (seen, container) = published.admit(fdb, tx, self.tuple, local, socket, message)?;
-            // The client may use another address of this host now.
+            // Drop the cached route if the client has switched to another address of this host.
             self.route = self.route.filter(|route| route.seen != seen || route.from == message.local);
             return Some((seen, container));
         }
@@ -332,7 +335,7 @@ impl UdpMapping {
         is_known.then(|| (self.seen(message.source), self.tuple.container.ip()))
     }
 
-    /// Returns a remote address as the container sees it: the gateway's stands for this host's.
+    /// Returns a remote address as the container sees it. The host's address is replaced with the gateway's address.
     fn seen(&self, remote: SocketAddr) -> SocketAddr {
         match self.host {
             Some((host, gateway))
@@ -344,7 +347,7 @@ impl UdpMapping {
         }
     }
 
-    /// Writes the datagrams that one socket has received to the container. Returns whether there may be more.
+    /// Forwards the datagrams received on one socket to the container. Returns whether more may be waiting.
     fn receive(&mut self, socket: usize, io: &mut Io, tx: &TxContext<'_>) -> bool {
         if let Err(error) = io.receive_buffer.fill(&self.sockets[socket]) {
             return error.kind() != io::ErrorKind::WouldBlock;
@@ -388,7 +391,7 @@ impl UdpMapping {
         io.receive_buffer.is_full()
     }
 
-    /// Reads errors from a socket, and relays those of other hosts to the container.
+    /// Reads a socket's error queue, and relays ICMP errors from other hosts to the container.
     fn take_failures(&self, socket: usize, io: &mut Io, tx: &TxContext<'_>) -> Failures {
         self.sockets[socket].take_failures(|failure, payload| {
             let (Some(problem), Some(report)) = (relayed(failure), failure.report) else { return };
@@ -396,7 +399,8 @@ impl UdpMapping {
             let remote = self.seen(failure.destination);
             let mut container = self.tuple.container;
             if self.published.is_some() {
-                // Clients for which the gateway stands in cannot be found by their own addresses.
+                // Skip clients that the container sees under the gateway's address, because they cannot be looked up by their
+                // real address.
                 let seen = ClientAddresses::new(remote.ip(), self.tuple.port, tx.tables);
                 let Some(seen) = seen.filter(|seen| seen.client == remote.ip()) else { return };
                 container.set_ip(seen.container);
@@ -443,12 +447,12 @@ impl UdpMapping {
         &self.sockets
     }
 
-    /// Whether it has a UDP port of this host that was not published.
+    /// Whether the mapping uses this host port. Always false for a published port.
     pub(super) fn occupies(&self, port: u16) -> bool {
         self.published.is_none() && self.sockets.iter().any(|socket| socket.port() == port)
     }
 
-    /// Time of its last use; `None` for a published port, which does not end by itself.
+    /// Returns the time of last use, or `None` for a published port, which never expires.
     pub(super) fn last_use(&self) -> Option<Instant> {
         self.published.is_none().then_some(self.usage.last)
     }
@@ -476,7 +480,7 @@ impl UdpMapping {
             }
         }
         if left.is_empty() {
-            // Nothing waits that the next datagrams could overtake.
+            // The sockets are drained, so offloaded datagrams cannot overtake queued ones.
             self.shorten(key, io, tx);
         } else {
             io.reschedule(key, left);

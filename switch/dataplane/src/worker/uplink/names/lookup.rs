@@ -1,10 +1,10 @@
-//! Lookups: questions to the servers beyond the networks.
+//! DNS lookups: queries that the gateway forwards to upstream servers.
 //!
-//! Each lookup has a socket of its own, whose port the kernel draws at random, and a random id. A container has at most one
-//! lookup for each question, since more would make it easier to guess both (RFC 5452 section 9.2).
+//! Each lookup has its own socket with a random source port, and a random query ID. A container has at most one lookup per
+//! question, because duplicates would make the port and ID easier to guess (RFC 5452 section 9.2).
 //!
-//! Servers are asked over UDP. If a response was truncated, and the container itself asks over TCP, its server is asked again
-//! over TCP.
+//! Upstream queries use UDP. If a response is truncated and the container's query used TCP, the query is repeated to the same
+//! server over TCP.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -23,43 +23,43 @@ use vswitch_datapath::frame::headers::PROTOCOL_UDP;
 use vswitch_datapath::gateway::dns::{self, LookupAction, Transport};
 use vswitch_sys::{tcp, udp};
 
-/// Most lookups of one container. Each takes a port of this host for up to nine seconds.
+/// Maximum number of lookups per container. Each lookup uses a host port for up to nine seconds.
 const LOOKUPS_PER_PORT_MAX: u32 = 1024;
-/// Number of lookups up to which those that have told their clients go on listening.
+/// Finished lookups keep listening for late responses only while their container has at most this many lookups.
 const LISTENING_PER_PORT_MAX: u32 = 64;
 
-/// Most reads from a lookup's socket at once.
+/// Maximum number of reads from a lookup's socket in one turn.
 const READS_MAX: usize = 8;
 
-/// A question to the servers beyond the networks.
+/// A DNS query in progress to the upstream servers.
 pub(in super::super::super) struct Lookup {
-    /// The container that asks, and what.
+    /// The querying container and its question.
     pub(super) name: (PortId, Arc<QuestionKey>),
     tuple: FlowTuple,
     course: dns::Lookup,
     id: u16,
     socket: UdpSocket,
-    /// The repeated question over TCP.
+    /// The retry over TCP, after a truncated response.
     transfer: Option<Transfer>,
     clients: Vec<WaitingClient>,
-    /// Response of a server that could not answer.
+    /// The latest error response from an upstream server.
     failure: Option<Vec<u8>>,
-    /// The server whose response the clients have.
+    /// The server whose response was sent to the clients.
     told: Option<SocketAddr>,
 }
 
-/// One question and its response over TCP.
+/// One DNS query and its response over TCP.
 struct Transfer {
     server: SocketAddr,
     stream: TcpStream,
-    /// Bytes that are still to be sent: the length of the message, and the message.
+    /// The unsent part of the length-prefixed query.
     query: Vec<u8>,
-    /// Bytes received, in the same form.
+    /// The part of the length-prefixed response received so far.
     response: Vec<u8>,
     is_complete: bool,
 }
 
-/// Begins a lookup.
+/// Starts a lookup.
 pub(super) fn begin(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -75,7 +75,7 @@ pub(super) fn begin(
         dns::Lookup::new(servers, &uplink.io.names.silent, rand::random_range(0..=u16::MAX).into(), tx.now);
     let socket = open(&servers.addresses).map_err(|_| DropReason::EgressUnreachable)?;
     let container = socket.local_addr().map_err(|_| DropReason::EgressUnreachable)?;
-    // Nothing else has the same address at both ends.
+    // Use the same address for both ends, so that the tuple cannot collide with any other flow.
     let tuple = FlowTuple { port: name.0, protocol: PROTOCOL_UDP, container, remote: Some(container) };
     let lookup = Lookup {
         name: name.clone(),
@@ -100,26 +100,26 @@ pub(super) fn begin(
     Ok(())
 }
 
-/// Begins an ended lookup again, from another port of this host.
+/// Restarts an aborted lookup from a different host port.
 pub(in super::super) fn repeat(uplink: &mut Uplink, tx: &TxContext<'_>, lookup: Lookup) {
     let Lookup { name, clients, socket, .. } = lookup;
     drop(socket);
     for client in clients {
-        // A client that cannot be served is told so.
+        // On failure, `wait` sends the client an error response.
         let _ = super::wait(uplink, tx, name.clone(), client);
     }
 }
 
-/// Opens a socket that reaches these servers.
+/// Opens a UDP socket that can reach these servers.
 fn open(servers: &[SocketAddr]) -> io::Result<UdpSocket> {
     let of_ipv4 = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));
     let socket = match servers.iter().any(SocketAddr::is_ipv6) {
-        // A host may have no IPv6.
+        // Fall back to IPv4 if the host has no IPv6.
         true => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).or_else(|_| of_ipv4()),
         false => of_ipv4(),
     }?;
     socket.set_nonblocking(true)?;
-    // Without this option, an unconnected socket is not told that a server's port is closed.
+    // Without this option, an unconnected socket does not receive ICMP errors, such as for a closed server port.
     setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?;
     if socket.local_addr()?.is_ipv6() {
         setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?;
@@ -136,9 +136,9 @@ impl Lookup {
         &self.socket
     }
 
-    /// Adds a client that has the same question. False if there are too many.
+    /// Adds a client that has the same question. Returns false if too many clients are waiting.
     pub(super) fn join(&mut self, client: WaitingClient) -> bool {
-        // A client that repeats its query waits already. On a stream, each query is owed a response.
+        // Ignore a retransmitted UDP query. Over TCP, every query needs its own response.
         let waits = matches!(client.reply_to, ResponsePath::Datagram(..)) && self.clients.contains(&client);
         let has_room = self.clients.len() < CLIENTS_MAX;
         if !waits && has_room {
@@ -147,7 +147,7 @@ impl Lookup {
         waits || has_room
     }
 
-    /// Reads responses.
+    /// Reads responses from the upstream servers.
     pub(in super::super) fn serve(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         self.go_on(io, tx);
         for _ in 0..READS_MAX {
@@ -162,7 +162,7 @@ impl Lookup {
         self.advance(key, io, tx)
     }
 
-    /// Accepts a message if it answers the question. Any host may have sent it.
+    /// Accepts a message only if it comes from a queried server and matches the query. Any host can send to the socket.
     fn accept(&mut self, from: SocketAddr, message: &[u8], tx: &TxContext<'_>) {
         if !self.course.has_asked(from) || !self.name.1.question.is_answered_by(self.id, message) {
             return;
@@ -173,7 +173,7 @@ impl Lookup {
         self.course.answer(from, message.to_vec(), tx.now);
     }
 
-    /// Notes the servers that ICMP has reported: their port is closed, or their host cannot be reached.
+    /// Reads ICMP errors, and marks each server whose port is closed or whose host is unreachable as failed.
     fn note_failures(&mut self, io: &mut Io, tx: &TxContext<'_>) {
         for _ in 0..READS_MAX {
             let Ok(failure) = udp::next_failure(&self.socket, &mut io.room) else { return };
@@ -181,7 +181,7 @@ impl Lookup {
         }
     }
 
-    /// Asks the next servers whose time has come, or ends.
+    /// Advances the lookup: queries the servers that are due, delivers a response, or gives up.
     pub(in super::super) fn advance(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         if let Some(answered) = self.told {
             return self.listen(answered, key, io, tx);
@@ -222,17 +222,17 @@ impl Lookup {
         let query = self.name.1.question.to_server(self.id);
         let mut sent = self.socket.send_to(&query, server);
         if sent.is_err() {
-            // It may be an error about what was sent before, to another server.
+            // The error may belong to an earlier query to another server, so retry once.
             self.note_failures(io, tx);
             sent = self.socket.send_to(&query, server);
         }
-        // A full queue is a lost datagram.
+        // Treat a full send buffer as packet loss, not as an unreachable server.
         if sent.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock) {
             self.course.skip(server);
         }
     }
 
-    /// Whether the response lacks records that the clients want to have.
+    /// Whether a truncated response must be fetched again over TCP.
     fn needs_transfer(&self, server: SocketAddr, response: &[u8]) -> bool {
         let is_whole = self.transfer.as_ref().is_some_and(|transfer| transfer.server == server);
         dns::is_truncated(response) && self.name.1.transport == Transport::Tcp && !is_whole
@@ -244,15 +244,16 @@ impl Lookup {
         }
     }
 
-    /// Keeps a response for others, unless another server may know better. A server of this host has a cache of its own, and
-    /// learns at once when the host is connected to other networks.
+    /// Caches a response if it came from the preferred server. Responses from a server on this host are not cached, because that
+    /// server has its own cache and notices immediately when the host changes networks.
     fn keep(&self, server: SocketAddr, response: &[u8], io: &mut Io, tx: &TxContext<'_>) {
         if self.course.is_first(server) && !tx.tables.outside.is_host(server.ip()) {
             io.names.cache.put(Arc::clone(&self.name.1), response, tx.now);
         }
     }
 
-    /// Listens for servers that the clients did not wait for.
+    /// After the clients have been answered, keeps listening for a late response from a more preferred server, in order to cache
+    /// it.
     fn listen(&mut self, answered: SocketAddr, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         let name = &self.name;
         if io.names.lookups.get(name) == Some(&key) {
@@ -271,7 +272,7 @@ impl Lookup {
         After::End
     }
 
-    /// Begins to repeat the question over TCP.
+    /// Starts repeating the query over TCP.
     fn repeat(&mut self, server: SocketAddr, key: FlowKey, io: &Io) -> io::Result<()> {
         let stream = tcp::connect(server, None)?;
         let events = EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT | EpollFlags::EPOLLET;
@@ -281,7 +282,7 @@ impl Lookup {
         Ok(())
     }
 
-    /// Continues the question over TCP.
+    /// Advances the TCP query, if there is one.
     fn go_on(&mut self, io: &mut Io, tx: &TxContext<'_>) {
         let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.is_complete) else { return };
         let server = transfer.server;
@@ -295,22 +296,22 @@ impl Lookup {
     }
 }
 
-/// Returns the address of a server in the form that the list of servers has.
+/// Normalizes a server's address to the form used in the server list.
 fn plain(from: SocketAddr) -> SocketAddr {
     match from.ip().to_canonical() {
         ip if ip.is_ipv4() => SocketAddr::new(ip, from.port()),
-        // A link-local address has its interface.
+        // Keep the scope ID of a link-local address.
         _ => from,
     }
 }
 
 impl Transfer {
-    /// Sends and receives what is possible. Returns the response when it is complete.
+    /// Sends and receives as much as possible without blocking. Returns the response once it is complete.
     fn go_on(&mut self, room: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
         while !self.query.is_empty() {
             match self.stream.write(&self.query) {
                 Ok(sent) => _ = self.query.drain(..sent),
-                // Not connected yet, or a full queue.
+                // The socket is not connected yet, or its send buffer is full.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
                 Err(error) => return Err(error),
             }
@@ -330,13 +331,13 @@ impl Transfer {
     }
 }
 
-/// The first message of a stream, if it is complete (RFC 1035 section 4.2.2).
+/// Returns the first DNS message in a TCP stream, if it is complete (RFC 1035 section 4.2.2).
 pub(super) fn message(stream: &[u8]) -> Option<&[u8]> {
     let (length, rest) = stream.split_first_chunk()?;
     rest.get(..usize::from(u16::from_be_bytes(*length)))
 }
 
-/// A message as it is sent on a stream.
+/// Adds the length prefix that a DNS message needs on a TCP stream.
 pub(super) fn with_length(message: &[u8]) -> Vec<u8> {
     [&(message.len() as u16).to_be_bytes(), message].concat()
 }

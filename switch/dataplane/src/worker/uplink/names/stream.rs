@@ -1,7 +1,7 @@
-//! Queries over TCP to the gateway itself.
+//! Serves DNS queries that containers send to the gateway over TCP.
 //!
-//! A container's connection to port 53 of its gateway is mapped to a socket of this host like any other. The other end of that
-//! socket is here: both are connected over the loopback interface.
+//! A container's connection to port 53 of its gateway is proxied through a host socket like any other connection. That socket
+//! connects over the loopback interface to a second socket, which this module serves.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -20,49 +20,50 @@ use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::dns::{self, Server, Transport};
 use vswitch_sys::tcp;
 
-/// Time after which a connection without a query ends (RFC 7766 section 6.2.3).
+/// Idle timeout of a DNS connection (RFC 7766 section 6.2.3).
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// Most queries of a connection that wait for their responses; further ones stay in the socket. Each response may have 64 KiB.
+/// Maximum number of pending queries per connection. Further queries stay in the socket buffer. The limit is low because each
+/// response can be 64 KiB.
 const WAITING_MAX: usize = 8;
 
-/// Most connections of one container.
+/// Maximum number of DNS connections per container.
 const STREAMS_MAX: u32 = 64;
 
 /// State that all streams share.
 #[derive(Default)]
 pub(super) struct StreamTable {
     listener: Option<TcpListener>,
-    /// Queries that were read.
+    /// Queries that were read but not processed yet.
     asked: VecDeque<(FlowKey, Vec<u8>)>,
-    /// Responses for each stream that exists, as they are sent, and their number.
+    /// For each open stream, the number of queued responses and their length-prefixed bytes.
     answered: Map<FlowKey, (usize, Vec<u8>)>,
     /// Number of streams of each container.
     counts: Map<PortId, u32>,
 }
 
-/// The gateway's end of a connection.
+/// The server end of a DNS connection over TCP.
 pub(in super::super::super) struct Stream {
     tuple: FlowTuple,
     socket: TcpStream,
     received: Vec<u8>,
     unsent: Vec<u8>,
-    /// Number of queries without a response.
+    /// Number of queries that have no response yet.
     waiting: usize,
     used_at: Instant,
-    /// Whether the container sends nothing more.
+    /// Whether the container has closed its sending side.
     is_ended: bool,
 }
 
-/// Whether a container's connection is one to the resolver of its network.
+/// Whether a container's connection is addressed to its network's DNS resolver.
 pub(in super::super) fn is_for(entry: &EntryPoint<'_>, ip: IpAddr, port: u16) -> bool {
     port == dns::PORT && entry.network.gateway.is_some_and(|gateway| gateway.has(ip))
 }
 
-/// Connects a container to the resolver. Returns the socket for its flow.
+/// Opens a loopback connection to the resolver for a container. Returns the client socket, for use by the container's TCP flow.
 ///
 /// # Errors
-/// When there are too many, or no loopback interface.
+/// Fails if the container has too many connections or the loopback interface is unavailable.
 pub(in super::super) fn connect(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -73,7 +74,7 @@ pub(in super::super) fn connect(
     }
     let (theirs, ours) = uplink.io.names.streams.connect()?;
     let peer = theirs.local_addr()?;
-    // No container has such an address, so these ends are those of no other flow.
+    // No container has a loopback address, so this tuple cannot collide with any other flow.
     let tuple = FlowTuple { port, protocol: PROTOCOL_TCP, container: peer, remote: None };
     let stream = Stream {
         tuple,
@@ -91,7 +92,7 @@ pub(in super::super) fn connect(
     Ok(theirs)
 }
 
-/// Queues a response for a stream, if that still exists.
+/// Queues a response on a stream, unless the stream was closed.
 pub(super) fn deliver(io: &mut Io, key: FlowKey, response: &[u8]) {
     if let Some((count, responses)) = io.names.streams.answered.get_mut(&key) {
         *count += 1;
@@ -100,7 +101,7 @@ pub(super) fn deliver(io: &mut Io, key: FlowKey, response: &[u8]) {
     }
 }
 
-/// Answers the queries that streams have read, or begins to.
+/// Processes the queries that the streams have read. Each query is either answered or forwarded upstream.
 pub(in super::super) fn answer_all(uplink: &mut Uplink, tx: &TxContext<'_>) {
     while let Some((key, message)) = uplink.io.names.streams.asked.pop_front() {
         let Some(Flow::Stream(stream)) = uplink.flows.get(key) else { continue };
@@ -126,19 +127,19 @@ impl StreamTable {
         };
         let listener = self.listener.insert(listener);
         listener.set_nonblocking(true)?;
-        // On the loopback interface, the connection exists when the call returns.
+        // On the loopback interface, the handshake is complete when `connect` returns.
         let theirs = tcp::connect(listener.local_addr()?, None)?;
         let own = theirs.local_addr()?;
         loop {
             let (ours, from) = tcp::accept(listener)?;
-            // Any other program that has found the port gets no answer.
+            // Close connections from any other program that has found the port.
             if from == own {
                 return Ok((theirs, ours));
             }
         }
     }
 
-    /// Stops listening on a port. The next stream makes another one.
+    /// Closes the listener if it uses this port. The next stream opens a new listener.
     pub(in super::super) fn leave(&mut self, port: u16) {
         self.listener = self
             .listener
@@ -146,7 +147,7 @@ impl StreamTable {
             .filter(|listener| listener.local_addr().is_ok_and(|address| address.port() != port));
     }
 
-    /// Forgets a stream that has ended.
+    /// Removes the state of a closed stream.
     pub(super) fn forget(&mut self, key: FlowKey, port: PortId) {
         self.answered.remove(&key);
         if let Some(count) = self.counts.get_mut(&port) {

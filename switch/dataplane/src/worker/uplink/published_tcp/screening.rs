@@ -1,19 +1,21 @@
-//! Refuses the clients of a published TCP port on which the container does not listen.
+//! Refuses clients of a published TCP port while the container is not listening on it.
 //!
-//! The host's kernel completes the handshake of a listening socket by itself, so a client would be accepted first and reset when the
-//! container refuses. Programs such as `wait-for-it` would then take the service for ready. To prevent that, an eBPF filter on the socket
-//! hands the client's SYN to the worker ([`HeldSyns`]), which sends the container a SYN from the address that the connection would have:
+//! The host's kernel completes the handshake for a listening socket on its own. A client would therefore be accepted first, and
+//! reset only when the container refuses the connection. Programs such as `wait-for-it` would wrongly conclude that the service
+//! is ready. To prevent this, an eBPF socket filter *holds* the client's SYN and passes it to the worker ([`HeldSyns`]). The
+//! worker then sends the container a probe SYN from the address that the connection would use:
 //!
-//! - If the container refuses with a reset or an ICMP error, the client gets the same.
-//! - If it accepts, the worker resets this probe, which the server never sees, and passes the client's SYN back to the socket through
-//!   the loopback interface.
-//! - If it does not answer, the client gets no answer either.
+//! - If the container refuses with a reset or an ICMP error, the client gets the same response.
+//! - If the container accepts, the worker resets the probe connection, which the server application never sees. It then passes
+//!   the client's SYN back to the socket through the loopback interface.
+//! - If the container does not respond, the client gets no response either.
 //!
-//! A SYN that is passed back goes through the host's firewall twice. Therefore clients on other hosts are only held until the container
-//! has accepted one, and again after it has refused one. Clients on this host are also held in between, unless they are many.
+//! A SYN that is passed back traverses the host's firewall twice. For this reason, remote clients are held only until the
+//! container accepts a connection, and again after it refuses one. Clients on this host are always held, unless they connect at a
+//! high rate.
 //!
-//! Connections that the kernel translates need no probe, since the container answers their SYNs itself. Without the privileges for eBPF
-//! and raw sockets, no client is held.
+//! Connections that use kernel NAT need no probe, because the container answers their SYNs itself. Without the privileges for
+//! eBPF and raw sockets, no client is held.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -30,40 +32,40 @@ use super::super::translated_tcp::clients::{self, ClientSyn};
 use super::super::{Flow, FlowKey, FlowTuple, HELD_SYNS, Io, TxContext, Uplink};
 use super::ReservedEnds;
 
-/// Maximum number of SYNs that are handled before other flows have their turn.
+/// Maximum number of SYNs handled before other flows are served.
 const BURST: usize = 16;
 
-/// Maximum number of a worker's probes that wait for an answer. Beyond that, sockets accept their clients unscreened.
+/// Maximum number of outstanding probes per worker. Above this limit, sockets accept clients without screening.
 const PROBES_MAX: usize = 1024;
 
-/// Time after which an unanswered probe is forgotten. A client that retransmits its SYN causes another one.
+/// Time after which an unanswered probe expires. If the client retransmits its SYN, a new probe is sent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Maximum number of this host's clients that are held within [`WINDOW`] while the port has a server.
+/// Maximum number of local clients held per [`WINDOW`] while the container is listening.
 const HELD_PER_WINDOW: u32 = 16;
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Time within which the socket accepts a client on this host after its SYN was passed back. It is shorter than the second after which
-/// the client retransmits.
+/// Time within which the socket should accept a local client after its SYN was passed back. It is shorter than the client's
+/// one-second retransmission timeout.
 const ACCEPTED_WITHIN: Duration = Duration::from_millis(300);
 
 /// The state that all listening sockets of a worker share.
 pub(in super::super) struct Screener {
     held: HeldSyns,
-    /// Listening sockets by their cookies.
+    /// The flows of the listening sockets, by socket cookie.
     listeners: Map<u64, FlowKey>,
     probes: Map<FlowTuple, Probe>,
 }
 
-/// A SYN that the container has been sent in place of a client's.
+/// A probe SYN that was sent to the container on behalf of a client.
 struct Probe {
     listener: FlowKey,
     addresses: TcpAddresses,
-    /// The client's SYN, from its IP header on.
+    /// The client's SYN, starting at its IP header.
     packet: Vec<u8>,
     seq: Seq,
     expires_at: Instant,
-    /// Whether it was sent a second time, because the container remembered an older connection.
+    /// Whether the probe was resent because the container still had an older connection with the same addresses.
     is_repeated: bool,
     _reserved: ReservedEnds,
 }
@@ -72,13 +74,14 @@ struct Probe {
 #[derive(Debug)]
 pub(super) struct Screening {
     cookie: u64,
-    /// Whether the container accepted the last client about which anything is known.
+    /// Whether the container accepted the most recent connection attempt with a known outcome.
     has_server: bool,
-    /// Start of the present [`WINDOW`], and the number of probes in it.
+    /// Start of the current [`WINDOW`], and the number of probes sent in it.
     window: (Instant, u32),
-    /// A client on this host whose SYN was passed back, and the time by which the socket should have accepted it.
+    /// A local client whose SYN was passed back, and the time by which the socket should have accepted it.
     awaited: Option<(SocketAddr, Instant)>,
-    /// Whether such a SYN was lost, as happens if the host's NAT has changed it. Holding further ones would delay each by a second.
+    /// Whether a SYN that was passed back got lost, which happens if the host's NAT rewrote it. Holding further local clients
+    /// would then delay each of them by a second.
     loses_released: bool,
     /// Time at which the last probe expires.
     probes_until: Option<Instant>,
@@ -120,7 +123,8 @@ impl Screening {
         }
     }
 
-    /// The clients to hold. `translates`: the worker also takes the SYNs of connections that the kernel can translate.
+    /// Returns which clients the socket filter should hold. `translates` is true if the worker also takes the SYNs that are
+    /// eligible for kernel NAT.
     pub(super) fn hold(&self, translates: bool, now: Instant) -> Option<Hold> {
         if !self.has_server {
             return Some(Hold::All);
@@ -134,7 +138,7 @@ impl Screening {
         Some(start + WINDOW).filter(|end| count >= HELD_PER_WINDOW && now < *end)
     }
 
-    /// The next time at which the socket has to be served without an event.
+    /// Returns the next time at which the listener must be served even if it has no events.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
         let times = [self.busy_until(now), self.awaited.map(|(_, at)| at), self.probes_until];
         times.into_iter().flatten().filter(|at| *at > now).min()
@@ -159,7 +163,7 @@ impl Screening {
         self.awaited.take_if(|(awaited, _)| *awaited == client);
     }
 
-    /// Notes that all waiting clients were accepted.
+    /// Records that the accept queue is empty. If the awaited client is overdue, its SYN is considered lost.
     pub(super) fn note_empty_backlog(&mut self, now: Instant) {
         self.loses_released |= self.awaited.take_if(|(_, at)| *at <= now).is_some();
     }
@@ -181,12 +185,12 @@ impl Io {
                 self.screener = Some(Screener { held, listeners: Map::default(), probes: Map::default() });
             }
             Err(error) => {
-                tracing::debug!(%error, "published ports accept clients before their containers do");
+                tracing::debug!(%error, "published ports will accept clients even if the container is not listening");
             }
         }
     }
 
-    /// Forgets the probe with these ends, if there is one.
+    /// Cancels the probe with this flow tuple, if there is one.
     pub(super) fn cancel_probe(&mut self, tuple: &FlowTuple) {
         self.take_probe(tuple);
     }
@@ -204,7 +208,7 @@ impl Io {
     }
 }
 
-/// Handles SYNs that sockets have handed over. Returns whether there may be more.
+/// Handles the SYNs that listening sockets have held. Returns whether more may be waiting.
 pub(in super::super) fn serve(uplink: &mut Uplink, tx: &TxContext<'_>, round: u64) -> bool {
     for _ in 0..BURST {
         let Some(screener) = &mut uplink.io.screener else { return false };
@@ -222,21 +226,22 @@ pub(in super::super) fn serve(uplink: &mut Uplink, tx: &TxContext<'_>, round: u6
     true
 }
 
-/// Asks the container whether it accepts a client. `None` if the socket is to accept the client without that.
+/// Sends a probe to find out whether the container accepts a client. Returns `None` if the socket should accept the client
+/// without a probe.
 fn begin_probe(uplink: &mut Uplink, tx: &TxContext<'_>, listener: FlowKey, held: &FirstPacket) -> Option<()> {
     let ClientSyn { client, host, segment, .. } = ClientSyn::parse(&held.packet)?;
     let (Flow::Listen(port), io) = uplink.flow(listener)? else { return None };
     if port.screening.has_server && !tx.tables.outside.is_host(client.ip()) {
         return None;
     }
-    // Its filter or its timer may have to change.
+    // The listener's filter or timer may need an update.
     io.reschedule(listener, EpollFlags::empty());
     let probes = &mut io.screener.as_mut()?.probes;
     if probes.len() >= PROBES_MAX {
         probes.retain(|_, probe| tx.now < probe.expires_at);
     }
     if probes.len() >= PROBES_MAX {
-        // The kernel's SYN cookies cope better with a flood.
+        // This looks like a SYN flood, which the kernel's SYN cookies handle better.
         port.screening.has_server = true;
         return None;
     }
@@ -257,7 +262,7 @@ fn begin_probe(uplink: &mut Uplink, tx: &TxContext<'_>, listener: FlowKey, held:
     Some(())
 }
 
-/// Handles a container's segment that belongs to no flow. Returns whether it answers a probe.
+/// Handles a segment from a container that matches no flow. Returns whether it was the response to a probe.
 pub(in super::super) fn take_answer(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -278,7 +283,7 @@ pub(in super::super) fn take_answer(
         uplink.io.write_segment(tx, tuple.port, &probe.addresses, &reset);
     }
     if !is_for_probe && !probe.is_repeated {
-        // The reset has made the container forget an older connection with the same ends.
+        // The container still had an older connection with the same addresses. The reset has cleared it, so probe again.
         uplink.io.send_probe(tx, tuple, Probe { is_repeated: true, ..probe });
         return true;
     }
@@ -287,7 +292,7 @@ pub(in super::super) fn take_answer(
         port.screening.has_server = true;
         let local = client.filter(|client| tx.tables.outside.is_host(client.ip()));
         port.screening.awaited = port.screening.awaited.or(local.zip(Some(tx.now + ACCEPTED_WITHIN)));
-        // The next client must not be held because of the old filter.
+        // Update the filter now, so that the next client is not held unnecessarily.
         port.renew_filter(io, tx.now);
         io.reschedule(probe.listener, EpollFlags::empty());
     }
@@ -295,14 +300,15 @@ pub(in super::super) fn take_answer(
     true
 }
 
-/// Ends the probe that a container has refused with an ICMP error. Returns the address that the client connects to, and the client's.
+/// Removes a probe that the container refused with an ICMP error. Returns the host address that the client connected to, and the
+/// client's address.
 pub(in super::super) fn take_error(uplink: &mut Uplink, tuple: &FlowTuple) -> Option<[SocketAddr; 2]> {
     let probe = uplink.io.take_probe(tuple)?;
     note_refusal(uplink, probe.listener);
     ClientSyn::parse(&probe.packet).map(|syn| [syn.host, syn.client])
 }
 
-/// Notes that the container has refused a client of a listening socket, which holds all clients from now on.
+/// Records that the container refused a client. The listening socket then holds all new clients.
 pub(in super::super) fn note_refusal(uplink: &mut Uplink, listener: FlowKey) {
     if let Some((Flow::Listen(port), io)) = uplink.flow(listener) {
         (port.screening.has_server, port.screening.loses_released) = (false, false);

@@ -1,11 +1,12 @@
-//! Clients of published ports whose connections the kernel translates.
+//! Inbound connections to published TCP ports that use kernel NAT.
 //!
-//! The port's socket listens as for any other client, so the host's firewall judges each of them. But its filter hands their first
-//! packets to the worker ([`FirstPackets`](vswitch_fastpath::first_packets::FirstPackets)), which has the kernel translate the connection and gives the packet to the container.
-//! That answers itself: a port without a server refuses at once.
+//! The port still has a listening socket, so the host's firewall applies to every client. However, a socket filter passes each
+//! client's SYN to the worker ([`FirstPackets`](vswitch_fastpath::first_packets::FirstPackets)). The worker installs a
+//! translation in the kernel and forwards the SYN to the container. The container answers the SYN itself, so a port without a
+//! server refuses clients immediately.
 //!
-//! A client that does not fit gets its answer from the socket after all: the worker sends the packet to it again, by the host's
-//! loopback interface, and takes no further ones for some time.
+//! If a client cannot use kernel NAT, the worker passes its SYN back to the socket through the loopback interface. The socket
+//! then accepts all clients for a while.
 
 use std::io::IoSlice;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -30,23 +31,23 @@ use super::reservations::Reservation;
 use super::translator::{limit_mss, write_checksum};
 use super::{FIRST_LOOK, State, TranslatedFlow, Translator, not_ready};
 
-/// Most clients that are served before other flows have their turn.
+/// Maximum number of packets handled before other flows are served.
 const BURST: usize = 16;
 
-/// Time for which the socket serves all clients of a port after one that did not fit. A client that has got no answer sends its first
-/// packet again after a second, some older ones after three.
+/// Time for which a port proxies all clients after one client could not use kernel NAT. It covers the client's SYN
+/// retransmission, which comes after one second, or after three on older systems.
 const PAUSE: Duration = Duration::from_secs(4);
 
-/// A socket that hands over packets: one that listens, or keeps the ends of a connection.
+/// A socket whose filter passes packets to the worker. It is either a listening socket or a connection's reservation socket.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ServedSocket {
-    /// Addresses of its flow.
+    /// The tuple of the socket's flow.
     tuple: FlowTuple,
-    /// The flow of a socket that listens.
+    /// The listener's flow, or `None` for a reservation socket.
     listener: Option<FlowKey>,
 }
 
-/// The first packet of a client, as this host has received it.
+/// A client's SYN, as the host received it.
 pub(in super::super) struct ClientSyn<'a> {
     pub(in super::super) client: SocketAddr,
     pub(in super::super) host: SocketAddr,
@@ -78,7 +79,7 @@ impl ClientSyn<'_> {
 }
 
 impl Translator {
-    /// Registers a listening socket whose clients' first packets are to be translated, and returns its number.
+    /// Registers a listening socket so that its clients use kernel NAT. Returns the socket's cookie.
     fn take_clients(&mut self, listener: &TcpListener, key: FlowKey, tuple: FlowTuple) -> Option<u64> {
         self.first_packets.as_ref()?;
         let cookie = tcp::cookie(listener).ok()?;
@@ -86,23 +87,23 @@ impl Translator {
         Some(cookie)
     }
 
-    /// Takes what comes to a socket that keeps the ends of a connection: segments in fragments, and a client's first packet, since it may
-    /// begin anew.
+    /// Registers a connection's reservation socket, so that the worker handles the packets that reach it. These include
+    /// fragmented segments, and a new SYN if the client reconnects.
     pub(super) fn expect_packets(&mut self, reservation: &Reservation, tuple: FlowTuple) {
         self.served.insert(reservation.socket.cookie(), ServedSocket { tuple, listener: None });
     }
 }
 
 impl Io {
-    /// Passes a client's SYN back to the host, whose socket answers it.
+    /// Passes a client's SYN back to the host's network stack, so that the listening socket answers it.
     pub(in super::super) fn release_syn(&mut self, packet: &mut [u8]) {
         let Some(ClientSyn { client, host, transport, .. }) = ClientSyn::parse(packet) else { return };
         let length = transport.len();
         let at = packet.len() - transport.len();
-        // The card, or nothing, may have checked it.
+        // Recompute the checksum, because the received packet may have only a partial one.
         write_checksum(&mut packet[at..], pseudo_header(client.ip(), host.ip(), PROTOCOL_TCP, length));
         packet[if host.is_ipv4() { 8 } else { 7 }] = RELEASED_HOPS;
-        // If it is lost, the client sends another one, which the socket gets itself.
+        // If the packet is lost, the client retransmits it, and the socket receives the retransmission directly.
         self.cost += Cost::written(packet.len());
         let _ = self.raw_sender().map(|sender| sender.send(packet, host.ip()));
     }
@@ -123,7 +124,7 @@ impl Io {
         self.send_raw(&frame[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..], host.ip(), client.ip());
     }
 
-    /// Whether the kernel may translate the connections of a port's next clients.
+    /// Whether new clients of a published port may use kernel NAT.
     fn translates_clients(&mut self, port: PortId, address: SocketAddr) -> bool {
         if self.nat.as_ref().is_some_and(Nat::is_open) {
             self.open_translator();
@@ -136,7 +137,7 @@ impl Io {
         })
     }
 
-    /// Notes a translated connection whose client has not answered yet.
+    /// Counts a new inbound kernel NAT connection as half-open, and schedules its first check.
     fn note_client(&mut self, key: FlowKey, port: PortId, now: Instant) {
         self.cells().add(GatewayCounter::TranslatedFlows, 1);
         self.half_open.add(port);
@@ -144,19 +145,19 @@ impl Io {
     }
 }
 
-/// The side that answers the clients of a published port.
+/// Tracks whether new clients of a published port use kernel NAT or are accepted by the listening socket.
 #[derive(Debug, Default)]
 pub(in super::super) struct ClientChoice {
-    /// Number of the listening socket while the worker takes its clients' first packets.
+    /// Cookie of the listening socket while new clients use kernel NAT.
     cookie: Option<u64>,
-    /// Time until which the socket serves all of them.
+    /// Time until which all new clients are proxied.
     pause: Option<Instant>,
-    /// The last client that did not fit, and why.
+    /// The last client that could not use kernel NAT, and the reason.
     unfit: Option<(SocketAddr, SocketReason)>,
 }
 
 impl ClientChoice {
-    /// Has the worker take the first packets of further clients if it can, otherwise the socket.
+    /// Decides again whether new clients use kernel NAT or are proxied.
     pub(in super::super) fn renew(
         &mut self,
         listener: &TcpListener,
@@ -166,7 +167,7 @@ impl ClientChoice {
         tx: &TxContext<'_>,
     ) {
         let is_paused = self.pause.is_some_and(|until| tx.now < until);
-        // The gateway stands in for clients that the container has no address for.
+        // If the container has no address in this IP family, clients must be proxied from the gateway's address.
         let is_ipv4 = tuple.remote.is_some_and(|listens_at| listens_at.is_ipv4());
         let has_address = tx
             .tables
@@ -186,31 +187,31 @@ impl ClientChoice {
         }
     }
 
-    /// Has the socket serve all clients.
+    /// Stops using kernel NAT for new clients.
     pub(in super::super) fn leave(&mut self, io: &mut Io) {
         if let (Some(cookie), Some(translator)) = (self.cookie.take(), &mut io.translator) {
             translator.served.remove(&cookie);
         }
     }
 
-    /// Whether the socket has to hand over the SYNs of connections that the kernel can translate.
+    /// Whether the socket should pass SYNs that are eligible for kernel NAT to the worker.
     pub(in super::super) fn translates(&self) -> bool {
         self.cookie.is_some()
     }
 
-    /// End of the last period in which the socket serves all clients.
+    /// Returns the end of the most recent period in which all new clients are proxied.
     pub(in super::super) fn paused_until(&self) -> Option<Instant> {
         self.pause
     }
 
-    /// Has the socket serve all clients for some time, after one that did not fit.
+    /// Proxies all new clients for a while, after one client could not use kernel NAT. Returns the end of that period.
     fn pause(&mut self, unfit: Option<(SocketAddr, SocketReason)>, now: Instant) -> Instant {
         self.unfit = unfit;
         *self.pause.insert(now + PAUSE)
     }
 
-    /// Notes a client that the socket has accepted, and returns why it has. If the client came by an interface without a program, that is
-    /// prepared for further ones.
+    /// Returns the reason why a client that the socket accepted is not using kernel NAT. If the client's interface has no eBPF
+    /// program yet, this also requests one for later clients.
     pub(in super::super) fn note_accepted(
         &self,
         accepted: &TcpStream,
@@ -231,7 +232,7 @@ impl ClientChoice {
             && let Ok(host) = accepted.local_addr()
         {
             let host = SocketAddr::new(host.ip().to_canonical(), host.port());
-            // The question has the interface prepared.
+            // As a side effect, the route lookup requests the eBPF program for the interface.
             let route = translator.route(PROTOCOL_TCP, [host, client], tx.now);
             reason = reason.or(route.err());
         }
@@ -239,7 +240,7 @@ impl ClientChoice {
     }
 }
 
-/// Takes packets that sockets have handed over. Returns whether there may be more.
+/// Handles the packets that socket filters have passed to the worker. Returns whether more may be waiting.
 pub(in super::super) fn serve(uplink: &mut Uplink, tx: &TxContext<'_>, round: u64) -> bool {
     for _ in 0..BURST {
         let Some(translator) = &mut uplink.io.translator else { return false };
@@ -255,7 +256,7 @@ pub(in super::super) fn serve(uplink: &mut Uplink, tx: &TxContext<'_>, round: u6
                 }
             }
             Received::Segment { bytes, .. } => {
-                // Without a flow, its connection is over.
+                // If there is no flow, the connection is already closed.
                 let found = served.and_then(|served| uplink.find(&served.tuple));
                 if let Some((_, Flow::Translated(flow), io)) = found {
                     flow.take_stray(&bytes, io, tx);
@@ -269,7 +270,8 @@ pub(in super::super) fn serve(uplink: &mut Uplink, tx: &TxContext<'_>, round: u6
     true
 }
 
-/// Has the kernel translate the connection of a client whose sealed SYN has come. Returns false if the socket has to serve the client.
+/// Sets up kernel NAT for a client whose SYN is marked as eligible (*sealed*). Returns false if the listening socket must accept
+/// the client instead.
 pub(in super::super) fn translate_client(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -288,10 +290,10 @@ pub(in super::super) fn translate_client(
     false
 }
 
-/// Begins the connection of a client, whose first packet came by `interface`.
+/// Opens a kernel NAT connection for a client whose SYN arrived on `interface`.
 ///
 /// # Errors
-/// The reason why the socket has to serve the client.
+/// The reason why the client must be proxied instead.
 fn begin(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,
@@ -304,13 +306,14 @@ fn begin(
     let (port, network) = tx.tables.port(id).ok_or(SocketReason::NotReady)?;
     let seen = ClientAddresses::new(syn.client.ip(), id, tx.tables);
     let seen = seen.filter(|seen| seen.client == syn.client.ip()).ok_or(SocketReason::StandIn)?;
-    // Nothing proves yet that the packet is the client's, so the container must not get a way to a forbidden address by it.
+    // The SYN's source address could be spoofed, so it must not open a path from the container to a forbidden address.
     let is_reached = reach(tx.tables, network, seen.client, Service::Tcp(syn.client.port()));
     is_reached.map_err(|_| SocketReason::Forbidden)?;
     let container = SocketAddr::new(seen.container, container.port());
     let tuple = FlowTuple { port: id, protocol: PROTOCOL_TCP, container, remote: Some(syn.client) };
     if served.listener.is_none() && !is_published(uplink, served, syn.host) {
-        // The port was removed after the last connection from there had begun. Without that, the host refuses the client.
+        // The port was unpublished after this client's previous connection started. Once that connection is removed, the host
+        // refuses the client.
         if let Some((key, flow, _)) = uplink.find(&tuple)
             && flow.is_closed()
         {
@@ -324,11 +327,12 @@ fn begin(
             return Ok(());
         }
         Some((key, flow, _)) if flow.is_closed() => uplink.remove(key),
-        // The client uses its port for another connection, by another port of this host. The socket has the gateway stand in for it.
+        // The client uses this source port for a connection through another host port. The proxy substitutes the gateway's
+        // address.
         Some(_) => return Err(SocketReason::StandIn),
         None => {}
     }
-    // If the client uses its port for a connection to another node, the socket gives it another one.
+    // If the client uses this source port for a connection through another node, the proxy assigns it a different port.
     let claim = uplink.claim_client(tx, &tuple).map_err(|_| SocketReason::StandIn)?;
     uplink.admit(id).map_err(not_ready)?;
     if !uplink.io.translates_clients(id, syn.client) {
@@ -345,14 +349,14 @@ fn begin(
     let translator = uplink.io.translator.as_mut().ok_or(SocketReason::NotReady)?;
     let flow = translate(translator, tx, tuple, addresses, interface, &syn)?;
     flow.give(syn.transport, syn.hops, &mut uplink.io, tx);
-    // It was admitted.
+    // The flow limit was checked above.
     let key = uplink.add(tuple, Flow::Translated(Box::new(flow))).map_err(not_ready)?;
     uplink.keep_claim(tuple, claim);
     uplink.io.note_client(key, id, tx.now);
     Ok(())
 }
 
-/// Whether a socket still listens at this address of the host for the container's port.
+/// Whether the container's port is still published at this host address.
 fn is_published(uplink: &Uplink, served: ServedSocket, host: SocketAddr) -> bool {
     let container = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), served.tuple.container.port());
     let all = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into(), host.ip()];
@@ -363,10 +367,10 @@ fn is_published(uplink: &Uplink, served: ServedSocket, host: SocketAddr) -> bool
     })
 }
 
-/// Reserves the ends of a client's connection in this host, and has the kernel translate it.
+/// Reserves the addresses of a client's connection on the host, and installs its translation in the kernel.
 ///
 /// # Errors
-/// The reason why the socket has to serve the client.
+/// The reason why the client must be proxied instead.
 fn translate(
     translator: &mut Translator,
     tx: &TxContext<'_>,
@@ -380,7 +384,8 @@ fn translate(
     let reservation = reserved.map_err(not_ready)?;
     let translation = translator.add(&tuple, &addresses, [syn.host, syn.client], true, tx.now)?;
     if translation.connection().uplink != interface {
-        // Rules may have the host answer by the client's own interface, for example those with marks of connections.
+        // The route back uses another interface, but routing rules, such as those on connection marks, may require replies to use
+        // the client's interface.
         let _ = translation.remove();
         return Err(SocketReason::ClientInterface);
     }
@@ -391,29 +396,30 @@ fn translate(
 }
 
 impl TranslatedFlow {
-    /// The ends of the connection as they are on the wire: this host's, and the remote one.
+    /// Returns the connection's external addresses: first the host's, then the remote peer's.
     pub(in super::super) fn outer_ends(&self) -> [SocketAddr; 2] {
         let connection = self.translation.connection();
         [connection.host, connection.remote]
     }
 
-    /// Whether it is the connection of a client to which the container has not sent any segment.
+    /// Whether this is an inbound connection to which the container has not responded yet.
     pub(in super::super) fn is_unanswered_client(&self) -> bool {
         self.is_published()
             && self.translation.sent().is_ok_and(|sent| sent.iter().all(|end| end.packets == 0))
     }
 
-    /// Whether a client's first packet is between the same ends on the wire, too.
+    /// Whether this is an inbound connection to the same host address and port as `syn`.
     fn serves(&self, syn: &ClientSyn<'_>) -> bool {
         self.is_published() && self.translation.connection().host == syn.host
     }
 
-    /// Takes a client's first packet between ends that have a connection already. While that is open, the container answers as its state
-    /// says (RFC 9293 section 3.10.7.4).
+    /// Handles a client's SYN that matches an existing connection. If that connection is still open, the container responds
+    /// according to its TCP state (RFC 9293 section 3.10.7.4).
     fn take_first(&mut self, syn: &ClientSyn<'_>, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) {
         let sent = self.translation.sent().unwrap_or(self.sent);
         if syn.segment.seq != self.syn.seq && State::of(&sent) == State::Closed {
-            // The firewall took this SYN for part of the old connection. It judges the retransmission as a new one.
+            // The firewall treated this SYN as part of the old connection. Drop it, so that the firewall checks the
+            // retransmission as a new connection.
             if io.translator.as_mut().is_some_and(|translator| self.delete_entry(translator)) {
                 return;
             }
@@ -431,7 +437,7 @@ impl TranslatedFlow {
         self.give(syn.transport, syn.hops, io, tx);
     }
 
-    /// Gives a segment of the remote end to the container. A first one asks for no longer segments than this host can send.
+    /// Forwards a segment from the remote peer to the container. In a SYN, the MSS is clamped to the host's path MTU.
     pub(super) fn give(&self, transport: &[u8], hops: u8, io: &mut Io, tx: &TxContext<'_>) {
         let TcpAddresses { envelope, destination_port, .. } = self.addresses;
         let at = envelope.transport_at();

@@ -1,15 +1,15 @@
-//! Notes about destinations, each of which counts for some time.
+//! A cache of facts about destinations. Entries expire after a fixed time.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use vswitch_datapath::forward::tables::Map;
 
-/// Time for which a note counts, and the largest number of them.
+/// Lifetime of an entry, and the maximum number of entries.
 const VALID_FOR: Duration = Duration::from_secs(600);
 const NOTES_MAX: usize = 4096;
 
-/// One note of a kind for each destination.
+/// An expiring cache with one value per destination.
 pub(super) struct DestinationNotes<T>(Map<SocketAddr, (Instant, T)>);
 
 impl<T> Default for DestinationNotes<T> {

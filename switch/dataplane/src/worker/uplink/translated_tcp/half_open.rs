@@ -1,15 +1,16 @@
-//! Bounds on the translated connections whose clients have not answered yet.
+//! Limits on half-open inbound connections that use kernel NAT.
 //!
-//! Anybody can begin these from forged addresses, and they give way to no other flow. So they never get all the room of a container or of
-//! a worker: real clients need it when the host's own protection (SYN cookies) has taken over.
+//! Anyone can open these connections from spoofed addresses, and they are never evicted. They must therefore not use up the flow
+//! capacity of a container or a worker. Legitimate clients need that capacity once the host's SYN cookies take over.
 
 use vswitch_datapath::forward::tables::Map;
 use vswitch_proto::id::PortId;
 
-/// Most of them for one container. For further ones, the host's protection is better, and costs the worker nothing.
+/// Maximum number of half-open connections per container. Above this limit, the host's SYN cookies give better protection at no
+/// cost to the worker.
 const PER_PORT_MAX: usize = 1024;
 
-/// Reciprocal of the part of a worker's flows that they may be.
+/// Divisor of a worker's flow limit. Half-open connections may use `1 / FLOWS_PART` of the limit.
 const FLOWS_PART: usize = 2;
 
 #[derive(Debug)]
@@ -20,12 +21,13 @@ pub(in super::super) struct HalfOpen {
 }
 
 impl HalfOpen {
-    /// None yet, in a worker that may have this many flows.
+    /// Creates empty counts for a worker whose flow limit is `flows_max`.
     pub(in super::super) fn new(flows_max: usize) -> HalfOpen {
         HalfOpen { counts: Map::default(), total: 0, total_max: flows_max / FLOWS_PART }
     }
 
-    /// Whether a container may have another one. As with flows, none has more than what is left for the others.
+    /// Whether a container may have another half-open connection. As with flows, a container may not have more than remain
+    /// available to the others.
     pub(super) fn has_room(&self, port: PortId) -> bool {
         let count = self.counts.get(&port).copied().unwrap_or(0);
         count < PER_PORT_MAX.min(self.total_max.saturating_sub(self.total))
@@ -36,7 +38,7 @@ impl HalfOpen {
         self.total += 1;
     }
 
-    /// Removes one whose client has answered, or never will.
+    /// Stops counting a connection whose handshake has completed or failed.
     pub(super) fn settle(&mut self, port: PortId) {
         if let Some(count) = self.counts.get_mut(&port).filter(|count| **count > 0) {
             *count -= 1;
@@ -44,7 +46,7 @@ impl HalfOpen {
         }
     }
 
-    /// Removes all of a container that is gone.
+    /// Stops counting all connections of a removed container.
     pub(in super::super) fn forget(&mut self, port: PortId) {
         self.total -= self.counts.remove(&port).unwrap_or(0);
     }
@@ -54,7 +56,7 @@ impl HalfOpen {
 mod tests {
     use super::*;
 
-    /// Adds as many as there is room for, and returns their number.
+    /// Adds connections until the limit is reached, and returns their number.
     fn flood(half_open: &mut HalfOpen, port: u32) -> usize {
         let mut count = 0;
         while half_open.has_room(PortId(port)) {
@@ -82,7 +84,7 @@ mod tests {
         half_open.settle(PortId(0));
         assert_eq!(flood(&mut half_open, 0), 1);
         half_open.forget(PortId(0));
-        // The flows of a container that is gone may end later.
+        // The flows of a removed container may be closed later.
         half_open.settle(PortId(0));
         assert_eq!(flood(&mut half_open, 1), 128);
     }

@@ -1,14 +1,15 @@
-//! Decides whether a translated connection is *offloaded*, so that its packets bypass the host's network stack.
+//! Decides whether a kernel NAT connection is *offloaded*, which means that its packets bypass the host's network stack.
 //!
-//! A connection that is not offloaded keeps its addresses. The worker sends the container's packets through a raw socket, and receives the
-//! remote end's through the reservation ([`strays`](super::strays)). Every packet then passes the host's firewall and routing, and the
-//! connection stalls, resumes or is reset when one of the host's own would be.
+//! A connection that is not offloaded keeps its addresses. The worker sends the container's packets through a raw socket, and
+//! receives the remote peer's packets through the reservation socket ([`strays`](super::strays)). Every packet then goes through
+//! the host's firewall and routing, so the connection stalls, resumes or is reset just like a connection of the host itself.
 //!
-//! A connection is offloaded only while both of these hold:
+//! A connection is offloaded only while both of these conditions hold:
 //!
-//! 1. The host is plain and so is the connection's route ([`Translator::obstacle`]).
-//! 2. The firewall passes its packets. Either the ruleset cannot drop established connections at all, or one packet in each direction has
-//!    passed it since it last changed. The handshake supplies these for a new connection, and a keepalive probe for an idle one.
+//! 1. The host and the connection's route are plain ([`Translator::obstacle`]).
+//! 2. The firewall accepts the connection's packets. Either the ruleset cannot drop established connections at all, or it has
+//!    accepted one packet in each direction since it last changed. The handshake provides these packets for a new connection, and
+//!    a keepalive probe provides them for an idle connection.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
@@ -21,16 +22,18 @@ use vswitch_proto::api::SocketReason;
 use super::super::{After, Io, TxContext};
 use super::{State, TranslatedFlow, Translator};
 
-/// Time for which a connection waits for its address of this host. It often comes back with the network that had it.
+/// Time that a connection waits for its host address to return after the address was removed. The address often returns when the
+/// host rejoins its network.
 const ADDRESS_AWAITED_FOR: Duration = Duration::from_secs(10);
 
-/// Minimum interval between two updates of a conntrack entry. Most connections end before the first one.
+/// Minimum interval between updates of a conntrack entry. Most connections close before the first update.
 const TRACK_EVERY: Duration = Duration::from_secs(1);
 
 /// Timeout of the conntrack entry.
 const TRACKED_FOR: Duration = Duration::from_secs(120);
 
-/// Number of keepalive probes after a change of the firewall, and the pause between them. Linux answers at most two a second.
+/// Number of keepalive probes after a firewall change, and the interval between them. Linux answers at most two probes per
+/// second.
 const PROBES: u8 = 3;
 const PROBE_PAUSE: Duration = Duration::from_millis(600);
 
@@ -43,28 +46,30 @@ pub(super) enum Direction {
 /// The state of a connection's conntrack entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Entry {
-    /// Conntrack has seen only the packets that passed the host.
+    /// The worker has not updated the entry. Conntrack has seen only the packets that went through the host's network stack.
     Untouched,
-    /// An earlier process maintained the entry, which may have expired since.
+    /// A previous daemon process maintained the entry, which may have expired since.
     Inherited,
     UpdatedAt(Instant),
-    /// The entry was deleted, or the firewall began to track connections only later. It treats the next packet as a new connection.
+    /// The entry was deleted, or the firewall started tracking after the connection opened. The firewall treats the next packet
+    /// as a new connection.
     Missing,
-    /// The host's NAT has given the addresses to another connection.
+    /// The host's NAT has assigned the connection's addresses to another connection.
     Taken,
 }
 
 #[derive(Debug)]
 pub(super) struct Offload {
-    /// The state in the kernel.
+    /// Whether the connection is currently marked as offloaded in the kernel.
     is_offloaded: bool,
     /// Why the host or the route is not plain.
     obstacle: Option<SocketReason>,
-    /// The version of the firewall against which the connection was last checked.
+    /// The firewall generation against which the connection was last checked.
     firewall_generation: Option<u64>,
-    /// For each [`Direction`], whether a packet has yet to pass the firewall.
+    /// For each [`Direction`], whether the firewall has yet to accept a packet.
     is_unverified: [bool; 2],
-    /// Received packets are ignored until the queue has been drained under this generation of the firewall.
+    /// Inbound packets do not count as accepted by the firewall until the packet queue has been drained under this firewall
+    /// generation.
     counts_from_generation: u64,
     probes_left: u8,
     probed_at: Option<Instant>,
@@ -73,7 +78,7 @@ pub(super) struct Offload {
 }
 
 impl Offload {
-    /// Returns the state of a connection that an earlier process has left, which is yet to be checked.
+    /// Returns the initial state for a connection that was inherited from a previous daemon process and has not been checked yet.
     pub(super) fn inherited(is_offloaded: bool) -> Offload {
         Offload {
             is_offloaded,
@@ -83,7 +88,7 @@ impl Offload {
             counts_from_generation: 0,
             probes_left: 0,
             probed_at: None,
-            // One that was not offloaded may have lost its entry to a ban.
+            // If the connection was not offloaded, its entry may have been deleted to ban the peer, and must not be recreated.
             entry: if is_offloaded { Entry::Inherited } else { Entry::Untouched },
             address_missing_since: None,
         }
@@ -94,8 +99,8 @@ impl Offload {
         self.obstacle.or(self.is_unverified.contains(&true).then_some(SocketReason::Blocked))
     }
 
-    /// Whether the container was asked for a packet that is to become a keepalive probe. Only the container knows the flow label and the
-    /// timestamps that the remote end expects.
+    /// Whether the worker is waiting for an ACK from the container, to turn into a keepalive probe for the remote peer. Only the
+    /// container knows the flow label and timestamps that the peer expects.
     pub(super) fn is_probing(&self) -> bool {
         self.probed_at.is_some() && self.is_unverified.contains(&true)
     }
@@ -112,7 +117,7 @@ impl Offload {
 }
 
 impl TranslatedFlow {
-    /// Prepares for a handshake. To be called before the first packet is passed on.
+    /// Initializes the offload state for a handshake. Call this before the SYN is forwarded.
     pub(super) fn begin_handshake(&mut self, translator: &mut Translator) {
         let remote = self.translation.connection().remote;
         let policy = translator.policy();
@@ -127,7 +132,8 @@ impl TranslatedFlow {
         self.apply_offload();
     }
 
-    /// Checks the connection against the host's current routes and firewall. It ends only if the worker cannot carry it either.
+    /// Checks the connection against the host's current routes and firewall. The connection is closed only if the worker cannot
+    /// forward its packets either.
     pub(super) fn check_host(&mut self, io: &mut Io, tx: &TxContext<'_>) -> After {
         let Some(translator) = &mut io.translator else { return After::Keep };
         let Connection { remote, uplink, .. } = *self.translation.connection();
@@ -136,7 +142,7 @@ impl TranslatedFlow {
         }
         let policy = translator.policy();
         let (generation, may_drop) = (policy.firewall_generation, policy.for_tcp(remote).may_drop);
-        // Rules can match on the interface.
+        // A new interface also counts as a change, because firewall rules can match on the interface.
         let is_changed = self.offload.firewall_generation.replace(generation) != Some(generation)
             || self.translation.connection().uplink != uplink;
         let is_due = match self.offload.entry {
@@ -158,7 +164,7 @@ impl TranslatedFlow {
         After::Keep
     }
 
-    /// Looks up the route, and notes whether the programs can use it.
+    /// Looks up the connection's route, and records whether the eBPF programs can use it.
     fn follow_route(&mut self, translator: &mut Translator, tx: &TxContext<'_>) -> After {
         let Connection { host, remote, uplink, .. } = *self.translation.connection();
         if !tx.tables.outside.is_host(host.ip()) {
@@ -189,7 +195,8 @@ impl TranslatedFlow {
         After::Keep
     }
 
-    /// Makes sure that conntrack accepts a packet that is about to pass the host, although it has missed earlier ones.
+    /// Updates the conntrack entry before a packet goes through the host's network stack. Conntrack has missed the offloaded
+    /// packets and might otherwise reject this one.
     pub(super) fn require_entry(&mut self, translator: &mut Translator, now: Instant) {
         if matches!(self.offload.entry, Entry::Untouched | Entry::Inherited) {
             self.update_entry(translator, now);
@@ -227,15 +234,15 @@ impl TranslatedFlow {
         };
     }
 
-    /// Lets the firewall judge a connection that conntrack does not know. A client gets no probe, which the firewall would take for a
-    /// connection of the host to that client.
+    /// Lets the firewall check a connection that has no conntrack entry as a new connection. Inbound connections are not probed,
+    /// because the firewall would treat the probe as an outbound connection to the client.
     fn verify_as_new(&mut self, generation: u64) {
         let probes = if self.is_published() { 0 } else { PROBES };
         self.offload.verify_again(generation, probes);
     }
 
-    /// Deletes the conntrack entry of a closed connection, with which the next one between the same ends would count as established.
-    /// Returns whether such an entry existed while the firewall is stateful.
+    /// Deletes the conntrack entry of a closed connection. Otherwise the next connection with the same addresses would count as
+    /// established. Returns true if an entry was deleted and the firewall is stateful.
     pub(super) fn delete_entry(&mut self, translator: &mut Translator) -> bool {
         if !matches!(self.offload.entry, Entry::UpdatedAt(_)) {
             return false;
@@ -247,7 +254,7 @@ impl TranslatedFlow {
         is_deleted && translator.policy().for_tcp(connection.remote).is_stateful
     }
 
-    /// Asks the container for a packet if a probe is due, see [`Offload::is_probing`].
+    /// Prompts the container for an ACK if a keepalive probe is due. See [`Offload::is_probing`].
     fn probe(&mut self, io: &mut Io, tx: &TxContext<'_>) {
         let offload = &mut self.offload;
         let is_due = offload.probed_at.is_none_or(|at| tx.now >= at + PROBE_PAUSE);
@@ -261,7 +268,7 @@ impl TranslatedFlow {
         }
     }
 
-    /// Notes that a packet other than the first has passed the host's firewall.
+    /// Records that the host's firewall accepted a packet other than the initial SYN.
     pub(super) fn note_passed(&mut self, direction: Direction, translator: &mut Translator, now: Instant) {
         let may_be_outdated = matches!(direction, Direction::Inbound)
             && translator.drained_generation < self.offload.counts_from_generation;
@@ -282,7 +289,7 @@ impl TranslatedFlow {
     }
 }
 
-/// Returns the ends of a connection on the wire, starting with the one that opened it.
+/// Returns the external addresses of a connection: first the client's, then the server's.
 fn client_and_server(connection: &Connection) -> [std::net::SocketAddr; 2] {
     let Connection { host, remote, is_published, .. } = *connection;
     if is_published { [remote, host] } else { [host, remote] }

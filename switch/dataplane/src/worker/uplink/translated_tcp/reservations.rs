@@ -1,8 +1,10 @@
-//! Sockets that reserve the ends of connections in this host. Making and closing one takes as long as all else that a worker does for a
-//! short connection. So the socket of a connection that is over serves the next one. A thread makes further ones in advance, closes
-//! those that are left, and clears away containers' connections that are over.
+//! Reservation sockets, which keep other programs on the host from using the addresses and ports of kernel NAT connections.
 //!
-//! That thread runs mostly when a processor is idle, so it may be far behind. The worker then does the work itself.
+//! Opening and closing a socket takes as long as all other work that a worker does for a short connection. The socket of a closed
+//! connection is therefore reused for the next one. A background thread opens sockets in advance, closes surplus sockets, and
+//! cleans up closed outbound connections.
+//!
+//! The background thread runs mostly when a CPU is idle, so it can fall far behind. The worker then does the work itself.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -21,45 +23,46 @@ use vswitch_sys::tcp::{self, ReservingSocket};
 
 use super::super::FlowTuple;
 
-/// Sockets of each kind that are made in advance, once there is a connection.
+/// Number of sockets of each kind that are opened in advance, once that kind has been used.
 const READY: usize = 64;
 
-/// Most connections that wait for the thread, and most sockets that wait for another connection.
+/// Maximum number of closed connections waiting for cleanup, and also of spare sockets waiting for reuse.
 const WAITING_MAX: usize = 128;
 
-/// Time for which a socket waits for another connection.
+/// Time for which a spare socket is kept for reuse.
 const SPARE_FOR: Duration = Duration::from_millis(50);
 
-/// Number of sockets to make, or connections to clear away, for which the thread is woken.
+/// Number of sockets to open, or connections to clean up, at which the worker wakes the background thread.
 const BATCH: usize = 32;
 
-/// Time slice of the thread. On a busy machine it waits some hundred times as long, and so does the end of the process.
+/// Scheduler time slice of the background thread. It is short because, on a busy machine, the thread waits several hundred slices
+/// for its next turn, and that wait also delays process exit.
 const SLICE: Duration = Duration::from_micros(100);
 
-/// Filters of sockets for connections that containers have begun, and of those that clients of published ports have.
+/// The eBPF socket filters for the reservations of outbound and inbound connections.
 #[derive(Debug)]
 pub(super) struct Filters {
     pub(super) of_containers: Program,
-    /// `None` if sockets serve all clients.
+    /// Filter for inbound connections. `None` if all inbound connections are proxied.
     pub(super) of_clients: Option<Program>,
 }
 
-/// Keeps a pair of ends in this host.
+/// A socket that reserves the addresses and ports of one connection on the host.
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) socket: ReservingSocket,
     kind: Kind,
-    /// Number of packets that had come to the socket at the last look.
+    /// Number of packets that had reached the socket as of the last check.
     pub(super) strays: u32,
 }
 
-/// A container's connection that is over, but still has its ends.
+/// A closed outbound connection whose addresses are still reserved.
 struct Ended {
     translation: Disabled,
     reservation: Reservation,
 }
 
-/// The socket of a connection that is over.
+/// The socket of a closed connection, kept for reuse.
 struct Spare {
     reservation: Reservation,
     since: Instant,
@@ -71,16 +74,17 @@ struct Kind {
     is_published: bool,
 }
 
-/// Sockets on their way between a worker and its thread. The lock is not held during a system call, and the worker waits for it
-/// only when it ends.
+/// The socket pool that a worker shares with its background thread. Its lock is never held during a system call, and the worker
+/// blocks on the lock only when it exits.
 #[derive(Default)]
 struct Stock {
-    /// Sockets of each kind that was asked for.
+    /// Sockets opened in advance, for each kind that has been requested.
     ready: Vec<(Kind, Vec<ReservingSocket>)>,
-    /// The oldest one first, as in `spare`.
+    /// Closed connections waiting for cleanup. Like `spare`, it is ordered oldest first.
     ended: VecDeque<Ended>,
     spare: VecDeque<Spare>,
-    /// Time at which the worker has last left a socket here. The thread wakes up by itself while that is recent.
+    /// Time at which the worker last added a socket to the pool. While this is recent, the background thread wakes up
+    /// periodically.
     used_at: Option<Instant>,
     has_worker_ended: bool,
 }
@@ -92,10 +96,11 @@ pub(super) struct Reservations {
 }
 
 impl Reservation {
-    /// Frees its ends. `None` if the socket is of no use for another connection.
+    /// Releases the reserved addresses. Returns the reservation if its socket can be reused.
     fn release(self) -> Option<Reservation> {
         let Reservation { socket, kind, .. } = &self;
-        // Clients of a published port have the same end in this host, and nothing reads their errors.
+        // Inbound sockets can always be reused, because all clients of a port share one local address and socket errors are never
+        // read.
         let is_ready = match kind.is_published {
             true => socket.release().is_ok(),
             false => {
@@ -107,7 +112,7 @@ impl Reservation {
 }
 
 impl Ended {
-    /// Frees its ends, see [`Reservation::release`].
+    /// Removes the translation and releases the reserved addresses. See [`Reservation::release`].
     fn clear(self) -> Option<Reservation> {
         drop(self.translation);
         self.reservation.release()
@@ -123,7 +128,7 @@ impl Stock {
         &mut self.ready[index].1
     }
 
-    /// Keeps a released socket, or returns it for lack of room.
+    /// Keeps a released socket for reuse. Returns the socket if the pool is full.
     fn keep(&mut self, reservation: Reservation, now: Instant) -> Option<Reservation> {
         if self.spare.len() == WAITING_MAX {
             return Some(reservation);
@@ -132,17 +137,17 @@ impl Stock {
         None
     }
 
-    /// Whether the worker may leave sockets here without waking the thread.
+    /// Whether the background thread is already waking up periodically, so the worker need not wake it.
     fn is_watched(&self, now: Instant) -> bool {
         self.used_at.is_some_and(|at| now < at + SPARE_FOR)
     }
 
-    /// Whether the thread has to wake up by itself.
+    /// Whether the background thread must keep waking up periodically.
     fn needs_watching(&self, now: Instant) -> bool {
         !self.spare.is_empty() || !self.ended.is_empty() || self.is_watched(now)
     }
 
-    /// Takes the connection that had these ends in its container.
+    /// Removes and returns the closed connection with this flow tuple.
     fn take_ended(&mut self, tuple: &FlowTuple) -> Option<Ended> {
         let index = self.ended.iter().position(|ended| {
             let Connection { port, container, remote, .. } = *ended.translation.connection();
@@ -151,7 +156,7 @@ impl Stock {
         self.ended.remove(index)
     }
 
-    /// Takes the last spare socket that fits, whose memory is most likely in the processor's cache.
+    /// Takes the most recently used matching spare socket, whose memory is most likely still in the CPU cache.
     fn take_spare(&mut self, kind: Kind, bound: Option<SocketAddr>) -> Option<Reservation> {
         let fits =
             |spare: &Spare| spare.reservation.kind == kind && spare.reservation.socket.bound() == bound;
@@ -159,13 +164,13 @@ impl Stock {
         self.spare.remove(index).map(|spare| spare.reservation)
     }
 
-    /// Takes a socket that no connection has needed.
+    /// Takes the oldest spare socket if it has expired.
     fn take_unused(&mut self, now: Instant) -> Option<Spare> {
         self.spare.front().filter(|spare| spare.since + SPARE_FOR <= now)?;
         self.spare.pop_front()
     }
 
-    /// A kind of which too few sockets are ready.
+    /// Returns a kind of socket for which the pool needs refilling.
     fn lacking(&self) -> Option<Kind> {
         self.ready.iter().find(|(_, sockets)| sockets.len() < READY).map(|(kind, _)| *kind)
     }
@@ -184,8 +189,10 @@ impl Filters {
 }
 
 impl Reservations {
+    /// Creates the socket pool and starts its background thread.
+    ///
     /// # Errors
-    /// When there is no descriptor left, or no thread.
+    /// Fails if the process is out of file descriptors or the thread cannot be started.
     pub(super) fn open(filters: Filters) -> io::Result<Reservations> {
         let ended = VecDeque::with_capacity(WAITING_MAX);
         let spare = VecDeque::with_capacity(WAITING_MAX);
@@ -197,10 +204,10 @@ impl Reservations {
         Ok(Reservations { filters, stock, thread })
     }
 
-    /// Reserves the ends of a container's connection; see [`ReservingSocket::reserve_from_port`].
+    /// Reserves the addresses of an outbound connection. See [`ReservingSocket::reserve_from_port`].
     ///
     /// # Errors
-    /// When they are taken, or a socket cannot be made.
+    /// Fails if the addresses are in use or a socket cannot be opened.
     pub(super) fn reserve_for_container(
         &self,
         port: u16,
@@ -211,19 +218,20 @@ impl Reservations {
         reservation.socket.reserve_from_port(port, to, first.0).map(|()| reservation)
     }
 
-    /// Reserves the ends of a client's connection to a published port.
+    /// Reserves the addresses of an inbound connection to a published port.
     ///
     /// # Errors
-    /// When they are taken, or a socket cannot be made.
+    /// Fails if the addresses are in use or a socket cannot be opened.
     pub(super) fn reserve_for_client(&self, own: SocketAddr, client: SocketAddr) -> io::Result<Reservation> {
         let mut reservation = self.take(Kind { is_ipv4: client.is_ipv4(), is_published: true }, Some(own))?;
         reservation.socket.reserve(own, client).map(|()| reservation)
     }
 
-    /// Reserves a connection of an earlier process. A service may listen on its port by now, its own one for example.
+    /// Reserves the addresses of a connection inherited from a previous daemon process. This works even if a socket already
+    /// listens on the local port, such as the listener of the published port.
     ///
     /// # Errors
-    /// When its ends are taken, or a socket cannot be made.
+    /// Fails if the addresses are in use or a socket cannot be opened.
     pub(super) fn reserve_again(
         &self,
         own: SocketAddr,
@@ -235,15 +243,15 @@ impl Reservations {
         socket.reserve(own, to).map(|()| Reservation { socket, kind, strays: 0 })
     }
 
-    /// Frees the ends of a connection at once, and keeps its socket for the next one.
+    /// Releases a connection's addresses immediately, and keeps its socket for reuse.
     pub(super) fn release(&self, reservation: Reservation) {
         if let Some(released) = reservation.release() {
-            // If the stock is locked or full, it is closed here.
+            // If the pool is locked or full, the socket is closed here.
             self.leave(released, Stock::keep);
         }
     }
 
-    /// Has the thread free the ends of a container's connection that is over.
+    /// Hands a closed outbound connection to the background thread, which releases its addresses.
     pub(super) fn release_soon(&self, translation: Disabled, reservation: Reservation) {
         let left = self.leave(Ended { translation, reservation }, |stock, ended, _| {
             if stock.ended.len() == WAITING_MAX {
@@ -255,7 +263,8 @@ impl Reservations {
         self.clear(left);
     }
 
-    /// Frees these ends of a container's last connection, if the thread has not begun to.
+    /// Immediately releases the addresses of a closed connection with this tuple, if it is still waiting for the background
+    /// thread.
     pub(super) fn release_now(&self, tuple: &FlowTuple) {
         self.clear(self.stock.try_lock().ok().and_then(|mut stock| stock.take_ended(tuple)));
     }
@@ -266,7 +275,7 @@ impl Reservations {
         }
     }
 
-    /// Leaves something in the stock by `put`. It is returned if that has no room, or the stock is locked.
+    /// Adds an item to the pool by calling `put`. Returns the item if the pool is full or locked.
     fn leave<T>(&self, item: T, put: impl FnOnce(&mut Stock, T, Instant) -> Option<T>) -> Option<T> {
         let Ok(mut stock) = self.stock.try_lock() else { return Some(item) };
         let now = Instant::now();
@@ -280,11 +289,11 @@ impl Reservations {
         left
     }
 
-    /// Takes a spare socket that is `bound` like this, or else a new one.
+    /// Returns a spare socket that is bound to `bound`, or a new socket if there is none.
     fn take(&self, kind: Kind, bound: Option<SocketAddr>) -> io::Result<Reservation> {
         let spare = self.stock.try_lock().ok().and_then(|mut stock| stock.take_spare(kind, bound));
         if let Some(spare) = spare {
-            // What came for its last connection must not count against the next one.
+            // Packets that arrived for the previous connection must not count against the next one.
             return Ok(Reservation { strays: tcp::strays(spare.socket.stream())?, ..spare });
         }
         let taken =
@@ -305,11 +314,11 @@ impl Drop for Reservations {
     }
 }
 
-/// Makes, frees and closes sockets for a worker, until that ends.
+/// Runs the background thread, which opens, releases and closes sockets until its worker exits.
 fn work(filters: &Filters, stock: &Mutex<Stock>) {
-    // The worker may be pinned to a processor, which this thread begins with. The first thread of the process is not.
+    // This thread inherits the worker's CPU affinity, which may be a single CPU. Use the main thread's affinity instead.
     let _ = sched_getaffinity(Pid::this()).and_then(|cpus| sched_setaffinity(Pid::from_raw(0), &cpus));
-    // Where these are not allowed, it runs as the worker does.
+    // If these calls are not permitted, the thread keeps the worker's scheduling settings.
     let _ = schedule::set_slice(SLICE);
     let _ = schedule::use_idle_time();
     let stock = || stock.lock().unwrap_or_else(PoisonError::into_inner);
@@ -323,17 +332,17 @@ fn work(filters: &Filters, stock: &Mutex<Stock>) {
     }
 }
 
-/// Does one piece of each kind of work. Returns whether there was any.
+/// Performs one step of each kind of background work. Returns whether there was any work.
 fn take_turn<'a>(filters: &Filters, stock: impl Fn() -> MutexGuard<'a, Stock>) -> bool {
     let ended = stock().ended.pop_front();
     let unused = stock().take_unused(Instant::now());
     let lacking = stock().lacking();
     let has_work = ended.is_some() || unused.is_some();
     if let Some(released) = ended.and_then(Ended::clear) {
-        // It is closed without the lock.
+        // If the pool is full, the socket is closed after the lock is released.
         let _left = stock().keep(released, Instant::now());
     }
-    // After an error, the worker tries it itself.
+    // If this fails, the worker will try to open the socket itself.
     let made = lacking.and_then(|kind| Some((kind, filters.make(kind, kind.is_published).ok()?)));
     made.map(|(kind, socket)| stock().ready(kind).push(socket)).is_some() || has_work
 }

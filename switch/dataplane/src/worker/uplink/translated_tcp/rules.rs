@@ -1,4 +1,5 @@
-//! The parts of the tables that decide whether the translated flows of a port may go on. Few changes concern them.
+//! Snapshots of the table entries that determine whether a port's kernel NAT flows are allowed. Most table updates do not affect
+//! these entries, so the flows need not be rechecked.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use vswitch_datapath::gateway::egress::Outside;
 use vswitch_fastpath::nat::Nat;
 use vswitch_proto::id::{PortId, Vni};
 
-/// The rules by which the flows of a port were checked last.
+/// The rules against which a port's flows were last checked.
 #[derive(Debug)]
 pub(in super::super) struct CheckedRules {
     port: Port,
@@ -19,7 +20,7 @@ pub(in super::super) struct CheckedRules {
 }
 
 impl CheckedRules {
-    /// `None` for a port that does not exist.
+    /// Captures the current rules for a port. Returns `None` if the port does not exist.
     pub(in super::super) fn of(id: PortId, tables: &Tables, nat: Option<&Nat>) -> Option<CheckedRules> {
         let port = *tables.ports.get(&id)?;
         Some(CheckedRules {
@@ -31,7 +32,7 @@ impl CheckedRules {
         })
     }
 
-    /// Whether they allow the same flows as earlier ones. Other containers in the network make no difference.
+    /// Whether these rules allow the same flows as `earlier`. Changes to other containers in the network are ignored.
     pub(in super::super) fn allow_the_same(&self, earlier: &CheckedRules) -> bool {
         let network = &*self.network;
         let before = &*earlier.network;

@@ -1,5 +1,6 @@
-//! Segments of translated connections that have passed the host's network stack and reached the reservation: fragmented ones, which the
-//! host reassembles, and all segments of a connection that is not [offloaded](super::offload).
+//! Handles segments of kernel NAT connections that went through the host's network stack and reached the reservation socket.
+//! These are fragmented segments, which the host reassembles, and all segments of a connection that is not
+//! [offloaded](super::offload).
 
 use std::io::IoSlice;
 
@@ -13,14 +14,15 @@ use super::TranslatedFlow;
 use super::offload::Direction;
 
 impl TranslatedFlow {
-    /// Gives a segment of the remote end to the container.
+    /// Validates a segment from the remote peer and forwards it to the container.
     pub(super) fn take_stray(&mut self, transport: &[u8], io: &mut Io, tx: &TxContext<'_>) {
         let Connection { host, remote, mtu, .. } = *self.translation.connection();
         let Some((segment, payload)) = Segment::parse(transport) else { return };
-        // No socket has verified the checksum. After GRO, and from a virtual interface, it covers only the pseudo-header.
+        // No socket has verified the checksum. After GRO, or from a virtual interface, the checksum covers only the
+        // pseudo-header.
         let sum = pseudo_header(remote.ip(), host.ip(), PROTOCOL_TCP, transport.len());
         let is_intact = transport[16..18] == sum.folded().to_be_bytes() || sum.bytes(transport).is_intact();
-        // The segment may belong to the previous connection of the socket.
+        // The segment may belong to a previous connection that used this socket.
         let has_ports = transport[..4] == *[remote, host].map(|end| end.port().to_be_bytes()).as_flattened();
         let Ok([_, before]) = self.translation.sent() else { return };
         let is_first = segment.flags & (SYN | ACK | RST) == SYN;
@@ -33,7 +35,7 @@ impl TranslatedFlow {
         {
             return;
         }
-        // After an error the connection ends at its next check.
+        // If this fails, the connection is closed at its next check.
         let _ = self.translation.set_received(add(before, &segment, payload.len()));
         if let Some(translator) = &mut io.translator {
             self.note_passed(Direction::Inbound, translator, tx.now);
@@ -47,13 +49,13 @@ impl TranslatedFlow {
         io.cost += tx.write(self.tuple.port, &[IoSlice::new(&io.room[..length])]);
     }
 
-    /// Whether the answer to the container's first packet may have had other addresses on the wire, because of the host's NAT.
+    /// Whether the host's NAT may have rewritten the addresses of the reply to the container's SYN.
     pub(super) fn may_be_natted_by_host(&self) -> bool {
         !self.is_published() && !self.translation.was_seen_on_uplink()
     }
 }
 
-/// Adds a segment to what the remote end has sent, as the programs do.
+/// Adds a segment to the record of the remote peer's traffic, in the same way as the eBPF programs.
 fn add(before: Sent, segment: &Segment, payload_bytes: usize) -> Sent {
     let counted = Sent { packets: before.packets + 1, bytes: before.bytes + payload_bytes as u64, ..before };
     if segment.has(RST) {

@@ -1,4 +1,4 @@
-//! The state that the translated flows of a worker share, and their ways to the kernel.
+//! The state and kernel handles shared by all kernel NAT flows of a worker.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -27,11 +27,11 @@ use super::not_ready;
 use super::reservations::{Filters, Reservation, Reservations};
 use super::uplink_routes::{UplinkRoute, UplinkRoutes};
 
-/// Time for which the answer counts whether this host tracks connections. Asking costs a worker as much as a tenth of a connection.
+/// Time for which the worker caches whether the host uses conntrack. The query costs a tenth as much as setting up a connection.
 const TRACKING_FOR: Duration = Duration::from_millis(10);
 
-/// The fields of the IP header that packets keep on their way from the container. Multipath routers hash the flow label, so all packets of
-/// a connection need the same one.
+/// The IP header fields that are preserved when a container's packet is translated. Multipath routers hash the flow label, so all
+/// packets of a connection must have the same label.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct IpFields {
     hops: u8,
@@ -48,7 +48,7 @@ impl IpFields {
     }
 }
 
-/// A worker's means to have the kernel translate flows.
+/// The state that a worker needs to set up and monitor kernel NAT flows.
 pub(in super::super) struct Translator {
     pub(super) nat: Nat,
     pub(super) sender: PacketSender,
@@ -56,30 +56,31 @@ pub(in super::super) struct Translator {
     policy: Arc<HostPolicy>,
     /// The [epoch](Nat::epoch) of `routes` and `policy`.
     epoch: u64,
-    /// The version of the firewall at the last time that the queue of `first_packets` was empty.
+    /// The firewall generation at the time when the `first_packets` queue was last empty.
     pub(super) drained_generation: u64,
-    /// Destinations that sockets serve, and why.
+    /// Destinations whose connections must be proxied, with the reason.
     pub(super) unfit: DestinationNotes<SocketReason>,
-    /// Destinations whose answers have come to the programs.
+    /// Destinations that have recently replied to a kernel NAT connection.
     pub(super) answering: DestinationNotes<()>,
     pub(super) reservations: Reservations,
     pub(super) tracking: Tracking,
-    /// Whether this host tracks connections, and when that was asked.
+    /// The time of the last query of whether the host uses conntrack, and its result.
     is_tracking: (Instant, bool),
-    /// Packets that sockets hand over, such as the first ones of clients. `None` if sockets serve all clients.
+    /// Queue of packets that socket filters pass to the worker, such as client SYNs. If `None`, all inbound connections are
+    /// proxied.
     pub(in super::super) first_packets: Option<FirstPackets>,
-    /// Sockets that hand over packets, by their numbers.
+    /// The sockets that pass packets to the worker, by socket cookie.
     pub(super) served: Map<u64, ServedSocket>,
 }
 
 impl Translator {
-    /// `None` without the rights of root in the host's network.
+    /// Opens the translator. Returns `None` if that fails, for example without root privileges in the host's network namespace.
     pub(in super::super) fn open(nat: Nat) -> Option<Translator> {
         let opened = PacketSender::open().map_err(Unsupported::from);
         let opened = opened.and_then(|sender| {
             let first_packets = FirstPackets::open();
             let first_packets =
-                first_packets.inspect_err(|error| tracing::info!(%error, "published ports use sockets only"));
+                first_packets.inspect_err(|error| tracing::info!(%error, "cannot offload published ports"));
             let first_packets = first_packets.ok();
             let filters = match &first_packets {
                 Some(packets) => Filters {
@@ -90,7 +91,7 @@ impl Translator {
             };
             Ok((sender, UplinkRoutes::open()?, Reservations::open(filters)?, first_packets))
         });
-        let opened = opened.inspect_err(|error| tracing::info!(%error, "the gateway uses sockets only"));
+        let opened = opened.inspect_err(|error| tracing::info!(%error, "cannot offload NAT to the kernel"));
         let (sender, routes, reservations, first_packets) = opened.ok()?;
         Some(Translator {
             epoch: nat.epoch(),
@@ -113,7 +114,7 @@ impl Translator {
         &self.nat
     }
 
-    /// Returns the host's current configuration.
+    /// Returns the current host policy. If the policy has changed, the route cache is cleared.
     pub(super) fn policy(&mut self) -> &HostPolicy {
         let epoch = self.nat.epoch();
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
@@ -123,7 +124,7 @@ impl Translator {
         &self.policy
     }
 
-    /// Takes the next packet that a socket has handed over.
+    /// Returns the next packet that a socket filter has passed to the worker.
     pub(super) fn receive(&mut self) -> Option<Received> {
         let generation = self.policy().firewall_generation;
         let received = self.first_packets.as_mut().and_then(FirstPackets::take);
@@ -133,10 +134,10 @@ impl Translator {
         received
     }
 
-    /// Checks whether connections of a port from or to this address may be translated.
+    /// Checks whether flows between a port and this remote address may use kernel NAT.
     ///
     /// # Errors
-    /// The reason why not.
+    /// The reason why they must be proxied instead.
     pub(in super::super) fn check(
         &self,
         tx: &TxContext<'_>,
@@ -149,13 +150,14 @@ impl Translator {
         if tx.tables.outside.is_host(remote.ip()) { Err(SocketReason::Host) } else { Ok(()) }
     }
 
-    /// Whether packets from the second end to the first one, which is of this host, belong to another connection, which this host
-    /// translates for a machine behind it.
+    /// Whether the host's own NAT already uses these addresses for another machine's connection. `ends` holds the host's address,
+    /// then the remote address.
     pub(in super::super) fn is_taken(&mut self, protocol: u8, ends: [SocketAddr; 2], now: Instant) -> bool {
         self.tracking(now).is_some_and(|tracking| tracking.is_translated(protocol, ends))
     }
 
-    /// This host's connection tracking. `None` while it tracks nothing, and therefore translates nothing.
+    /// Returns the handle to the host's conntrack table, or `None` if conntrack is not in use. Without conntrack, the host
+    /// performs no NAT.
     pub(super) fn tracking(&mut self, now: Instant) -> Option<&mut Tracking> {
         if now.saturating_duration_since(self.is_tracking.0) > TRACKING_FOR {
             self.is_tracking = (now, conntrack::is_used());
@@ -163,19 +165,19 @@ impl Translator {
         Some(&mut self.tracking).filter(|_| self.is_tracking.1)
     }
 
-    /// Notes that a socket has reached a destination that has not answered a container's own packets. Further connections to there begin
-    /// as sockets, until the note is old.
+    /// Records that a host socket reached a destination that did not reply through kernel NAT. New connections to that
+    /// destination are proxied until the record expires.
     pub(in super::super) fn note_reached(&mut self, remote: SocketAddr, now: Instant) {
         if self.unfit.find(remote, now).is_none() {
             self.unfit.add(remote, SocketReason::Unanswered, now);
         }
     }
 
-    /// Reserves a pair of ends for a container's connection and has the kernel translate it. `port` is this host's, if it is free;
-    /// 0 for any. `first` is the number of the first segment.
+    /// Reserves host addresses for an outbound connection and installs its translation in the kernel. `port` is the preferred
+    /// host port, or 0 for any port. `first` is the initial sequence number.
     ///
     /// # Errors
-    /// The reason why a socket has to carry it.
+    /// The reason why the connection must be proxied instead.
     pub(super) fn translate(
         &mut self,
         tuple: &FlowTuple,
@@ -194,17 +196,17 @@ impl Translator {
         let reservation = reservation.map_err(not_ready)?;
         let host = reservation.socket.stream().local_addr().map_err(not_ready)?;
         if self.is_taken(PROTOCOL_TCP, [host, remote], now) {
-            // A socket leaves it to the host to tell them apart.
+            // With a host socket, the host's NAT resolves the conflict itself.
             return Err(SocketReason::HostNat);
         }
         let translation = self.add(tuple, addresses, [host, remote], false, now)?;
         Ok((reservation, translation))
     }
 
-    /// Has the kernel translate a connection whose ends in this host are reserved.
+    /// Installs the translation for a connection whose host addresses are already reserved.
     ///
     /// # Errors
-    /// The reason why a socket has to carry it.
+    /// The reason why the connection must be proxied instead.
     pub(super) fn add(
         &mut self,
         tuple: &FlowTuple,
@@ -214,7 +216,7 @@ impl Translator {
         now: Instant,
     ) -> Result<Translation, SocketReason> {
         let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_TCP, [host, remote], now)?;
-        // Without the queue, the worker cannot receive packets that have to pass the firewall.
+        // Without the queue, the worker cannot receive packets that must go through the firewall.
         if self.first_packets.is_none() {
             return Err(SocketReason::Unavailable);
         }
@@ -233,10 +235,10 @@ impl Translator {
         self.nat.add(connection).map_err(not_ready)
     }
 
-    /// Makes offloaded datagrams take the host's current route.
+    /// Updates an offloaded UDP flow to use the host's current route.
     ///
     /// # Errors
-    /// Those of [`Translator::route`].
+    /// Returns the same errors as [`Translator::route`].
     pub(in super::super) fn follow_route(
         &mut self,
         translation: &mut Translation,
@@ -261,23 +263,25 @@ impl Translator {
         self.obstacle(protocol, remote, route).map_or(Ok(route), Err)
     }
 
-    /// Finds the route by which the host sends from the first end to the second one.
+    /// Finds the host's route for a flow. `ends` holds the source address, then the destination address.
     ///
     /// # Errors
-    /// Those of [`UplinkRoutes::find`].
+    /// Returns the same errors as [`UplinkRoutes::find`].
     pub(super) fn find_route(
         &mut self,
         protocol: u8,
         ends: [SocketAddr; 2],
         now: Instant,
     ) -> Result<UplinkRoute, SocketReason> {
-        // Without ports, all connections between two addresses share a cache entry.
+        // Unless a routing rule matches on ports, omit the ports, so that all connections between two addresses share a cache
+        // entry.
         let ends =
             if self.policy().has_port_rules { ends } else { ends.map(|end| SocketAddr::new(end.ip(), 0)) };
         self.routes.find(protocol, ends, now)
     }
 
-    /// Returns why a flow with this route cannot be offloaded. The reason is [`SocketReason::NotReady`] while the interface is being prepared.
+    /// Returns why a flow with this route cannot be offloaded. The reason is [`SocketReason::NotReady`] while the outgoing
+    /// interface is waiting for its eBPF program.
     pub(super) fn obstacle(
         &self,
         protocol: u8,
@@ -296,12 +300,12 @@ impl Translator {
         })
     }
 
-    /// Whether this host reaches a remote end, from whichever address.
+    /// Whether the host has a route to `remote` from any source address.
     pub(super) fn reaches(&mut self, remote: SocketAddr, now: Instant) -> bool {
         self.find_route(PROTOCOL_TCP, [SocketAddr::new(any_like(remote), 0), remote], now).is_ok()
     }
 
-    /// Sends a container's segment to the remote end, as one of this host.
+    /// Translates a container's segment to the host's address, and sends it to the remote peer through a raw socket.
     pub(super) fn send(
         &self,
         connection: &Connection,
@@ -331,7 +335,7 @@ impl Translator {
         self.sender.send_from(packet, source, destination)
     }
 
-    /// Sends a segment without payload to the remote end. It may be lost.
+    /// Sends a segment without payload to the remote peer. Errors are ignored.
     pub(super) fn send_empty(
         &self,
         connection: &Connection,
@@ -350,19 +354,19 @@ impl Translator {
     }
 }
 
-/// The unspecified address of the same version of IP.
+/// Returns the unspecified address of the same IP version as `remote`.
 fn any_like(remote: SocketAddr) -> IpAddr {
     if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
-/// Writes the checksum of a segment, which begins with the sum of a pseudo-header.
+/// Computes and writes the checksum of a TCP segment, given the sum of its pseudo-header.
 pub(super) fn write_checksum(segment: &mut [u8], pseudo_header: Sum) {
     segment[16..18].fill(0);
     let checksum = pseudo_header.bytes(segment).checksum();
     segment[16..18].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// Lowers the largest segment that a SYN asks for to what this host's interface takes, as this host does for its own connections.
+/// Clamps the MSS option of a SYN to `mss`, as the host does for its own connections.
 pub(super) fn limit_mss(segment: &mut [u8], mss: u16) {
     const END: u8 = 0;
     const NO_OPERATION: u8 = 1;
@@ -401,7 +405,7 @@ mod tests {
             (&[2, 4, 5, 0xb4][..], &[2, 4, 4, 0][..]),
             (&[2, 4, 2, 0], &[2, 4, 2, 0]),
             (&[1, 3, 3, 7, 2, 4, 5, 0xb4], &[1, 3, 3, 7, 2, 4, 4, 0]),
-            // Options that cannot be read stay as they are.
+            // Malformed options are left unchanged.
             (&[8, 0, 2, 4], &[8, 0, 2, 4]),
             (&[0, 4, 5, 0xb4], &[0, 4, 5, 0xb4]),
             (&[1, 1, 1, 2], &[1, 1, 1, 2]),

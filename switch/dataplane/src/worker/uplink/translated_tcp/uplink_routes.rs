@@ -1,4 +1,5 @@
-//! The host's routes for translated flows. A lookup costs as much as all other work for a short connection, so results are cached briefly.
+//! Looks up the host's routes for kernel NAT flows. A lookup costs as much as all other work for a short connection, so results
+//! are cached briefly.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,14 +16,14 @@ use super::not_ready;
 const ROUTE_FOR: Duration = Duration::from_millis(100);
 const ROUTES_MAX: usize = 1024;
 
-/// Route by which packets leave this host for an address.
+/// The host's route to an external address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in super::super) struct UplinkRoute {
-    /// Index of the interface; 0 for a route with several next hops.
+    /// Index of the outgoing interface, or 0 for a route with several next hops.
     pub(in super::super) uplink: u32,
-    /// Largest packet, bytes.
+    /// Path MTU, in bytes.
     pub(in super::super) mtu: u32,
-    /// Why the eBPF programs might send packets elsewhere than the host would.
+    /// Why the route cannot be offloaded: the eBPF programs might forward packets differently than the host would.
     pub(super) obstacle: Option<SocketReason>,
 }
 
@@ -30,13 +31,15 @@ type Lookup = Result<UplinkRoute, SocketReason>;
 
 pub(super) struct UplinkRoutes {
     routes: Routes,
-    /// Results by protocol and both ends, with the time of each lookup.
+    /// Cached results, keyed by protocol, source and destination, with the time of each lookup.
     cache: Map<(u8, [SocketAddr; 2]), (Instant, Lookup)>,
 }
 
 impl UplinkRoutes {
+    /// Opens the netlink socket for route lookups.
+    ///
     /// # Errors
-    /// Those of socket(2).
+    /// Any error from socket(2).
     pub(super) fn open() -> io::Result<UplinkRoutes> {
         Ok(UplinkRoutes { routes: Routes::open()?, cache: Map::default() })
     }
@@ -45,10 +48,11 @@ impl UplinkRoutes {
         self.cache.clear();
     }
 
-    /// Finds the route from the first end to the second one. Port 0 stands for any.
+    /// Finds the route for a flow. `ends` holds the source address, then the destination address. Port 0 means any port.
     ///
     /// # Errors
-    /// [`SocketReason::Route`] if there is none, and [`SocketReason::PortRule`] if it depends on the protocol or the ports.
+    /// [`SocketReason::Route`] if there is no route, and [`SocketReason::PortRule`] if the route depends on the protocol or the
+    /// ports.
     pub(super) fn find(&mut self, protocol: u8, ends: [SocketAddr; 2], now: Instant) -> Lookup {
         if let Some((found_at, route)) = self.cache.get(&(protocol, ends))
             && now.saturating_duration_since(*found_at) < ROUTE_FOR
@@ -69,7 +73,7 @@ impl UplinkRoutes {
                 [Some(protocol), None].map(|protocol| self.routes.find(protocol, from, to).ok());
             (found.map(|route| route.table) == neutral.map(|route| route.table)).then_some(found)
         };
-        // The routes may change between the two lookups.
+        // Retry once, because the routes may have changed between the two lookups.
         let found = find().or_else(find).ok_or(SocketReason::PortRule)?;
         let Route { interface, table, special_feature } = found.ok_or(SocketReason::Route)?;
         let obstacle = if table == MAIN_TABLE {

@@ -1,4 +1,5 @@
-//! Published UDP ports: the sockets that clients send to are also what the container's port sends from.
+//! Published UDP ports. The host sockets that receive from clients also carry all datagrams that the container sends from the
+//! published port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,13 +25,13 @@ pub(super) struct PublishedUdpPort {
 }
 
 impl PublishedUdpPort {
-    /// The client that the container sees at this address.
+    /// Returns the client that the container sees at this address.
     pub(super) fn find(&mut self, seen: SocketAddr) -> Option<Client> {
         self.clients.find(seen)
     }
 
-    /// Adds the sender of a message, which may be a container of this host (`local`), to the clients. Returns its address as the
-    /// container of the `mapping` sees it, and that container's own one.
+    /// Registers the sender of a message as a client. `local` is set if the sender is a container on this host. Returns the
+    /// client's address as the server container sees it, and the server container's IP address.
     pub(super) fn admit(
         &mut self,
         fdb: &Fdb,
@@ -42,11 +43,12 @@ impl PublishedUdpPort {
     ) -> Option<(SocketAddr, IpAddr)> {
         let (port, address) = (mapping.port, message.source);
         if address.port() == 0 || tx.tables.outside.is_tunnel_port(address.port()) {
-            // An answer would go to a tunnel endpoint.
+            // A reply to this port would reach a tunnel endpoint.
             return None;
         }
         let client = Client { address, local: message.local, socket };
-        // Answers in fragments could not be told from others between the same containers, so direct ones are not possible.
+        // Do not show the client's real address if replies would reach it directly. Fragmented replies could not be distinguished
+        // from other traffic between the two containers.
         let own = local.and_then(|local| match local.addresses_for(port, tx.tables)? {
             (seen, ReplyPath::Routed) => Some((VisibleAs::Address(local.address), seen.container)),
             (_, ReplyPath::Direct) => None,
@@ -65,7 +67,7 @@ impl PublishedUdpPort {
         let Some(vni) = shared_network(tx, port) else {
             return Some((self.clients.admit(client, visible_as), container));
         };
-        // The container may already see a client of another node at the same address and port.
+        // The container may already see the same address and port for a client that connects through another node.
         let mut seen = match visible_as {
             VisibleAs::Address(seen) => seen,
             VisibleAs::Gateway(_) => self.clients.admit(client, visible_as),
@@ -76,13 +78,13 @@ impl PublishedUdpPort {
     }
 }
 
-/// Ends of the mapping of a published port, which is the same for all addresses of the container.
+/// Returns the flow tuple of a published port's mapping. One mapping covers all addresses of the container.
 fn tuple(port: PortId, container_port: u16) -> FlowTuple {
     let container = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), container_port);
     FlowTuple { port, protocol: PROTOCOL_UDP, container, remote: None }
 }
 
-/// The published port that a container sends from, if its sockets reach `remote`.
+/// Returns the mapping of the published port that a container sends from, if that mapping can reach `remote`.
 pub(super) fn find(
     uplink: &mut Uplink,
     port: PortId,
@@ -97,8 +99,8 @@ pub(super) fn find(
     (is_reached || is_client()).then_some(key)
 }
 
-/// Replaces the published UDP ports of a container: sockets with the ports that the container serves on. A port whose sockets
-/// stay the same keeps its clients.
+/// Replaces the published UDP ports of a container. `listeners` pairs each container port with its host socket. A port whose
+/// socket addresses are unchanged keeps its clients.
 pub(in super::super) fn publish(
     uplink: &mut Uplink,
     port: PortId,
@@ -120,7 +122,8 @@ pub(in super::super) fn publish(
     });
     let kept: BTreeSet<u16> = kept.collect();
     sockets.retain(|container_port, _| !kept.contains(container_port));
-    // Besides the previous ones end those through which the container has used such a port: it has another one from now on.
+    // Remove the old published mappings. Also remove outbound mappings of newly published ports, which send from the published
+    // socket instead.
     let is_replaced = |flow: &Flow| match flow {
         Flow::Udp(mapping) if mapping.tuple.port == port => {
             let container_port = mapping.tuple.container.port();

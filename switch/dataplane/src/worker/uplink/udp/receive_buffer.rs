@@ -1,17 +1,17 @@
-//! Memory for datagrams from sockets of this host.
+//! The buffer for datagrams received from host sockets.
 
 use std::io;
 
 use super::super::datagram_socket::DatagramSocket;
 use vswitch_sys::udp::{self, RECEIVED_MAX, Received};
 
-/// Largest datagram, or several of them that the kernel received as one.
+/// Size of a slot. It fits the largest datagram, or several datagrams coalesced by GRO.
 const SLOT_BYTES: usize = 1 << 16;
 
-/// Largest payload of a frame with several datagrams, for both versions of IP.
+/// Maximum payload of a GSO frame that carries several datagrams. The limit suits both IPv4 and IPv6.
 const RUN_BYTES_MAX: usize = 65_000;
 
-/// Messages that one socket has received at once.
+/// The messages returned by one receive call on a socket.
 pub(in super::super) struct ReceiveBuffer {
     buffer: Box<[u8]>,
     received: [Received; RECEIVED_MAX],
@@ -24,10 +24,10 @@ impl ReceiveBuffer {
         ReceiveBuffer { buffer, received: [Received::NOTHING; RECEIVED_MAX], count: 0 }
     }
 
-    /// Replaces the content by what waits in a socket.
+    /// Receives messages from a socket, replacing the buffer's contents.
     ///
     /// # Errors
-    /// `WouldBlock` if there is nothing. Another error is that of an earlier datagram, and is returned once.
+    /// `WouldBlock` if no message is waiting. Any other error was caused by an earlier send, and is returned only once.
     pub(in super::super) fn fill(&mut self, socket: &DatagramSocket) -> io::Result<()> {
         self.count = 0;
         self.count = udp::receive(socket, &mut self.buffer, SLOT_BYTES, &mut self.received)?;
@@ -39,19 +39,19 @@ impl ReceiveBuffer {
         self.count
     }
 
-    /// Whether there are as many messages as one call can bring, so that more may wait.
+    /// Whether the last receive call filled the buffer, so more messages may be waiting.
     pub(in super::super) fn is_full(&self) -> bool {
         self.count == RECEIVED_MAX
     }
 
-    /// A message with its bytes.
+    /// Returns a message and its payload.
     pub(in super::super) fn message(&self, index: usize) -> (Received, &[u8]) {
         let message = self.received[index];
         (message, &self.buffer[index * SLOT_BYTES..][..message.bytes])
     }
 
-    /// Number of messages from `first` on that can be given to a container at once: datagrams with the same ends and the same
-    /// length, but for the last, which may be shorter.
+    /// Returns how many messages, starting at `first`, can be written to a container as one GSO frame. They must have the same
+    /// addresses and the same length, except that the last may be shorter.
     pub(super) fn run(&self, first: usize) -> usize {
         let begin = self.received[first];
         if begin.segment_bytes.is_some() || begin.bytes == 0 {

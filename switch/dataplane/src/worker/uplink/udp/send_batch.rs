@@ -1,7 +1,8 @@
-//! Datagrams that leave together: a container often sends many of the same length to one destination, and the kernel takes them
-//! at once for little more than the price of one.
+//! Batches outgoing UDP datagrams. A container often sends many datagrams of equal length to one destination, and sending them in
+//! one call costs little more than sending one.
 //!
-//! They wait for each other only while the frames are processed that the worker has read already: [`flush`] follows at the end.
+//! Datagrams wait in the batch only while the worker processes frames that it has already read. [`flush`] is called at the end of
+//! each burst.
 
 use std::mem;
 use std::net::SocketAddr;
@@ -11,17 +12,17 @@ use super::{CachedRoute, SentDatagram};
 use vswitch_datapath::frame::{DATAGRAMS_MAX, SEND_BYTES_MAX};
 use vswitch_datapath::gateway::icmp::Problem;
 
-/// Datagrams of one port of a container to one destination, all of the same length, but for the last.
+/// Datagrams from one container port to one destination. All have the same length, except that the last may be shorter.
 #[derive(Default)]
 pub(in super::super) struct SendBatch {
-    /// `None` if there are no datagrams.
+    /// The key shared by the batched datagrams, or `None` if the batch is empty.
     of: Option<BatchKey>,
     payload: Vec<u8>,
     datagram_bytes: usize,
     count: usize,
 }
 
-/// Datagrams of the same origin can leave together.
+/// The properties that datagrams must share to be sent in one batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct BatchKey {
     pub(super) key: FlowKey,
@@ -32,7 +33,7 @@ pub(super) struct BatchKey {
 }
 
 impl SendBatch {
-    /// Adds a datagram to those of the same origin. False if it cannot leave with them.
+    /// Adds a datagram to the batch. Returns false if its key or length does not match, or if the batch is full.
     pub(super) fn join(&mut self, batch_key: &BatchKey, payload: &[u8]) -> bool {
         let is_open = self.payload.len() == self.count * self.datagram_bytes && self.count < DATAGRAMS_MAX;
         let fits = (1..=self.datagram_bytes).contains(&payload.len())
@@ -45,7 +46,7 @@ impl SendBatch {
         joins
     }
 
-    /// Begins with a datagram. There must be no others.
+    /// Starts a batch with one datagram. The previous batch must have been flushed.
     pub(super) fn begin(&mut self, batch_key: BatchKey, payload: &[u8]) {
         self.of = Some(batch_key);
         self.payload.clear();
@@ -54,7 +55,7 @@ impl SendBatch {
     }
 }
 
-/// Sends the datagrams that have waited for others.
+/// Sends the batched datagrams.
 pub(in super::super) fn flush(uplink: &mut Uplink, tx: &TxContext<'_>) {
     let Some(batch_key) = uplink.io.send_batch.of.take() else { return };
     let Some((Flow::Udp(mapping), io)) = uplink.flow(batch_key.key) else { return };

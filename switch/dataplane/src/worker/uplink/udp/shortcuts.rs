@@ -1,8 +1,8 @@
-//! Datagrams that the kernel translates, beside the socket of their port: those between a container and a remote end that exchange many
-//! ([`vswitch_fastpath::nat::datagrams`]). Whatever does not fit is still for the socket.
+//! Offloads busy UDP flows to kernel NAT ([`vswitch_fastpath::nat::datagrams`]). A *shortcut* is one offloaded flow between a
+//! container's port and a remote peer. The host socket stays open, and handles all datagrams that the eBPF programs cannot.
 //!
-//! At first the kernel translates only the answers. When one has come in this way, the ends of the packets are the same on the wire as
-//! here, so no rule of this host's NAT changes them. From then on it also translates what the container sends.
+//! At first, only inbound datagrams are offloaded. If one arrives that way, it proves that the host's NAT does not rewrite the
+//! flow's addresses. Outbound datagrams are then offloaded too.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -25,88 +25,90 @@ use super::super::translated_tcp::{UplinkRoute, not_ready};
 use super::super::{Flow, FlowKey, FlowTuple, Io, TxContext, Uplink};
 use super::{CachedRoute, UdpMapping, peer};
 
-/// Number of datagrams to a remote end from which on a shortcut is worth its price, and the time within which they have to leave.
+/// Number of datagrams exchanged with a peer that makes offloading worthwhile, and the time window in which they are counted.
 const MANY: usize = 32;
 const MANY_WITHIN: Duration = Duration::from_secs(5);
 
-/// Age of a flow from which on each datagram has connection tracking remember it for minutes. That is 2 s, and datagrams wait for their
-/// socket.
+/// Minimum age of a flow before it is offloaded. Conntrack applies its long UDP timeout only to flows older than 2 s. The extra
+/// time allows for datagrams that were waiting in the socket.
 const REMEMBERED_FROM: Duration = Duration::from_millis(2500);
 
-/// Most shortcuts of a port, and most remote ends without one whose datagrams are counted.
+/// Maximum number of offloaded flows per UDP port, and maximum number of peers tracked as candidates for offloading.
 const SHORTCUTS_MAX: usize = 32;
 const CANDIDATES_MAX: usize = 8;
 
-/// Time for which one may be idle, and for which the remote end may be silent while the container sends.
+/// Idle timeout of an offloaded flow, and the maximum time that the peer may stay silent while the container is sending.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Time for which a remote end gets none after one has failed.
+/// Time to wait before offloading a flow again after a failure.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// Time between two looks at a shortcut: at first, while an answer may come soon, and later.
+/// Check intervals for an offloaded flow: `FIRST_LOOK` while waiting up to `FIRST_LOOKS_FOR` for the first inbound datagram, and
+/// `LOOK` afterward.
 const FIRST_LOOK: Duration = Duration::from_millis(20);
 const FIRST_LOOKS_FOR: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Longest time for which a datagram is on its way through this host.
+/// Maximum time for a datagram to get through the host's network stack. After this time it is considered lost.
 const ON_WAY_MAX: Duration = Duration::from_millis(500);
 
-/// Positions in all pairs here: the container's datagrams, and those of the remote end.
+/// Indexes into the per-direction arrays: `SENT` for the container's datagrams, and `RECEIVED` for the remote peer's.
 const SENT: usize = 0;
 const RECEIVED: usize = 1;
 
-/// The shortcuts of one port of a container.
+/// The offloaded flows, and the candidates for offloading, of one UDP port of a container.
 #[derive(Debug, Default)]
 pub(super) struct Shortcuts {
     candidates: Vec<Candidate>,
     open: Vec<Shortcut>,
-    /// Why the last one that was due could not be opened.
+    /// Why the last attempt to offload a flow failed.
     obstacle: Option<SocketReason>,
 }
 
-/// A remote end without a shortcut.
+/// A remote peer whose traffic is counted to decide whether to offload its flow.
 #[derive(Debug)]
 struct Candidate {
     /// The container's own address.
     container: SocketAddr,
     route: CachedRoute,
-    /// Datagrams in both directions since `since`.
+    /// Number of datagrams in both directions since `since`.
     count: usize,
-    /// Time since which they count; in the future if an earlier shortcut has failed.
+    /// Start of the counting window. It lies in the future while the peer is backing off after a failed offload.
     since: Instant,
-    /// Epoch of this host's routes and rules since then, see [`epoch`](vswitch_fastpath::nat::Nat::epoch).
+    /// The [`epoch`](vswitch_fastpath::nat::Nat::epoch) of the host's routes and firewall during the counting window.
     epoch: u64,
-    /// When the socket has got the last one of its datagrams: this host's firewall lets them pass.
+    /// Time at which the socket last received a datagram from the peer. This proves that the host's firewall accepts the flow.
     received_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Shortcut {
-    /// The remote end, for which it was opened.
+    /// The remote peer of this offloaded flow.
     candidate: Candidate,
     translation: Translation,
-    /// Datagrams beside the socket until the last look.
+    /// Traffic that bypassed the socket in each direction, as of the last check.
     sent: [Sent; 2],
     by_socket: [BySocket; 2],
     renewed_at: Instant,
-    /// Whether the container's datagrams are translated, too.
+    /// Whether outbound datagrams are offloaded too, in addition to inbound datagrams.
     is_complete: bool,
-    /// Time of the last look at which there were new datagrams of each.
+    /// For each direction, the time of the last check that found new datagrams.
     active_at: [Instant; 2],
 }
 
-/// Datagrams of one direction that take the way by the socket, one at each turn.
+/// Tracks the sample datagrams of one direction. The eBPF programs periodically send one datagram of an offloaded flow through
+/// the socket, so that the firewall and conntrack keep seeing the flow.
 #[derive(Debug, Default)]
 struct BySocket {
-    /// Whether any have passed since the last look.
+    /// Whether any datagram has gone through the socket since the last check.
     have_passed: bool,
-    /// Time of the first look at which the one that had its turn was missing.
+    /// Time of the first check at which the expected sample datagram had not arrived.
     missing_since: Option<Instant>,
 }
 
 impl BySocket {
-    /// Whether the one that had its turn has passed, so that it is the next one's.
+    /// Whether the expected sample datagram has gone through the socket, so the next sample can be scheduled.
     fn has_passed(&mut self, has_taken_turn: bool, now: Instant) -> bool {
         let have_passed = std::mem::take(&mut self.have_passed);
         let is_missing = has_taken_turn && !have_passed;
@@ -114,19 +116,19 @@ impl BySocket {
         has_taken_turn && have_passed
     }
 
-    /// Whether it is lost. This host's firewall may drop the flow by now.
+    /// Whether the sample datagram is overdue, which suggests that the host's firewall has started to drop the flow.
     fn is_lost(&self, now: Instant) -> bool {
         self.missing_since.is_some_and(|since| now.saturating_duration_since(since) >= ON_WAY_MAX)
     }
 }
 
-/// Outcome of a look at a shortcut.
+/// Result of the periodic check of an offloaded UDP flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Stays,
-    /// The next one may begin at once.
+    /// Stop offloading the flow. It may be offloaded again immediately.
     Ends,
-    /// The next one would fail, too.
+    /// Stop offloading the flow and back off, because another attempt would also fail.
     Fails,
 }
 
@@ -143,12 +145,12 @@ impl Candidate {
         self.count += count;
     }
 
-    /// Whether the container's datagrams leave from the address that the remote end has sent to.
+    /// Whether the container's datagrams are sent from `local`, the host address that the peer sent to.
     fn answers_from(&self, local: Option<IpAddr>) -> bool {
         self.route.from.is_none() || self.route.from == local
     }
 
-    /// Whether it shall have a shortcut, now that the socket has got one of its datagrams.
+    /// Whether the flow should be offloaded now. This requires that the socket has just received a datagram from the peer.
     fn is_due(&self, now: Instant) -> bool {
         self.count >= MANY
             && self.received_at == Some(now)
@@ -157,14 +159,14 @@ impl Candidate {
 }
 
 impl Shortcuts {
-    /// Why the socket carries all datagrams; `None` if the kernel carries some.
+    /// Returns why all datagrams are proxied, or `None` if at least one flow is offloaded.
     pub(super) fn socket_reason(&self) -> Option<SocketReason> {
         let is_used = |shortcut: &Shortcut| shortcut.is_complete && !shortcut.translation.has_ended();
         let are_used = self.open.iter().any(is_used);
         (!are_used).then(|| self.obstacle.unwrap_or(SocketReason::FewDatagrams))
     }
 
-    /// Whether there is one to this remote end.
+    /// Whether the flow to this peer is offloaded.
     pub(super) fn has(&self, remote: SocketAddr) -> bool {
         self.open.iter().any(|shortcut| shortcut.candidate.route.to == remote)
     }
@@ -177,7 +179,7 @@ impl Shortcuts {
         self.candidates.iter_mut().find(|candidate| candidate.route.to == remote)
     }
 
-    /// Notes datagrams that the socket has sent for the container's address.
+    /// Records `count` datagrams that the socket sent for the container.
     fn send(&mut self, container: SocketAddr, route: &CachedRoute, count: usize, now: Instant, epoch: u64) {
         if let Some(shortcut) = self.find(route.to) {
             shortcut.by_socket[SENT].have_passed = true;
@@ -185,7 +187,8 @@ impl Shortcuts {
             candidate.add(count, now, epoch);
             (candidate.container, candidate.route) = (container, *route);
         } else {
-            // Those that are counted keep their place, or none of many remote ends would ever get a shortcut.
+            // Evict only expired candidates. Otherwise, with many peers, no candidate would be tracked long enough to be
+            // offloaded.
             if self.candidates.len() == CANDIDATES_MAX {
                 self.candidates.retain(|candidate| !candidate.is_old(now));
             }
@@ -197,13 +200,13 @@ impl Shortcuts {
         }
     }
 
-    /// Notes `count` datagrams that the socket has received.
+    /// Records `count` datagrams that the socket received.
     pub(super) fn receive(&mut self, message: &Received, count: usize, now: Instant, epoch: u64) {
         let &Received { source, local, .. } = message;
         if let Some(shortcut) = self.find(source) {
             shortcut.by_socket[RECEIVED].have_passed = true;
             if !shortcut.candidate.answers_from(local) {
-                // The client uses another address of this host now, and expects answers from there.
+                // The client has switched to another address of this host, and expects replies from that address.
                 self.end_to(source, now);
             }
         } else if let Some(candidate) = self.find_candidate(source)
@@ -214,27 +217,27 @@ impl Shortcuts {
         }
     }
 
-    /// Takes a remote end that shall have a shortcut.
+    /// Removes and returns a candidate that is ready to be offloaded.
     fn next_due(&mut self, now: Instant) -> Option<Candidate> {
         let at = self.candidates.iter().position(|candidate| candidate.is_due(now))?;
         (self.open.len() < SHORTCUTS_MAX).then(|| self.candidates.remove(at))
     }
 
-    /// Lets a remote end wait for its next shortcut.
+    /// Postpones offloading a peer's flow until `until`.
     fn put_off(&mut self, candidate: Candidate, until: Instant) {
         self.candidates.truncate(CANDIDATES_MAX - 1);
         self.candidates.push(Candidate { count: 0, since: until, received_at: None, ..candidate });
     }
 
     fn end(&mut self, shortcut: Shortcut, fate: Fate, now: Instant) {
-        // Nothing can be done about an error.
+        // Errors cannot be handled here.
         let _ = shortcut.translation.remove();
         if fate == Fate::Fails {
             self.put_off(shortcut.candidate, now + PAUSE);
         }
     }
 
-    /// Ends the shortcut to a remote end, if there is one.
+    /// Stops offloading the flow to this peer, if it is offloaded.
     fn end_to(&mut self, remote: SocketAddr, now: Instant) {
         if let Some(at) = self.open.iter().position(|shortcut| shortcut.candidate.route.to == remote) {
             let shortcut = self.open.swap_remove(at);
@@ -244,7 +247,7 @@ impl Shortcuts {
 }
 
 impl UdpMapping {
-    /// Notes that the socket has sent `count` datagrams of the container's address by this route.
+    /// Records that the socket sent `count` datagrams for the container over this route.
     pub(super) fn note_sent(
         &mut self,
         container: SocketAddr,
@@ -253,7 +256,7 @@ impl UdpMapping {
         io: &Io,
         now: Instant,
     ) {
-        // Answers to queries come one by one.
+        // DNS is never offloaded, because each query gets only a single response.
         if route.to == route.seen
             && route.to.port() != dns::PORT
             && let Some(nat) = io.nat().filter(|nat| nat.is_open())
@@ -262,13 +265,13 @@ impl UdpMapping {
         }
     }
 
-    /// Opens a shortcut to a remote end whose datagrams the socket has just received, if there were many lately.
+    /// Offloads the flow of a peer that the socket has just received from, if that flow has been busy recently.
     pub(super) fn shorten(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) {
         let Some(candidate) = self.shortcuts.next_due(tx.now) else { return };
         let opened = self.open_shortcut(&candidate, io, tx);
         self.shortcuts.obstacle = opened.as_ref().err().copied();
         let Ok(translation) = opened else {
-            // The interface to there may be prepared by then.
+            // Retry later. The external interface may have its eBPF program by then.
             return self.shortcuts.put_off(candidate, tx.now + MANY_WITHIN);
         };
         self.shortcuts.open.push(Shortcut {
@@ -283,10 +286,10 @@ impl UdpMapping {
         io.wake_at(key, tx.now + FIRST_LOOK);
     }
 
-    /// Has the kernel translate the answers of a remote end.
+    /// Installs a translation in the kernel for inbound datagrams from a peer.
     ///
     /// # Errors
-    /// The reason why the socket has to carry all datagrams.
+    /// The reason why the flow must stay proxied.
     fn open_shortcut(
         &self,
         candidate: &Candidate,
@@ -300,7 +303,7 @@ impl UdpMapping {
         let gateway = network.gateway.ok_or(SocketReason::NotReady)?;
         let remote = route.to;
         translator.check(tx, self.tuple.port, remote)?;
-        // The kernel's programs give datagrams to no other MAC address.
+        // The eBPF programs deliver datagrams only to the port's own MAC address.
         if self.published.is_none() && port.mac != self.mac {
             return Err(SocketReason::Mac);
         }
@@ -330,7 +333,7 @@ impl UdpMapping {
         !self.shortcuts.open.is_empty()
     }
 
-    /// Looks which shortcuts are used, and ends those that are not, or that rules forbid.
+    /// Runs the periodic check of all offloaded flows, and stops offloading those that are idle or no longer allowed.
     pub(super) fn look_at_shortcuts(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) {
         for mut shortcut in std::mem::take(&mut self.shortcuts.open) {
             self.count(&mut shortcut, io, tx.now);
@@ -339,13 +342,13 @@ impl UdpMapping {
                 io.wake_at(key, tx.now + if shortcut.is_complete { LOOK } else { FIRST_LOOK });
                 self.shortcuts.open.push(shortcut);
             } else {
-                // The socket goes on.
+                // The flow continues through the socket.
                 self.shortcuts.end(shortcut, fate, tx.now);
             }
         }
     }
 
-    /// Notes the use of a shortcut since the last look.
+    /// Updates the counters with an offloaded flow's traffic since the last check.
     fn count(&mut self, shortcut: &mut Shortcut, io: &Io, now: Instant) {
         let Ok(sent) = shortcut.translation.sent() else { return };
         let before = std::mem::replace(&mut shortcut.sent, sent);
@@ -367,7 +370,8 @@ impl UdpMapping {
         }
     }
 
-    /// Judges a shortcut whose use was noted, and gives the next turns by the socket.
+    /// Decides whether a flow stays offloaded, once its counters have been updated. If it does, this renews the translation when
+    /// due and schedules the next sample datagrams.
     fn judge(&self, shortcut: &mut Shortcut, io: &mut Io, tx: &TxContext<'_>) -> Fate {
         let [sent_at, received_at] = shortcut.active_at;
         let silence = tx.now.saturating_duration_since(received_at);
@@ -379,14 +383,15 @@ impl UdpMapping {
             return Fate::Ends;
         }
         if idle < silence && silence >= SILENCE_MAX {
-            // The socket's datagrams may take another way, by a rule of this host for their ports.
+            // The peer has gone silent. A port-based rule on the host may route the socket's datagrams differently than the
+            // offloaded datagrams.
             return Fate::Fails;
         }
         if !shortcut.is_complete {
             if shortcut.sent[RECEIVED].packets == 0 {
                 return if silence < FIRST_LOOKS_FOR { Fate::Stays } else { Fate::Fails };
             }
-            // What the container sends next would overtake frames that wait.
+            // Wait until the container's TAP is drained, so that offloaded datagrams do not overtake queued frames.
             if !has_waiting_frames(self.tuple.port, tx) {
                 if shortcut.translation.complete().is_err() {
                     return Fate::Ends;
@@ -403,7 +408,8 @@ impl UdpMapping {
             return Fate::Stays;
         }
         shortcut.renewed_at = tx.now;
-        // The MTU of the route changes without an event. Another interface may need another address.
+        // Look up the route again, because its MTU can change without notification. A different interface may need a different
+        // source address.
         let uplink = shortcut.translation.connection().uplink;
         let is_renewed = io.translator.as_mut().is_some_and(|translator| {
             translator.follow_route(&mut shortcut.translation, tx.now).is_ok()
@@ -413,7 +419,7 @@ impl UdpMapping {
         if is_renewed { Fate::Stays } else { Fate::Ends }
     }
 
-    /// Whether rules, and the host, still allow a shortcut as it is.
+    /// Whether the current network rules and host configuration still allow this offloaded flow.
     fn is_allowed(&self, connection: &Connection, io: &mut Io, tx: &TxContext<'_>) -> bool {
         let Connection { container, remote, gateway_mac, container_mac, is_published, .. } = *connection;
         let Some((port, network)) = tx.tables.port(self.tuple.port) else { return false };
@@ -433,12 +439,12 @@ impl UdpMapping {
                 .is_some_and(|translator| translator.check(tx, self.tuple.port, remote).is_ok())
     }
 
-    /// Ends the shortcut to a remote end that this host may not or cannot send to.
+    /// Stops offloading the flow to a peer after a send to that peer was denied or failed.
     pub(super) fn refuse(&mut self, remote: SocketAddr, now: Instant) {
         self.shortcuts.end_to(remote, now);
     }
 
-    /// Has the socket send and receive all again.
+    /// Stops offloading all flows of this mapping, so that all datagrams use the socket again.
     pub(in super::super) fn end_shortcuts(&mut self, io: &Io, now: Instant) {
         for mut shortcut in std::mem::take(&mut self.shortcuts.open) {
             self.count(&mut shortcut, io, now);
@@ -447,7 +453,8 @@ impl UdpMapping {
     }
 }
 
-/// Opens the sockets of a port's datagrams anew that passed beside those of an earlier process. Remote ends see the same port.
+/// Reopens the host sockets for the UDP flows of a port that a previous daemon process had offloaded. Remote peers keep seeing
+/// the same host port.
 pub(in super::super) fn take_over(uplink: &mut Uplink, tx: &TxContext<'_>, port: PortId) {
     for translation in uplink.io.nat().map(|nat| nat.take_over_datagrams(port)).unwrap_or_default() {
         let Connection { container, remote, host, container_mac, is_published, .. } =
@@ -455,7 +462,7 @@ pub(in super::super) fn take_over(uplink: &mut Uplink, tx: &TxContext<'_>, port:
         let _ = translation.remove();
         let tuple = FlowTuple { port, protocol: PROTOCOL_UDP, container, remote: None };
         if !is_published && uplink.find(&tuple).is_none() {
-            // Without a socket, the container's next datagram opens one.
+            // If this fails, the container's next datagram opens a new socket.
             let Ok(socket) = DatagramSocket::open_udp(container.is_ipv6(), [host.port()]) else { continue };
             let mapping = UdpMapping::new(tuple, container_mac, vec![socket], tx.now);
             let _ = uplink.add_mapping(tx, tuple, Flow::Udp(Box::new(mapping)));
@@ -467,14 +474,14 @@ pub(in super::super) fn take_over(uplink: &mut Uplink, tx: &TxContext<'_>, port:
     }
 }
 
-/// Whether a worker has yet to read frames of a container.
+/// Whether the container's TAP has frames that the worker has not read yet.
 fn has_waiting_frames(port: PortId, tx: &TxContext<'_>) -> bool {
     let Some(link) = tx.output.get(port) else { return false };
     let mut polled = [PollFd::new(link.tap.as_fd(), PollFlags::POLLIN)];
     poll(&mut polled, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
 }
 
-/// Address of this host from which it sends to another one.
+/// Returns the source address that the host uses to reach `remote`.
 pub(super) fn own_address(remote: SocketAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = if remote.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;
@@ -491,7 +498,7 @@ mod tests {
     const ADDRESSES: [IpAddr; 2] =
         [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2))];
 
-    /// A port whose container exchanges a datagram with one remote end at each step.
+    /// A simulated UDP port that exchanges one datagram with a single peer at each step.
     struct Exchange {
         shortcuts: Shortcuts,
         route: CachedRoute,
@@ -512,7 +519,8 @@ mod tests {
             self.shortcuts.send(([10, 0, 0, 2], 4500).into(), &self.route, 1, self.now, epoch);
         }
 
-        /// Returns the number of steps until a shortcut is due, if these are enough. The remote end sends to `local`.
+        /// Returns the number of steps until the flow is ready to be offloaded, or `None` if `most` steps are not enough. The
+        /// peer sends to `local`.
         fn steps(&mut self, most: u32, epoch: u64, local: IpAddr) -> Option<u32> {
             let message = Received { source: self.route.to, local: Some(local), ..Received::NOTHING };
             (1..=most).find(|_| {
@@ -523,7 +531,7 @@ mod tests {
         }
     }
 
-    /// Steps until connection tracking remembers a flow for minutes.
+    /// Number of steps until conntrack applies its long timeout to a flow.
     const REMEMBERED: u32 = 51;
 
     #[test]
