@@ -83,7 +83,7 @@ fn where_io_uring_is_forbidden_frames_are_moved_by_epoll() {
 
     let mut daemon = run("--engine=auto");
     daemon.wait_for("ready");
-    assert!(daemon.output().contains("frames are moved with epoll: io_uring is forbidden here"));
+    assert!(daemon.output().contains("using the epoll I/O engine: io_uring is forbidden here"));
     for name in ["a", "b"] {
         let output = host.run(&["vswitchctl", "run", "-d", "--name", name, "--", "sleep", "100"]);
         assert_eq!(output.code, 0, "{output:?}");

@@ -502,9 +502,9 @@ fn faults_of_the_cluster_are_told() {
     wait_for(
         one,
         "doctor",
-        &["node host1: no tunnels", "UDP port 4789 of 10.8.0.2 is in use; stop the other"],
+        &["node host1: no tunnels", "UDP port 4789 on 10.8.0.2 is in use; stop the other"],
     );
-    wait_for(one, "doctor", &["node host2: no tunnels", "10.8.77.1 is not an address of this host; give"]);
+    wait_for(one, "doctor", &["node host2: no tunnels", "10.8.77.1 is not an address of this host; set"]);
     // An address that this host has, and no other one reaches.
     cluster.labs[2].sh("ip address add 10.8.77.1/32 dev lo");
     wait_for(one, "doctor", &["cannot send to 10.8.77.1, the tunnel endpoint of node host2", "`--vtep`"]);

@@ -174,7 +174,7 @@ fn the_host_is_connected_again_after_a_boot() {
     wait_until("the host reaches the container", output, |output| output.code == 0);
     assert!(lab.sh("ip -o addr show vsw-blue").contains("172.18.0.3/16"), "its address is the same");
     let info = |lab: &Lab| lab.ok(&["info"]);
-    let is_told = |info: &String| info.contains("there is an interface up0 in the network namespace already");
+    let is_told = |info: &String| info.contains("the interface up0 already exists in the network namespace");
     wait_until("the name is said to be taken", || info(lab), is_told);
     lab.kill9();
     lab.start();

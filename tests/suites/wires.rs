@@ -415,7 +415,7 @@ fn an_adopted_namespace_gets_a_named_interface_beside_its_own() {
     lab.sh("ip netns add outside; ip -n outside tuntap add eth1 mode tap");
     let adopt = ["adopt", "--netns=/run/netns/outside", "--name=outside", "--net=c", "--interface"];
     let refused = lab.fails(&[&adopt[..], &["eth1"]].concat(), 1);
-    assert_says(&refused, &["there is an interface eth1 in the network namespace already"]);
+    assert_says(&refused, &["the interface eth1 already exists in the network namespace"]);
     lab.ok(&[&adopt[..], &["eth2"]].concat());
     let found: Interfaces = lab.http("GET", "/v1/containers/outside/interfaces?check=true", "").parsed();
     assert_eq!(found.interfaces.len(), 1, "{found:?}");

@@ -1,13 +1,13 @@
-//! Counters of the workers, and their sums.
+//! Per-worker counters and their totals.
 //!
-//! Which counters there are is written in one place, the tables of `vswitch_proto::api` ([`TrafficStats`],
-//! [`TunnelStats`], [`GatewayStats`], [`PortCounters`]) and of reasons for drops ([`DropReason`]); cells and sums follow from these.
+//! The counters are defined in the tables of `vswitch_proto::api` ([`TrafficStats`], [`TunnelStats`], [`GatewayStats`],
+//! [`PortCounters`]) and in the list of drop reasons ([`DropReason`]). Storage and totals are derived from those definitions.
 //!
-//! Every worker has cells of its own, for itself and for each port, on cache lines of their own; a reader sums them up. A
-//! cell has one writer, so counting is a plain addition without a locked instruction. Each number is as it was a moment
-//! ago, and the numbers of one answer need not belong to the same instant.
+//! Each worker has its own atomic counters (*cells*), both global and per port, on separate cache lines. A reader adds them up. A
+//! cell has a single writer, so an increment needs no locked instruction. The values that a reader gets are recent, but they are
+//! not an atomic snapshot.
 //!
-//! The cells of a port go with it. The totals are counted apart from the ports and never decrease.
+//! A port's cells are removed with the port. The totals are counted separately and never decrease.
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -28,13 +28,13 @@ use vswitch_datapath::forward::verdict::DropReason;
 #[derive(Debug)]
 pub struct Counters {
     workers: Box<[WorkerCells]>,
-    /// The latest drops.
+    /// The most recently dropped frames.
     pub(crate) notes: DropNotes,
     pub(crate) probes: ProbeNotes,
     ports: RwLock<HashMap<PortId, Arc<PortCells>>>,
 }
 
-/// Sums over all workers since the start.
+/// Counter totals across all workers since the data plane started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Totals {
     pub traffic: TrafficStats,
@@ -49,9 +49,9 @@ impl Totals {
     }
 }
 
-/// One worker's cells for a table of `N` counters, which `K` names.
+/// One worker's values for a table of `N` counters, indexed by `K`.
 ///
-/// Only their worker may add to them: a second writer would lose counts.
+/// Only the owning worker may update them. A second writer would lose counts.
 #[derive(Debug)]
 pub struct Cells<K, const N: usize> {
     cells: [AtomicU64; N],
@@ -71,13 +71,13 @@ impl<K: Into<usize>, const N: usize> Cells<K, N> {
         cell.store(cell.load(Relaxed).wrapping_add(n), Relaxed);
     }
 
-    /// Takes from a counter of something that is present now.
+    /// Subtracts from a gauge, such as the number of open flows.
     #[inline]
     pub fn take(&self, counter: K, n: u64) {
         self.add(counter, n.wrapping_neg());
     }
 
-    /// Begins anew. Only for the worker that adds to them.
+    /// Resets all counters to zero. Only the owning worker may call this.
     pub fn reset(&self) {
         self.cells.iter().for_each(|cell| cell.store(0, Relaxed));
     }
@@ -96,7 +96,7 @@ impl<K: Into<usize>, const N: usize> Cells<K, N> {
     }
 }
 
-/// One worker's cells for everything but single ports.
+/// One worker's counters, excluding the per-port counters.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct WorkerCells {
@@ -106,7 +106,7 @@ pub struct WorkerCells {
     pub drops: Cells<DropReason, { DropReason::COUNT }>,
 }
 
-/// One worker's cells for one port.
+/// One worker's counters for one port.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct PortCell(Cells<PortCounter, { PortCounters::COUNT }>);
@@ -118,7 +118,7 @@ impl PortCell {
     }
 }
 
-/// One port's cells, one for each worker.
+/// The counters of one port, with a separate set for each worker.
 #[derive(Debug)]
 pub struct PortCells(Box<[PortCell]>);
 
@@ -153,13 +153,13 @@ impl Counters {
         self.ports.write().unwrap_or_else(PoisonError::into_inner).remove(&port);
     }
 
-    /// `None` for a port that does not exist.
+    /// Returns the counters of a port, or `None` if the port does not exist.
     pub fn port(&self, port: PortId) -> Option<PortCounters> {
         let cells = Arc::clone(self.ports.read().unwrap_or_else(PoisonError::into_inner).get(&port)?);
         Some(Cells::sum(cells.0.iter().map(|cell| &cell.0)).into())
     }
 
-    /// The kernel counts [`TunnelStats::rx_overflows`]; here it is zero.
+    /// Returns the totals across all workers. [`TunnelStats::rx_overflows`] is left at zero, because the kernel counts it.
     pub fn totals(&self) -> Totals {
         Totals {
             traffic: Cells::sum(self.workers.iter().map(|cells| &cells.traffic)).into(),
@@ -171,7 +171,7 @@ impl Counters {
 }
 
 impl WorkerCells {
-    /// Counts a frame of this length from a port.
+    /// Counts a frame received from a port.
     pub fn received(&self, port: &PortCell, bytes: u64) {
         self.traffic.add(TrafficCounter::RxFrames, 1);
         self.traffic.add(TrafficCounter::RxBytes, bytes);
@@ -179,7 +179,7 @@ impl WorkerCells {
         port.add(PortCounter::RxBytes, bytes);
     }
 
-    /// Counts a frame of this length that the device of a port accepted.
+    /// Counts a frame written to a port's device.
     pub fn sent(&self, port: &PortCell, bytes: u64) {
         self.traffic.add(TrafficCounter::TxFrames, 1);
         self.traffic.add(TrafficCounter::TxBytes, bytes);
@@ -187,7 +187,7 @@ impl WorkerCells {
         port.add(PortCounter::TxBytes, bytes);
     }
 
-    /// Counts a frame that is dropped; `port` is the one that it came from, if it did not come from a tunnel.
+    /// Counts a dropped frame. `port` is the ingress port, or `None` if the frame came from a tunnel.
     pub fn dropped(&self, port: Option<&PortCell>, reason: DropReason) {
         self.drops.add(reason, 1);
         if let Some(port) = port {
@@ -195,7 +195,7 @@ impl WorkerCells {
         }
     }
 
-    /// Counts a frame that did not get out to a port; `port` is `None` if that has no device.
+    /// Counts a frame that could not be written to a port. `port` is `None` if the port has no device.
     pub fn not_sent(&self, port: Option<&PortCell>, reason: DropReason) {
         self.drops.add(reason, 1);
         if let Some(port) = port {

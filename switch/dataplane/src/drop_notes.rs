@@ -1,8 +1,8 @@
-//! Notes about dropped frames, for people who look for theirs: each worker keeps the latest ones.
+//! Samples of recently dropped frames (*notes*), kept by each worker for troubleshooting.
 //!
-//! Drops may be millions per second, which are too many lines to read. So a worker notes a few frames for each reason, and the
-//! control side allows as many again every second. Without an allowance, a drop costs one read more. A note is written under a
-//! lock that a worker never waits for.
+//! A worker can drop millions of frames per second, so it records only a few for each drop reason. The control plane renews this
+//! allowance every second. Once the allowance is used up, a drop costs only one extra memory read. Notes are protected by a lock,
+//! but a worker skips the note rather than wait for the lock.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
@@ -13,22 +13,22 @@ use vswitch_proto::id::PortId;
 
 use vswitch_datapath::forward::DropReason;
 
-/// Notes that are kept of each worker.
+/// Maximum number of notes kept per worker.
 const NOTES_MAX: usize = 256;
 
-/// Frames that are noted for each reason, by each worker in a second.
+/// Number of frames that each worker records per drop reason and second.
 const EACH_SECOND: u8 = 4;
 
-/// Length of the beginning of a frame that is kept: Ethernet with two tags, IPv6 and a TCP header.
+/// Number of bytes kept from the start of a frame: enough for Ethernet with two VLAN tags, IPv6 and a TCP header.
 const BYTES_MAX: usize = 82;
 
-/// The place at which a frame was dropped, as far as it is known there.
+/// Where a frame was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropPlace {
-    /// The frame was on its way in, from a port or from the tunnel endpoint of another host.
+    /// The frame was dropped on ingress from a port (`From`) or from another host's tunnel endpoint (`FromHost`).
     From(PortId),
     FromHost(IpAddr),
-    /// The frame was on its way out.
+    /// The frame was dropped on egress to a port (`To`) or to another host (`ToHost`).
     To(PortId),
     ToHost(IpAddr),
 }
@@ -36,7 +36,7 @@ pub enum DropPlace {
 /// A dropped frame.
 #[derive(Debug, Clone, Copy)]
 pub struct DropNote {
-    /// Later notes have larger numbers.
+    /// Sequence number. Later notes have higher numbers.
     pub number: u64,
     pub at: SystemTime,
     pub reason: DropReason,
@@ -48,23 +48,23 @@ pub struct DropNote {
 }
 
 impl DropNote {
-    /// The beginning of the frame; empty if it is not known.
+    /// Returns the first bytes of the frame, or an empty slice if they were not available.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes[..self.length.into()]
     }
 }
 
-/// The part of a dropped frame that is at hand; by default, nothing.
+/// The part of a dropped frame that is still available. The default is empty.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Remains<'a> {
-    /// Its beginning.
+    /// The first bytes of the frame.
     pub(crate) bytes: &'a [u8],
     /// Length of the whole frame.
     pub(crate) frame_bytes: usize,
 }
 
 impl<'a> From<&'a [u8]> for Remains<'a> {
-    /// A frame in one piece.
+    /// Wraps a complete, contiguous frame.
     fn from(frame: &'a [u8]) -> Remains<'a> {
         Remains { bytes: frame, frame_bytes: frame.len() }
     }
@@ -81,7 +81,7 @@ pub(crate) struct DropNotes {
 #[repr(align(64))]
 struct WorkerNotes {
     allowance: [AtomicU8; DropReason::COUNT],
-    /// Full from the beginning, so that no note allocates memory.
+    /// Ring buffer of notes. It is preallocated, so recording a note never allocates.
     ring: Mutex<Ring>,
 }
 
@@ -100,11 +100,11 @@ impl DropNotes {
         DropNotes { workers: (0..workers).map(worker).collect(), last: AtomicU64::new(0) }
     }
 
-    /// Notes a frame that a worker drops, unless it has noted enough for this reason.
+    /// Records a dropped frame, unless the worker has used up its allowance for this reason.
     #[inline]
     pub(crate) fn note(&self, worker: usize, reason: DropReason, place: DropPlace, frame: Remains<'_>) {
         let allowance = &self.workers[worker].allowance[usize::from(reason)];
-        // Only this worker takes from it.
+        // Only this worker decrements the allowance.
         if let Some(left) = allowance.load(Relaxed).checked_sub(1) {
             allowance.store(left, Relaxed);
             self.write(worker, reason, place, frame);
@@ -126,15 +126,17 @@ impl DropNotes {
         ring.next = (next + 1) % NOTES_MAX;
     }
 
-    /// Allows the notes of another second.
+    /// Renews the allowances of all workers for the next second.
     pub(crate) fn renew(&self) {
         let all = self.workers.iter().flat_map(|worker| &worker.allowance);
         all.for_each(|allowance| allowance.store(EACH_SECOND, Relaxed));
     }
 
-    /// Notes with larger numbers than `after`, in their order. All of them if there is no such number, as after a restart.
+    /// Returns the notes with sequence numbers above `after`, in order. Returns all notes if `after` is higher than any number
+    /// issued so far, which happens after a restart.
     pub(crate) fn after(&self, after: u64) -> Vec<DropNote> {
-        // Notes that are written meanwhile are for the next call: of two, only the later one may be seen here.
+        // Leave concurrently written notes for the next call. Otherwise this call could return a later note and miss an earlier
+        // one.
         let last = self.last.load(Relaxed);
         let after = if after > last { 0 } else { after };
         let mut found: Vec<DropNote> = Vec::new();

@@ -1,7 +1,8 @@
-//! Decides whether the host is *plain*: whether a flow that bypasses its network stack behaves like one of its own sockets.
+//! Decides whether the host is *plain*, which means that flows can bypass its network stack and still behave as if they used host
+//! sockets.
 //!
-//! The decision is an allow list. Anything that is not known to be harmless is an [`Obstacle`], and sockets carry the flows. The route of
-//! each flow is checked by its worker.
+//! The decision uses an allow list. Any configuration that is not known to be harmless is an [`Obstacle`], and the affected flows
+//! are proxied through host sockets. Workers check the route of each flow separately.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -22,7 +23,8 @@ mod tests;
 
 pub use routing::describe_routes;
 
-/// Reads the configuration of the calling thread's network namespace. The firewall is expensive to read, so its assessment is cached.
+/// Reads the firewall and routing configuration of the calling thread's network namespace. The firewall is expensive to read, so
+/// its assessment is cached.
 #[derive(Debug)]
 pub struct Inspector {
     /// Assessments of nftables for TCP and UDP, each for IPv4 and IPv6.
@@ -33,7 +35,7 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    /// Creates an inspector that knows no firewall until [`Inspector::read_firewall`] is called.
+    /// Creates an inspector. It has no firewall information until [`Inspector::read_firewall`] is called.
     pub fn open() -> Inspector {
         Inspector {
             firewall: Default::default(),
@@ -43,7 +45,7 @@ impl Inspector {
         }
     }
 
-    /// Reads the firewall, which counts as a change.
+    /// Reads the firewall rules and increments the firewall generation.
     pub fn read_firewall(&mut self) {
         let ruleset = nftables::read();
         self.firewall = assess_firewall(&ruleset);
@@ -51,12 +53,13 @@ impl Inspector {
         self.generation += 1;
     }
 
-    /// Whether the firewall has to be read again although it has not changed.
+    /// Whether the last attempt to read the firewall failed and should be retried.
     pub fn has_read_failed(&self) -> bool {
         self.has_read_failed
     }
 
-    /// Combines the cached firewall with the current state of everything else. `uplinks` are interface indexes.
+    /// Builds the host policy from the cached firewall assessment and the current routing rules, IPsec policies and tc filters.
+    /// `uplinks` are the indexes of the host's external interfaces.
     pub fn policy(&self, uplinks: &[u32]) -> HostPolicy {
         let [mut tcp, mut udp] = self.firewall.clone();
         let has_ipsec = self.routes.as_ref().is_some_and(Routes::has_policies);
@@ -98,7 +101,8 @@ fn assess_firewall(ruleset: &io::Result<Ruleset>) -> [[Assessment; 2]; 2] {
     [Protocol::Tcp, Protocol::Udp].map(|protocol| [false, true].map(|is_ipv6| assess(protocol, is_ipv6)))
 }
 
-/// Finds a table of iptables-legacy. The kernel does not announce changes to these tables, so their rules could not be enforced in time.
+/// Returns an obstacle if an iptables-legacy table is loaded. The kernel does not announce changes to these tables, so their
+/// rules could not be enforced in time.
 fn legacy_table(is_ipv6: bool) -> Option<Obstacle> {
     let ip = if is_ipv6 { "ip6" } else { "ip" };
     // The file is missing unless the kernel module is loaded.

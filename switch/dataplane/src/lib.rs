@@ -1,10 +1,11 @@
-//! Moves frames between TAPs and tunnels, as `vswitch-datapath` decides.
+//! Moves frames between TAP devices and tunnels. The forwarding decisions come from `vswitch-datapath`.
 //!
-//! 1. [`worker`]: the data loop, one thread per worker.
-//! 2. [`tap`] and [`underlay`]: where frames come from and go to; [`netlink`]: the interfaces, addresses and routes there.
-//! 3. [`publish`]: one writer of tables, many readers.
-//! 4. [`counters`]: what the workers count, summed when read; [`drop_notes`] and [`probe_notes`]: single frames.
-//! 5. [`host_policy`]: whether flows may bypass the host's firewall and routing.
+//! 1. [`worker`]: the forwarding loop, with one thread per worker, and the NAT gateway.
+//! 2. [`tap`] and [`underlay`]: the devices and sockets that carry frames. [`netlink`] configures interfaces, addresses and
+//!    routes.
+//! 3. [`publish`]: shares the forwarding tables between one writer and many readers.
+//! 4. [`counters`]: per-worker counters, summed when read. [`drop_notes`] and [`probe_notes`] record individual frames.
+//! 5. [`host_policy`]: decides whether flows may bypass the host's firewall and routing.
 #![forbid(unsafe_code)]
 
 pub mod counters;

@@ -1,12 +1,12 @@
-//! Links, addresses and routes of a network namespace, by rtnetlink(7).
+//! Configures the links, addresses and routes of a network namespace through rtnetlink(7).
 //!
-//! Each function enters the namespace on a thread of its own, opens a socket, and sends its requests one after another. All
-//! of them block, so async code calls them through `spawn_blocking`. All are idempotent.
+//! Each function enters the namespace on a separate thread, opens a socket, and sends its requests in sequence. All functions
+//! block, so async code calls them through `spawn_blocking`. All functions are idempotent.
 //!
-//! Without IPv6 in the kernel or the namespace, interfaces get IPv4 only, with a warning in the log.
+//! If IPv6 is disabled in the kernel or the namespace, interfaces get only IPv4 and a warning is logged.
 //!
 //! # Errors
-//! [`NetlinkError`], with the request that failed and the kernel's reason.
+//! Functions return a [`NetlinkError`] that names the failed request and the kernel's error.
 
 use std::io;
 use std::net::IpAddr;
@@ -54,88 +54,90 @@ pub use veth::{
 };
 pub use vxlan::add_vxlan;
 
-/// Default length of the queue from a TAP to the switch, frames. A full queue drops frames, and the kernel's default of 1000
-/// is a tenth of what one burst of a busy sender needs.
+/// Default length of the queue from a TAP to the switch, in frames. A full queue drops frames, and the kernel's default of 1000
+/// holds only a tenth of a busy sender's burst.
 pub const TX_QUEUE_FRAMES: u32 = 10_000;
 
-/// The kernel's default of [`LinkConfig::gso_bytes`] (GSO_LEGACY_MAX_SIZE, include/linux/netdevice.h).
+/// The kernel's default for [`LinkConfig::gso_bytes`] (GSO_LEGACY_MAX_SIZE, include/linux/netdevice.h).
 pub const GSO_BYTES: u32 = 65_536;
 
-/// A larger [`LinkConfig::gso_bytes`], for TCP only. Longer frames make the sender wait longer before it sends the next one.
+/// Value of [`LinkConfig::gso_bytes`] for BIG TCP. It applies only to TCP. With larger frames, the sender waits longer before it
+/// sends the next frame.
 pub const BIG_GSO_BYTES: u32 = 196_608;
 
 /// Number of the routing table for the host's own addresses (include/uapi/linux/rtnetlink.h).
 const RT_TABLE_LOCAL: u8 = 255;
 
-/// Metric of default routes, higher than usual, so that a route from another program wins.
+/// Metric of vswitch's default routes. It is higher than usual, so that a route from another program takes precedence.
 pub const ROUTE_METRIC: u32 = 512;
 
-/// Mark of vswitch's routes (`rtm_protocol`, include/uapi/linux/rtnetlink.h), a number without another user there.
+/// Routing protocol number that marks vswitch's routes (`rtm_protocol`). It is unassigned in include/uapi/linux/rtnetlink.h.
 const ROUTE_ORIGIN: RouteProtocol = RouteProtocol::Other(86);
 
-/// Alias of the interfaces that vswitch makes, by which leftovers of a crash are recognised (`IFLA_IFALIAS`). The owner follows where
-/// they are [signed](sign).
+/// Alias (`IFLA_IFALIAS`) of the interfaces that vswitch creates. It identifies orphaned interfaces after a crash. [`sign`]
+/// appends the owner's name to the alias.
 const ALIAS: &str = "vswitch";
 
-/// Kind of an interface without a queueing discipline.
+/// The qdisc kind of an interface that does not queue packets.
 const NOQUEUE: &str = "noqueue";
 
-/// Wanted settings of an interface.
+/// Desired settings of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkConfig {
     pub mac: MacAddr,
-    /// Largest IP packet, bytes.
+    /// Maximum IP packet size, in bytes.
     pub mtu: u32,
-    /// Length of the queue to the switch, frames.
+    /// Length of the queue to the switch, in frames.
     pub tx_queue_frames: u32,
-    /// Longest unsegmented frame, bytes (`gso_max_size`, which applies to IPv4 and IPv6 up to 65,536).
+    /// Maximum size of a GSO frame, in bytes (`gso_max_size`, which applies to both IPv4 and IPv6 up to 65,536).
     pub gso_bytes: u32,
     /// Addresses with their prefix lengths.
     pub addresses: Vec<IpNet>,
     /// Next hops of default routes, at most one for each address family.
     pub gateways: Vec<IpAddr>,
-    /// Metric of the default routes. The lowest in a namespace wins.
+    /// Metric of the default routes. The route with the lowest metric in a namespace wins.
     pub route_metric: u32,
 }
 
-/// Present state of an interface. Units are those of [`LinkConfig`].
+/// Current state of an interface. The units are the same as in [`LinkConfig`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub index: u32,
     pub name: String,
-    /// `None` if it is not an Ethernet interface.
+    /// MAC address, or `None` if this is not an Ethernet interface.
     pub mac: Option<MacAddr>,
     pub mtu: u32,
     pub tx_queue_frames: u32,
     pub gso_bytes: u32,
-    /// Longest frame that the kernel makes of several received ones, bytes (`gro_max_size`).
+    /// Maximum size of a frame that GRO builds from received packets, in bytes (`gro_max_size`).
     pub gro_bytes: u32,
     pub up: bool,
     pub is_tap: bool,
     pub is_bridge: bool,
     /// Index of the other end of a veth pair, which may be in another namespace.
     pub peer: Option<u32>,
-    /// The kernel's number, in this namespace, for the one that the other end is in. `None` if it is the same one.
+    /// ID (nsid) of the namespace that contains the veth peer, as seen from this namespace. `None` if the peer is in this
+    /// namespace.
     pub peer_namespace: Option<i32>,
-    /// Whether vswitch has made it.
+    /// Whether vswitch created the interface.
     pub is_ours: bool,
-    /// Who has [signed](sign) it; may be empty.
+    /// Owner name set by [`sign`]. May be empty.
     pub owner: String,
 }
 
 impl Link {
-    /// Whether it is of a kind that the interfaces of containers have.
+    /// Whether the interface is a TAP or a veth, the two types that containers use.
     pub fn is_port(&self) -> bool {
         self.is_tap || self.peer.is_some()
     }
 }
 
-/// Why a change or a query of a namespace failed.
+/// An error from changing or querying a network namespace.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    #[error("the network namespace cannot be entered: {0}")]
+    #[error("cannot enter the network namespace: {0}")]
     Namespace(io::Error),
-    #[error("no netlink socket can be opened: {0}")]
+    #[error("cannot open a netlink socket: {0}")]
     Socket(io::Error),
     #[error("there is no interface {0} in the network namespace")]
     NoLink(String),
@@ -143,11 +145,11 @@ pub enum NetlinkError {
     Request { what: String, source: io::Error },
 }
 
-/// Applies `config` to an interface and sets it up. Its other addresses and routes stay.
+/// Applies `config` to an interface and brings it up. Other addresses and routes on the interface are kept.
 pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let link = find(&handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))?;
-        // One without any address is left to the container, with all that its kernel does by itself.
+        // An interface without addresses keeps the kernel's IPv6 defaults, because the container configures it.
         if !link.up && !config.addresses.is_empty() {
             ipv6::set_up(name, config.addresses.iter().any(|address| matches!(address, IpNet::V6(_))));
         }
@@ -162,7 +164,7 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
             replaced.map_err(request(|| format!("setting the default route via {gateway} on {name}")))?;
         }
         if !ipv6 {
-            tracing::warn!(interface = name, "IPv6 is disabled on this interface, which gets IPv4 only");
+            tracing::warn!(interface = name, "IPv6 is disabled on this interface; configuring only IPv4");
         } else if !link.up {
             ipv6::wait_until_local(&handle, &config.addresses).await;
         }
@@ -170,7 +172,7 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
     })
 }
 
-/// Applies `config` without addresses and routes to an interface that another program will set up.
+/// Applies `config`, except for addresses and routes, to an interface that another program will bring up.
 pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let link = find(&handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))?;
@@ -178,7 +180,7 @@ pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netlin
     })
 }
 
-/// Marks an interface as that of one `owner`, in a namespace where others may have some, too.
+/// Records `owner` in an interface's alias. This distinguishes the interfaces of several owners in one namespace.
 pub fn sign(ns: &NetNs, name: &str, owner: &str) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let alias = LinkAttribute::IfAlias(format!("{ALIAS} {owner}"));
@@ -187,12 +189,12 @@ pub fn sign(ns: &NetNs, name: &str, owner: &str) -> Result<(), NetlinkError> {
     })
 }
 
-/// Removes the default queueing discipline from an interface that another program sets up. A discipline that was chosen
-/// stays: it has a handle, and the kernel's default has none. The kernel drops what the interface sends meanwhile.
+/// Removes the default qdisc from an interface that another program brings up. An explicitly configured qdisc is kept; it is
+/// recognized by its handle, which the default qdisc lacks. The kernel drops packets that the interface sends during the change.
 pub fn take_qdisc(ns: &NetNs, link: &Link) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let found = collect(handle.qdisc().get().index(link.index as i32).execute()).await;
-        let found = found.map_err(request(|| "listing queueing disciplines".into()))?;
+        let found = found.map_err(request(|| "listing qdiscs".into()))?;
         let is_taken = |message: &TcMessage| {
             let mut kinds = message.attributes.iter();
             kinds.any(|attribute| matches!(attribute, TcAttribute::Kind(kind) if kind == NOQUEUE))
@@ -204,11 +206,11 @@ pub fn take_qdisc(ns: &NetNs, link: &Link) -> Result<(), NetlinkError> {
             return Ok(());
         }
         let without = without_qdisc(&handle, link).await;
-        without.map_err(request(|| format!("taking the queueing discipline from {}", link.name)))
+        without.map_err(request(|| format!("removing the qdisc from {}", link.name)))
     })
 }
 
-/// Sets the loopback interface up.
+/// Brings the loopback interface up.
 pub fn loopback_up(ns: &NetNs) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let up = LinkUnspec::new_with_name("lo").up().build();
@@ -225,23 +227,23 @@ pub fn links(ns: &NetNs) -> Result<Vec<Link>, NetlinkError> {
     })
 }
 
-/// Looks up an interface. `None` if there is none of that name.
+/// Looks up an interface by name. Returns `None` if it does not exist.
 pub fn link(ns: &NetNs, name: &str) -> Result<Option<Link>, NetlinkError> {
     visit(ns, async |handle| find(&handle, name).await)
 }
 
-/// Looks up an interface by its index. `None` if there is none.
+/// Looks up an interface by index. Returns `None` if it does not exist.
 pub fn link_at(ns: &NetNs, index: u32) -> Result<Option<Link>, NetlinkError> {
     visit(ns, async |handle| match collect(get_links(&handle).match_index(index).execute()).await {
         Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
         found => {
-            let found = found.map_err(request(|| "looking at an interface".into()))?;
+            let found = found.map_err(request(|| "querying an interface".into()))?;
             Ok(found.into_iter().next().map(link_of))
         }
     })
 }
 
-/// Removes an interface. Returns false if there is none of that name.
+/// Removes an interface. Returns false if it does not exist.
 pub fn delete_link(ns: &NetNs, name: &str) -> Result<bool, NetlinkError> {
     visit(ns, async |handle| {
         let Some(link) = find(&handle, name).await? else { return Ok(false) };
@@ -252,8 +254,8 @@ pub fn delete_link(ns: &NetNs, name: &str) -> Result<bool, NetlinkError> {
     })
 }
 
-/// Replaces vswitch's default routes in a namespace by `routes`, pairs of an interface and a next hop, at most one for each
-/// address family. Routes of other programs stay.
+/// Replaces vswitch's default routes in a namespace. `routes` holds pairs of interface name and next hop, at most one per address
+/// family. Routes added by other programs are kept.
 pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         for (name, gateway) in routes {
@@ -270,7 +272,7 @@ pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(),
             let found = list_routes(&handle, family).await?;
             for route in found.into_iter().filter(|route| is_our_default(route) && !is_wanted(route)) {
                 match handle.route().del(route).execute().await {
-                    // It was removed with its interface.
+                    // The route was already removed along with its interface.
                     Err(e) if errno(&e) == Some(libc::ESRCH) => {}
                     done => done.map_err(request(|| "removing a default route".into()))?,
                 }
@@ -280,25 +282,25 @@ pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(),
     })
 }
 
-/// Reads the MTU of the interface that has this address, bytes. `None` if none has it.
+/// Returns the MTU of the interface that has this address, or `None` if no interface has it.
 pub fn mtu_at(ns: &NetNs, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
     visit(ns, async |handle| {
         let found = collect(handle.address().get().set_address_filter(address).execute()).await;
-        let found = found.map_err(request(|| format!("looking for {address}")))?;
+        let found = found.map_err(request(|| format!("looking up {address}")))?;
         let Some(index) = found.first().map(|message| message.header.index) else { return Ok(None) };
         let links = collect(get_links(&handle).match_index(index).execute()).await;
-        let links = links.map_err(request(|| "looking at an interface".into()))?;
+        let links = links.map_err(request(|| "querying an interface".into()))?;
         Ok(links.into_iter().next().map(|link| link_of(link).mtu))
     })
 }
 
-/// Lists the prefixes that a namespace has a route to, connected ones included, which a new subnet must not overlap. They are
-/// in ascending order, without default routes, loopback, link-local and multicast prefixes.
+/// Lists the prefixes that a namespace has routes to, including connected routes, in ascending order. A new subnet must not
+/// overlap them. Default routes and loopback, link-local and multicast prefixes are omitted.
 pub fn routes(ns: &NetNs) -> Result<Vec<IpNet>, NetlinkError> {
     routes_beside(ns, |_| false)
 }
 
-/// Lists what [`routes`] does, without the routes through interfaces that are to be left out.
+/// Lists the same prefixes as [`routes`], but skips routes through interfaces for which `is_left_out` returns true.
 pub fn routes_beside(
     ns: &NetNs,
     is_left_out: impl Fn(&Link) -> bool + Send,
@@ -339,12 +341,12 @@ fn visit<T: Send>(
     ns.run(inside).map_err(NetlinkError::Namespace)?
 }
 
-/// A request for interfaces without their counters, which take longer to read than all the rest.
+/// Builds a request that lists interfaces without their statistics, which are slower to read than all other attributes together.
 fn get_links(handle: &Handle) -> LinkGetRequest {
     handle.link().get().set_filter_mask(AddressFamily::Unspec, vec![LinkExtentMask::SkipStats])
 }
 
-/// Looks up an interface. `None` if there is none of that name.
+/// Looks up an interface by name. Returns `None` if it does not exist.
 async fn find(handle: &Handle, name: &str) -> Result<Option<Link>, NetlinkError> {
     match collect(get_links(handle).match_name(name.into()).execute()).await {
         Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
@@ -355,18 +357,18 @@ async fn find(handle: &Handle, name: &str) -> Result<Option<Link>, NetlinkError>
     }
 }
 
-/// Sets everything that differs from `config` in one request. The hardware address is set before the interface is up, since
-/// its IPv6 link-local address is derived from it.
+/// Applies all settings that differ from `config` in one request. The MAC address is set before the interface comes up, because
+/// the IPv6 link-local address is derived from it.
 async fn set_link(
     handle: &Handle,
     link: &Link,
     config: &LinkConfig,
     mut message: LinkMessageBuilder<LinkUnspec>,
 ) -> Result<(), NetlinkError> {
-    // One that is up was set up before, and the kernel would drop what it sends meanwhile.
+    // An interface that is up was already configured, and replacing its qdisc would drop packets in transit.
     if !link.up {
         let without = without_qdisc(handle, link).await;
-        without.map_err(request(|| format!("taking the queueing discipline from {}", link.name)))?;
+        without.map_err(request(|| format!("removing the qdisc from {}", link.name)))?;
     }
     if link.mac != Some(config.mac) {
         message = message.address(config.mac.0.to_vec());
@@ -391,7 +393,7 @@ async fn set_link(
     Ok(())
 }
 
-/// Allows TCP in frames of more than 64 KiB. Without that, an interface works as any other.
+/// Enables BIG TCP (frames larger than 64 KiB). If this fails, the interface still works with normal frame sizes.
 async fn set_big_frames(handle: &Handle, link: &Link, bytes: u32) {
     /// IFLA_GSO_IPV4_MAX_SIZE, since Linux 6.3.
     const IPV4_MAX_SIZE: u16 = 63;
@@ -402,12 +404,12 @@ async fn set_big_frames(handle: &Handle, link: &Link, bytes: u32) {
             bytes.to_ne_bytes().into(),
         )));
     if let Err(error) = handle.link().set(message.build()).execute().await {
-        tracing::warn!(interface = link.name, %error, "frames stay below 64 KiB: this interface has no BIG TCP");
+        tracing::warn!(interface = link.name, %error, "cannot enable BIG TCP on this interface; frames are limited to 64 KiB");
     }
 }
 
-/// Removes the queueing discipline, so that frames go straight into the TAP's own queue. The default discipline, which an
-/// interface gets when it is set up, would take another 384 KiB for three queues of the same length.
+/// Removes the qdisc, so that frames go straight into the TAP's own queue. Otherwise the interface would get the default qdisc
+/// when it comes up, which uses another 384 KiB for three queues of the same length.
 async fn without_qdisc(handle: &Handle, link: &Link) -> Result<(), rtnetlink::Error> {
     let mut message = TcMessage::with_index(link.index as i32);
     message.header.parent = TcHandle::ROOT;
@@ -426,7 +428,8 @@ async fn without_qdisc(handle: &Handle, link: &Link) -> Result<(), rtnetlink::Er
     Ok(())
 }
 
-/// Adds an address without duplicate address detection (RFC 4862 section 5.4): it is allocated, and must be usable at once.
+/// Adds an address without duplicate address detection (RFC 4862 section 5.4). vswitch allocated the address, so it is unique,
+/// and it must be usable immediately.
 async fn add_address(handle: &Handle, link: &Link, address: IpNet) -> Result<(), rtnetlink::Error> {
     let mut add = handle.address().add(link.index, address.addr(), address.prefix_len()).replace();
     if matches!(address, IpNet::V6(_)) {
@@ -524,7 +527,7 @@ async fn list_routes(handle: &Handle, family: AddressFamily) -> Result<Vec<Route
     }
 }
 
-/// Whether vswitch made this default route, to one of its gateways.
+/// Whether this is a default route that vswitch added for one of its gateways.
 fn is_our_default(route: &RouteMessage) -> bool {
     let is_metric = |attribute: &RouteAttribute| *attribute == RouteAttribute::Priority(ROUTE_METRIC);
     route.header.destination_prefix_length == 0
@@ -540,7 +543,7 @@ fn gateway_of(attribute: &RouteAttribute) -> Option<IpAddr> {
     }
 }
 
-/// The prefix of a route that a new subnet must not overlap.
+/// Returns the prefix of a route if a new subnet must not overlap it.
 fn occupied_prefix(route: &RouteMessage) -> Option<IpNet> {
     let occupies = match route.header.kind {
         RouteType::Local | RouteType::Broadcast | RouteType::Anycast | RouteType::Multicast => false,
@@ -554,7 +557,7 @@ fn occupied_prefix(route: &RouteMessage) -> Option<IpNet> {
     (!special).then_some(destination)
 }
 
-/// The prefix that a route leads to; `None` for a default route.
+/// Returns the destination prefix of a route, or `None` for a default route.
 fn destination_of(route: &RouteMessage) -> Option<IpNet> {
     let prefix_len = route.header.destination_prefix_length;
     let destination = route.attributes.iter().find_map(|attribute| match attribute {
@@ -585,7 +588,7 @@ fn is_ipv6_off(error: &rtnetlink::Error) -> bool {
     matches!(errno(error), Some(libc::EACCES | libc::EOPNOTSUPP | libc::EAFNOSUPPORT))
 }
 
-/// Turns an error into `false` if its cause is that IPv6 is disabled.
+/// Converts a result to `Ok(true)` on success, and to `Ok(false)` if it failed because IPv6 is disabled.
 fn unless_ipv6_off(ip: IpAddr, done: Result<(), rtnetlink::Error>) -> Result<bool, rtnetlink::Error> {
     match done {
         Err(e) if ip.is_ipv6() && is_ipv6_off(&e) => Ok(false),
@@ -593,7 +596,7 @@ fn unless_ipv6_off(ip: IpAddr, done: Result<(), rtnetlink::Error>) -> Result<boo
     }
 }
 
-/// Adds the request that failed to an error.
+/// Returns a closure that adds a description of the failed request to an error.
 fn request(what: impl FnOnce() -> String) -> impl FnOnce(rtnetlink::Error) -> NetlinkError {
     |error| {
         let source = match error {

@@ -1,4 +1,4 @@
-//! Notes about the [probes](vswitch_datapath::frame::probe) of other nodes that have arrived.
+//! Records the [probes](vswitch_datapath::frame::probe) received from other nodes.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
@@ -6,24 +6,25 @@ use std::sync::{Mutex, PoisonError};
 
 use vswitch_datapath::frame::probe::Probe;
 
-/// Latest notes of a source address that are kept: those of several trials, also by a few nodes behind one address. Any host can
-/// send probes, and displaces no others by them.
+/// Maximum number of probes recorded per source address. This is enough for several probe runs, even from a few nodes behind one
+/// NAT. The limit is per source because any host can send probes, and one host must not evict the records of others.
 const NOTES_MAX: usize = 64;
 
-/// Source addresses with notes.
+/// Maximum number of source addresses for which probes are recorded.
 const SOURCES_MAX: usize = 1024;
 
-/// A probe that has arrived.
+/// A record of a received probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProbeNote {
     pub probe: Probe,
-    /// Source address of the datagram; unspecified if it was not sent to the address of this host's tunnel endpoint.
+    /// Source address of the UDP packet. It is the unspecified address if the packet was not addressed to this host's tunnel
+    /// endpoint.
     pub from: IpAddr,
-    /// Length of the frame in the datagram, the longest one of the trial.
+    /// Length of the longest frame received for this probe.
     pub frame_bytes: usize,
 }
 
-/// Notes of all workers. Probes are rare, so the workers share a lock.
+/// The probes received by all workers. Probes are rare, so the workers share one lock.
 #[derive(Debug, Default)]
 pub(crate) struct ProbeNotes(Mutex<HashMap<IpAddr, VecDeque<ProbeNote>>>);
 
@@ -47,7 +48,7 @@ impl ProbeNotes {
         notes.push_back(note);
     }
 
-    /// Probes of a trial.
+    /// Returns the received probes that belong to the probe run `trial`.
     pub(crate) fn of(&self, trial: u64) -> Vec<ProbeNote> {
         let sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         sources.values().flatten().filter(|note| note.probe.trial == trial).copied().collect()

@@ -1,8 +1,8 @@
-//! Publication of [`Tables`] from one writer to all workers, always as a whole.
+//! Publishes [`Tables`] atomically from one writer to all workers.
 //!
-//! A [`Subscription`] keeps the tables that it loaded last. Loading costs one atomic read if there are no new ones, so a worker
-//! does it once per burst and has one consistent view throughout. Neither side waits for the other. A sleeping worker keeps the
-//! memory of the tables that it used last until it wakes.
+//! A [`Subscription`] caches the tables that it loaded last. If they are still current, a load costs one atomic read. A worker
+//! loads the tables once per burst, and so has a consistent view for the whole burst. Readers and the writer never wait for each
+//! other. A sleeping worker keeps its last tables in memory until it wakes up.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ impl Publisher {
         self.tables.store(Arc::new(tables));
     }
 
-    /// The newest tables.
+    /// Returns the latest tables.
     pub fn tables(&self) -> Arc<Tables> {
         self.tables.load_full()
     }
@@ -31,14 +31,14 @@ impl Publisher {
     }
 }
 
-/// One reader's view.
+/// One reader's cached handle to the published tables.
 #[derive(Debug)]
 pub struct Subscription {
     cache: Cache<Arc<ArcSwap<Tables>>, Arc<Tables>>,
 }
 
 impl Subscription {
-    /// The newest tables.
+    /// Returns the latest tables.
     pub fn load(&mut self) -> &Tables {
         self.cache.load()
     }

@@ -1,20 +1,20 @@
-//! TAP devices: interfaces of containers, each with a descriptor through which the switch reads and writes frames
+//! TAP devices: container interfaces whose frames the switch reads and writes through a file descriptor
 //! (Documentation/networking/tuntap.rst, include/uapi/linux/if_tun.h).
 //!
-//! Every frame follows a 12-byte virtio-net header, in both directions. With all offloads, a frame of up to 64 KiB with an
-//! unfinished checksum passes by one read and one write. Offloads, header size and byte order belong to the device, not to
-//! the descriptor, and outlive it, so they are set at each attachment. The header is little-endian on every machine.
+//! In both directions, each frame is preceded by a 12-byte virtio-net header. With all offloads enabled, a frame of up to 64 KiB
+//! with a partial checksum takes one read and one write. Offloads, header size and byte order are properties of the device and
+//! outlive the descriptor, so they are set on every attach. The header is little-endian on all architectures.
 //!
 //! # Lifetime
-//! A persistent device outlives the switch, which attaches to it again by its name.
+//! A persistent device outlives the switch, which reattaches to it by name.
 //!
-//! A descriptor of `/dev/net/tun` reaches only devices of the network namespace that it was opened in, and keeps that
-//! namespace alive. So a container's namespace does not end before its TAPs are closed, and does not show that its last
-//! process has ended: the owner of the TAP must watch the process or the path that the namespace belongs to. (A device that
-//! is created outside and moved in would not hold the namespace. But a move makes the kernel wait for all processors several
-//! times, 20 ms instead of 0.2 ms, and attaching to the device again would hold the namespace anyway.)
+//! A `/dev/net/tun` descriptor can attach only to devices in the network namespace where it was opened, and it keeps that
+//! namespace alive. A container's namespace therefore exists until its TAPs are closed, even after its last process has exited.
+//! To detect that exit, the owner of the TAP must watch the process or the namespace's path. (A device that is created elsewhere
+//! and moved in would not keep the namespace alive. However, a move makes the kernel synchronize all CPUs several times, which
+//! takes 20 ms instead of 0.2 ms, and reattaching to the device would keep the namespace alive anyway.)
 //!
-//! A device that is removed from inside the namespace shows at once: reads and writes fail with EBADFD, and polls report
+//! Removal of a device from inside the namespace is visible immediately: reads and writes fail with EBADFD, and polls report
 //! EPOLLERR.
 
 use std::fs::OpenOptions;
@@ -36,10 +36,10 @@ use vswitch_sys::tun;
 
 const DEVICE: &str = "/dev/net/tun";
 
-/// Checks that `/dev/net/tun` exists and may be opened.
+/// Checks that `/dev/net/tun` exists and can be opened.
 ///
 /// # Errors
-/// Those of open(2).
+/// Any error from open(2).
 pub fn check_device() -> io::Result<()> {
     OpenOptions::new().read(true).write(true).open(DEVICE).map(drop)
 }
@@ -47,10 +47,10 @@ pub fn check_device() -> io::Result<()> {
 /// Pause between two attempts to attach to a device that is in use.
 const RELEASE_PAUSE: Duration = Duration::from_millis(2);
 
-/// Ethernet frames with a virtio-net header and without the packet information of older programs.
+/// Device flags: Ethernet frames with a virtio-net header and without the legacy packet information header.
 const FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
 
-/// Settings of [`Tap::open`].
+/// Settings for [`Tap::open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TapConfig {
     /// Whether the device outlives its descriptor.
@@ -58,16 +58,16 @@ pub struct TapConfig {
     /// Whether an existing interface of this name is an error ([`TapError::Taken`]).
     pub must_be_new: bool,
     pub offloads: Offloads,
-    /// Longest time to wait for a device that is in use.
+    /// Maximum time to wait for a device that is in use.
     pub timeout: Duration,
-    /// Whether the interface has no carrier from the beginning.
+    /// Whether the interface starts without a carrier.
     pub is_down: bool,
 }
 
 impl TapConfig {
-    /// Longest time that a device stays in use after the end of the process that used it. With io_uring the kernel releases
-    /// it after some RCU grace periods, whose number is not specified; 30 to 60 ms were measured on an idle machine, and a
-    /// busy one takes many times as long.
+    /// Maximum time that a device is expected to stay in use after the process that used it has exited. With io_uring, the kernel
+    /// releases the device after an unspecified number of RCU grace periods. This took 30 to 60 ms on an idle machine, and takes
+    /// many times longer on a busy one.
     pub const TIMEOUT: Duration = Duration::from_secs(10);
 }
 
@@ -83,19 +83,19 @@ impl Default for TapConfig {
     }
 }
 
-/// Offloads to leave out. By default all that the kernel supports are used.
+/// Offloads to disable. By default, all offloads that the kernel supports are enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Offloads {
-    /// No unfinished checksums, and so no segmentation.
+    /// Disables checksum offload, and therefore also segmentation offload.
     pub no_csum: bool,
-    /// No unsegmented TCP.
+    /// Disables TCP segmentation offload (TSO).
     pub no_tso: bool,
-    /// No unsegmented UDP.
+    /// Disables UDP segmentation offload (USO).
     pub no_uso: bool,
 }
 
 impl Offloads {
-    /// Bits of those that are not left out. The kernel takes each of these or none of it.
+    /// Returns the `TUN_F_*` masks of the offloads that remain enabled. The kernel accepts or rejects each mask as a whole.
     fn others(self) -> Vec<libc::c_uint> {
         let mut others = Vec::new();
         if !self.no_csum {
@@ -115,40 +115,40 @@ impl Offloads {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Granted(libc::c_uint);
 
-/// An attached TAP. Dropping it closes the descriptor and removes the device unless that is persistent.
+/// An attached TAP device. Dropping it closes the descriptor, which removes the device unless it is persistent.
 #[derive(Debug)]
 pub struct Tap {
     fd: SharedFd,
     granted: Granted,
-    /// Offloads in use, of those that were granted.
+    /// The subset of the granted offloads that is currently enabled.
     used: AtomicU32,
 }
 
-/// Why a TAP cannot be opened.
+/// An error from opening a TAP device.
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
-    #[error("{0:?} cannot name an interface: 1 to 15 printable characters without '/', ':' and '%'")]
+    #[error("invalid interface name {0:?}: use 1 to 15 printable characters other than '/', ':' and '%'")]
     Name(String),
-    #[error("{DEVICE} cannot be opened: {0}; load the module tun, or make the device accessible")]
+    #[error("cannot open {DEVICE}: {0}; load the tun kernel module, or make the device accessible")]
     Device(io::Error),
     #[error("this kernel's TAP devices lack little-endian virtio-net headers; a newer kernel is needed")]
     Unsupported,
-    #[error("the interface {0} exists and is not a TAP of vswitch; remove or rename it")]
+    #[error("the interface {0} exists and is not a vswitch TAP device; remove or rename it")]
     NotOurs(String),
-    #[error("there is an interface {0} in the network namespace already; remove or rename it")]
+    #[error("the interface {0} already exists in the network namespace; remove or rename it")]
     Taken(String),
-    #[error("the TAP {0} is in use by another process; stop that one first")]
+    #[error("the TAP device {0} is in use by another process; stop that process first")]
     InUse(String),
-    #[error("the interface {name} cannot be made: {source}")]
+    #[error("cannot create the interface {name}: {source}")]
     Create { name: String, source: io::Error },
-    #[error("the interface {name} cannot be set up: {source}")]
+    #[error("cannot configure the interface {name}: {source}")]
     Setup { name: String, source: io::Error },
-    #[error("the network namespace cannot be entered: {0}")]
+    #[error("cannot enter the network namespace: {0}")]
     Namespace(io::Error),
 }
 
 impl Tap {
-    /// Attaches to the device of this name in `ns`, which is created if missing. Blocks, at most for
+    /// Attaches to the named device in `ns`, and creates the device if it does not exist. Blocks for at most
     /// [`TapConfig::timeout`].
     pub fn open(ns: &NetNs, name: &str, config: TapConfig) -> Result<Tap, TapError> {
         let wire_name = wire_name(name)?;
@@ -169,13 +169,13 @@ impl Tap {
         let granted = grant(fd.as_fd(), config.offloads).map_err(setup)?;
         tun::set_persist(&fd, config.persistent).map_err(setup)?;
         if config.is_down {
-            // Older kernels ignore the flag.
+            // Older kernels ignore IFF_NO_CARRIER.
             tun::set_carrier(&fd, false).map_err(setup)?;
         }
         Ok(Tap { fd: Arc::new(fd), granted, used: AtomicU32::new(granted.0) })
     }
 
-    /// Reads one frame with its virtio-net header and returns their length. A frame longer than `buffer` is cut.
+    /// Reads one frame with its virtio-net header and returns the total length. A frame longer than `buffer` is truncated.
     ///
     /// # Errors
     /// `WouldBlock` if there is no frame, EBADFD if the device was removed.
@@ -183,7 +183,7 @@ impl Tap {
         Ok(nix::unistd::read(&*self.fd, buffer)?)
     }
 
-    /// Writes one frame with its virtio-net header and returns their length.
+    /// Writes one frame with its virtio-net header and returns the total length.
     ///
     /// # Errors
     /// EBADFD if the device was removed, EIO if it is down, EINVAL for an invalid header.
@@ -191,23 +191,24 @@ impl Tap {
         Ok(nix::unistd::write(&*self.fd, frame)?)
     }
 
-    /// Writes the concatenation of `pieces`, one frame with its virtio-net header, and returns its length. Errors are those
-    /// of [`Tap::write`].
+    /// Writes one frame with its virtio-net header, gathered from `pieces`, and returns the total length. Returns the same errors
+    /// as [`Tap::write`].
     pub fn write_gathered(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         Ok(nix::sys::uio::writev(&*self.fd, pieces)?)
     }
 
-    /// The descriptor, for an engine that shares its ownership. The device is in use until all owners have dropped it.
+    /// Returns the shared descriptor, for use by an I/O engine. The device stays in use until all owners have dropped the
+    /// descriptor.
     pub fn descriptor(&self) -> &SharedFd {
         &self.fd
     }
 
-    /// Offloads that the device has.
+    /// Returns the offloads that the kernel granted for this device.
     pub fn granted(&self) -> Granted {
         self.granted
     }
 
-    /// Leaves these offloads out, while the device is in use, and uses all others that were granted.
+    /// Disables the given offloads on the attached device and enables all other granted offloads.
     ///
     /// # Errors
     /// EBADFD if the device was removed.
@@ -220,7 +221,7 @@ impl Tap {
         Ok(())
     }
 
-    /// Sets whether the interface has a carrier. It reads and writes frames in either case.
+    /// Sets whether the interface has a carrier. Frames can be read and written either way.
     ///
     /// # Errors
     /// EBADFD if the device was removed.
@@ -236,7 +237,7 @@ impl Tap {
         tun::set_persist(&self.fd, persistent)
     }
 
-    /// Opens the network namespace that the device is in now. It may have been moved there.
+    /// Opens the network namespace that currently contains the device. The device may have been moved since it was created.
     ///
     /// # Errors
     /// EBADFD if the device was removed, EINVAL before Linux 5.2.
@@ -260,27 +261,27 @@ impl AsFd for Tap {
 }
 
 impl Granted {
-    /// Unfinished checksums.
+    /// Whether checksum offload was granted.
     pub fn csum(self) -> bool {
         self.has(libc::TUN_F_CSUM)
     }
 
-    /// Unsegmented TCP over IPv4.
+    /// Whether TCP segmentation offload was granted for IPv4.
     pub fn tso4(self) -> bool {
         self.has(libc::TUN_F_TSO4)
     }
 
-    /// Unsegmented TCP over IPv6.
+    /// Whether TCP segmentation offload was granted for IPv6.
     pub fn tso6(self) -> bool {
         self.has(libc::TUN_F_TSO6)
     }
 
-    /// Unsegmented TCP with explicit congestion notification (RFC 3168).
+    /// Whether TCP segmentation offload was granted for packets with explicit congestion notification (RFC 3168).
     pub fn tso_ecn(self) -> bool {
         self.has(libc::TUN_F_TSO_ECN)
     }
 
-    /// Unsegmented UDP. Since Linux 6.2.
+    /// Whether UDP segmentation offload was granted. Requires Linux 6.2.
     pub fn uso(self) -> bool {
         self.has(libc::TUN_F_USO4 | libc::TUN_F_USO6)
     }
@@ -343,7 +344,7 @@ fn attach(name: &[u8; tun::NAME_BYTES], config: &TapConfig) -> Result<OwnedFd, T
     Ok(file.into())
 }
 
-/// Attaches to a device, and waits while it is in use: after a crash the kernel releases it late.
+/// Attaches to a device, and retries while it is in use. After a crash, the kernel takes a while to release the device.
 fn set_iff_when_released(
     fd: BorrowedFd<'_>,
     name: &[u8; tun::NAME_BYTES],
@@ -361,8 +362,8 @@ fn set_iff_when_released(
     }
 }
 
-/// Sets all wanted offloads at once, or one by one if the kernel lacks some: each attempt makes the kernel renegotiate the
-/// device's features.
+/// Enables the requested offloads. It tries all of them in one call first, because each call makes the kernel renegotiate the
+/// device's features. If the kernel lacks some, it enables them one by one.
 fn grant(fd: BorrowedFd<'_>, offloads: Offloads) -> io::Result<Granted> {
     let wanted = offloads.others();
     let all = wanted.iter().fold(0, |mask, bits| mask | bits);
@@ -379,7 +380,7 @@ fn grant(fd: BorrowedFd<'_>, offloads: Offloads) -> io::Result<Granted> {
     Ok(Granted(granted))
 }
 
-/// A checked name as the kernel takes it.
+/// Validates an interface name and converts it to the kernel's fixed-size format.
 fn wire_name(name: &str) -> Result<[u8; tun::NAME_BYTES], TapError> {
     if name.parse::<InterfaceName>().is_err() {
         return Err(TapError::Name(name.into()));

@@ -1,23 +1,24 @@
-//! The network between hosts: UDP sockets that carry encapsulated frames, whose content does not matter here.
+//! The underlay: the UDP sockets that carry encapsulated frames between hosts. This module treats their payload as opaque.
 //!
 //! # Theory of operation
-//! Packets are received on the VXLAN port by [`Receiver`]s, which share it (SO_REUSEPORT, socket(7)). The kernel assigns each
-//! flow to one of them, so each worker reads its own and a flow stays in order. Packets are sent from other sockets, each
-//! bound to a source port of its own between 64512 and 65535. The flow determines the socket, so that routers and receivers
-//! on the way spread flows over links and queues (RFC 7348 section 5) and keep each in order. Any thread may send.
+//! [`Receiver`] sockets share the VXLAN port (SO_REUSEPORT, socket(7)). The kernel assigns each flow to one receiver, and each
+//! receiver is read by one worker, so a flow stays in order. Packets are sent from separate sockets, each bound to its own source
+//! port between 64512 and 65535. The flow hash selects the socket. This lets routers and receiving hosts spread flows across
+//! links and queues (RFC 7348 section 5) while keeping each flow in order. Any thread may send.
 //!
-//! Several datagrams of the same length leave by one send (UDP_SEGMENT) and arrive by one receipt (UDP_GRO), if the kernel
-//! supports these. If a send fails because the device cannot segment (EIO, EINVAL), the datagrams are sent by one sendmmsg(2).
-//! If that works, segmentation pauses for the next [`PAUSE_SENDS`] sends to this endpoint; if not, segmentation was not the
-//! cause.
+//! If the kernel supports it, several datagrams of equal length are sent in one call (UDP_SEGMENT) and received in one call
+//! (UDP_GRO). If a send fails because the device cannot segment (EIO, EINVAL), the datagrams are resent with one sendmmsg(2)
+//! call. If that succeeds, segmentation is paused for the next [`PAUSE_SENDS`] sends to that endpoint. If it also fails,
+//! segmentation was not the cause and stays enabled.
 //!
 //! # Packet sizes
-//! The Don't Fragment bit is set: tunnel endpoints do not fragment (RFC 7348 section 4.3). A packet that is longer than the
-//! path's MTU fails with EMSGSIZE. Outer UDP checksums are set, and packets without one are accepted (section 4.1).
+//! The Don't Fragment bit is set, because tunnel endpoints must not fragment (RFC 7348 section 4.3). Sending a packet that
+//! exceeds the path MTU fails with EMSGSIZE. Sent packets have an outer UDP checksum, and received packets are accepted without
+//! one (section 4.1).
 //!
-//! # Bounds
-//! Socket buffers have [`BUFFER_BYTES`] bytes, or as much as the kernel grants. If one is full, sends fail with EAGAIN, and
-//! received packets are dropped and counted ([`Underlay::overflows`]). A [`Batch`] has [`BATCH_MESSAGES`] slots.
+//! # Limits
+//! Each socket buffer is [`BUFFER_BYTES`] bytes, or as large as the kernel allows. When a buffer is full, sends fail with EAGAIN,
+//! and received packets are dropped and counted ([`Underlay::overflows`]). A [`Batch`] has [`BATCH_MESSAGES`] slots.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -36,50 +37,51 @@ use vswitch_datapath::frame::Datagrams;
 use vswitch_sys::ring::SharedFd;
 use vswitch_sys::udp::{self, Received};
 
-/// Range of source ports: the end of the dynamic ones (RFC 6335 section 6), where they are least in the way of published ports.
+/// Range of UDP source ports. It is at the top of the dynamic range (RFC 6335 section 6), where conflicts with published ports
+/// are least likely.
 pub const SOURCE_PORTS: Range<u16> = 64_512..65_535;
 
-/// Requested size of each socket's buffer, bytes.
+/// Requested size of each socket's buffer, in bytes.
 pub const BUFFER_BYTES: usize = 8 << 20;
 
-/// Most messages that are received at once.
+/// Maximum number of messages received in one call.
 pub const BATCH_MESSAGES: usize = udp::RECEIVED_MAX;
 
-/// Size of a slot, bytes: the longest message that the kernel coalesces.
+/// Size of a batch slot, in bytes. It fits the longest message that the kernel can coalesce.
 const SLOT_BYTES: usize = 1 << 16;
 
-/// Number of sends to an endpoint without segmentation after it failed.
+/// Number of sends to an endpoint that skip segmentation after a segmented send has failed.
 pub const PAUSE_SENDS: u32 = 1024;
 
-/// Number of counters of pauses. Endpoints that share one pause together, which only costs speed. A prime number, so that
-/// regular addresses are spread evenly.
+/// Size of the hash table that tracks segmentation pauses per endpoint. Endpoints that collide share a pause, which only affects
+/// performance. The size is prime so that regularly spaced addresses spread evenly.
 const PAUSES: usize = 251;
 
-/// Settings of [`Underlay::open`].
+/// Settings for [`Underlay::open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnderlayConfig {
     /// Local address of this host's tunnel endpoint. Behind a NAT, other hosts know it by another address.
     pub vtep: IpAddr,
     /// UDP port of all tunnel endpoints.
     pub port: u16,
-    /// Number of sockets to send from, and so of source ports; at most [`UnderlayConfig::SOCKETS_MAX`].
+    /// Number of sending sockets, and therefore of source ports. At most [`UnderlayConfig::SOCKETS_MAX`].
     pub sockets: NonZeroUsize,
-    /// Number of sockets to receive with. Workers share them evenly. 0 if the kernel's own VXLAN device has the port.
+    /// Number of receiving sockets, divided evenly among the workers. Use 0 if the kernel's VXLAN device owns the port.
     pub receivers: usize,
-    /// Whether to send several datagrams at once, if the kernel can.
+    /// Whether to send several datagrams per call (UDP GSO), if the kernel supports it.
     pub gso: bool,
-    /// Whether to receive several datagrams at once, if the kernel can.
+    /// Whether to receive several datagrams per message (UDP GRO), if the kernel supports it.
     pub gro: bool,
 }
 
 impl UnderlayConfig {
-    /// Usual number of sockets to send from.
+    /// Default number of sending sockets.
     pub const SOCKETS: NonZeroUsize = NonZeroUsize::new(32).expect("32 is not 0");
-    /// Largest number of sockets to send from.
+    /// Maximum number of sending sockets.
     pub const SOCKETS_MAX: usize = 64;
 }
 
-/// Open sockets of this host's tunnel endpoint.
+/// The open sockets of this host's tunnel endpoint.
 #[derive(Debug)]
 pub struct Underlay {
     config: UnderlayConfig,
@@ -87,47 +89,48 @@ pub struct Underlay {
     receivers: Box<[Receiver]>,
     has_gso: bool,
     has_gro: bool,
-    /// Remaining sends without segmentation, by endpoint (see `pause_of`).
+    /// Number of remaining sends that skip segmentation, indexed by endpoint (see `pause_of`).
     pauses: [AtomicU32; PAUSES],
 }
 
-/// Why an underlay cannot be opened.
+/// An error from opening the underlay.
 #[derive(Debug, thiserror::Error)]
 pub enum UnderlayError {
-    #[error("at most {max} sockets can send to other hosts", max = UnderlayConfig::SOCKETS_MAX)]
+    #[error("at most {max} sending sockets are supported for tunnels", max = UnderlayConfig::SOCKETS_MAX)]
     TooMany,
     #[error(
-        "UDP port {port} of {vtep} is in use; stop the other VXLAN device or daemon, or start vswitchd on all nodes with \
-         another `--vxlan-port`"
+        "UDP port {port} on {vtep} is in use; stop the other VXLAN device or daemon, or start vswitchd on all nodes with \
+         a different `--vxlan-port`"
     )]
     InUse { vtep: IpAddr, port: u16 },
     #[error(
-        "{0} is not an address of this host; give the one that other hosts reach it by, with `--vtep`, or with `--advertise` behind a NAT"
+        "{0} is not an address of this host; set `--vtep` to the address that other hosts use to reach it, \
+         or use `--advertise` behind a NAT"
     )]
     NotOurs(IpAddr),
-    #[error("no UDP source port is left on {0} between 64512 and 65535; end what uses them")]
+    #[error("no free UDP source port on {0} between 64512 and 65535; stop the programs that use these ports")]
     NoSourcePort(IpAddr),
-    #[error("a UDP socket on {vtep} cannot be set up: {source}")]
+    #[error("cannot set up a UDP socket on {vtep}: {source}")]
     Socket { vtep: IpAddr, source: io::Error },
 }
 
 /// Result of a send.
 #[derive(Debug)]
 pub struct Sent {
-    /// Number of datagrams that were sent, from the first on.
+    /// Number of datagrams sent successfully, counted from the first.
     pub datagrams: usize,
-    /// Why the others were not.
+    /// The error that stopped the remaining datagrams from being sent.
     pub error: Option<io::Error>,
     pub how: How,
 }
 
-/// Method of a send.
+/// How a group of datagrams was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum How {
-    /// Segmented by the kernel or the device.
+    /// In one call, segmented by the kernel or the device.
     AtOnce,
     OneByOne,
-    /// One by one, after segmentation failed.
+    /// Individually, after a segmented send failed.
     Refused,
 }
 
@@ -155,24 +158,24 @@ impl Underlay {
         })
     }
 
-    /// Settings that it was opened with.
+    /// Returns the settings that the underlay was opened with.
     pub fn config(&self) -> &UnderlayConfig {
         &self.config
     }
 
-    /// Whether several datagrams are sent at once: requested, and supported by the kernel.
+    /// Whether UDP GSO is in use, which requires that it was requested and that the kernel supports it.
     pub fn has_gso(&self) -> bool {
         self.has_gso
     }
 
-    /// Whether several datagrams are received at once: requested, and supported by the kernel.
+    /// Whether UDP GRO is in use, which requires that it was requested and that the kernel supports it.
     pub fn has_gro(&self) -> bool {
         self.has_gro
     }
 
-    /// Number of packets dropped because a receiver's buffer was full, since it was opened.
+    /// Returns the number of packets dropped because a receive buffer was full, since the underlay was opened.
     pub fn overflows(&self) -> u64 {
-        // Cannot fail for an open socket.
+        // Reading the counter cannot fail on an open socket.
         self.receivers
             .iter()
             .filter_map(|receiver| udp::memory(receiver.0.as_fd()).ok())
@@ -180,12 +183,13 @@ impl Underlay {
             .sum()
     }
 
-    /// The sockets to receive with.
+    /// Returns the receiving sockets.
     pub fn receivers(&self) -> &[Receiver] {
         &self.receivers
     }
 
-    /// Sends datagrams to a tunnel endpoint. Those with the same `flow`, a hash, stay in order. `ecn`: field of the outer header.
+    /// Sends datagrams to a tunnel endpoint. Datagrams with the same `flow` hash stay in order. `ecn` is the ECN field of the
+    /// outer header.
     pub fn send(&self, to: IpAddr, flow: u32, ecn: Ecn, datagrams: &Datagrams<'_>) -> Sent {
         let socket = self.senders[flow as usize % self.senders.len()].as_fd();
         let pause = &self.pauses[pause_of(to)];
@@ -200,7 +204,7 @@ impl Underlay {
         }
         let mut how = How::OneByOne;
         if self.may_segment(pause) {
-            // At most 65,507.
+            // A datagram is at most 65,507 bytes, so the cast is safe.
             let segment_bytes = Some(datagrams.bytes_each() as u16);
             let result = udp::send_as(socket, ecn as u8, to, datagrams.slices(), segment_bytes);
             if !result.as_ref().is_err_and(is_refusal) {
@@ -215,7 +219,8 @@ impl Underlay {
         Sent { datagrams, error, how }
     }
 
-    /// Whether to try segmentation. Counts the sends of a pause; concurrent threads may miscount some, which is harmless.
+    /// Whether to try segmentation for this send. During a pause, it also counts down the remaining sends. Concurrent threads may
+    /// miscount, which is harmless.
     fn may_segment(&self, pause: &AtomicU32) -> bool {
         let sends = pause.load(Ordering::Relaxed);
         if self.has_gso && sends > 0 {
@@ -225,7 +230,7 @@ impl Underlay {
     }
 }
 
-/// Index of an endpoint's pause.
+/// Returns the index of an endpoint's pause counter.
 fn pause_of(to: IpAddr) -> usize {
     let bits: u64 = match to {
         IpAddr::V4(to) => to.to_bits().into(),
@@ -234,15 +239,15 @@ fn pause_of(to: IpAddr) -> usize {
     (bits % PAUSES as u64) as usize
 }
 
-/// A socket on the VXLAN port.
+/// A receiving socket bound to the VXLAN port.
 #[derive(Debug)]
 pub struct Receiver(SharedFd);
 
 impl Receiver {
-    /// Replaces the content of the batch by waiting messages, at most `messages`.
+    /// Receives up to `messages` messages into the batch, replacing its contents.
     ///
     /// # Errors
-    /// `WouldBlock` if there is none, and errors of earlier sends, such as ECONNREFUSED.
+    /// `WouldBlock` if no message is waiting, or an error caused by an earlier send, such as ECONNREFUSED.
     pub fn receive(&self, batch: &mut Batch, messages: usize) -> io::Result<()> {
         batch.count = 0;
         batch.limit = messages.clamp(1, BATCH_MESSAGES);
@@ -251,7 +256,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// The descriptor, for an engine that shares its ownership.
+    /// Returns the shared descriptor, for use by an I/O engine.
     pub fn descriptor(&self) -> &SharedFd {
         &self.0
     }
@@ -263,21 +268,21 @@ impl Receiver {
     }
 }
 
-/// Use of a socket's receive buffer.
+/// Fill level of a socket's receive buffer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Fill {
-    /// Memory of received packets that were not read yet, bytes.
+    /// Memory used by unread packets, in bytes.
     pub bytes: u32,
-    /// Limit of `bytes`.
+    /// Capacity of the buffer, in bytes.
     pub of: u32,
 }
 
-/// Messages that were received at once.
+/// The messages returned by one receive call.
 #[derive(Debug)]
 pub struct Batch {
     buffer: Box<[u8]>,
     received: [Received; BATCH_MESSAGES],
-    /// Most messages that the last receipt could bring.
+    /// Maximum number of messages that the last receive call requested.
     limit: usize,
     count: usize,
 }
@@ -290,12 +295,12 @@ impl Default for Batch {
 }
 
 impl Batch {
-    /// Memory of all [`Batch::messages`].
+    /// Returns the buffer that holds the data of all [`Batch::messages`].
     pub fn buffer(&self) -> &[u8] {
         &self.buffer
     }
 
-    /// Whether the last receipt brought as many messages as it could.
+    /// Whether the last receive call returned as many messages as it requested.
     pub fn is_full(&self) -> bool {
         self.count == self.limit
     }
@@ -309,7 +314,7 @@ impl Batch {
         self.count == 0
     }
 
-    /// The messages, oldest first.
+    /// Iterates over the messages, oldest first.
     pub fn messages(&self) -> impl Iterator<Item = Message> + '_ {
         let received = self.received[..self.count].iter().enumerate();
         received.map(|(slot, message)| Message {
@@ -320,28 +325,28 @@ impl Batch {
         })
     }
 
-    /// [`Batch::buffer`], for changes.
+    /// Mutable version of [`Batch::buffer`].
     pub fn buffer_mut(&mut self) -> &mut [u8] {
         &mut self.buffer
     }
 }
 
-/// A datagram, or several that the kernel coalesced.
+/// A received message: one UDP datagram, or several that the kernel coalesced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
     /// Address of the sending endpoint.
     pub source: IpAddr,
     /// Position in the batch's buffer.
     pub range: Range<usize>,
-    /// Length of each datagram but the last, bytes. If the sender is on the same machine, it may be the length of segments
-    /// inside a single datagram, which only the content shows.
+    /// Length of each datagram except the last, in bytes. If the sender is on the same machine, this may instead be the segment
+    /// size of a GSO frame inside a single datagram. Only the content distinguishes the two cases.
     pub segment_bytes: Option<usize>,
-    /// Field of the outer header; the kernel coalesces only packets with the same one.
+    /// ECN field of the outer header. The kernel coalesces only packets with the same ECN value.
     pub ecn: Ecn,
 }
 
 impl Message {
-    /// Positions of the datagrams in the batch's buffer.
+    /// Iterates over the positions of the datagrams in the batch's buffer.
     pub fn datagrams(&self) -> impl Iterator<Item = Range<usize>> + use<> {
         let Range { start, end } = self.range;
         let step = self.segment_bytes.unwrap_or(end - start).max(1);
@@ -354,7 +359,7 @@ fn is_refusal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EINVAL))
 }
 
-/// Sends datagrams without segmentation. Returns how many were sent, and the error of the next one.
+/// Sends datagrams without segmentation. Returns the number sent, and the error that stopped the rest.
 fn send_one_by_one(
     socket: BorrowedFd<'_>,
     ecn: Ecn,
@@ -372,14 +377,14 @@ fn send_one_by_one(
     (sent, None)
 }
 
-/// Fails if another process uses the port. Sockets with SO_REUSEPORT would share it with that process and receive some of
-/// its packets.
+/// Fails if another process already uses the VXLAN port. Without this check, our SO_REUSEPORT sockets could share the port with
+/// that process and receive some of its packets.
 fn refuse_shared_port(config: &UnderlayConfig) -> Result<(), UnderlayError> {
     let probe = new_socket(config)?;
     bind_to(&probe, config.vtep, config.port).map_err(|errno| bind_error(config, errno))
 }
 
-/// Opens a receiver. Returns with it whether it coalesces datagrams.
+/// Opens a receiving socket. Also returns whether UDP GRO is enabled on it.
 fn open_receiver(config: &UnderlayConfig) -> Result<(Receiver, bool), UnderlayError> {
     let failed = |errno: Errno| socket_error(config, errno.into());
     let fd = new_socket(config)?;
@@ -406,7 +411,7 @@ fn open_sender(config: &UnderlayConfig, index: usize) -> Result<OwnedFd, Underla
     setsockopt(&fd, RcvBuf, &0).map_err(failed)?;
     let forbid = if config.vtep.is_ipv6() { udp::forbid_fragments_v6 } else { udp::forbid_fragments_v4 };
     forbid(&fd).map_err(|source| socket_error(config, source))?;
-    // Each socket searches a range of its own.
+    // Each socket looks for a free port in its own part of the range.
     let range = SOURCE_PORTS.len() / config.sockets;
     let first = usize::from(SOURCE_PORTS.start) + index * range;
     for port in first..first + range {

@@ -1,49 +1,50 @@
-//! The workers: threads that read frames from ports and tunnels, have [`decide`] choose their way, and write them out.
+//! The workers: threads that read frames from ports and tunnels, call [`decide`] to choose a destination, and write the frames
+//! out.
 //!
 //! # Theory of operation
-//! A port belongs to the worker `port % workers`, which alone reads its device. The worker that reads a frame also writes it
-//! to its destination, so frames of one flow, which come from one port, stay in order. Every worker therefore knows the
-//! devices of all ports, and reads only its own.
+//! Each port is owned by worker `port % workers`, and only that worker reads the port's device. The worker that reads a frame
+//! also writes it to its destination, so the frames of a flow stay in order. Every worker can therefore write to all ports, but
+//! reads only from its own.
 //!
 //! ```text
 //! engine ── reads ──> port_input (TAPs) ─┐
 //!                     tunnel (underlay) ─┴─> delivery: decide, record, execute ──> output: emit, encapsulate
 //! ```
 //!
-//! Frames are read and written by an `engine`, of which there are two, for kernels with and without io_uring. The rest is
-//! the same code for both. Every frame leaves by `output`.
+//! An I/O engine (`engine`) reads and writes the frames. There are two engines, based on io_uring and on epoll. All other code is
+//! shared between them. Every frame leaves through `output`.
 //!
-//! Ports and receivers of the underlay share a worker's time by the cost of their frames, not by their number (`share`): a
-//! port that floods, or whose frames are cut into hundreds of datagrams, is deferred, and counted, while others go on.
+//! Ports and underlay receivers share a worker's time according to the cost of their frames rather than the frame count
+//! (`share`). If a port floods, or its frames are segmented into hundreds of datagrams, the worker defers that port, counts the
+//! deferral, and continues to serve the others.
 //!
-//! With epoll, each ready port has a burst of at most [`DataplaneConfig::burst_frames`] frames in turn, and new events are
-//! taken between rounds. A port leaves the round when its device is empty: the next frame makes a new event. A frame is written
-//! before the next one is read, so one buffer serves a worker. With io_uring, the kernel reads ahead into a bounded number of
-//! buffers, and frames are written in batches, in order.
+//! With epoll, the worker reads a burst of at most [`DataplaneConfig::burst_frames`] frames from each ready port in turn, and
+//! collects new events between rounds. A port leaves the rotation when its device is empty, and its next frame triggers a new
+//! event. Each frame is written before the next is read, so a worker needs only one buffer. With io_uring, the kernel reads ahead
+//! into a limited number of buffers, and frames are written in order, in batches.
 //!
-//! A frame is written with the virtio-net header that it came with: the receiving kernel completes checksums and
-//! segmentation.
+//! A frame is written with the virtio-net header that it arrived with. The receiving kernel completes checksums and segmentation.
 //!
-//! Frames for and from other hosts pass the [`Underlay`], which may come, change and go at any time: every worker sends
-//! through it, and each reads its share of the receivers, between which the kernel distributes flows. A received batch is
-//! forwarded completely before the next round.
+//! Frames to and from other hosts go through the [`Underlay`], which can be added, replaced or removed at any time. Every worker
+//! sends through the underlay and reads a subset of its receiving sockets. The kernel distributes flows among those sockets. A
+//! received batch is forwarded completely before the next round.
 //!
 //! # Invariants
-//! 1. A worker waits only in its poll: devices are non-blocking, tables are loaded without a lock, and replies to the control
-//!    side go into channels with room for them.
+//! 1. A worker blocks only while it polls. Devices are non-blocking, tables are loaded without a lock, and the reply channels to
+//!    the control plane always have capacity.
 //! 2. Nothing is allocated per frame.
-//! 3. An error of a device or of the underlay costs one frame and is counted, whatever the error is.
-//! 4. When [`Dataplane::detach`] returns a device, no worker uses it.
+//! 3. Any device or underlay error drops one frame and is counted.
+//! 4. Once [`Dataplane::detach`] has returned a device, no worker uses it.
 //!
 //! # Errors
-//! A TAP whose interface was removed is reported once through [`DataplaneConfig::on_port_death`] and no longer read. With
-//! io_uring the report can be missing: the kernel wakes the readers of a TAP before it takes the device from them
-//! (tun_detach_all, drivers/net/tun.c), and a read in between finds no frame and is not woken again. So the control side calls
-//! [`Dataplane::find_dead`] now and then. The device stays attached until the control side detaches it; frames for it are
-//! counted as [`DropReason::TapGone`]. A worker cannot detect that the last process of a namespace has ended: its TAPs keep it
-//! alive (see [`crate::tap`]).
+//! When a TAP's interface is removed, the worker reports it once through [`DataplaneConfig::on_port_death`] and stops reading it.
+//! With io_uring, this report can be missed. The kernel wakes a TAP's readers before it detaches the device (tun_detach_all,
+//! drivers/net/tun.c), so a read in between finds no frame and is never woken again. The control plane therefore calls
+//! [`Dataplane::find_dead`] periodically. The device stays attached until the control plane detaches it, and frames sent to it
+//! are counted as [`DropReason::TapGone`]. A worker cannot detect that the last process in a namespace has exited, because the
+//! TAPs keep the namespace alive (see [`crate::tap`]).
 //!
-//! A worker that panics, or whose engine fails beyond repair, is reported to [`DataplaneConfig::vitals`].
+//! If a worker panics or its engine fails permanently, the failure is reported to [`DataplaneConfig::vitals`].
 //!
 //! [`decide`]: vswitch_datapath::forward::decide
 //! [`DropReason::TapGone`]: vswitch_datapath::forward::DropReason::TapGone
@@ -106,32 +107,33 @@ mod tunnel_admission;
 mod uplink;
 mod worker_loop;
 
-/// Time limit for a worker to execute a command. It takes microseconds, unless a busy machine does not run the worker; one
-/// that takes longer is broken.
+/// Time limit for a worker to execute a command. A command normally takes microseconds, but a busy machine may delay the worker.
+/// A worker that exceeds the limit is considered broken.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct DataplaneConfig {
     pub workers: NonZeroUsize,
-    /// `None` for the best one that works on this host.
+    /// The I/O engine to use, or `None` to select the best engine that works on this host.
     pub engine: Option<EngineKind>,
-    /// The processor of each worker; empty for workers that run on any.
+    /// The CPU to pin each worker to. If empty, workers run on any CPU.
     pub pin_cpus: Vec<usize>,
-    /// Time for which a worker polls for more frames before it sleeps.
+    /// How long a worker busy-polls for more frames before it sleeps.
     pub poll: Duration,
-    /// Largest number of frames from one port in a round.
+    /// Maximum number of frames read from one port per round.
     pub burst_frames: NonZeroUsize,
     pub forward: ForwardConfig,
-    /// Merge TCP segments from tunnels, if the underlay receives several datagrams at once.
+    /// Whether to coalesce TCP segments from tunnels. Takes effect only if the underlay uses UDP GRO.
     pub coalesce: bool,
-    /// Needed where frames between containers of one network may pass without a worker.
+    /// Callback that diverts hairpin replies from the fast path to a worker. Required if frames between containers can bypass the
+    /// workers.
     pub divert: Option<Divert>,
-    /// Connections to the outside that the kernel translates; `None` if all are sockets.
+    /// Handle to kernel NAT for external connections. If `None`, all connections are proxied through host sockets.
     pub nat: Option<Nat>,
     pub fdb: Arc<Fdb>,
-    /// Called by a worker when the device of a port is gone, at most once per attachment. It must not block. See
+    /// Called by a worker when a port's device has been removed, at most once per attachment. It must not block. See
     /// [`Dataplane::find_dead`] for missed reports.
     pub on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
-    /// Receives the report of a worker that panics or cannot go on.
+    /// Receives a report if a worker panics or fails permanently.
     pub vitals: Vitals,
 }
 
@@ -139,7 +141,7 @@ impl DataplaneConfig {
     pub const BURST_FRAMES: NonZeroUsize = NonZeroUsize::new(64).expect("64 is not 0");
 }
 
-/// One worker that runs on any processor and does not poll, with a forwarding database of its own; dead ports are logged.
+/// The default is one unpinned worker that does not busy-poll, with a new forwarding database. Removed devices are only logged.
 impl Default for DataplaneConfig {
     fn default() -> DataplaneConfig {
         DataplaneConfig {
@@ -153,13 +155,13 @@ impl Default for DataplaneConfig {
             divert: None,
             nat: None,
             fdb: Arc::new(Fdb::new(FdbConfig::default())),
-            on_port_death: Arc::new(|port| tracing::error!(?port, "the interface of a port is gone")),
+            on_port_death: Arc::new(|port| tracing::error!(?port, "the interface of a port was removed")),
             vitals: Vitals::default(),
         }
     }
 }
 
-/// The running data plane. When it is dropped, its workers end and the devices are closed.
+/// The running data plane. Dropping it stops the workers and closes the devices.
 pub struct Dataplane {
     publisher: Publisher,
     counters: Arc<Counters>,
@@ -168,23 +170,23 @@ pub struct Dataplane {
     has_failed: Arc<AtomicBool>,
     why_not_uring: Option<String>,
     workers: Vec<Worker>,
-    /// The control side's own way to the ports. Locked during an attachment or a detachment, so each worker has one command
-    /// at a time.
+    /// The control plane's own handle for writing to ports. Its lock is also held while a port is attached or detached, so each
+    /// worker has at most one pending command.
     output: Mutex<Output>,
     joined: Mutex<Joined>,
     name_servers: NameServers,
 }
 
-/// The connection to other hosts.
+/// The current underlay, and counters carried over from previous underlays.
 #[derive(Default)]
 struct Joined {
     underlay: Option<Arc<Underlay>>,
-    /// Packets lost by previous underlays.
+    /// Number of packets that previous underlays dropped because a receive buffer was full.
     rx_overflows: u64,
 }
 
 struct Worker {
-    /// `None` tells the worker to end.
+    /// Command channel to the worker. Setting it to `None` closes the channel, which stops the worker.
     commands: Option<SyncSender<Command>>,
     wake: Wake,
     thread: Option<JoinHandle<()>>,
@@ -192,11 +194,11 @@ struct Worker {
 
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
-    #[error("port {0} is attached already")]
+    #[error("port {0} is already attached")]
     Attached(PortId),
-    #[error("the device of port {port} cannot be polled: {source}")]
+    #[error("cannot poll the device of port {port}: {source}")]
     Poll { port: PortId, source: io::Error },
-    #[error("the device of port {port} cannot be changed: {source}")]
+    #[error("cannot configure the device of port {port}: {source}")]
     Offloads { port: PortId, source: io::Error },
     #[error(transparent)]
     Worker(#[from] WorkerError),
@@ -204,7 +206,7 @@ pub enum AttachError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SetLinkError {
-    #[error("the device of port {port} cannot be changed: {source}")]
+    #[error("cannot configure the device of port {port}: {source}")]
     Device { port: PortId, source: io::Error },
     #[error(transparent)]
     Worker(#[from] WorkerError),
@@ -212,7 +214,7 @@ pub enum SetLinkError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
-    /// The descriptor stays open, so the device is in use until the daemon ends.
+    /// A worker could not release the descriptor, so the device stays in use until the daemon exits.
     #[error("a worker cannot release the device of port {port}: {source}")]
     Held { port: PortId, source: io::Error },
     #[error(transparent)]
@@ -221,7 +223,7 @@ pub enum DetachError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    #[error("the published ports of port {port} cannot be polled: {source}")]
+    #[error("cannot poll the published sockets of switch port {port}: {source}")]
     Poll { port: PortId, source: io::Error },
     #[error(transparent)]
     Worker(#[from] WorkerError),
@@ -229,18 +231,18 @@ pub enum PublishError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SetUnderlayError {
-    #[error("the sockets of the underlay cannot be polled: {0}")]
+    #[error("cannot poll the underlay sockets: {0}")]
     Poll(io::Error),
     #[error(transparent)]
     Worker(#[from] WorkerError),
 }
 
-/// Failure of a worker. Only a restart of the daemon repairs it.
+/// A worker failure. Recovery requires a restart of the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WorkerError {
-    #[error("data plane worker {0} has ended; restart vswitchd")]
+    #[error("data plane worker {0} has exited; restart vswitchd")]
     Ended(usize),
-    #[error("data plane worker {0} does not answer; restart vswitchd")]
+    #[error("data plane worker {0} is not responding; restart vswitchd")]
     Silent(usize),
 }
 
@@ -249,7 +251,7 @@ impl Dataplane {
     pub fn start(config: DataplaneConfig) -> Result<Dataplane, EngineError> {
         match Dataplane::start_with(&config, config.engine) {
             Err(why) if config.engine.is_none() => {
-                tracing::info!("frames are moved with epoll: {why}");
+                tracing::info!("using the epoll I/O engine: {why}");
                 let mut dataplane = Dataplane::start_with(&config, Some(EngineKind::Epoll))?;
                 dataplane.why_not_uring = Some(why.to_string());
                 Ok(dataplane)
@@ -275,7 +277,7 @@ impl Dataplane {
         engines: Vec<(Engine, Wake)>,
     ) -> Result<Dataplane, EngineError> {
         let count = engines.len();
-        // The last cells are the control side's.
+        // The extra set of counters belongs to the control plane.
         let counters = Arc::new(Counters::new(count + 1));
         let mut dataplane = Dataplane {
             publisher: Publisher::default(),
@@ -305,7 +307,7 @@ impl Dataplane {
         peers: PeerWorkers,
     ) -> io::Result<Worker> {
         let index = self.workers.len();
-        // `output` is locked until a command is answered or its worker given up, so one place is enough.
+        // A capacity of one is enough, because `output` stays locked until the command completes or times out.
         let (commands, inbox) = mpsc::sync_channel(1);
         let tables = self.publisher.subscribe();
         let output = Output::new(index, Arc::clone(&self.counters));
@@ -339,29 +341,29 @@ impl Dataplane {
             Some(&cpu) => pinned(cpu, spawn)?,
             None => spawn()?,
         };
-        start.recv().unwrap_or_else(|_| Err(io::Error::other("a data plane worker has ended")))?;
+        start.recv().unwrap_or_else(|_| Err(io::Error::other("a data plane worker has exited")))?;
         Ok(Worker { commands: Some(commands), wake, thread: Some(thread) })
     }
 
-    /// The engine in use; epoll if one worker had to switch to it.
+    /// Returns the I/O engine in use. Reports epoll if any worker had to fall back to it.
     pub fn engine(&self) -> EngineKind {
         if self.has_failed.load(Ordering::Relaxed) { EngineKind::Epoll } else { self.engine }
     }
 
-    /// The reason why io_uring is not used, unless the configuration excludes it.
+    /// Returns the reason why io_uring is not in use, or `None` if it is in use or epoll was explicitly configured.
     pub fn why_not_uring(&self) -> Option<&str> {
         if self.has_failed.load(Ordering::Relaxed) {
-            return Some("io_uring failed while it was in use; the log has the error");
+            return Some("io_uring failed while in use; see the log for the error");
         }
         self.why_not_uring.as_deref()
     }
 
-    /// Replaces the tables. Workers use the new ones from their next burst on.
+    /// Replaces the forwarding tables. Each worker uses the new tables starting with its next burst.
     pub fn publish(&self, tables: Tables) {
         self.publisher.publish(tables);
     }
 
-    /// The tables that were published last.
+    /// Returns the most recently published tables.
     pub fn tables(&self) -> Arc<Tables> {
         self.publisher.tables()
     }
@@ -371,7 +373,7 @@ impl Dataplane {
         self.attach_with(port, tap, PortConfig::default())
     }
 
-    /// Attaches a device to a port with settings of its own.
+    /// Attaches a device to a port, using the given port settings.
     pub fn attach_with(&self, port: PortId, tap: Tap, config: PortConfig) -> Result<(), AttachError> {
         let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         if output.get(port).is_some() {
@@ -386,7 +388,7 @@ impl Dataplane {
             output.attach(port, link);
         } else {
             for index in self.owner_last(port) {
-                // The attachment has failed already; another error adds nothing.
+                // The attach has already failed, so ignore errors during cleanup.
                 let _ = self.command(index, |done| Command::Detach { port, done });
             }
             self.counters.remove_port(port);
@@ -394,7 +396,8 @@ impl Dataplane {
         attached
     }
 
-    /// The owner is the last: when it reads the first frame, every worker can write the answer.
+    /// Attaches a port to all workers. The owning worker goes last, so that every worker can write to the port before its first
+    /// frame is read.
     fn attach_to_workers(
         &self,
         port: PortId,
@@ -410,9 +413,9 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Takes a port's device back. `None` if the port had none.
+    /// Detaches a port's device and returns it. Returns `None` if the port had no device.
     ///
-    /// A persistent device stays when the result is dropped; [`Tap::delete`] removes it.
+    /// Dropping the result does not remove a persistent device. Use [`Tap::delete`] to remove it.
     pub fn detach(&self, port: PortId) -> Result<Option<Tap>, DetachError> {
         let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(link) = output.detach(port) else { return Ok(None) };
@@ -427,7 +430,7 @@ impl Dataplane {
         Ok(Arc::into_inner(link).map(|link| link.tap))
     }
 
-    /// Replaces the settings of a port's link. A port without a device has none.
+    /// Replaces the link settings of a port. Does nothing if the port has no device.
     pub fn set_link(&self, port: PortId, settings: &LinkSettings) -> Result<(), SetLinkError> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(link) = links.get(port) else { return Ok(()) };
@@ -435,50 +438,51 @@ impl Dataplane {
         let impairment = settings.impairment;
         unless_gone(link.tap.set_offloads(offloads(impairment.as_ref())))
             .map_err(|source| SetLinkError::Device { port, source })?;
-        // The command has no error of its own.
+        // The command itself cannot fail.
         let _ = self.command(self.owner(port), |done| Command::Impair { port, impairment, done })?;
         Ok(())
     }
 
-    /// Sets whether the device of a port has a carrier, if there is one.
+    /// Sets the carrier state of a port's device. Does nothing if the port has no device.
     pub fn set_carrier(&self, port: PortId, has_carrier: bool) -> Result<(), SetLinkError> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let set = links.get(port).map_or(Ok(()), |link| link.tap.set_carrier(has_carrier));
         unless_gone(set).map_err(|source| SetLinkError::Device { port, source })
     }
 
-    /// Counters of an impaired port. `None` for a port without a device.
+    /// Returns the impairment counters of a port, or `None` if the port has no device.
     pub fn impairment_stats(&self, port: PortId) -> Option<ImpairmentStats> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         Some(links.get(port)?.impaired.values().into())
     }
 
-    /// Replaces the published ports of a container: connections to these sockets are carried to it, from the address of the
-    /// client. The port needs a device, and its publications end with that, unless it stands for a container on another host.
+    /// Replaces the published ports of a container. Connections to these sockets are forwarded to the container, with the
+    /// client's address as the source. The port must have a device, and the publications are removed when that device is
+    /// detached. A port that represents a container on another host needs no device.
     pub fn publish_ports(&self, port: PortId, publications: Vec<Publication>) -> Result<(), PublishError> {
         let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         self.command(self.owner(port), |done| Command::Publish { port, publications, done })?
             .map_err(|source| PublishError::Poll { port, source })
     }
 
-    /// Replaces the servers that this host asks for names.
+    /// Replaces the upstream DNS servers to which the gateway forwards queries.
     pub fn set_name_servers(&self, servers: impl Into<Servers>) {
         self.name_servers.store(Arc::new(servers.into()));
     }
 
-    /// Replaces the underlay, the connection to other hosts; `None` removes it.
+    /// Replaces the underlay, which connects this host to other hosts. Pass `None` to remove it.
     ///
-    /// When this returns, the previous underlay is closed. After an error there is none.
+    /// When this returns, the previous underlay is closed. After an error, no underlay is set.
     pub fn set_underlay(&self, underlay: Option<Underlay>) -> Result<(), SetUnderlayError> {
         let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let mut joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut joined.underlay, underlay.map(Arc::new));
         let set = self.give_underlay(joined.underlay.clone());
-        // No worker reads it, so the number is final.
+        // No worker reads the old underlay anymore, so its count is final.
         joined.rx_overflows += before.map_or(0, |before| before.overflows());
         if set.is_err() {
             joined.underlay = None;
-            // It has failed already; another error adds nothing.
+            // The call has already failed, so ignore errors during cleanup.
             let _ = self.give_underlay(None);
         }
         set
@@ -498,40 +502,42 @@ impl Dataplane {
         self.joined.lock().unwrap_or_else(PoisonError::into_inner).underlay.is_some()
     }
 
-    /// The local address that the tunnels' sockets are bound to. `None` without tunnels.
+    /// Returns the local address that the tunnel sockets are bound to, or `None` if there is no underlay.
     pub fn underlay_address(&self) -> Option<IpAddr> {
         let joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
         joined.underlay.as_ref().map(|underlay| underlay.config().vtep)
     }
 
-    /// Sends a datagram to the tunnel endpoint of another host, as workers do. `None` without tunnels.
+    /// Sends a UDP datagram to another host's tunnel endpoint, through the same sockets as the workers. Returns `None` if there
+    /// is no underlay.
     pub fn send_datagram(&self, to: IpAddr, flow: u32, datagram: &[u8]) -> Option<io::Result<()>> {
-        // No socket may stay open after `set_underlay`.
+        // Hold the lock while sending, so that no old socket is still open when `set_underlay` returns.
         let joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
         let slices = [IoSlice::new(datagram)];
         let sent = joined.underlay.as_ref()?.send(to, flow, Ecn::NotEct, &Datagrams::one(&slices));
         Some(sent.error.map_or(Ok(()), Err))
     }
 
-    /// Writes a frame to the interface of a port, without counting it. `None` if the port has no device.
+    /// Writes a frame to a port's interface without updating any counter. Returns `None` if the port has no device.
     pub fn write_uncounted(&self, port: PortId, frame: &[u8]) -> Option<io::Result<()>> {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let written = output.get(port)?.tap.write(&[&[0; vnet_hdr::HEADER_BYTES][..], frame].concat());
         Some(written.map(drop))
     }
 
-    /// The probes of a trial that have arrived here.
+    /// Returns the probes that this host has received for the probe run `trial`.
     pub fn probes(&self, trial: u64) -> Vec<ProbeNote> {
         self.counters.probes.of(trial)
     }
 
-    /// The network namespace of a port's interface; `None` if the port has no device or the kernel does not report it.
+    /// Returns the network namespace of a port's interface, or `None` if the port has no device or the kernel does not report it.
     pub fn locate(&self, port: PortId) -> Option<NetNs> {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         output.get(port)?.tap.namespace().ok()
     }
 
-    /// Ports whose device is gone, found by one system call. Never waits: returns none while a port is attached or detached.
+    /// Returns the ports whose devices have been removed, using a single system call. Never blocks: the result is empty while a
+    /// port is being attached or detached.
     pub fn find_dead(&self) -> Vec<PortId> {
         let Ok(output) = self.output.try_lock() else { return Vec::new() };
         let (ports, mut polled): (Vec<PortId>, Vec<PollFd<'_>>) = output
@@ -539,7 +545,7 @@ impl Dataplane {
             .map(|(port, link)| (port, PollFd::new(link.tap.as_fd(), PollFlags::empty())))
             .unzip();
         if let Err(error) = poll(&mut polled, PollTimeout::ZERO) {
-            tracing::warn!(%error, "interfaces that were deleted are not looked for");
+            tracing::warn!(%error, "cannot check for deleted interfaces");
             return Vec::new();
         }
         let is_dead =
@@ -547,9 +553,10 @@ impl Dataplane {
         ports.into_iter().zip(&polled).filter(|(_, polled)| is_dead(polled)).map(|(port, _)| port).collect()
     }
 
-    /// Announces to the container behind a port that `mac` has an address now. A port without a device is not an error.
+    /// Sends a gratuitous ARP or an unsolicited neighbor advertisement to a port, announcing that `ip` is at `mac`. Does nothing
+    /// if the port has no device.
     pub fn announce(&self, port: PortId, ip: IpAddr, mac: MacAddr) {
-        // Counters have one writer at a time, and no device is taken back meanwhile.
+        // The lock ensures that the counters have a single writer and that the device is not detached during the write.
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         if output.get(port).is_some() {
             let mut raw = [0; neighbor::REPLY_BYTES_MAX];
@@ -558,17 +565,17 @@ impl Dataplane {
         }
     }
 
-    /// The latest drops with larger numbers than `after`.
+    /// Returns the recorded drops with sequence numbers above `after`.
     pub fn drops_after(&self, after: u64) -> Vec<DropNote> {
         self.counters.notes.after(after)
     }
 
-    /// Has the workers note some drops again. To be called once a second.
+    /// Renews the workers' allowance for recording dropped frames. Call this once per second.
     pub fn renew_drop_notes(&self) {
         self.counters.notes.renew();
     }
 
-    /// `None` for a port without a device.
+    /// Returns the counters of a port, or `None` if the port has no device.
     pub fn port_counters(&self, port: PortId) -> Option<PortCounters> {
         self.counters.port(port)
     }
@@ -581,7 +588,7 @@ impl Dataplane {
         totals
     }
 
-    /// The flows out of the networks and to published ports. Each worker is asked for a few at a time.
+    /// Lists all gateway flows, both outbound and to published ports. Each worker is queried one page at a time.
     pub fn flows(&self) -> Result<Vec<FlowInfo>, WorkerError> {
         let mut flows = Vec::new();
         for index in 0..self.workers.len() {
@@ -601,27 +608,27 @@ impl Dataplane {
         Ok(flows)
     }
 
-    /// Ends what flows have of a port of this host, so that a container can publish it.
+    /// Closes the flows that occupy a host port, so that a container can publish that port.
     pub fn release_host_port(&self, port: u16) -> Result<(), WorkerError> {
         for index in 0..self.workers.len() {
             let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-            // The command has no error of its own.
+            // The command itself cannot fail.
             let _ = self.command(index, |done| Command::ReleaseHostPort { port, done })?;
         }
         Ok(())
     }
 
-    /// Has the workers end connections that the kernel carries and that the present tables do not allow.
+    /// Asks the workers to close any offloaded connections that the current tables do not allow.
     pub fn check_flows(&self) -> Result<(), WorkerError> {
         for index in 0..self.workers.len() {
             let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-            // The command has no error of its own.
+            // The command itself cannot fail.
             let _ = self.command(index, |done| Command::CheckFlows { done })?;
         }
         Ok(())
     }
 
-    /// Ends the workers and closes the devices. Persistent ones stay.
+    /// Stops the workers and closes the devices. Persistent devices are not removed.
     pub fn shutdown(self) {}
 
     fn owner(&self, port: PortId) -> usize {
@@ -657,15 +664,15 @@ impl Dataplane {
     }
 }
 
-/// Offloads that frames must not have before they are impaired: each is to be a single packet, and a changed one is to be noticed by
-/// its checksum.
+/// Returns the offloads to disable for an impairment. Impairments that act on individual packets need segmentation offload off.
+/// Corruption needs checksum offload off, so that the receiver detects the damage.
 fn offloads(impairment: Option<&Impairment>) -> Offloads {
     let cuts = impairment.is_some_and(Impairment::needs_packets);
     let no_csum = impairment.is_some_and(|impairment| impairment.corruption_ppm > 0);
     Offloads { no_csum, no_tso: cuts, no_uso: cuts }
 }
 
-/// Ignores that a device was removed, which is found and reported elsewhere.
+/// Ignores the error for a removed device, which is detected and reported elsewhere.
 fn unless_gone(changed: io::Result<()>) -> io::Result<()> {
     match changed {
         Err(e) if e.raw_os_error() == Some(libc::EBADFD) => Ok(()),
@@ -681,14 +688,14 @@ fn answer_of<T>(index: usize, answer: &Receiver<T>) -> Result<T, WorkerError> {
     })
 }
 
-/// Starts a thread on one processor, by the affinity that it inherits.
+/// Starts a thread pinned to one CPU. It temporarily pins the calling thread, whose affinity the new thread inherits.
 fn pinned<T>(cpu: usize, start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let this_thread = Pid::from_raw(0);
     let before = sched_getaffinity(this_thread)?;
     let mut only = CpuSet::new();
     only.set(cpu)
         .and_then(|()| sched_setaffinity(this_thread, &only))
-        .map_err(|e| io::Error::other(format!("a worker cannot be bound to processor {cpu}: {e}")))?;
+        .map_err(|e| io::Error::other(format!("cannot pin a worker to CPU {cpu}: {e}")))?;
     let started = start();
     sched_setaffinity(this_thread, &before)?;
     started
@@ -699,11 +706,11 @@ impl Drop for Dataplane {
         for worker in &mut self.workers {
             worker.commands = None;
             if let Err(e) = worker.wake.write(1) {
-                tracing::error!("a data plane worker cannot be woken to end: {e}");
+                tracing::error!("cannot wake a data plane worker for shutdown: {e}");
             }
         }
         for worker in &mut self.workers {
-            // A panic was reported when it happened.
+            // Any panic was already reported when it happened.
             let _ = worker.thread.take().map(JoinHandle::join);
         }
     }

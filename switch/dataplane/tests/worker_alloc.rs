@@ -1,6 +1,6 @@
-//! Workers allocate nothing for frames that pass, with either engine. Tested with real TAPs, traffic on one host and through
-//! a tunnel between two, known and learned addresses, floods, and an allocator that counts allocations of the workers'
-//! threads.
+//! Checks that workers allocate no memory when they forward frames, with either I/O engine. A custom allocator counts the
+//! allocations of worker threads. The tests use real TAPs, and cover local and tunneled traffic, registered and learned
+//! addresses, and flooding.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 #![expect(unsafe_code, reason = "an allocator can only be counted by being one")]
 
@@ -28,19 +28,19 @@ struct Counting;
 static IS_COUNTING: AtomicBool = AtomicBool::new(false);
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
 
-// SAFETY: every method passes its arguments on to the system's allocator and returns what that returned. Counting is an
-// addition and a system call, which do not allocate.
+// SAFETY: every method forwards its arguments to the system allocator and returns its result. Counting uses only an addition and
+// a system call, neither of which allocates.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if IS_COUNTING.load(Ordering::Relaxed) && is_worker() {
             ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
         }
-        // SAFETY: the caller keeps the contract of `alloc`, which is the same there.
+        // SAFETY: the caller upholds the contract of `alloc`, which is the same for `System`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller keeps the contract of `dealloc`; `pointer` came from `System`.
+        // SAFETY: the caller upholds the contract of `dealloc`, and `pointer` came from `System`.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
@@ -48,7 +48,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Whether the calling thread is a worker, by its name, of which the kernel keeps 15 bytes.
+/// Whether the calling thread is a worker, judging by its name. The kernel truncates thread names to 15 bytes.
 fn is_worker() -> bool {
     let mut name = [0u8; 16];
     // SAFETY: PR_GET_NAME writes at most 16 bytes at the pointer.
@@ -56,31 +56,31 @@ fn is_worker() -> bool {
     name.starts_with(b"vswitch-worker")
 }
 
-/// Longest time that an expected event may take.
+/// Maximum time to wait for an expected event.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Time after which a datagram is not waited for: the kernel loses some when other tests fill its queues.
+/// Time after which a datagram is considered lost. The kernel drops some datagrams when other tests fill its queues.
 const LATE: Duration = Duration::from_secs(1);
 
 /// Datagrams sent in each direction of a round.
 const DATAGRAMS: usize = 3000;
-/// Less than a receiving socket has room for.
+/// Number of datagrams in flight. It is small enough to fit in a socket's receive buffer.
 const WINDOW: usize = 50;
-/// Rounds of which at least one must not allocate.
+/// Number of rounds, at least one of which must be free of allocations.
 const ROUNDS: usize = 2;
 /// Bytes sent in each direction of a round. They fill each buffer of a ring several times, in frames of 64 KB.
 const TRANSFER_BYTES: usize = 32 << 20;
-/// A round divided by this comes first, after which workers have the memory that they keep.
+/// The warm-up phase is `1 / WARM_UP` of a round. It lets the workers allocate their long-lived buffers.
 const WARM_UP: usize = 4;
 
-/// MTU of the containers, bytes, with and without a tunnel.
+/// MTU of the containers in bytes, both with and without a tunnel.
 const MTU: u32 = 1450;
 
-/// How the tables know the containers' addresses.
+/// Whether the containers' addresses are registered in the tables or learned from traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Addresses {
     Registered,
-    /// The tables do not know them, and the other host is a static remote.
+    /// The addresses are not in the tables, and the other host is configured as a static remote.
     Learned,
 }
 
@@ -92,12 +92,12 @@ fn mac(port: u32) -> MacAddr {
     MacAddr::from_ipv4(ip(port))
 }
 
-/// Tunnel endpoint of the host with this port.
+/// Returns the tunnel endpoint of the host that has this port.
 fn vtep(port: u32) -> IpAddr {
     IpAddr::from([10, 9, 0, port as u8])
 }
 
-/// Tables for these ports on one host, and perhaps one on another.
+/// Builds tables for these local ports, and optionally for one port on another host.
 fn tables(ports: &[u32], remote: Option<u32>, addresses: Addresses) -> Tables {
     let vni = Vni::new(1).unwrap();
     let is_registered = addresses == Addresses::Registered;
@@ -143,7 +143,7 @@ fn container(dataplane: &Dataplane, port: u32) -> NetNs {
         route_metric: 100,
     };
     configure(&ns, "eth0", &link).unwrap();
-    // By default a kernel looks for a neighbour for 3 s, in which a busy machine may not run the workers.
+    // By default, neighbor resolution gives up after 3 s, and a busy machine may not run the workers within that time.
     ns.run(|| std::fs::write("/proc/sys/net/ipv4/neigh/eth0/mcast_solicit", "30")).unwrap().unwrap();
     dataplane.attach(PortId(port), tap).unwrap();
     ns
@@ -155,7 +155,7 @@ fn udp(ns: &NetNs, port: u32) -> UdpSocket {
     socket
 }
 
-/// Sends a window of datagrams and receives them, or most of them.
+/// Sends a window of datagrams and receives them, tolerating some loss.
 fn exchange_window(from: &UdpSocket, target: SocketAddr, to: &UdpSocket) {
     (0..WINDOW).for_each(|_| assert_eq!(from.send_to(b"hello", target).unwrap(), 5));
     let _all = (0..WINDOW).all(|_| to.recv(&mut [0; 8]).is_ok());
@@ -190,11 +190,11 @@ fn flood(from: &UdpSocket, to: &UdpSocket, datagrams: usize) {
 struct Scene {
     containers: [NetNs; 2],
     dataplanes: Vec<Dataplane>,
-    /// Namespaces with the ends of the hosts' cable.
+    /// The host namespaces, which hold the ends of the veth pair between them.
     _hosts: Vec<NetNs>,
 }
 
-/// Returns `None` and prints the reason if the engine is unavailable.
+/// Starts a data plane. Returns `None` and prints the reason if the engine is unavailable.
 fn dataplane(engine: EngineKind, workers: usize) -> Option<Dataplane> {
     let dataplane = Dataplane::start(DataplaneConfig {
         workers: NonZeroUsize::new(workers).unwrap(),
@@ -252,7 +252,8 @@ fn two_hosts(engine: EngineKind, workers: usize, addresses: Addresses) -> Option
     Some(Scene { containers, dataplanes: dataplanes.into(), _hosts: hosts.into() })
 }
 
-/// Waits until both containers have each other's address, which takes several attempts if their hosts learn it.
+/// Waits until each container has resolved the other's address. This takes several attempts if the hosts must learn the
+/// addresses.
 fn wait_until_joined(a: &UdpSocket, b: &UdpSocket) {
     for (from, to) in [(a, b), (b, a)] {
         let target = to.local_addr().unwrap();
@@ -267,7 +268,7 @@ fn wait_until_joined(a: &UdpSocket, b: &UdpSocket) {
     }
 }
 
-/// Number of allocations for a round of traffic in all directions, after a part of one.
+/// Runs a warm-up, and then returns the number of allocations during one round of traffic in all directions.
 fn allocations(scene: &Scene) -> u64 {
     let [a, b] = &scene.containers;
     let (udp_a, udp_b) = (udp(a, 1), udp(b, 2));
@@ -299,12 +300,12 @@ fn allocations(scene: &Scene) -> u64 {
         traffic(DATAGRAMS, TRANSFER_BYTES);
         ALLOCATIONS.load(Ordering::Relaxed) - before
     };
-    // A single allocation may come as late as in the second round. One for each frame comes in all of them.
+    // A one-time allocation may occur as late as the second round. A per-frame allocation would occur in every round.
     (0..ROUNDS).map(|_| count()).find(|&count| count == 0).unwrap_or_else(&mut count)
 }
 
-/// Checks each engine, one and two workers, and both kinds of addresses. How a worker finds an address does not depend on the number of
-/// workers, so two cases have all of them.
+/// Checks each I/O engine with one and two workers, and with both kinds of addresses. Address lookup does not depend on the
+/// number of workers, so two combinations are enough.
 fn check(scene: fn(EngineKind, usize, Addresses) -> Option<Scene>, look: fn(&Dataplane)) {
     IS_COUNTING.store(true, Ordering::Relaxed);
     for engine in [EngineKind::Epoll, EngineKind::Uring] {
@@ -317,7 +318,7 @@ fn check(scene: fn(EngineKind, usize, Addresses) -> Option<Scene>, look: fn(&Dat
     IS_COUNTING.store(false, Ordering::Relaxed);
 }
 
-/// One test, because the counter counts all workers of the process.
+/// All cases are in one test, because the allocation counter covers all workers in the process.
 #[test]
 fn frames_cost_workers_no_allocation() {
     check(one_host, |dataplane| assert!(dataplane.totals().traffic.flooded_frames > 0));

@@ -12,7 +12,7 @@ use super::ruleset::{BaseChain, Field, IPV4, IPV6, NETDEV, Name, Rule, Ruleset, 
 
 mod xtables;
 
-/// Message types: the subsystem, and `NFT_MSG_GET*`.
+/// Netlink message types: the nftables subsystem ID combined with `NFT_MSG_GET*`.
 const SUBSYSTEM: u16 = 10 << 8;
 const GET_CHAINS: u16 = SUBSYSTEM | 4;
 const GET_RULES: u16 = SUBSYSTEM | 7;
@@ -27,7 +27,7 @@ const TIMEOUT_OR_DYNAMIC: u32 = 0x10 | 0x20;
 /// Length of `struct nfgenmsg`, whose first byte is the family.
 const HEADER_BYTES: usize = 4;
 
-/// The attribute with the name of the table, in chains, rules, sets and lists of elements.
+/// Attribute that holds the table name in messages about chains, rules, sets and set elements.
 const TABLE: u16 = 1;
 
 /// The attributes of a message or of an expression.
@@ -59,7 +59,7 @@ impl<'a> Attributes<'a> {
         String::from_utf8_lossy(self.bytes(kind)).trim_end_matches('\0').into()
     }
 
-    /// Reads a constant (`NFTA_DATA_VALUE`) of the size that a [`Field`] has.
+    /// Reads a 1-byte or 4-byte constant (`NFTA_DATA_VALUE`), the sizes that a [`Field`] can have.
     fn value(self, kind: u16) -> Option<u32> {
         match *self.nested(kind).bytes(1) {
             [byte] => Some(byte.into()),
@@ -68,7 +68,8 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// Reads a verdict (`NFTA_DATA_VERDICT`) in the table of `chain`. `None` if it is unknown, such as a queue.
+    /// Reads a verdict (`NFTA_DATA_VERDICT`). Jump targets are resolved in the table of `chain`. Returns `None` for an
+    /// unsupported verdict, such as `queue`.
     fn verdict(self, kind: u16, chain: &Name) -> Option<Verdict> {
         let verdict = self.nested(kind).nested(2);
         let target = || Name { name: verdict.text(2), ..chain.clone() };
@@ -84,7 +85,7 @@ impl<'a> Attributes<'a> {
     }
 }
 
-/// Returns the name of the object that a message describes, which is in the attribute `kind`.
+/// Returns the name of the object that a message describes. `kind` is the attribute that holds the name.
 fn name_in(message: &[u8], kind: u16) -> Name {
     let all = Attributes::of_message(message);
     Name { family: message.first().copied().unwrap_or(0), table: all.text(TABLE), name: all.text(kind) }
@@ -106,7 +107,7 @@ pub(super) fn read() -> io::Result<Ruleset> {
         }
         opened => opened?,
     };
-    // A mix of two versions might pass packets that both of them drop.
+    // Retry if the ruleset changes during the read. A mix of two versions might accept packets that both versions drop.
     for _ in 0..ATTEMPTS {
         let ruleset = read_once(&socket);
         let after = generation(&socket)?;
@@ -114,7 +115,7 @@ pub(super) fn read() -> io::Result<Ruleset> {
             return ruleset;
         }
     }
-    Err(io::Error::other("it changes too often"))
+    Err(io::Error::other("the ruleset changes too often"))
 }
 
 fn read_once(socket: &OwnedFd) -> io::Result<Ruleset> {
@@ -159,7 +160,7 @@ fn flags_of_set(message: &[u8]) -> u32 {
     set.number(FLAGS).unwrap_or(0) | if is_dynamic { TIMEOUT_OR_DYNAMIC } else { 0 }
 }
 
-/// Decodes a chain. `None` unless it is on a hook that the host's own packets pass.
+/// Decodes a base chain. Returns `None` unless the chain is on a hook that the host's own packets traverse.
 fn base_chain(message: &[u8]) -> Option<BaseChain> {
     const NAME: u16 = 3;
     const HOOK: u16 = 4;
@@ -197,15 +198,17 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    /// Decodes an expression. This is the allow list. The numbers are those of the expression's attributes (`NFTA_*`); an expression that
-    /// can both read and write has its destination register in attribute 1 only when it reads.
+    /// Decodes an expression. This `match` is the allow list of expressions.
+    ///
+    /// The numeric literals are the expression's attribute types (`NFTA_*`). An expression that can either read or write a value
+    /// has attribute 1, the destination register, only when it reads.
     fn expression(&mut self, name: &str, data: Attributes<'_>) -> io::Result<()> {
         let reads = data.number(1).is_some();
         match name {
             "counter" | "log" | "last" => {}
             "meta" | "ct" | "payload" if reads => self.load(name, data),
             "exthdr" if reads => {
-                // Of the TCP options, only the MSS is confined to the handshake.
+                // The MSS is the only TCP option that appears only in the handshake.
                 let varies = data.number(6) == Some(1) && data.bytes(2) != [2];
                 self.steps.extend(varies.then(|| Step::PerPacket("a TCP option".into())));
                 self.loaded = Loaded::Other;
@@ -274,7 +277,8 @@ impl Decoder<'_> {
         self.steps.extend(varying.map(|name| Step::PerPacket(name.into())));
     }
 
-    /// Adds a comparison. One of the TCP flags that the analysis understands replaces the warning that [`Decoder::load`] added.
+    /// Adds a comparison step. A TCP flags test that the analysis understands replaces the per-packet marker that
+    /// [`Decoder::load`] added.
     fn push_match(&mut self, step: Step) {
         if matches!(step, Step::Test { field: Field::TcpFlags, .. }) {
             self.steps.pop_if(|last| matches!(last, Step::PerPacket(name) if name == TCP_FLAGS));
@@ -282,7 +286,7 @@ impl Decoder<'_> {
         self.steps.push(step);
     }
 
-    /// Takes the field and mask in a register, if they are known.
+    /// Returns the field and mask loaded in the `source` register, if they are known, and clears the loaded value.
     fn take(&mut self, source: Option<u32>) -> Option<(Field, u32)> {
         match std::mem::replace(&mut self.loaded, Loaded::Nothing) {
             Loaded::Field { field, register, mask } if source == Some(register) => Some((field, mask)),
@@ -340,7 +344,7 @@ impl Decoder<'_> {
             }
             _ => Step::PerFlow,
         };
-        // A catch-all element has no key, so a step that knows the keys would miss it.
+        // A catch-all element has no key, so a step that compares against known keys would miss it.
         self.push_match(match step {
             Step::Test { values, .. } if values.contains(&NO_KEY) => Step::PerFlow,
             Step::VerdictMap(_, entries) if entries.iter().any(|(key, _)| *key == NO_KEY) => {
@@ -363,5 +367,5 @@ impl Decoder<'_> {
     }
 }
 
-/// Stands for a key that is missing or longer than a [`Field`].
+/// Placeholder for a key that is missing or longer than a [`Field`].
 const NO_KEY: u32 = u32::MAX;

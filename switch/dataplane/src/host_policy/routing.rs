@@ -1,4 +1,4 @@
-//! Policy routing rules (ip-rule(8)), and routes that the eBPF programs cannot use (include/uapi/linux/fib_rules.h).
+//! Finds policy routing rules (ip-rule(8), include/uapi/linux/fib_rules.h) and routes that prevent kernel offload.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,24 +14,25 @@ use super::{obstacle, open_netlink};
 const GET_ROUTE: u16 = 26;
 const GET_RULE: u16 = 34;
 
-/// Attributes of rules (`FRA_*`). A route has its destination in the same attribute.
+/// Rule attributes (`FRA_*`). Routes use the same attribute number for their destination.
 const DESTINATION: u16 = 1;
 const PRIORITY: u16 = 6;
 const TABLE: u16 = 15;
 const SOURCE_PORTS: u16 = 23;
 const DESTINATION_PORTS: u16 = 24;
 
-/// Attributes that our route lookup can account for: addresses, incoming interface, goto, priority, mark, realm, suppressors, table, padding,
-/// VRF, origin, IP protocol and ports. It cannot account for the outgoing interface, the user, the DSCP or the flow label.
+/// Rule attributes that our route lookup can account for: addresses, incoming interface, goto, priority, mark, realm,
+/// suppressors, table, padding, VRF, origin, IP protocol and ports. The lookup cannot account for the outgoing interface, the
+/// user, the DSCP or the flow label.
 const ALLOWED: [u16; 19] = [1, 2, 3, 4, 6, 10, 11, 13, 14, 15, 16, 18, 19, 21, 22, 23, 24, 28, 29];
 
-/// The tables `default`, `main` and `local`, to which the kernel's own rules lead.
+/// The tables `default`, `main` and `local`, which the kernel's built-in rules select.
 const BUILT_IN_TABLES: [u32; 3] = [253, MAIN_TABLE, 255];
 
 /// A policy routing rule.
 #[derive(Debug)]
 pub(super) struct Rule {
-    /// For example `ip -6 rule 100`.
+    /// Name for messages, for example `ip -6 rule 100`.
     name: String,
     table: u32,
     pub(super) matches_ports: bool,
@@ -40,7 +41,7 @@ pub(super) struct Rule {
 
 impl Rule {
     fn parse(message: &[u8], is_ipv6: bool) -> Option<Rule> {
-        // The header, `struct fib_rule_hdr`, is laid out like that of a route.
+        // The rule header, `struct fib_rule_hdr`, has the same layout as a route header.
         let (header, rest) = message.split_first_chunk::<ROUTE_HEADER_BYTES>()?;
         let tos = header[3];
         let number = |kind| attribute(rest, kind)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes));
@@ -64,7 +65,7 @@ pub(super) fn rules(is_ipv6: bool) -> io::Result<Vec<Rule>> {
     Ok(list(GET_RULE, is_ipv6)?.iter().filter_map(|message| Rule::parse(message, is_ipv6)).collect())
 }
 
-/// Describes the first rule and the first route of each IP version whose flows are left to sockets.
+/// Describes, for each IP version, the first rule and the first route that prevent flows from being offloaded.
 pub fn describe_routes() -> Vec<String> {
     let describe = |is_ipv6| {
         let rules = rules(is_ipv6).unwrap_or_default();

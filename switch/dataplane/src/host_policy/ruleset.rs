@@ -1,7 +1,7 @@
-//! A model of an nftables ruleset, and the analysis of what it can do to a flow that the host sends or receives.
+//! A model of an nftables ruleset, and an analysis of how the ruleset can affect a flow that the host sends or receives.
 //!
-//! The analysis follows a packet of which only the IP version, the protocol and the conntrack state are known. Every other match may or may
-//! not apply, so both outcomes are followed. Errors are therefore always on the side of sockets.
+//! The analysis traces a packet through the chains, knowing only its IP version, protocol and conntrack state. For any other
+//! match it follows both outcomes. The analysis is therefore conservative: when in doubt, the flow uses a host socket.
 
 use std::collections::HashMap;
 
@@ -22,10 +22,10 @@ pub(super) const IPV6: u8 = 10;
 const ESTABLISHED: u32 = 2;
 const NEW: u32 = 8;
 
-/// TCP flags of the segments after the handshake.
+/// TCP flag combinations that can occur after the handshake.
 const LATER_SEGMENTS: [u8; 5] = [ACK, ACK | PSH, ACK | FIN, ACK | RST, RST];
 
-/// Names a match on the TCP flags in messages.
+/// Name of a TCP flags match in messages.
 pub(super) const TCP_FLAGS: &str = "tcp flags";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(super) struct Name {
 
 #[derive(Debug, Default)]
 pub(super) struct Ruleset {
-    /// The base chains on the hooks that the host's own packets pass.
+    /// The base chains on the hooks that the host's own packets traverse.
     pub(super) hooks: Vec<BaseChain>,
     /// The rules of each chain.
     pub(super) chains: HashMap<Name, Vec<Rule>>,
@@ -53,7 +53,7 @@ pub(super) struct Ruleset {
 #[derive(Debug)]
 pub(super) struct BaseChain {
     pub(super) name: Name,
-    /// NAT chains see only the first packet of a flow.
+    /// Whether this is a NAT chain. NAT chains see only the first packet of a flow.
     pub(super) is_nat: bool,
     /// Whether the chain runs after conntrack.
     pub(super) knows_state: bool,
@@ -66,7 +66,7 @@ pub(super) struct Rule {
     pub(super) steps: Vec<Step>,
 }
 
-/// A property of packets that the analysis knows.
+/// A packet property that the analysis can evaluate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Field {
     Family,
@@ -85,24 +85,25 @@ pub(super) enum Step {
         values: Vec<u32>,
         is_inverted: bool,
     },
-    /// A match with the same result for all packets of a flow, such as one on addresses.
+    /// A match that gives the same result for all packets of a flow, such as an address match.
     PerFlow,
-    /// A match whose result can change during a flow without a change to the ruleset, such as a quota. Holds its name.
+    /// A match whose result can change during a flow even if the ruleset does not, such as a quota. Contains the name of the
+    /// match.
     PerPacket(String),
-    /// The rule reads conntrack data. The match itself follows.
+    /// Marks that the rule reads conntrack data. The match itself is the next step.
     Conntrack,
     Verdict(Verdict),
-    /// Verdicts by the value of a field. `None` stands for a key that the analysis does not know.
+    /// A verdict map, keyed by the value of a field. The field is `None` if the analysis cannot evaluate the key.
     VerdictMap(Option<Field>, Vec<(u32, Verdict)>),
-    /// Anything that is not on the allow list. Holds its name.
+    /// A statement or target that is not on the allow list. Contains its name.
     Unsupported(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Includes NAT, which workers detect for each flow.
+    /// Accepts the packet. NAT statements also count as `Accept`, because workers detect NAT for each flow.
     Accept,
-    /// Includes reject.
+    /// Drops or rejects the packet.
     Drop,
     Continue,
     Return,
@@ -110,14 +111,14 @@ pub(super) enum Verdict {
     Goto(Name),
 }
 
-/// The ways in which a packet can come back from a verdict.
+/// Where evaluation can continue after a rule or verdict.
 #[derive(Debug, Clone, Copy, Default)]
 struct Exits {
     to_next_rule: bool,
     to_caller: bool,
 }
 
-/// The walk of one kind of packet through a base chain and the chains that it jumps to.
+/// The traversal of a base chain, and of the chains that it jumps to, by one kind of packet.
 struct Walk<'a> {
     ruleset: &'a Ruleset,
     protocol: Protocol,
@@ -159,7 +160,7 @@ impl<'a> Walk<'a> {
         if let Some(returns) = self.visited.get(name) {
             return *returns;
         }
-        // The kernel refuses loops, but a ruleset that changed while it was read can have one.
+        // The kernel rejects loops, but a ruleset that changed while it was being read can contain one.
         self.visited.insert(name, true);
         let mut returns = false;
         let mut rules = self.ruleset.chains.get(name).into_iter().flatten();
@@ -184,7 +185,7 @@ impl<'a> Walk<'a> {
                         return Exits { to_next_rule: true, to_caller: false };
                     }
                     may_miss |= results.is_empty() || results.contains(&false);
-                    // A match on only the handshake's segments is fine, since those pass the firewall.
+                    // A match that applies only to handshake segments is fine, since those segments go through the firewall.
                     let matches_later = LATER_SEGMENTS.into_iter().any(|flags| matches(flags.into()));
                     if *field == Field::TcpFlags && matches_later && results.contains(&false) {
                         per_packet = Some(TCP_FLAGS);
@@ -216,7 +217,7 @@ impl<'a> Walk<'a> {
                     possible.map(|(_, verdict)| verdict).collect()
                 }
             };
-            // The first packet of a flow passes the firewall anyway.
+            // A per-packet match is harmless for new flows, because the first packet always goes through the firewall.
             if let Some(name) = per_packet.filter(|_| self.is_established) {
                 self.refuse(chain, rule, name);
             }
@@ -256,7 +257,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Records a rule that makes the host not plain, unless an earlier rule already did.
+    /// Records a rule as the reason why the host is not plain, unless a reason was already recorded.
     fn refuse(&mut self, chain: &Name, rule: &Rule, used: &str) {
         self.found.obstacle.get_or_insert_with(|| {
             let family = match chain.family {

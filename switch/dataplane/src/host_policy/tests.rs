@@ -1,4 +1,4 @@
-//! Real rules, loaded into a network namespace by the real tools.
+//! Tests with real rules, which `nft`, `iptables` and `ip` load into a network namespace.
 
 use std::process::Command;
 
@@ -18,7 +18,7 @@ fn policy_after(script: &str) -> HostPolicy {
     NetNs::create().expect("needs root").run(inspect).unwrap()
 }
 
-/// A script that puts rules into a chain on a hook, beside the regular chains `marks` and `drops`.
+/// Returns a script that adds rules to a base chain on a hook. The script also creates the regular chains `marks` and `drops`.
 fn nft(hook: &str, rules: &str) -> String {
     format!(
         "nft -f - <<'END'

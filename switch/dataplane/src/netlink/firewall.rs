@@ -1,4 +1,4 @@
-//! Rules of nftables, and of iptables where that is built on them, in the present namespace.
+//! Watches the nftables rules of the current network namespace, including the rules of iptables-nft.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -10,26 +10,27 @@ use nix::sys::socket::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The group that is told of all changes (`NFNLGRP_NFTABLES`, include/uapi/linux/netfilter/nfnetlink.h), as a bit.
+/// Bit mask of the netlink multicast group that announces ruleset changes (`NFNLGRP_NFTABLES`,
+/// include/uapi/linux/netfilter/nfnetlink.h).
 const GROUP: u32 = 1 << (7 - 1);
 
-/// Whether frames that come to a bridge pass the rules before the bridge's own interface receives them (ip-sysctl.rst,
-/// `bridge-nf-call-iptables`). Rules for address translation have changed them by then.
+/// Whether bridged frames go through the firewall (`bridge-nf-call-iptables` in ip-sysctl.rst). If so, NAT rules rewrite a frame
+/// before the bridge's own interface receives it.
 pub fn rules_apply_to_bridges() -> bool {
     let is_on = |name: &str| {
         let path = format!("/proc/sys/net/bridge/bridge-nf-call-{name}");
-        // Without the module for this, there is no such file.
+        // The file does not exist unless the br_netfilter module is loaded.
         std::fs::read_to_string(path).is_ok_and(|text| text.trim() != "0")
     };
     is_on("iptables") || is_on("ip6tables")
 }
 
-/// Tells of changed rules.
+/// A subscription to firewall rule changes.
 #[derive(Debug)]
 pub struct RuleChanges(AsyncFd<OwnedFd>);
 
 impl RuleChanges {
-    /// Must be called inside a tokio runtime, with the rights of root in the namespace.
+    /// Subscribes to rule changes. Must be called inside a tokio runtime, with root privileges in the namespace.
     #[expect(deprecated, reason = "the socket is owned, so it cannot be closed while it is watched")]
     pub fn open() -> io::Result<RuleChanges> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
@@ -44,7 +45,7 @@ impl RuleChanges {
         let mut are_changed = false;
         while !are_changed {
             let mut guard = self.0.readable().await?;
-            // What they say does not matter, nor how much of it is lost.
+            // Only the fact of a change matters, so the message contents and any lost messages are ignored.
             loop {
                 match recv(self.0.as_raw_fd(), &mut [0; 64], MsgFlags::empty()) {
                     Ok(_) | Err(Errno::ENOBUFS) => are_changed = true,

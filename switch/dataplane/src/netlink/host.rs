@@ -1,4 +1,4 @@
-//! Addresses of a namespace itself, which the host's own is asked for.
+//! Reads and watches the addresses, interfaces and routes of a network namespace, normally the host's.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -20,17 +20,17 @@ use super::{
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 
-/// Addresses at which the sockets of a namespace are reached.
+/// The local addresses of a network namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Addresses {
-    /// Prefixes of all of them, loopback included; ascending.
+    /// Prefixes of all local addresses, including loopback, in ascending order.
     pub local: Vec<IpNet>,
     /// Broadcast addresses of the connected networks.
     pub broadcast: Vec<IpNet>,
-    /// Addresses of the interfaces that vswitch has made, with their prefix lengths and MAC addresses; ascending.
+    /// Addresses of the interfaces that vswitch created, with their MAC addresses and prefix lengths, in ascending order.
     pub on_ports: Vec<(MacAddr, IpNet)>,
-    /// The address by which the namespace is best known: neither loopback nor link-local, and on the interface of the default
-    /// route if that has one.
+    /// The primary address of the namespace. It is neither loopback nor link-local, and belongs to the default route's interface
+    /// if possible.
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
 }
@@ -61,7 +61,7 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
             }
         }
         let on_port = |address: &AddressMessage| {
-            // Those of others that were lent to a container keep the mark.
+            // Check the interface type too: another program's interface keeps our alias after it was lent to a container.
             let mut ports = links.iter().filter(|link| link.is_ours && link.is_port());
             let link = ports.find(|link| link.index == address.header.index)?;
             Some((link.mac?, IpNet::new(ip_of(address)?, address.header.prefix_len).ok()?))
@@ -74,16 +74,16 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
     })
 }
 
-/// An interface by which a namespace may reach others.
+/// An interface that a namespace could use to reach other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Interface {
     pub index: u32,
-    /// Whether it sends Ethernet frames; false for the loopback interface.
+    /// Whether the interface sends Ethernet frames. False for the loopback interface.
     pub is_ethernet: bool,
     pub is_bridge: bool,
     /// See [`Link::gro_bytes`].
     pub gro_bytes: u32,
-    /// Whether a default route leads by it.
+    /// Whether the default route uses this interface.
     pub is_usual: bool,
 }
 
@@ -106,7 +106,7 @@ pub fn interfaces(ns: &NetNs) -> Result<Vec<Interface>, NetlinkError> {
     })
 }
 
-/// Yields whenever addresses of the present namespace change. Must be called inside a tokio runtime.
+/// Returns a stream that yields whenever an address of the current namespace changes. Must be called inside a tokio runtime.
 pub fn address_changes() -> Result<impl Stream<Item = ()> + Send + Unpin, NetlinkError> {
     let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
     let (connection, _, messages) =
@@ -115,14 +115,15 @@ pub fn address_changes() -> Result<impl Stream<Item = ()> + Send + Unpin, Netlin
     Ok(messages.map(drop))
 }
 
-/// Yields whenever the present namespace may reach others than before: by a new address or route, or without one. Must be called
-/// inside a tokio runtime.
+/// Returns a stream that yields whenever an address or route is added or removed in the current namespace, which may change what
+/// it can reach. Must be called inside a tokio runtime.
 pub fn way_changes() -> Result<impl Stream<Item = ()> + Send + Unpin, NetlinkError> {
     changes(&WAYS, |_| false)
 }
 
-/// Yields as [`way_changes`] does, and whenever a rule that chooses routes changes, or an interface that `is_used`: the kernel does not
-/// tell of the routes that end with it.
+/// Like [`way_changes`], but also yields when a routing rule changes, or when an interface for which `is_used` returns true
+/// changes. Interfaces must be watched because the kernel does not announce the routes that it removes when an interface goes
+/// down.
 pub fn path_changes(
     is_used: impl Fn(u32) -> bool + Send + Unpin + 'static,
 ) -> Result<impl Stream<Item = ()> + Send + Unpin, NetlinkError> {
@@ -141,7 +142,7 @@ const WAYS: [MulticastGroup; 4] = [
     MulticastGroup::Ipv6Route,
 ];
 
-/// Yields whenever one of these groups tells of another way, or of something else that `matters`.
+/// Returns a stream that yields when a message in these multicast groups reports a reachability change or satisfies `matters`.
 fn changes<F: Fn(&RouteNetlinkMessage) -> bool + Send + Unpin + 'static>(
     groups: &[MulticastGroup],
     matters: F,
@@ -161,8 +162,8 @@ fn changes<F: Fn(&RouteNetlinkMessage) -> bool + Send + Unpin + 'static>(
     }))
 }
 
-/// Whether a message tells of another way than one on a single link. `known` has the addresses that were told of: the kernel
-/// repeats them when their lifetime is extended.
+/// Whether a message reports a change to an address or route that is not link-local. `known` holds the addresses already
+/// reported, because the kernel announces an address again whenever its lifetime is extended.
 fn changes_way(message: &RouteNetlinkMessage, known: &mut HashSet<(u32, Option<IpAddr>)>) -> bool {
     let address = |message: &AddressMessage| {
         let ip = message.attributes.iter().find_map(|attribute| match attribute {
@@ -189,7 +190,7 @@ fn changes_way(message: &RouteNetlinkMessage, known: &mut HashSet<(u32, Option<I
     }
 }
 
-/// Interface of the default route with the lowest metric.
+/// Returns the interface of the default route with the lowest metric.
 fn default_interface(routes: &[RouteMessage]) -> Option<u32> {
     let defaults = routes.iter().filter(|route| {
         route.header.destination_prefix_length == 0 && route.header.kind == RouteType::Unicast
@@ -208,11 +209,12 @@ fn default_interface(routes: &[RouteMessage]) -> Option<u32> {
     ranked.min().map(|(_, interface)| interface)
 }
 
-/// Whether an address is not on the interface with the default route, the interface, and whether it is deprecated or secondary.
+/// Sort key of an address: whether it is on the default route's interface (reversed), the interface index, whether it is
+/// deprecated, and whether it is secondary.
 type Rank = (Reverse<bool>, u32, bool, bool);
 
-/// An address that others may use, with its rank; the lowest is the best. An address that is to be given up, or that is
-/// one of several, comes after the others of its interface.
+/// Ranks an address as a candidate for the primary address; the lowest rank is best. Deprecated and secondary addresses rank
+/// after the other addresses of their interface. Returns `None` if other hosts cannot use the address.
 fn rank(address: &AddressMessage, way_out: Option<u32>) -> Option<(Rank, IpAddr)> {
     let flags = address.attributes.iter().find_map(|attribute| match attribute {
         AddressAttribute::Flags(flags) => Some(*flags),
@@ -242,6 +244,6 @@ fn ip_of(address: &AddressMessage) -> Option<IpAddr> {
             _ => {}
         }
     }
-    // On a point-to-point interface the other attribute is the peer's.
+    // Prefer the local attribute. On a point-to-point interface, the other attribute holds the peer's address.
     local.or(remote)
 }

@@ -1,8 +1,8 @@
-//! IPv6 settings of an interface that have no netlink message (Documentation/networking/ip-sysctl.rst).
+//! Per-interface IPv6 settings that must be set through sysctl rather than netlink (Documentation/networking/ip-sysctl.rst).
 //!
-//! As with Docker, an interface without an IPv6 address has IPv6 disabled, so that it joins no multicast groups and accepts
-//! no addresses from routers. Beyond that, no interface accepts router advertisements: its addresses and routes are
-//! allocated.
+//! As with Docker, IPv6 is disabled on an interface without an IPv6 address, so that the interface joins no multicast groups and
+//! accepts no addresses from routers. In addition, router advertisements are ignored on all interfaces, because vswitch assigns
+//! their addresses and routes.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -21,10 +21,10 @@ use super::{NetlinkError, collect};
 const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCAL_ROUTE_POLL: Duration = Duration::from_millis(1);
 
-/// Sets up an interface of the calling thread's network namespace, which should be down. Does nothing without IPv6 in the
-/// kernel. Settings that cannot be written, as in a read-only /proc/sys, are logged.
+/// Applies the IPv6 settings to an interface in the calling thread's network namespace. The interface should be down. Does
+/// nothing if the kernel lacks IPv6. Settings that cannot be written, for example because /proc/sys is read-only, are logged.
 pub(super) fn set_up(interface: &str, has_addresses: bool) {
-    // A process in the container may enable IPv6 later, so the first one is set in any case.
+    // Always clear `accept_ra`, because a process in the container may enable IPv6 later.
     set(interface, "accept_ra", "0");
     if !has_addresses {
         set(interface, "disable_ipv6", "1");
@@ -44,7 +44,7 @@ pub(super) async fn wait_until_local(handle: &Handle, addresses: &[IpNet]) {
             if Instant::now() >= deadline {
                 return tracing::warn!(%address, "the kernel has not activated this address yet");
             }
-            // This thread serves no other task.
+            // Blocking is fine, because this thread runs no other task.
             std::thread::sleep(LOCAL_ROUTE_POLL);
         }
     }
@@ -56,7 +56,7 @@ async fn is_local(handle: &Handle, address: Ipv6Addr) -> bool {
     routes.is_ok_and(|routes| routes.iter().any(|route| route.header.kind == RouteType::Local))
 }
 
-/// Makes an interface ignore routers, whose routes would be those of its whole namespace.
+/// Disables router advertisements on an interface. Advertised routes would affect the whole namespace.
 pub fn ignore_routers(ns: &NetNs, interface: &str) -> Result<(), NetlinkError> {
     ns.run(|| set(interface, "accept_ra", "0")).map_err(NetlinkError::Namespace)
 }
@@ -65,18 +65,18 @@ fn set(interface: &str, key: &str, value: &str) {
     let path = Path::new("/proc/sys/net/ipv6/conf").join(interface).join(key);
     match write(&path, value) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, path = %path.display(), "an interface keeps its IPv6 setting {key}; it should be {value}");
+            tracing::warn!(%error, path = %path.display(), "cannot set the IPv6 sysctl {key} to {value} on an interface");
         }
         _ => {}
     }
 }
 
-/// Writes a file that exists. Unlike `std::fs::write`, it creates none.
+/// Writes to an existing file. Unlike `std::fs::write`, it never creates the file.
 fn write(path: &Path, value: &str) -> io::Result<()> {
     OpenOptions::new().write(true).open(path)?.write_all(value.as_bytes())
 }
 
-/// Disables IPv6 on all interfaces that the calling thread's network namespace will have.
+/// Disables IPv6 on all interfaces created later in the calling thread's network namespace.
 pub(super) fn disable() {
     set("default", "disable_ipv6", "1");
 }

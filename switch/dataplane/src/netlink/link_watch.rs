@@ -14,11 +14,11 @@ use vswitch_sys::netns::NetNs;
 /// Length of `struct nlmsghdr` and `struct ifinfomsg`. The attributes after them are not read.
 const MESSAGE_BYTES: usize = 32;
 
-/// Maximum number of messages that are read at once, and the pause after more than that.
+/// Maximum number of messages read in one batch, and the pause after a batch that exceeds this limit.
 const MESSAGES_MAX: usize = 1024;
 const FLOOD_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
-/// Reports when an interface is set up or down. It keeps the interface's network namespace alive.
+/// Reports when an interface is brought up or down. The watch keeps the interface's network namespace alive.
 #[derive(Debug)]
 pub struct LinkWatch {
     socket: AsyncFd<OwnedFd>,
@@ -40,7 +40,7 @@ impl LinkWatch {
         Ok(watch)
     }
 
-    /// Returns whether the interface is up: at once in the first call, and then after each change.
+    /// Returns whether the interface is up. The first call returns immediately, and later calls wait for a change.
     ///
     /// # Errors
     /// ENODEV when the interface has been deleted or moved to another namespace.
@@ -60,7 +60,8 @@ impl LinkWatch {
         }
     }
 
-    /// Reads the queued messages. Returns the newest state in them, and whether some were lost or left unread.
+    /// Reads the queued messages. Returns the latest interface state that they report, and whether any messages were lost or left
+    /// unread.
     fn drain(&self) -> io::Result<(Option<bool>, bool)> {
         let (mut newest, mut has_lost_messages) = (None, false);
         for _ in 0..MESSAGES_MAX {
@@ -76,7 +77,7 @@ impl LinkWatch {
         Ok((newest, true))
     }
 
-    /// Asks the kernel for the interface. The reply looks like a notification.
+    /// Requests the interface's current state from the kernel. The reply has the same format as a notification.
     fn request_state(&self) -> io::Result<()> {
         let mut request = [0; MESSAGE_BYTES];
         request[..4].copy_from_slice(&(MESSAGE_BYTES as u32).to_ne_bytes());
@@ -88,7 +89,7 @@ impl LinkWatch {
     }
 }
 
-/// Whether a message says that the interface with this index is up. `None` if the message is about something else.
+/// Returns whether a message reports the interface with this index as up, or `None` if the message is about something else.
 fn state_in(message: &[u8; MESSAGE_BYTES], index: u32) -> io::Result<Option<bool>> {
     let words = message.as_chunks::<4>().0;
     let kind = u16::from_ne_bytes([message[4], message[5]]);

@@ -1,4 +1,4 @@
-//! Interfaces that another program has made, and that are moved into a container.
+//! Moves interfaces that another program created into and out of containers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
@@ -12,7 +12,7 @@ use vswitch_proto::id::MacAddr;
 use super::{Link, NetlinkError, ROUTE_ORIGIN, find, request, unless_ipv6_off, visit};
 use vswitch_sys::netns::NetNs;
 
-/// Moves an interface into another namespace, under another name.
+/// Moves an interface into another namespace and renames it.
 pub fn move_link(from: &NetNs, name: &str, to: &NetNs, new_name: &str) -> Result<(), NetlinkError> {
     visit(from, async |handle| {
         let link = find(&handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))?;
@@ -25,7 +25,8 @@ pub fn move_link(from: &NetNs, name: &str, to: &NetNs, new_name: &str) -> Result
     })
 }
 
-/// Moves an interface back to where it was before, under its old name and with its old MAC address, unless that is zero.
+/// Moves an interface back to its original namespace and restores its name. Also restores its MAC address, unless `old_mac` is
+/// zero.
 pub fn return_link(
     from: &NetNs,
     name: &str,
@@ -33,7 +34,7 @@ pub fn return_link(
     old_name: &str,
     old_mac: MacAddr,
 ) -> Result<(), NetlinkError> {
-    // It is down afterwards, and has no addresses and routes.
+    // The move brings the interface down and removes its addresses and routes.
     move_link(from, name, to, old_name)?;
     visit(to, async |handle| {
         let link = find(&handle, old_name).await?.ok_or_else(|| NetlinkError::NoLink(old_name.into()))?;
@@ -43,7 +44,7 @@ pub fn return_link(
             message = message.address(old_mac.0.to_vec());
         }
         let set = handle.link().set(message.build()).execute().await;
-        set.map_err(request(|| format!("giving {old_name} its MAC address {old_mac} back")))
+        set.map_err(request(|| format!("restoring the MAC address of {old_name} to {old_mac}")))
     })
 }
 
@@ -51,13 +52,13 @@ pub fn return_link(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
     pub destination: IpNet,
-    /// Router on the way; `None` for a destination that is reached directly.
+    /// Next-hop router, or `None` for a directly connected destination.
     pub next_hop: Option<IpAddr>,
-    /// Metric; `None` for the one that the kernel chooses.
+    /// Route metric, or `None` for the kernel's default.
     pub metric: Option<u32>,
 }
 
-/// Adds routes through an interface, without IPv6 only those for IPv4.
+/// Adds routes through an interface. IPv6 routes are skipped if IPv6 is disabled.
 pub fn add_routes(ns: &NetNs, name: &str, routes: &[Route]) -> Result<(), NetlinkError> {
     if routes.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Interfaces of a namespace as they are, with their addresses, routes and neighbours.
+//! Reads the current interfaces of a namespace, with their addresses, routes and neighbors.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -21,11 +21,11 @@ pub struct Present {
     pub link: Link,
     /// Addresses with their prefix lengths, link-local ones included.
     pub addresses: Vec<IpNet>,
-    /// Next hops of default routes through the interface. That of a route without one is unspecified.
+    /// Next hops of the default routes through the interface. A route without a next hop is listed as the unspecified address.
     pub gateways: Vec<IpAddr>,
     /// Other routes through the interface that have a next hop.
     pub routes: Vec<Route>,
-    /// Neighbours on the interface that have answered, each with its MAC address.
+    /// Resolved neighbors on the interface, with their MAC addresses.
     pub neighbors: Vec<(IpAddr, MacAddr)>,
 }
 
@@ -39,7 +39,7 @@ pub fn present(ns: &NetNs) -> Result<Vec<Present>, NetlinkError> {
         let mut routes = list_routes(&handle, AddressFamily::Inet).await?;
         routes.extend(list_routes(&handle, AddressFamily::Inet6).await?);
         let neighbors = collect(handle.neighbours().get().execute()).await;
-        let neighbors = neighbors.map_err(request(|| "listing neighbours".into()))?;
+        let neighbors = neighbors.map_err(request(|| "listing neighbors".into()))?;
         let neighbors_on = |index| neighbors.iter().filter(move |known| known.header.ifindex == index);
         let of = |link: Link| Present {
             addresses: assigned.iter().filter(|a| a.header.index == link.index).filter_map(address).collect(),
@@ -52,7 +52,7 @@ pub fn present(ns: &NetNs) -> Result<Vec<Present>, NetlinkError> {
     })
 }
 
-/// The address, not that of a peer.
+/// Returns the local address in a message, as opposed to a point-to-point peer's address.
 fn address(message: &AddressMessage) -> Option<IpNet> {
     let attributes = || message.attributes.iter();
     let local = attributes().find_map(|attribute| match attribute {
@@ -68,7 +68,7 @@ fn address(message: &AddressMessage) -> Option<IpNet> {
     IpNet::new(local.or_else(any)?, message.header.prefix_len).ok()
 }
 
-/// Next hop of a default route through this interface.
+/// Returns the next hop of a route if it is a default route through this interface.
 fn default_gateway(route: &RouteMessage, interface: u32) -> Option<IpAddr> {
     let is_default = route.header.destination_prefix_length == 0
         && route.header.kind == RouteType::Unicast
@@ -80,7 +80,7 @@ fn default_gateway(route: &RouteMessage, interface: u32) -> Option<IpAddr> {
     is_default.then(|| route.attributes.iter().find_map(gateway_of).unwrap_or_else(unspecified))
 }
 
-/// A route through this interface and a next hop to some prefix.
+/// Converts a route message if it describes a non-default route through this interface that has a next hop.
 fn indirect_route(route: &RouteMessage, interface: u32) -> Option<Route> {
     let destination = destination_of(route).filter(|_| leads_through(route, interface))?;
     let next_hop = route.attributes.iter().find_map(gateway_of)?;

@@ -1,21 +1,21 @@
-//! Readings of the interfaces of ports: what changes there without a change of the state.
+//! Reads the runtime status of container interfaces: values that change without any change to the daemon's state.
 
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 
 use super::{Link, NetlinkError, collect, link_of, request, visit};
 use vswitch_sys::netns::NetNs;
 
-/// An interface, and whether frames pass it.
+/// An interface with its carrier state and drop count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkReading {
     pub link: Link,
-    /// Frames that did not fit its queue since it was made.
+    /// Number of frames dropped because the transmit queue was full, since the interface was created.
     pub lost_frames: u64,
-    /// Whether it has a carrier. An end of a veth pair has none while the other end is down.
+    /// Whether the interface has a carrier. A veth has no carrier while its peer is down.
     pub has_carrier: bool,
 }
 
-/// Reads the interfaces of a namespace that are of a port's kind.
+/// Reads the status of all TAP and veth interfaces in a namespace.
 pub fn link_readings(ns: &NetNs) -> Result<Vec<LinkReading>, NetlinkError> {
     visit(ns, async |handle| {
         let links = collect(handle.link().get().execute()).await;

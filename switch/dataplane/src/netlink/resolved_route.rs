@@ -1,4 +1,4 @@
-//! The route that a namespace's kernel chooses for packets to an address.
+//! Looks up the route that the kernel would use for a destination, like `ip route get`.
 
 use std::net::IpAddr;
 
@@ -12,19 +12,19 @@ use vswitch_proto::id::MacAddr;
 use super::{Link, NetlinkError, collect, errno, gateway_of, get_links, link_of, request, visit};
 use vswitch_sys::netns::NetNs;
 
-/// Interface and next hop of packets to an address.
+/// The outgoing interface and next hop for a destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvedRoute {
     pub link: Link,
-    /// The address itself, or that of a router.
+    /// Address of the next-hop router, or the destination itself if it is directly connected.
     pub next_hop: IpAddr,
-    /// Address from which the packets are sent.
+    /// Source address that the kernel would use.
     pub source: Option<IpAddr>,
     /// MAC address of the next hop, if the kernel knows it already.
     pub neighbor: Option<MacAddr>,
 }
 
-/// Asks the kernel for the route to an address. `None` if it has no route.
+/// Queries the kernel for the route to an address. Returns `None` if there is no route.
 pub fn resolve_route(ns: &NetNs, to: IpAddr) -> Result<Option<ResolvedRoute>, NetlinkError> {
     visit(ns, async |handle| {
         let query = match to {
@@ -37,7 +37,7 @@ pub fn resolve_route(ns: &NetNs, to: IpAddr) -> Result<Option<ResolvedRoute>, Ne
         };
         let routes = match collect(handle.route().get(query).execute()).await {
             Err(e) if is_unreachable(errno(&e)) => return Ok(None),
-            found => found.map_err(request(|| format!("looking for the route to {to}")))?,
+            found => found.map_err(request(|| format!("looking up the route to {to}")))?,
         };
         let Some(route) = routes.first() else { return Ok(None) };
         let Some((index, next_hop)) = hop(route, to) else { return Ok(None) };
@@ -47,10 +47,10 @@ pub fn resolve_route(ns: &NetNs, to: IpAddr) -> Result<Option<ResolvedRoute>, Ne
             _ => None,
         });
         let links = collect(get_links(&handle).match_index(index).execute()).await;
-        let links = links.map_err(request(|| "looking at an interface".into()))?;
+        let links = links.map_err(request(|| "querying an interface".into()))?;
         let Some(link) = links.into_iter().next().map(link_of) else { return Ok(None) };
         let neighbors = collect(handle.neighbours().get().execute()).await;
-        let neighbors = neighbors.map_err(request(|| "listing neighbours".into()))?;
+        let neighbors = neighbors.map_err(request(|| "listing neighbors".into()))?;
         let neighbor = neighbors.iter().filter(|known| known.header.ifindex == index);
         let neighbor = neighbor.filter_map(known).find(|(ip, _)| *ip == next_hop).map(|(_, mac)| mac);
         Ok(Some(ResolvedRoute { link, next_hop, source, neighbor }))
@@ -64,7 +64,7 @@ fn is_unreachable(errno: Option<i32>) -> bool {
     )
 }
 
-/// Interface of a route, and the next hop on the way to `to`.
+/// Returns a route's outgoing interface and its next hop toward `to`.
 fn hop(route: &RouteMessage, to: IpAddr) -> Option<(u32, IpAddr)> {
     let interface = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
@@ -73,7 +73,7 @@ fn hop(route: &RouteMessage, to: IpAddr) -> Option<(u32, IpAddr)> {
     Some((interface, route.attributes.iter().find_map(gateway_of).unwrap_or(to)))
 }
 
-/// Addresses of a neighbour that has answered.
+/// Returns the IP and MAC address of a neighbor entry, if it is resolved.
 pub(super) fn known(message: &NeighbourMessage) -> Option<(IpAddr, MacAddr)> {
     if matches!(message.header.state, NeighbourState::Failed | NeighbourState::Incomplete) {
         return None;

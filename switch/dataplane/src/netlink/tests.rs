@@ -33,7 +33,8 @@ fn prefixes(texts: &[&str]) -> Vec<IpNet> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-/// Source address that the kernel would use for this destination. It proves a route and a usable address.
+/// Returns the source address that the kernel would use for this destination. Success proves that there is a route and a usable
+/// address.
 fn source_towards(ns: &NetNs, any: &str, destination: &str) -> io::Result<IpAddr> {
     ns.run(|| {
         let socket = std::net::UdpSocket::bind((any, 0))?;
@@ -113,7 +114,7 @@ fn the_queueing_discipline_of_an_interface_in_use_stays() {
     let link = links(&ns).unwrap().into_iter().find(|link| link.name == "eth0").unwrap();
     take_qdisc(&ns, &link).unwrap();
     assert!(run("ip", "link show dev eth0").contains(" qdisc pfifo "));
-    // The default one, which it has after a move.
+    // Restore the default qdisc, which an interface has after it is moved.
     run("tc", "qdisc del dev eth0 root");
     take_qdisc(&ns, &link).unwrap();
     assert!(run("ip", "link show dev eth0").contains(" qdisc noqueue "));
@@ -179,7 +180,7 @@ fn interfaces_have_the_ipv6_that_they_were_allotted() {
     configure(&ns, "eth1", &ipv4_only).unwrap();
     assert_eq!((read("eth1", "accept_ra"), read("eth1", "disable_ipv6")), ("0\n".into(), "1\n".into()));
     assert_eq!(addresses(&ns, "eth1"), BTreeSet::from(["10.1.2.3".parse().unwrap()]), "no link-local one");
-    // The user may enable it, and a restarted daemon leaves it.
+    // The user may enable IPv6, and a restarted daemon leaves it enabled.
     sysctl(&ns, "ipv6/conf/eth1/disable_ipv6", "0");
     configure(&ns, "eth1", &ipv4_only).unwrap();
     assert_eq!(read("eth1", "disable_ipv6"), "0\n");
@@ -260,7 +261,7 @@ fn the_end_of_an_interface_is_reported_as_another_path() {
         runtime.block_on(async {
             let used = nix::net::if_::if_nametoindex("eth0").unwrap();
             let mut paths = path_changes(move |index| index == used).unwrap();
-            // Of its IPv4 route, the kernel tells nothing.
+            // The kernel does not announce the removal of the interface's IPv4 route.
             let down = std::process::Command::new("ip").args(["link", "set", "eth0", "down"]).status();
             assert!(down.unwrap().success());
             tokio::time::timeout(std::time::Duration::from_secs(60), paths.next()).await

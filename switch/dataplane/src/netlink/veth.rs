@@ -1,4 +1,4 @@
-//! Pairs of veth interfaces, whose ends are in two namespaces.
+//! Creates and manages veth pairs that connect two network namespaces.
 
 use std::os::fd::{AsFd, AsRawFd};
 
@@ -15,22 +15,22 @@ use vswitch_sys::netns::NetNs;
 
 const LOOPBACK: &str = "lo";
 
-/// The end of a pair that the container does not have.
+/// The host end of a veth pair, which stays outside the container.
 #[derive(Debug, Clone, Copy)]
 pub struct HostEnd<'a> {
     pub ns: &'a NetNs,
     pub name: &'a str,
-    /// Index that the interface gets. It has to be one that the far end cannot have: the kernel takes ends with equal indexes for
-    /// ordinary interfaces, whose carrier it reports up to a second later, and IPv6 waits for that (linkwatch_urgent_event,
-    /// net/core/link_watch.c).
+    /// Interface index to assign. It must differ from any index that the container end can have. If both ends have the same
+    /// index, the kernel treats them as ordinary interfaces and reports their carrier up to a second late, which delays IPv6
+    /// (linkwatch_urgent_event, net/core/link_watch.c).
     pub index: u32,
 }
 
-/// Makes a pair: the host end, which is set up, and `far_name` in `far`, which stays down and has the MAC address, MTU and queue length
-/// of `config`. Without `has_offloads`, the far end sends no frame that stands for several segments.
+/// Creates a veth pair. The host end is brought up. The other end, `far_name` in the namespace `far`, stays down and gets the MAC
+/// address, MTU and queue length from `config`. If `has_offloads` is false, that end sends no GSO frames.
 ///
 /// # Errors
-/// EEXIST if a name or the index is taken.
+/// EEXIST if a name or the index is already in use.
 pub fn add_veth(
     host: &HostEnd<'_>,
     far: &NetNs,
@@ -51,16 +51,17 @@ pub fn add_veth(
         }
         let peer = InfoData::Veth(InfoVeth::Peer(end.build()));
         let pair = LinkVeth::new(host.name, far_name).mtu(config.mtu).index(host.index).set_info_data(peer);
-        // They have no use for one queue per processor, which takes memory.
+        // The default of one queue per CPU would only waste memory.
         let pair = pair.append_extra_attribute(LinkAttribute::NumTxQueues(1));
         let pair = pair.append_extra_attribute(LinkAttribute::NumRxQueues(1));
         let made = handle.link().add(pair.up().build()).execute().await;
-        made.map_err(request(|| format!("making the interface {far_name}")))
+        made.map_err(request(|| format!("creating the interface {far_name}")))
     })
 }
 
-/// Makes a pair that is not a container's, with both ends up and without own IPv6 addresses: an end in `ns`, by its name and index, and one
-/// in `far`, whose index is returned. A far name with `%d` gets the first free number.
+/// Creates a veth pair that connects two namespaces and belongs to no container, such as the pair for `vswitch0`. Both ends are
+/// up and have no IPv6 addresses. One end is `name` in `ns`, with the given index. The other is `far_name` in `far`, and its
+/// index is returned. The kernel replaces `%d` in `far_name` with the first free number.
 pub fn add_crossing(
     ns: &NetNs,
     name: &str,
@@ -68,7 +69,7 @@ pub fn add_crossing(
     far: &NetNs,
     far_name: &str,
 ) -> Result<u32, NetlinkError> {
-    let what = || format!("making the interface {far_name}");
+    let what = || format!("creating the interface {far_name}");
     visit(ns, async |handle| {
         let end = LinkUnspec::new_with_name(far_name).setns_by_fd(far.as_fd().as_raw_fd());
         let peer = InfoData::Veth(InfoVeth::Peer(end.build()));
@@ -86,8 +87,8 @@ pub fn add_crossing(
     Ok(far_index)
 }
 
-/// Whether the other end of a veth interface in `ns` is in the namespace `far`. Indexes of interfaces are unique within a
-/// namespace only.
+/// Whether the peer of a veth interface in `ns` is in the namespace `far`. The peer's index alone cannot show this, because
+/// indexes are unique only within a namespace.
 pub fn leads_to(ns: &NetNs, link: &Link, far: &NetNs) -> Result<bool, NetlinkError> {
     match (link.peer, link.peer_namespace) {
         (Some(_), Some(number)) => Ok(number_of(ns, far)? == Some(number)),
@@ -96,18 +97,18 @@ pub fn leads_to(ns: &NetNs, link: &Link, far: &NetNs) -> Result<bool, NetlinkErr
     }
 }
 
-/// Whether any veth pair has one end in `ns` and the other one in `far`.
+/// Whether any veth pair connects `ns` and `far`.
 pub fn is_joined(ns: &NetNs, far: &NetNs) -> Result<bool, NetlinkError> {
     let number = number_of(ns, far)?;
     let leads_there = |link: Link| link.peer.is_some() && link.peer_namespace == number;
     Ok(number.is_some() && links(ns)?.into_iter().any(leads_there))
 }
 
-/// The kernel's number in `ns` for another namespace, if it has one there (RTM_GETNSID, rtnetlink(7)).
+/// Returns the ID (nsid) that `ns` uses for the namespace `far`, if one is assigned (RTM_GETNSID, rtnetlink(7)).
 fn number_of(ns: &NetNs, far: &NetNs) -> Result<Option<i32>, NetlinkError> {
     visit(ns, async |handle| {
         let asked = ask_number(&handle, far).await;
-        asked.map_err(request(|| "looking up the number of a network namespace".into()))
+        asked.map_err(request(|| "looking up the ID of a network namespace".into()))
     })
 }
 
@@ -133,7 +134,7 @@ async fn ask_number(handle: &Handle, far: &NetNs) -> Result<Option<i32>, rtnetli
     Ok(None)
 }
 
-/// Sets an interface up or down. One that is down leaves the other end of its pair without a carrier. A missing one is not an error.
+/// Brings an interface up or down. While a veth is down, its peer has no carrier. A missing interface is not an error.
 pub fn set_up(ns: &NetNs, name: &str, is_up: bool) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let link = LinkUnspec::new_with_name(name);
@@ -145,14 +146,14 @@ pub fn set_up(ns: &NetNs, name: &str, is_up: bool) -> Result<(), NetlinkError> {
     })
 }
 
-/// Makes an interface compute its own checksums, and send only frames that fit its MTU.
+/// Disables transmit checksum offload, so that the interface sends only fully checksummed frames that fit its MTU.
 pub fn disable_checksum_offload(ns: &NetNs, name: &str) -> Result<(), NetlinkError> {
     let disabled = ns.run(|| ethtool::disable_tx_checksum_offload(name)).map_err(NetlinkError::Namespace)?;
     let what = format!("turning off checksum offload on {name}");
     disabled.map_err(|source| NetlinkError::Request { what, source })
 }
 
-/// Renames an interface. Returns false if there is none of that name.
+/// Renames an interface. Returns false if it does not exist.
 pub fn rename_link(ns: &NetNs, name: &str, new_name: &str) -> Result<bool, NetlinkError> {
     visit(ns, async |handle| {
         let Some(link) = find(&handle, name).await? else { return Ok(false) };
@@ -164,8 +165,8 @@ pub fn rename_link(ns: &NetNs, name: &str, new_name: &str) -> Result<bool, Netli
     })
 }
 
-/// Removes several interfaces at once, for which the kernel waits only once. Missing ones are not an error. `group` is a number
-/// greater than 0 that no other interface of the namespace has for its group.
+/// Removes several interfaces in one request, so that the kernel's synchronization delay occurs only once. Missing interfaces are
+/// ignored. `group` is a nonzero interface group that no other interface in the namespace uses.
 pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         for &name in names {
@@ -186,7 +187,7 @@ pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), Netlin
     })
 }
 
-/// Marks a namespace as one that vswitch has made, by the alias of its loopback interface.
+/// Marks a namespace as created by vswitch, by setting the alias of its loopback interface.
 pub fn mark(ns: &NetNs) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let marked = LinkUnspec::new_with_name(LOOPBACK);

@@ -8,14 +8,15 @@ use rtnetlink::{LinkMessageBuilder, LinkVxlan};
 use super::{NetlinkError, request, visit};
 use vswitch_sys::netns::NetNs;
 
-/// Source ports of packets, as [`crate::underlay`] has them.
+/// Range of UDP source ports for outgoing packets. It includes the range that [`crate::underlay`] uses.
 const SOURCE_PORTS: (u16, u16) = (49_152, 65_535);
 
-/// Makes a VXLAN device in `ns`, which is up. It has no network and no tunnel endpoints of its own: programs say, for each frame,
-/// which ones it is for, and get those of received frames. Packets are sent and received in `underlay`, with UDP port `port`.
+/// Creates a VXLAN device in `ns` and brings it up. The device runs in external (collect metadata) mode: eBPF programs set the
+/// VNI and tunnel endpoint of each sent frame, and read them from each received frame. Encapsulated packets are sent and received
+/// in the namespace `underlay`, on UDP port `port`.
 ///
 /// # Errors
-/// EEXIST if the name is taken, EADDRINUSE if the port is.
+/// EEXIST if the name is in use, EADDRINUSE if the port is in use.
 pub fn add_vxlan(underlay: &NetNs, ns: &NetNs, name: &str, port: u16) -> Result<(), NetlinkError> {
     visit(underlay, async |handle| {
         let device = LinkMessageBuilder::<LinkVxlan>::new(name)
@@ -27,6 +28,6 @@ pub fn add_vxlan(underlay: &NetNs, ns: &NetNs, name: &str, port: u16) -> Result<
             .append_info_data(InfoVxlan::UDPZeroCsumRX(true));
         let device = device.setns_by_fd(ns.as_fd().as_raw_fd()).up().build();
         let made = handle.link().add(device).execute().await;
-        made.map_err(request(|| format!("making the VXLAN device for UDP port {port}")))
+        made.map_err(request(|| format!("creating the VXLAN device for UDP port {port}")))
     })
 }

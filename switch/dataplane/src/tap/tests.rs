@@ -14,12 +14,12 @@ fn persistent() -> TapConfig {
     TapConfig { persistent: true, ..TapConfig::default() }
 }
 
-/// Settings with which a device in use is an error.
+/// Returns settings that fail immediately if the device is in use.
 fn at_once() -> TapConfig {
     TapConfig { timeout: Duration::ZERO, ..persistent() }
 }
 
-/// Settings with which a device in use is waited for, however busy the machine is.
+/// Returns settings that wait for a device in use, long enough for a very busy machine.
 fn patient() -> TapConfig {
     TapConfig { timeout: Duration::from_secs(60), ..persistent() }
 }
@@ -84,7 +84,7 @@ fn a_device_is_waited_for_while_its_last_user_ends() {
     let last = Tap::open(&ns, "eth0", persistent()).unwrap();
     std::thread::scope(|scope| {
         let next = scope.spawn(|| Tap::open(&ns, "eth0", patient()));
-        // It has to wait, or it would have failed.
+        // The call must be waiting, because otherwise it would already have failed.
         std::thread::sleep(Duration::from_millis(100));
         drop(last);
         next.join().unwrap().unwrap().delete().unwrap();
@@ -124,7 +124,7 @@ fn headers_are_little_endian_whatever_the_device_had_before() {
     let first = Tap::open(&ns, "eth0", persistent()).unwrap();
     assert!(tun::is_vnet_little_endian(&first).unwrap());
     drop(first);
-    // A device of another program, which does not set the byte order.
+    // Simulate a device created by another program, which does not set the byte order.
     let other = ns.run(|| attach(&wire_name("eth1").unwrap(), &TapConfig::default()).ok().unwrap()).unwrap();
     assert!(!tun::is_vnet_little_endian(&other).unwrap());
     tun::set_persist(&other, true).unwrap();
@@ -136,7 +136,7 @@ fn headers_are_little_endian_whatever_the_device_had_before() {
     }
 }
 
-/// Written to a device, a frame arrives in the namespace: the kernel answers an ARP request for its address.
+/// A frame written to the device arrives in the namespace, where the kernel answers an ARP request for its address.
 #[test]
 fn frames_pass_in_both_directions() {
     let ns = NetNs::create().expect("needs root");

@@ -1,4 +1,4 @@
-//! Tests with real sockets on two hosts, joined by a cable.
+//! Tests with real sockets on two hosts that are connected by a veth pair.
 
 use std::io::IoSlice;
 use std::net::UdpSocket;
@@ -27,7 +27,7 @@ fn ip(ns: &NetNs, arguments: &str) {
     assert!(output.status.success(), "ip {arguments}: {output:?}");
 }
 
-/// Hosts 10.9.0.1 and 10.9.0.2, fd09::1 and fd09::2.
+/// Creates two hosts with the addresses 10.9.0.1 and 10.9.0.2, and fd09::1 and fd09::2.
 pub(crate) fn two_hosts() -> [NetNs; 2] {
     let hosts = [NetNs::create().expect("needs root"), NetNs::create().expect("needs root")];
     let other = format!("/proc/{}/fd/{}", std::process::id(), hosts[1].as_fd().as_raw_fd());
@@ -45,7 +45,7 @@ pub(crate) fn open(host: &NetNs, config: UnderlayConfig) -> Underlay {
     host.run(|| Underlay::open(config).unwrap()).unwrap()
 }
 
-/// Sender and content of each datagram.
+/// Returns the sender and contents of each datagram in a batch.
 fn datagrams(batch: &Batch) -> Vec<(IpAddr, Vec<u8>)> {
     let of = |message: Message| {
         let source = message.source;
@@ -54,7 +54,7 @@ fn datagrams(batch: &Batch) -> Vec<(IpAddr, Vec<u8>)> {
     batch.messages().flat_map(of).collect()
 }
 
-/// Receives datagrams until there are `count`.
+/// Receives datagrams until `count` have arrived.
 fn arrivals(underlay: &Underlay, count: usize) -> Vec<(IpAddr, Vec<u8>)> {
     let (mut batch, mut arrived, begin) = (Batch::default(), vec![], Instant::now());
     while arrived.len() < count {
@@ -70,7 +70,7 @@ fn arrivals(underlay: &Underlay, count: usize) -> Vec<(IpAddr, Vec<u8>)> {
     arrived
 }
 
-/// Pairs of a header and a payload, the last payload shorter.
+/// Builds pairs of header and payload. The last payload is shorter than the others.
 fn payloads(count: u8, bytes: usize) -> Vec<[Vec<u8>; 2]> {
     let length = |n| if n + 1 == count { bytes / 2 } else { bytes };
     (0..count).map(|n| [vec![n; 50], vec![!n; length(n)]]).collect()
@@ -157,7 +157,7 @@ fn datagram_over_the_path_mtu_is_refused() {
         let too_long = one(fits + 1);
         assert_eq!(too_long.datagrams, 0);
         assert_eq!(too_long.error.unwrap().raw_os_error(), Some(libc::EMSGSIZE));
-        // As segments, too; nothing is sent one by one that would be too long alone.
+        // Oversized GSO segments fail too, and so does the fallback to individual sends.
         let sent = send(&sender, 0, b, &payloads(3, fits + 1 - 50));
         assert!(sent.error.is_some());
         assert_eq!(arrivals(&receiver, 1)[0].1.len(), fits);
@@ -194,7 +194,7 @@ fn refused_segmentation_pauses() {
     let sender = open(&hosts[0], config("10.9.0.1"));
     let receiver = open(&hosts[1], config("10.9.0.2"));
     ip(&hosts[1], "address add 10.9.0.3/24 dev u0");
-    // More segments than any kernel takes at once, which is EINVAL.
+    // Use more segments than any kernel accepts in one call, which causes EINVAL.
     let many: Vec<[Vec<u8>; 2]> = (0..200).map(|_| [vec![1; 8], vec![2; 8]]).collect();
     let sent = send(&sender, 0, "10.9.0.2", &many);
     assert_eq!((sent.datagrams, sent.how), (200, How::Refused));
@@ -216,7 +216,7 @@ fn unavailable_address_or_port_is_an_error() {
     assert!(matches!(refused(config("10.9.0.1")), UnderlayError::InUse { port: 4789, .. }));
     let too_many = UnderlayConfig { sockets: NonZeroUsize::new(65).unwrap(), ..config("10.9.0.1") };
     assert!(matches!(refused(too_many), UnderlayError::TooMany));
-    // Another port is another underlay; its source ports are next to the others.
+    // A second underlay can use another VXLAN port. Its source ports are adjacent to those of the first.
     let second = open(&hosts[0], UnderlayConfig { port: 4790, ..config("10.9.0.1") });
     drop((first, second));
     open(&hosts[0], config("10.9.0.1"));

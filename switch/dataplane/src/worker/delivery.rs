@@ -1,5 +1,4 @@
-//! Delivery of frames: [`Forwarder`] decides about a frame, and the decision is executed here. Frames from ports and from
-//! tunnels are treated alike.
+//! Executes the forwarding decisions of the [`Forwarder`]. Frames from ports and frames from tunnels are handled the same way.
 
 use std::io::IoSlice;
 use std::net::IpAddr;
@@ -19,36 +18,36 @@ use vswitch_datapath::forward::{
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
 
-/// A frame that came into the switch.
+/// A frame that the switch has received.
 #[derive(Clone, Copy)]
 pub(super) struct Inbound<'a> {
     pub(super) frame: &'a Frame<'a>,
     pub(super) ingress: Ingress,
-    /// Counters of the port that it came from; `None` for a tunnel.
+    /// Counters of the ingress port, or `None` if the frame came from a tunnel.
     pub(super) cell: Option<&'a PortCell>,
     pub(super) form: Form<'a>,
 }
 
-/// The form in which a frame is written to ports.
+/// How a frame gets its virtio-net header when it is written to a port.
 #[derive(Clone, Copy)]
 pub(super) enum Form<'a> {
-    /// The frame as it was read from a port, with the same virtio-net header.
+    /// The frame is written exactly as it was read, with its original virtio-net header.
     Raw(RawFrame<'a>),
-    /// The frame after a virtio-net header that depends on the receiving port's MTU: no such header comes through a tunnel.
+    /// The frame came from a tunnel and has no virtio-net header. The function builds one for the destination port's MTU.
     Bare(&'a dyn Fn(usize) -> VnetHdr),
 }
 
-/// A worker's means to forward the frames of one burst.
+/// The state that a worker needs to forward one burst of frames.
 pub(super) struct Delivery<'a> {
     pub(super) tx: TxContext<'a>,
     pub(super) forwarder: &'a mut Forwarder,
-    /// Room for an answer of the gateway.
+    /// Buffer for a reply from the gateway.
     pub(super) reply: &'a mut [u8],
     pub(super) uplink: &'a mut Uplink,
 }
 
 impl<'a> Delivery<'a> {
-    /// Forwards a frame from a port and returns what that took.
+    /// Forwards a frame from a port and returns the cost.
     pub(super) fn forward_raw(&mut self, port: PortId, cell: &PortCell, raw: RawFrame<'_>) -> Cost {
         let cost = match Frame::parse(raw.bytes()) {
             Ok(frame) => {
@@ -65,13 +64,13 @@ impl<'a> Delivery<'a> {
         cost
     }
 
-    /// Drops a frame from a port about which nothing was decided.
+    /// Drops a frame from a port before any forwarding decision was made.
     pub(super) fn refuse(&self, port: PortId, cell: &PortCell, reason: DropReason, raw: RawFrame<'_>) {
         self.tx.output.cells().dropped(Some(cell), reason);
         self.tx.output.note(reason, DropPlace::From(port), raw.frame());
     }
 
-    /// Forwards a frame and returns what that took.
+    /// Forwards a frame and returns the cost.
     pub(super) fn forward(&mut self, inbound: &Inbound<'_>) -> Cost {
         let decision = self.decide(inbound.frame, inbound.ingress);
         self.execute(&decision, inbound)
@@ -87,7 +86,7 @@ impl<'a> Delivery<'a> {
         decision
     }
 
-    /// Does what was decided about a frame and returns what that took.
+    /// Executes the forwarding decision for a frame and returns the cost.
     pub(super) fn execute(&mut self, decision: &Decision<'_>, inbound: &Inbound<'_>) -> Cost {
         let &Decision { entry, verdict, rewrite, .. } = decision;
         if let Some(rewrite) = rewrite {
@@ -127,7 +126,7 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// Executes a decision on a copy of the frame in which the client has another port.
+    /// Copies the frame, rewrites the client's TCP or UDP port in the copy, and executes the decision on the copy.
     #[cold]
     fn execute_rewritten(
         &mut self,
@@ -160,12 +159,12 @@ impl<'a> Delivery<'a> {
         self.tx.tables.ports.get(&port).map_or(usize::MAX, |port| port.mtu as usize)
     }
 
-    /// Returns what it took to give a packet to the uplink, and counts it if it was dropped there. `None`: its network is
-    /// unknown.
+    /// Returns the cost of handing a packet to the NAT gateway, and counts the drop if the gateway rejected it. `taken` is `None`
+    /// if the packet's network is unknown.
     fn leave(&self, inbound: &Inbound<'_>, taken: Option<Result<Cost, DropReason>>) -> Cost {
         match taken {
             Some(Ok(cost)) => cost,
-            // The error may have been answered, and its sender pays for that.
+            // The gateway may have replied with an error, and that cost is charged to the sender.
             Some(Err(reason)) => self.drop(inbound, reason) + self.uplink.last_cost(),
             None => self.drop(inbound, DropReason::UnknownPort),
         }
@@ -181,7 +180,8 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// Sends an answer to the port that asked. `None` if there is no answer, or no port.
+    /// Sends a reply to the port that sent the request. Returns `None` if there is no reply or the request did not come from a
+    /// port.
     fn answer(&self, entry: Option<EntryPoint<'_>>, answer: Option<&[u8]>) -> Option<Cost> {
         let answer = answer?;
         let port = entry?.port()?;

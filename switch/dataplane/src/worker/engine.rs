@@ -1,7 +1,7 @@
-//! How a worker reads and writes frames: one of two engines, which pass the same frames to the same [`Pipeline`].
+//! The I/O engines with which a worker reads and writes frames. Both engines feed the same [`Pipeline`].
 //!
-//! [`EpollEngine`] waits for readiness (epoll) and reads and writes one frame per system call. [`UringEngine`] lets the kernel read
-//! ahead and write in batches (io_uring).
+//! [`EpollEngine`] waits for readiness with epoll, and reads or writes one frame per system call. [`UringEngine`] uses io_uring,
+//! so the kernel reads ahead and writes in batches.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use uring::UringEngine;
 mod epoll;
 mod uring;
 
-/// Kind of engine that workers use.
+/// The kind of I/O engine that workers use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EngineKind {
     Epoll,
@@ -33,41 +33,41 @@ impl std::fmt::Display for EngineKind {
     }
 }
 
-/// Something that a worker reads from.
+/// An input that a worker reads from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Source {
     Port(PortId),
-    /// A receiver of the underlay, by its index.
+    /// The underlay's receiving socket with this index.
     Receiver(usize),
-    /// The sockets of the flows out of the networks.
+    /// The NAT gateway's sockets.
     Uplink,
 }
 
-/// Summary of a round.
+/// The result of one round of an I/O engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct RoundResult {
-    /// The wait was ended by a [`Wake`].
+    /// Whether a [`Wake`] interrupted the wait.
     pub(super) is_woken: bool,
-    /// There was something to read.
+    /// Whether any source had data to read.
     pub(super) has_moved: bool,
 }
 
 impl RoundResult {
-    /// Adds a later part of the same round.
+    /// Merges in the result of a later part of the same round.
     fn add(&mut self, later: RoundResult) {
         self.is_woken |= later.is_woken;
         self.has_moved |= later.has_moved;
     }
 }
 
-/// Ends a worker's wait, from any thread, when a number is written to it (eventfd(2)).
+/// An eventfd(2) that wakes a worker. Any thread can write to it.
 pub(super) type Wake = Arc<EventFd>;
 
 pub(super) fn new_wake() -> io::Result<Wake> {
     Ok(Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?))
 }
 
-/// Why an engine cannot be used.
+/// The reason why an I/O engine cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     #[error("{0}")]
@@ -75,7 +75,7 @@ pub enum EngineError {
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
     #[error(
-        "before Linux 6.15 a worker that waits with io_uring is shown as waiting for a disk; --engine uring takes that"
+        "before Linux 6.15, idle io_uring workers are counted as iowait; pass --engine uring to use io_uring anyway"
     )]
     LooksBusy,
 }
@@ -83,13 +83,13 @@ pub enum EngineError {
 /// Result of [`choose`].
 pub(super) struct Chosen {
     pub(super) kind: EngineKind,
-    /// One for each worker.
+    /// One engine per worker.
     pub(super) engines: Vec<Engine>,
-    /// Why io_uring is not used, unless epoll was requested.
+    /// The reason for falling back from io_uring to epoll. `None` if there was no fallback.
     pub(super) why_not: Option<String>,
 }
 
-/// Creates an engine for each worker. Without a choice, epoll replaces io_uring where that is unavailable.
+/// Creates an I/O engine for each worker. If `choice` is `None`, it tries io_uring and falls back to epoll.
 pub(super) fn choose(
     choice: Option<EngineKind>,
     burst_frames: usize,
@@ -103,13 +103,13 @@ pub(super) fn choose(
     match choice {
         Some(kind) => all(kind),
         None => all(EngineKind::Uring).and_then(require_idle_waits).or_else(|why| {
-            tracing::info!("frames are moved with epoll: {why}");
+            tracing::info!("using the epoll I/O engine: {why}");
             all(EngineKind::Epoll).map(|chosen| Chosen { why_not: Some(why.to_string()), ..chosen })
         }),
     }
 }
 
-/// Rejects io_uring where its waits would be accounted as iowait.
+/// Rejects io_uring on kernels that account its waits as iowait.
 fn require_idle_waits(chosen: Chosen) -> Result<Chosen, EngineError> {
     let are_idle = chosen.engines.iter().all(|engine| match engine {
         Engine::Epoll(_) => true,
@@ -126,7 +126,7 @@ pub(super) enum Engine {
 }
 
 impl Engine {
-    /// Creates an engine, which can be woken. It reads nothing before [`Engine::start`].
+    /// Creates an engine that `wake` can interrupt. It reads nothing until [`Engine::start`] is called.
     pub(super) fn new(kind: EngineKind, burst_frames: usize, wake: Wake) -> Result<Engine, EngineError> {
         Ok(match kind {
             EngineKind::Epoll => Engine::Epoll(EpollEngine::new(burst_frames, wake)?),
@@ -134,7 +134,8 @@ impl Engine {
         })
     }
 
-    /// Creates an epoll engine with the same sources. `None` if this is one already.
+    /// Creates an epoll engine with the same sources, as a fallback for io_uring. Returns `None` if this is already an epoll
+    /// engine.
     pub(super) fn epoll_replacement(&self, burst_frames: usize, wake: Wake) -> Option<io::Result<Engine>> {
         let Engine::Uring(uring) = self else { return None };
         let read_all = || {
@@ -145,7 +146,7 @@ impl Engine {
         Some(read_all())
     }
 
-    /// Prepares the engine for the calling thread, which takes all rounds.
+    /// Prepares the engine for use by the calling thread. All rounds must run on that thread.
     pub(super) fn start(&mut self) -> io::Result<()> {
         match self {
             Engine::Epoll(_) => Ok(()),
@@ -153,7 +154,8 @@ impl Engine {
         }
     }
 
-    /// Does a bounded part of the work that there is. With `may_sleep`, waits for some.
+    /// Runs one round, which does a limited amount of the pending work. If `may_sleep` is true and there is no work, it waits for
+    /// some.
     pub(super) fn run_round(&mut self, pipeline: &mut Pipeline, may_sleep: bool) -> io::Result<RoundResult> {
         match self {
             Engine::Epoll(epoll) => epoll.run_round(pipeline, may_sleep),
@@ -169,7 +171,7 @@ impl Engine {
         }
     }
 
-    /// Removes a source, if it is there, and gives up the shared ownership of its descriptor.
+    /// Removes a source, if present, and releases the engine's reference to its descriptor.
     pub(super) fn stop_reading(&mut self, source: Source, pipeline: &mut Pipeline) -> io::Result<()> {
         match self {
             Engine::Epoll(epoll) => {
@@ -180,7 +182,7 @@ impl Engine {
         }
     }
 
-    /// Completes all writes and gives up the shared ownership of the descriptors that were written to.
+    /// Completes all pending writes and releases the engine's references to the descriptors that were written to.
     pub(super) fn settle(&mut self, pipeline: &mut Pipeline) -> io::Result<()> {
         match self {
             Engine::Epoll(_) => Ok(()),

@@ -1,7 +1,7 @@
-//! Frames from impaired interfaces: held by the worker that reads them, and passed on when their time has come.
+//! Link impairment. The worker that reads an impaired port holds the port's frames and forwards each one when it is due.
 //!
-//! The port's [`ImpairmentQueue`] decides what a frame meets. Frames of a port stay in order, so only the first one of each
-//! port has a place in the schedule. A timer among the uplink's sockets wakes the worker for it.
+//! The port's [`ImpairmentQueue`] decides whether a frame is delayed, lost or corrupted. A port's frames stay in order, so only
+//! the first frame of each port is scheduled. A timer in the NAT gateway's epoll set wakes the worker when that frame is due.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,19 +21,19 @@ use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::link::{FrameMemory, ImpairmentQueue};
 
-/// Memory for the held frames of all workers, bytes.
+/// Maximum memory for held frames across all workers, in bytes.
 const HELD_BYTES_MAX: usize = 256 << 20;
 
 /// The impaired ports that a worker reads.
 pub(super) struct Impairments {
     ports: Map<PortId, ImpairedPort>,
     memory: FrameMemory,
-    /// Release of the first frame of each port that has one.
+    /// Release time of the first held frame of each port.
     releases: BTreeSet<(Instant, PortId)>,
     timer: TimerFd,
-    /// Time for which `timer` is set.
+    /// The time at which `timer` will fire.
     set_for: Option<Instant>,
-    /// Room for the ports of one round.
+    /// Reusable buffer for the ports that are due in the current round.
     due: Vec<PortId>,
 }
 
@@ -45,7 +45,7 @@ struct ImpairedPort {
 }
 
 impl Impairments {
-    /// Makes the part of one of this many workers.
+    /// Creates the impairment state for one worker. The memory limit is divided evenly among `workers` workers.
     pub(super) fn new(workers: usize) -> io::Result<Impairments> {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
         Ok(Impairments {
@@ -58,12 +58,13 @@ impl Impairments {
         })
     }
 
-    /// Readable when frames are to be released.
+    /// Returns the timer that becomes readable when frames are due.
     pub(super) fn timer(&self) -> &TimerFd {
         &self.timer
     }
 
-    /// Replaces the impairment of a port. Frames that it holds keep their time, and later ones come after them.
+    /// Replaces the impairment of a port. Frames that are already held keep their release times, and later frames are queued
+    /// behind them.
     pub(super) fn set(&mut self, port: PortId, link: &Arc<PortLink>, impairment: Option<Impairment>) {
         let new = impairment.unwrap_or_default();
         match self.ports.get_mut(&port) {
@@ -82,7 +83,7 @@ impl Impairments {
         self.forget_if_done(port);
     }
 
-    /// Drops all frames of a port, and its impairment.
+    /// Removes a port's impairment and drops its held frames.
     pub(super) fn remove(&mut self, port: PortId) {
         if let Some(mut impaired) = self.ports.remove(&port) {
             self.releases.retain(|(_, other)| *other != port);
@@ -90,7 +91,7 @@ impl Impairments {
         }
     }
 
-    /// Forgets a port that is no longer impaired, once it holds no frame.
+    /// Removes a port's entry if the port is not impaired and holds no frames.
     fn forget_if_done(&mut self, port: PortId) {
         let is_done = |impaired: &ImpairedPort| {
             *impaired.queue.impairment() == Impairment::default() && impaired.queue.first().is_none()
@@ -100,10 +101,10 @@ impl Impairments {
         }
     }
 
-    /// Takes a frame of a port. `None` if the port is not impaired.
+    /// Queues a frame from an impaired port. Returns `None` if the port is not impaired.
     ///
     /// # Errors
-    /// The reason why it is dropped.
+    /// The drop reason, if the frame is dropped.
     #[inline]
     pub(super) fn take(&mut self, port: PortId, raw: &[u8]) -> Option<Result<(), DropReason>> {
         if self.ports.is_empty() { None } else { self.hold(port, raw) }
@@ -112,7 +113,7 @@ impl Impairments {
     fn hold(&mut self, port: PortId, raw: &[u8]) -> Option<Result<(), DropReason>> {
         let ImpairedPort { link, queue, .. } = self.ports.get_mut(&port)?;
         let was_empty = queue.first().is_none();
-        // A burst may have begun before the frame was sent, and no frame is released early.
+        // Read the clock again. The burst may have started before this frame was sent, and no frame may be released early.
         let taken = queue.take(raw, Instant::now(), &mut self.memory);
         link.impaired.add(ImpairmentCounter::Frames, 1);
         match taken {
@@ -132,7 +133,7 @@ impl Impairments {
         self.ports.is_empty()
     }
 
-    /// Has the frames passed on whose time has come, of each port for its share of the round, and sets the timer for the next one.
+    /// Calls `pass` for the frames that are due, up to each port's budget for this round. Then sets the timer for the next frame.
     pub(super) fn release(
         &mut self,
         now: Instant,
@@ -168,7 +169,7 @@ impl Impairments {
         if std::mem::replace(&mut self.set_for, first) == first {
             return;
         }
-        // A valid time is always accepted. Zero would switch the timer off.
+        // Setting a valid time cannot fail. A zero duration would disarm the timer.
         let _ = match first.map(|at| at.saturating_duration_since(Instant::now())) {
             Some(rest) => {
                 let rest = TimeSpec::from_duration(rest.max(Duration::from_micros(1)));

@@ -1,7 +1,7 @@
-//! Limits on the traffic of a port, one for each direction.
+//! Rate limits for a port, one per direction.
 //!
-//! Frames over a limit are dropped, and TCP sends more slowly then. The token bucket is kept as a virtual schedule, as in
-//! storm control: one atomic instant, since all workers write to a port.
+//! Frames above the limit are dropped, which causes TCP to slow down. As in storm control, the token bucket is implemented as a
+//! virtual schedule. Its state is a single atomic timestamp, because all workers write to a port.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -10,27 +10,27 @@ use vswitch_proto::command::Rate;
 
 const NS_PER_S: u64 = 1_000_000_000;
 
-/// Rate of a meter that admits nothing.
+/// Special rate value for a meter that drops everything.
 const CLOSED: u64 = u64::MAX;
 
-/// Smallest burst, as a part of the bits per second: a quarter of a second at the full rate. With less, TCP stays below the
-/// configured rate: it pauses for 200 ms after a loss, and cannot make up for that later.
+/// Divisor that gives the minimum burst size from the rate: a quarter of a second at the full rate. With a smaller burst, TCP
+/// stays below the configured rate, because it pauses for 200 ms after a loss and cannot catch up later.
 const BURST_PARTS: u64 = 4;
 
-/// Meter of one direction.
+/// The rate limiter for one direction of a port.
 #[derive(Debug)]
 pub(super) struct Meter {
-    /// 0 for no limit.
+    /// Rate limit in bits per second, or 0 for no limit.
     bits_per_s: AtomicU64,
-    /// Longest time by which the schedule may be ahead.
+    /// Maximum time by which the schedule may run ahead of the clock. This is the burst size expressed as a time.
     ahead_max_ns: AtomicU64,
     began: Instant,
-    /// Time since `began` at which all admitted frames would have passed at the configured rate.
+    /// Time, relative to `began`, at which all admitted frames would have been sent at the configured rate.
     schedule_ns: AtomicU64,
 }
 
 impl Meter {
-    /// Meter for a rate. A rate of 0 stands for no limit.
+    /// Creates a meter. `None` or a rate of 0 means no limit.
     pub(super) fn new(limit: Option<Rate>) -> Meter {
         let (bits_per_s, ahead_max_ns, schedule_ns) = Default::default();
         let meter = Meter { bits_per_s, ahead_max_ns, began: Instant::now(), schedule_ns };
@@ -38,7 +38,7 @@ impl Meter {
         meter
     }
 
-    /// Replaces the rate. A frame that passes meanwhile may still count by the earlier one.
+    /// Replaces the rate. A concurrent frame may still be metered at the old rate.
     pub(super) fn set(&self, limit: Option<Rate>) {
         let Rate { bits_per_s, burst_bits } = limit.unwrap_or(Rate::UNLIMITED);
         let burst_bits = burst_bits.max(bits_per_s / BURST_PARTS);
@@ -49,12 +49,12 @@ impl Meter {
         self.bits_per_s.store(bits_per_s.min(CLOSED - 1), Ordering::Relaxed);
     }
 
-    /// Admits nothing until the next rate is set.
+    /// Drops all frames until a new rate is set.
     pub(super) fn close(&self) {
         self.bits_per_s.store(CLOSED, Ordering::Relaxed);
     }
 
-    /// Whether a frame of this length passes now.
+    /// Whether a frame of this length is within the limit. If so, the frame is charged to the meter.
     #[inline]
     pub(super) fn admits(&self, bytes: impl FnOnce() -> u64) -> bool {
         self.bits_per_s.load(Ordering::Relaxed) == 0
@@ -80,7 +80,7 @@ impl Meter {
 mod tests {
     use super::*;
 
-    /// Frames of 100 bytes that pass at a time, of 100.
+    /// Offers 100 frames of 100 bytes at the given time, and returns how many are admitted.
     fn passed(meter: &Meter, at_ms: u64) -> usize {
         (0..100).filter(|_| meter.admits_at(at_ms * 1_000_000, 100)).count()
     }
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn a_burst_passes_and_then_the_rate() {
         let meter = Meter::new(Some(Rate { bits_per_s: 8_000, burst_bits: 4_000 }));
-        // 1,000 bytes per second, and 500 at once. One frame more begins before the bucket is empty.
+        // The rate is 1,000 bytes per second and the burst is 500 bytes. One extra frame is admitted before the bucket is empty.
         let passed = |at_ms: u64| passed(&meter, at_ms);
         assert_eq!([0, 0, 99, 100, 1100, 60_000].map(passed), [6, 0, 0, 1, 6, 6]);
     }

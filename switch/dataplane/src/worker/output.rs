@@ -1,5 +1,5 @@
-//! The way out of the switch: [`Output`] writes frames to TAPs and sends them to other hosts, and counts the results. No frame
-//! leaves in another way.
+//! The switch's egress stage. [`Output`] writes frames to TAPs, sends them to other hosts, and counts the results. Every frame
+//! that leaves a worker goes through this module.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -29,27 +29,28 @@ use vswitch_datapath::frame::{Datagrams, Frame};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_sys::ring::Filled;
 
-/// Largest number of pieces of a frame with complete checksums: the virtio-net header, and those of an encapsulated frame.
+/// Maximum number of I/O slices in a frame written with complete checksums: one for the virtio-net header, plus the slices of an
+/// encapsulated frame.
 const PIECES_MAX: usize = 8;
 
-/// Network in the VXLAN header of frames that are completed, which is not written.
+/// Placeholder VNI for frames that go through the segmenter only to complete their checksums. Their VXLAN header is discarded.
 const ANY_NETWORK: Vni = Vni::new(1).expect("1 is a VNI");
 
 /// Settings of a port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PortConfig {
     pub link: LinkSettings,
-    /// Whether all frames to the container have complete checksums, as on a wire (the network option
+    /// Whether all frames to the container have complete checksums, as on a physical link (the network option
     /// `vswitch.checksums=on`).
     pub complete_checksums: bool,
 }
 
-/// A frame as an engine read it, virtio-net header included.
+/// A frame as an I/O engine read it, including the virtio-net header.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RawFrame<'a> {
-    /// The frame is in a buffer that is used again for the next one.
+    /// The frame is in a buffer that is reused for the next frame.
     Scratch(&'a [u8]),
-    /// The frame is in a buffer of the ring, which is kept until it is written.
+    /// The frame is in an io_uring buffer, which stays reserved until the frame is written.
     RingBuffer(&'a Filled<'a>),
 }
 
@@ -61,7 +62,7 @@ impl<'a> RawFrame<'a> {
         }
     }
 
-    /// The frame without its virtio-net header.
+    /// Returns the frame without its virtio-net header.
     pub(super) fn frame(self) -> &'a [u8] {
         self.bytes().get(vnet_hdr::HEADER_BYTES..).unwrap_or_default()
     }
@@ -72,7 +73,7 @@ impl<'a> RawFrame<'a> {
 pub(super) struct PortLink {
     pub(super) tap: Tap,
     pub(super) cells: Arc<PortCells>,
-    /// Counters of its impairment, which only the worker that reads the port writes.
+    /// Impairment counters. Only the worker that reads the port updates them.
     pub(super) impaired: Cells<ImpairmentCounter, { ImpairmentStats::COUNT }>,
     to_container: Meter,
     from_container: Meter,
@@ -95,12 +96,12 @@ impl PortLink {
         link
     }
 
-    /// Whether a frame of this length, which the container has sent, is within the limit.
+    /// Whether a frame of this length from the container is within the port's rate limit.
     pub(super) fn accepts(&self, bytes: u64) -> bool {
         self.from_container.admits(|| bytes)
     }
 
-    /// Replaces the limits. Nothing passes while the link is down.
+    /// Replaces the rate limits and the link state. All frames are dropped while the link is down.
     pub(super) fn set(&self, LinkSettings { rates, is_down, .. }: &LinkSettings) {
         self.is_down.store(*is_down, Ordering::Relaxed);
         for (meter, rate) in
@@ -110,7 +111,7 @@ impl PortLink {
         }
     }
 
-    /// The reason why a frame did not pass one of the limits.
+    /// Returns the drop reason for a frame that a meter rejected.
     pub(super) fn refusal(&self) -> DropReason {
         if self.is_down() { DropReason::LinkDown } else { DropReason::RateLimit }
     }
@@ -120,7 +121,7 @@ impl PortLink {
     }
 }
 
-/// The way out for one thread: a worker, or the control side.
+/// The egress state of one thread, which is either a worker or the control plane.
 #[derive(Debug)]
 pub(super) struct Output {
     /// Index of the thread's counters.
@@ -129,7 +130,7 @@ pub(super) struct Output {
     links: Map<PortId, Arc<PortLink>>,
     underlay: Option<Arc<Underlay>>,
     segmenter: RefCell<Segmenter>,
-    /// Room for a frame that comes in pieces.
+    /// Buffer for assembling a frame from several slices.
     buffer: RefCell<Vec<u8>>,
 }
 
@@ -173,7 +174,7 @@ impl Output {
         self.counters.of_worker(self.thread)
     }
 
-    /// Notes a dropped frame for those who look for it.
+    /// Records a sample of a dropped frame for troubleshooting.
     pub(super) fn note<'f>(&self, reason: DropReason, place: DropPlace, frame: impl Into<Remains<'f>>) {
         self.counters.notes.note(self.thread, reason, place, frame.into());
     }
@@ -182,7 +183,7 @@ impl Output {
         link.cells.of_worker(self.thread)
     }
 
-    /// Writes a frame to a port, gathered from pieces that begin with its virtio-net header.
+    /// Writes a frame to a port. The frame is gathered from `pieces`, which start with the virtio-net header.
     pub(super) fn emit(&self, to: PortId, pieces: &[IoSlice<'_>]) -> Cost {
         let bytes = pieces.iter().map(|piece| piece.len()).sum();
         let frame = Remains { bytes: beginning(pieces), frame_bytes: frame_bytes(bytes) as usize };
@@ -194,7 +195,8 @@ impl Output {
         Cost::written(bytes)
     }
 
-    /// Writes a frame to a port as it was read. The engine may write it later, and reports the result by [`Output::written`].
+    /// Writes an unmodified frame to a port. The I/O engine may defer the write, and then reports the result through
+    /// [`Output::written`].
     pub(super) fn emit_raw(&self, to: PortId, raw: RawFrame<'_>) -> Cost {
         let bytes = raw.bytes().len();
         let frame = Remains::from(raw.frame());
@@ -215,7 +217,8 @@ impl Output {
         Cost::written(bytes)
     }
 
-    /// The device for a frame of this length. `None` if the port has none or the frame exceeds its limit, which is counted.
+    /// Returns the port's link if a frame of this length may be written to it. Counts a drop and returns `None` if the port has
+    /// no device or the frame exceeds the rate limit.
     fn admit(&self, to: PortId, bytes: usize, frame: Remains<'_>) -> Option<&PortLink> {
         let Some(link) = self.links.get(&to) else {
             self.not_sent(to, None, DropReason::TapGone, frame);
@@ -228,20 +231,20 @@ impl Output {
         Some(link)
     }
 
-    /// Counts a frame that a port does not get.
+    /// Counts and records a frame that could not be delivered to a port.
     fn not_sent(&self, to: PortId, link: Option<&PortLink>, reason: DropReason, frame: Remains<'_>) {
         self.cells().not_sent(link.map(|link| self.cell_of(link)), reason);
         self.note(reason, DropPlace::To(to), frame);
     }
 
-    /// Writes a frame as one or several with complete checksums.
+    /// Writes a frame with complete checksums, and segments it first if it is a GSO frame.
     ///
-    /// A frame that never leaves this host has a partial checksum, and may stand for many segments: its receiver's kernel does
-    /// the rest only for its own sockets, and not for programs that read frames as they are.
+    /// A frame that stays on this host normally has a partial checksum and may contain many segments. The receiving kernel
+    /// handles that for its own sockets, but not for programs that read raw frames.
     fn write_completed(&self, to: PortId, link: &PortLink, pieces: &[IoSlice<'_>], whole: Remains<'_>) {
         let buffer = &mut *self.buffer.borrow_mut();
         gather(pieces, buffer);
-        // A tunnel needs the same of a frame.
+        // Reuse the VXLAN segmenter, since tunnels also need segmented frames with complete checksums.
         let completed = Frame::parse(buffer).ok().map(|frame| {
             self.segmenter.borrow_mut().encapsulate(ANY_NETWORK, &frame, |datagrams| {
                 for datagram in datagrams.each() {
@@ -250,7 +253,7 @@ impl Output {
             })
         });
         if !matches!(completed, Some(Ok(()))) {
-            // A frame that no kernel can complete either.
+            // The frame is malformed, so the kernel could not complete it either. Write it unchanged.
             self.count_written(to, link, link.tap.write(buffer), whole);
         }
     }
@@ -298,7 +301,7 @@ impl Output {
     }
 }
 
-/// A worker's means to send frames in one burst.
+/// The context that a worker needs to send frames during one burst.
 #[derive(Clone, Copy)]
 pub(super) struct TxContext<'a> {
     pub(super) tables: &'a Tables,
@@ -307,8 +310,9 @@ pub(super) struct TxContext<'a> {
 }
 
 impl TxContext<'_> {
-    /// Notes a probe of another node. Any other frame for network 0 is dropped, and so are probes from elsewhere. These are noted,
-    /// too: a node may send from another address than it should.
+    /// Handles a tunneled frame with VNI 0, which is reserved for probes. Probes are recorded, and other frames are dropped. A
+    /// probe from an unknown tunnel endpoint is counted as a drop but still recorded, because a node may be sending from an
+    /// unexpected address.
     #[cold]
     pub(super) fn take_probe(&self, from: IpAddr, frame: &[u8]) {
         let output = self.output;
@@ -325,7 +329,8 @@ impl TxContext<'_> {
         output.note(reason, DropPlace::FromHost(from), frame);
     }
 
-    /// Sends a frame to a container on this or another host, gathered from pieces that begin with its virtio-net header.
+    /// Sends a frame to a container on this host or another host. The frame is gathered from `pieces`, which start with the
+    /// virtio-net header.
     pub(super) fn write(&self, port: PortId, pieces: &[IoSlice<'_>]) -> Cost {
         if port.0 < FIRST_REMOTE_PORT {
             return self.output.emit(port, pieces);
@@ -340,7 +345,8 @@ impl TxContext<'_> {
         self.encapsulate(vni, &frame, std::iter::once(vtep))
     }
 
-    /// Sends a frame to tunnel endpoints in VXLAN. It is cut into segments once for all of them.
+    /// Encapsulates a frame in VXLAN and sends it to the given tunnel endpoints. A GSO frame is segmented only once for all
+    /// endpoints.
     pub(super) fn encapsulate(
         &self,
         vni: Vni,
@@ -374,7 +380,7 @@ impl TxContext<'_> {
     }
 }
 
-/// Beginning of a frame that comes in pieces, after its virtio-net header.
+/// Returns the first contiguous bytes of a scattered frame, after its virtio-net header.
 fn beginning<'p>(pieces: &'p [IoSlice<'_>]) -> &'p [u8] {
     match pieces {
         [header, rest @ ..] if header.len() <= vnet_hdr::HEADER_BYTES => {
@@ -385,13 +391,13 @@ fn beginning<'p>(pieces: &'p [IoSlice<'_>]) -> &'p [u8] {
     }
 }
 
-/// Replaces the content of a buffer by the concatenation of these pieces.
+/// Replaces the contents of `buffer` with the concatenation of `pieces`.
 fn gather(pieces: &[IoSlice<'_>], buffer: &mut Vec<u8>) {
     buffer.clear();
     pieces.iter().for_each(|piece| buffer.extend_from_slice(piece));
 }
 
-/// Writes the frame that is after the VXLAN header of a datagram.
+/// Strips the VXLAN header from a datagram and writes the inner frame to a TAP.
 fn write_inner(tap: &Tap, datagram: &[IoSlice<'_>]) -> io::Result<usize> {
     let mut pieces = [IoSlice::new(&[0; vnet_hdr::HEADER_BYTES]); PIECES_MAX];
     let count = datagram.len().min(PIECES_MAX - 1);
@@ -400,12 +406,12 @@ fn write_inner(tap: &Tap, datagram: &[IoSlice<'_>]) -> io::Result<usize> {
     tap.write_gathered(&pieces[..=count])
 }
 
-/// Length of a frame without its virtio-net header.
+/// Returns the length of a frame without its virtio-net header.
 pub(super) fn frame_bytes(raw_bytes: usize) -> u64 {
     raw_bytes.saturating_sub(vnet_hdr::HEADER_BYTES) as u64
 }
 
-/// The reason to count for an error of an underlay socket.
+/// Maps an underlay socket error to a drop reason.
 pub(super) fn underlay_refusal(error: &io::Error) -> DropReason {
     match error.raw_os_error() {
         Some(libc::EAGAIN | libc::ENOBUFS) => DropReason::UnderlayFull,
@@ -422,7 +428,7 @@ pub(super) fn underlay_refusal(error: &io::Error) -> DropReason {
     }
 }
 
-/// The reason to count for an error of a port's device.
+/// Maps a TAP device error to a drop reason.
 fn device_refusal(error: &io::Error) -> DropReason {
     match error.raw_os_error() {
         Some(libc::EAGAIN | libc::ENOBUFS) => DropReason::TapFull,
@@ -441,7 +447,7 @@ mod tests {
         let output = Output::new(0, Arc::clone(&counters));
         let pieces = [&[0; vnet_hdr::HEADER_BYTES][..], &[1; 60], &[2; 500], &[3; 440]].map(IoSlice::new);
         output.emit(PortId(7), &pieces);
-        // An engine may report a failure when the frame is gone.
+        // An I/O engine may report a failure after the frame's data is no longer available.
         output.written(PortId(7), Err(io::ErrorKind::WouldBlock.into()));
         let notes: Vec<_> =
             counters.notes.after(0).iter().map(|note| (note.bytes().to_vec(), note.frame_bytes)).collect();

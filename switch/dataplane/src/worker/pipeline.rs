@@ -1,4 +1,4 @@
-//! One worker's state for forwarding frames, which both engines use.
+//! A worker's forwarding state, which is used by both I/O engines.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,21 +20,21 @@ use vswitch_datapath::forward::coalesce::Coalescer;
 use vswitch_datapath::forward::{DropReason, Forwarder};
 use vswitch_datapath::frame;
 
-/// Largest difference between the lengths of the gateway's answer and of the request.
+/// Maximum number of bytes by which a gateway reply can be longer than its request.
 const REPLY_MARGIN_BYTES: usize = 8;
 
-/// The state of one worker apart from its engine.
+/// All state of a worker except its I/O engine.
 pub(super) struct Pipeline {
     pub(super) output: Output,
     tables: Subscription,
     forwarder: Forwarder,
     coalescer: Coalescer,
-    /// Whether TCP segments from tunnels are merged.
+    /// Whether TCP segments from tunnels are coalesced.
     coalesces: bool,
     reply: Box<[u8]>,
     restored: Vec<u8>,
     batch: Batch,
-    /// One for each receiver that this worker reads, by the receiver's index.
+    /// Admission state of the underlay receivers that this worker reads, indexed by receiver.
     admissions: Vec<TunnelAdmission>,
     pub(super) uplink: Uplink,
     pub(super) impairments: Impairments,
@@ -42,11 +42,11 @@ pub(super) struct Pipeline {
     on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
 }
 
-/// Whether a receiver may have more datagrams.
+/// Whether a source may have more data to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Readiness {
     Ready,
-    /// Later datagrams make a new event.
+    /// The source is empty. New data will trigger a new event.
     Drained,
 }
 
@@ -77,7 +77,7 @@ impl Pipeline {
         }
     }
 
-    /// The input from a port for one burst. `None` for a port without a device.
+    /// Prepares to forward one burst from a port. Returns `None` if the port has no device.
     pub(super) fn input(&mut self, port: PortId, now: Instant) -> Option<PortInput<'_>> {
         let link = self.output.get(port)?;
         Some(PortInput {
@@ -95,28 +95,28 @@ impl Pipeline {
         })
     }
 
-    /// Begins the next round, in which every source has its share again.
+    /// Starts the next round, which replenishes the budget of every source.
     pub(super) fn begin_round(&mut self) {
         self.round += 1;
     }
 
-    /// The number of the present round.
+    /// Returns the number of the current round.
     pub(super) fn round(&self) -> u64 {
         self.round
     }
 
-    /// Loads what the decisions about these frames will read into the processor's cache, see [`Forwarder::prefetch`].
+    /// Prefetches the table entries for these frames into the CPU cache. See [`Forwarder::prefetch`].
     pub(super) fn prefetch<'f>(&mut self, frames: impl Iterator<Item = (PortId, &'f [u8])>) {
         self.forwarder.prefetch(self.tables.load(), frames);
     }
 
-    /// Forwards one batch from a receiver of the underlay, of about the cost of a port's share of a round. A receiver in debt is
-    /// not read.
+    /// Reads and forwards one batch from an underlay receiver. The batch is sized to cost about one round's budget. A receiver
+    /// that is over budget is not read.
     pub(super) fn receive(&mut self, index: usize) -> Readiness {
         let Some(underlay) = self.output.underlay() else { return Readiness::Drained };
         let Some(receiver) = underlay.receivers().get(index) else { return Readiness::Drained };
         if self.admissions.len() <= index {
-            // The receivers of an underlay are few.
+            // An underlay has only a few receivers, so this allocation is small and rare.
             self.admissions.resize_with(index + 1, TunnelAdmission::default);
         }
         let admission = &mut self.admissions[index];
@@ -128,13 +128,13 @@ impl Pipeline {
             Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Readiness::Drained,
             Err(e) if e.kind() == std::io::ErrorKind::Interrupted => return Readiness::Ready,
             Err(e) => {
-                // The response to an earlier send, such as ECONNREFUSED. More may wait after it.
+                // This error, such as ECONNREFUSED, belongs to an earlier send. More datagrams may be queued behind it.
                 self.output.cells().dropped(None, underlay_refusal(&e));
                 return Readiness::Ready;
             }
         }
         let is_full = self.batch.is_full();
-        // The query cannot fail on an open socket.
+        // Reading the fill level cannot fail on an open socket.
         let fill = is_full.then(|| receiver.fill().unwrap_or_default());
         admission.weigh(self.batch.messages(), self.batch.buffer(), fill);
         tunnel::take_marks(&mut self.batch);
@@ -154,13 +154,13 @@ impl Pipeline {
         if admission.charge(cost, self.batch.len(), self.round) {
             self.output.cells().tunnel.add(TunnelCounter::RxDeferred, 1);
         }
-        // Answers of containers on other hosts may be waiting in the uplink's batch.
+        // Replies from containers on other hosts may still be waiting in the NAT gateway's send batch.
         self.end_burst(Instant::now());
-        // The kernel returns less than a full batch only when there is nothing more, and later datagrams make an event.
+        // A partial batch means that the socket is empty. Later datagrams will trigger a new event.
         if is_full { Readiness::Ready } else { Readiness::Drained }
     }
 
-    /// The uplink, with its means to send.
+    /// Returns the NAT gateway together with the context that it needs to send frames.
     fn uplink(&mut self, now: Instant) -> (&mut Uplink, TxContext<'_>) {
         (&mut self.uplink, TxContext { tables: self.tables.load(), output: &self.output, now })
     }
@@ -171,7 +171,7 @@ impl Pipeline {
         uplink.end_burst(&tx);
     }
 
-    /// Forwards the packets that other workers have read for this one.
+    /// Forwards the packets that other workers have queued for this worker.
     pub(super) fn take_queued(&mut self) {
         let round = self.round;
         let (uplink, tx) = self.uplink(Instant::now());
@@ -179,40 +179,40 @@ impl Pipeline {
             return;
         }
         uplink.end_burst(&tx);
-        // The next round may sleep, and no event says that there is something to do.
+        // Arm the timer if work remains. The next round may sleep, and no other event would wake it.
         if uplink.has_work() && uplink.serve_ready(&tx, round) == Readiness::Ready {
             uplink.serve_soon();
         }
     }
 
-    /// Frees a port of this host, see [`Uplink::release_host_port`].
+    /// Frees a host port. See [`Uplink::release_host_port`].
     pub(super) fn release_host_port(&mut self, port: u16) {
         let (uplink, tx) = self.uplink(Instant::now());
         uplink.release_host_port(&tx, port);
         uplink.serve_soon();
     }
 
-    /// Takes over the flows of a port, see [`Uplink::take_over`].
+    /// Adopts the offloaded flows that a previous daemon process left for a port. See [`Uplink::take_over`].
     pub(super) fn take_over(&mut self, port: PortId) {
         let (uplink, tx) = self.uplink(Instant::now());
         uplink.take_over(&tx, port);
     }
 
-    /// Checks flows by new rules, see [`Uplink::check_translated`].
+    /// Rechecks offloaded flows against the current rules. See [`Uplink::check_translated`].
     pub(super) fn check_flows(&mut self) {
         let (uplink, tx) = self.uplink(Instant::now());
         uplink.check_translated(&tx);
     }
 
-    /// Serves the sockets of flows out of the networks.
+    /// Serves the NAT gateway's sockets.
     pub(super) fn serve_uplink(&mut self) -> Readiness {
         let round = self.round;
         let (uplink, tx) = self.uplink(Instant::now());
         uplink.serve(&tx, round)
     }
 
-    /// Passes on frames of impaired interfaces, and does what the round's frames have left to do for flows out of the networks, such
-    /// as one acknowledgement for many of them.
+    /// Finishes a round. Forwards the impaired frames that are due, and runs the NAT gateway's deferred work, such as sending one
+    /// ACK for many segments.
     pub(super) fn end_round(&mut self) -> Readiness {
         let released = if self.impairments.are_none() { Readiness::Drained } else { self.release() };
         self.uplink.end_reading();
@@ -227,7 +227,7 @@ impl Pipeline {
         }
     }
 
-    /// Passes on the held frames whose time has come.
+    /// Forwards the held frames of impaired ports that are due.
     fn release(&mut self) -> Readiness {
         let now = Instant::now();
         let mut delivery = Delivery {
@@ -249,7 +249,7 @@ impl Pipeline {
         readiness
     }
 
-    /// Reports that the device behind a port is gone.
+    /// Reports that a port's device was removed.
     pub(super) fn report_dead(&self, port: PortId) {
         (self.on_port_death)(port);
     }

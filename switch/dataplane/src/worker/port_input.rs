@@ -1,4 +1,5 @@
-//! Frames from a port, and those from other hosts that come by a TAP.
+//! Handles frames read from TAP devices: frames from containers, and frames from other hosts that the kernel's VXLAN device has
+//! decapsulated.
 
 use vswitch_proto::api::{PortCounter, TunnelCounter};
 use vswitch_proto::id::PortId;
@@ -14,19 +15,19 @@ use vswitch_datapath::forward::{DropReason, Ingress, Tunnel};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::tunneled;
 
-/// The input from one port, for one burst of frames.
+/// The state for forwarding one burst of frames from a port.
 pub(super) struct PortInput<'a> {
     pub(super) port: PortId,
     pub(super) link: &'a PortLink,
     pub(super) cell: &'a PortCell,
     pub(super) delivery: Delivery<'a>,
     pub(super) impairments: &'a mut Impairments,
-    /// Room for a frame from another host.
+    /// Buffer for restoring a frame that came from another host.
     pub(super) restored: &'a mut Vec<u8>,
 }
 
 impl PortInput<'_> {
-    /// Forwards one frame and returns what that took.
+    /// Forwards one frame and returns the cost.
     pub(super) fn forward(&mut self, raw: RawFrame<'_>) -> Cost {
         if self.port.0 >= FIRST_TUNNEL_TAP {
             return self.forward_tunneled(raw.bytes());
@@ -48,7 +49,7 @@ impl PortInput<'_> {
         }
     }
 
-    /// Forwards a frame that the kernel has received from another host.
+    /// Forwards a frame that the kernel's VXLAN device received from another host.
     fn forward_tunneled(&mut self, raw: &[u8]) -> Cost {
         let cells = self.delivery.tx.output.cells();
         let Some((vni, vtep)) = tunneled::restore(raw, self.restored) else {
@@ -77,7 +78,7 @@ impl PortInput<'_> {
         Cost::READ + self.delivery.forward(&Inbound { frame: &frame, ingress, cell: None, form })
     }
 
-    /// Counts that the port has used up its share of the worker's round.
+    /// Counts a deferral, which means that the port has used up its budget for this round.
     pub(super) fn defer(&self) {
         self.cell.add(PortCounter::RxDeferred, 1);
     }

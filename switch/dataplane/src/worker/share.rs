@@ -1,70 +1,71 @@
-//! Fair shares of a worker's time for its ports and receivers, by the cost of their frames.
+//! Shares a worker's time fairly among its ports and underlay receivers, based on the cost of their frames.
 //!
 //! # Theory of operation
-//! One frame from a port may cause many writes: copies to all ports of the network, a datagram for each of its segments and each
-//! tunnel endpoint, an answer. So the unit of sharing is not the frame but its [`Cost`]: deficit round robin (Shreedhar and
-//! Varghese, 1996), with one account for each port and each receiver of the underlay. Every round of the worker refills an
-//! account by [`QUANTUM`], and each frame is charged to it. A source in debt is not read until the debt is paid. Meanwhile its
-//! frames wait in the queue of the device or socket, and other sources have their turns. If no other source has frames, rounds
-//! are short and the debt is paid at once: the worker does not idle.
+//! One frame from a port can cause many writes: a copy to every port in the network, a datagram per segment and tunnel endpoint,
+//! or a reply. Scheduling is therefore based on each frame's [`Cost`] rather than on the frame count. The algorithm is deficit
+//! round robin (Shreedhar and Varghese, 1996), with one account per port and per underlay receiver. Each round adds a budget of
+//! [`QUANTUM`] to an account, and each frame is charged to it. A source with a negative balance is *over budget*, and is not read
+//! until its balance has recovered. Its frames wait in the device or socket queue while other sources are served. If no other
+//! source has frames, rounds are short and the balance recovers immediately, so the worker never idles.
 //!
-//! # Bounds
-//! The debt of a source is at most the cost of one frame, or of all frames of one round where the kernel reads ahead; the engine
-//! limits reading ahead when frames are expensive.
+//! # Limits
+//! A source can exceed its budget by at most the cost of one frame. With io_uring, where the kernel reads ahead, it can exceed it
+//! by all frames of one round, so the engine limits read-ahead when frames are expensive.
 
 use std::ops::{Add, AddAssign};
 
-/// Cost of reading a frame and deciding about it. The unit is about the cost of copying one byte.
+/// Cost of reading a frame and deciding where it goes. One unit is roughly the cost of copying one byte.
 const FRAME: u64 = 4096;
 
 /// Cost of one write or send.
 const OUTPUT: u64 = 4096;
 
-/// Cost of each further datagram in one send, and of each received one.
+/// Cost of each additional datagram in a send call, and of each received datagram.
 const DATAGRAM: u64 = 2048;
 
-/// Cost of an answer of the gateway.
+/// Cost of generating a gateway reply.
 const ANSWER: u64 = 8192;
 
-/// Share of a source in one round: the cost of 128 frames of 1,500 bytes from one port to another.
+/// A source's budget per round: the cost of forwarding 128 frames of 1,500 bytes between two ports.
 pub(super) const QUANTUM: u64 = 128 * (FRAME + OUTPUT + 1500);
 
-/// Cost of a frame.
+/// The cost of processing a frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) units: u64,
-    /// Number of frames and datagrams that were written for it.
+    /// Number of frames and datagrams written as a result of the frame.
     pub(super) outputs: u64,
 }
 
 impl Cost {
-    /// A frame that is read and dropped.
+    /// Cost of reading a frame, without any output.
     pub(super) const READ: Cost = Cost { units: FRAME, outputs: 0 };
-    /// A frame for the gateway, whether it has an answer or not.
+    /// Cost of handling a frame addressed to the gateway, whether or not it gets a reply.
     pub(super) const ASKED: Cost = Cost { units: ANSWER, outputs: 0 };
 
-    /// One frame written to a device.
+    /// Returns the cost of writing one frame to a device.
     pub(super) fn written(bytes: usize) -> Cost {
         Cost { units: OUTPUT + bytes as u64, outputs: 1 }
     }
 
-    /// A frame that is read and held. It costs as much as one that is written, so that no more are held than can be passed on.
+    /// Returns the cost of reading a frame and holding it for impairment. This equals the cost of forwarding it, so that frames
+    /// are not queued faster than they can be released.
     pub(super) fn held(bytes: usize) -> Cost {
         Cost { units: FRAME + OUTPUT + bytes as u64, outputs: 0 }
     }
 
-    /// Datagrams sent to another host at once.
+    /// Returns the cost of sending datagrams to another host in one call.
     pub(super) fn sent(datagrams: usize, bytes: usize) -> Cost {
         let units = OUTPUT + datagrams.saturating_sub(1) as u64 * DATAGRAM + bytes as u64;
         Cost { units, outputs: datagrams as u64 }
     }
 
-    /// Datagrams received from another host at once.
+    /// Returns the cost of receiving datagrams from another host in one message.
     pub(super) fn received(datagrams: usize, bytes: usize) -> Cost {
         Cost { units: datagrams as u64 * DATAGRAM + bytes as u64, outputs: 0 }
     }
 
-    /// The part beyond a frame that is read once and written once, apart from its bytes.
+    /// Returns the cost in excess of the fixed cost of one read and one write.
     pub(super) fn beyond_plain(self) -> usize {
         self.units.saturating_sub(FRAME + OUTPUT) as usize
     }
@@ -84,7 +85,7 @@ impl AddAssign for Cost {
     }
 }
 
-/// The account of a source. Rounds are numbered, so an account that is not used in a round gets its quantum later.
+/// The budget of one source. It records the round of its last update, and is credited lazily for the rounds since then.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Account {
     balance: i64,
@@ -96,7 +97,7 @@ impl Account {
         Account { balance: QUANTUM as i64, round }
     }
 
-    /// Subtracts a cost. True if that brings the account into debt.
+    /// Charges a cost to the account. Returns true if this charge takes the account over budget.
     pub(super) fn charge(&mut self, cost: Cost, round: u64) -> bool {
         let was_in_debt = self.is_in_debt(round);
         self.balance -= cost.units as i64;
@@ -140,13 +141,13 @@ mod tests {
         assert!(!account.charge(cost(1), 0), "it is in debt already");
         assert!([1, 2, 3].iter().all(|&round| account.is_in_debt(round)));
         assert!(!account.is_in_debt(4));
-        // Turns that were not used are not saved up.
+        // Unused budget does not accumulate.
         assert!(!account.is_in_debt(1000));
         assert!(account.charge(cost(QUANTUM + 1), 1000));
         assert!(!account.is_in_debt(u64::MAX));
     }
 
-    /// Two sources that always have frames cost the same, whatever each frame costs.
+    /// Two busy sources get equal shares of the total cost, regardless of their per-frame cost.
     #[test]
     fn sources_share_by_cost() {
         for expensive in [FRAME + OUTPUT, 10 * QUANTUM / 3, 50 * QUANTUM] {

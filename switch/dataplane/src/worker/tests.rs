@@ -1,4 +1,4 @@
-//! Real TAPs, real kernels at both ends.
+//! Tests with real TAP devices and the kernel's network stack at both ends.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -26,12 +26,12 @@ use names::{
 mod failures;
 mod names;
 
-/// Longest time to wait for what must happen. No test waits for it in vain.
+/// Maximum time to wait for an expected event. A passing test never waits this long.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 
-/// Each test runs with each engine, so that a failure names it.
+/// Generates one test per I/O engine, so that a failure names the engine.
 macro_rules! with_each_engine {
     ($($name:ident,)*) => {
         mod epoll {
@@ -48,7 +48,7 @@ macro_rules! with_each_engine {
     };
 }
 
-// After the macro that they use.
+// These modules must be declared after the macro that they use.
 mod trace;
 mod uplink;
 
@@ -99,7 +99,7 @@ impl Rig {
         Rig { dataplane: Dataplane::start(config).unwrap(), deaths }
     }
 
-    /// A namespace whose eth0 is this port.
+    /// Creates a namespace whose eth0 is attached to this port.
     fn host(&self, port: u32, config: TapConfig) -> NetNs {
         let ns = NetNs::create().expect("needs root");
         plug(&self.dataplane, &ns, port, config);
@@ -119,7 +119,7 @@ fn plug(dataplane: &Dataplane, ns: &NetNs, port: u32, config: TapConfig) {
         route_metric: 100,
     };
     configure(ns, "eth0", &link).unwrap();
-    // By default a kernel looks for a neighbour for 3 s, in which a busy machine may not run the workers.
+    // By default, neighbor resolution gives up after 3 s, and a busy machine may not run the workers within that time.
     ns.run(|| std::fs::write("/proc/sys/net/ipv4/neigh/eth0/mcast_solicit", "30")).unwrap().unwrap();
     dataplane.attach(PortId(port), tap).unwrap();
 }
@@ -128,7 +128,7 @@ fn ip(port: u32) -> Ipv4Addr {
     Ipv4Addr::new(172, 17, 0, 1 + u8::try_from(port).unwrap())
 }
 
-/// One network with these ports.
+/// Builds tables for one network with these ports.
 fn tables(ports: &[u32]) -> Tables {
     let vni = Vni::new(1).unwrap();
     let mut tables = Tables::default();
@@ -144,7 +144,7 @@ fn tables(ports: &[u32]) -> Tables {
     tables
 }
 
-/// Bytes that repeat after 2^64 of their words, so that a lost or doubled one shows.
+/// A byte pattern that repeats only after 2^64 words, so that lost or duplicated data is detected.
 struct Pattern(u64);
 
 impl Pattern {
@@ -194,14 +194,14 @@ fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Whether one of a few datagrams from one host arrives at the other.
+/// Sends a few datagrams from one host to the other, and returns whether any arrived.
 fn reaches(from: &NetNs, to: &NetNs, to_ip: Ipv4Addr) -> bool {
     let receiver = to.run(|| UdpSocket::bind((to_ip, 0)).unwrap()).unwrap();
     let address: SocketAddr = receiver.local_addr().unwrap();
     let sender = from.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap()).unwrap();
     receiver.set_read_timeout(Some(Duration::from_millis(250))).unwrap();
     (0..40).any(|_| {
-        // ENETDOWN and the like are answers too.
+        // Errors such as ENETDOWN just mean that the host is unreachable.
         let _ = sender.send_to(b"hello", address);
         receiver.recv(&mut [0; 16]).is_ok()
     })
@@ -236,7 +236,7 @@ fn tcp_arrives_whole_without_offloads_too(engine: EngineKind) {
 }
 
 fn workers_that_poll_on_a_processor_of_their_own_do_the_same(engine: EngineKind) {
-    // Any that this thread may run on.
+    // Choose any CPU that this thread may run on.
     let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();
     let cpu = (0..CpuSet::count()).find(|&cpu| allowed.is_set(cpu).unwrap()).unwrap();
     let rig = Rig::with(engine, 1, |config| {
@@ -251,7 +251,7 @@ fn workers_that_poll_on_a_processor_of_their_own_do_the_same(engine: EngineKind)
     assert_eq!(sched_getaffinity(Pid::from_raw(0)).unwrap(), allowed);
 }
 
-/// Where each worker of this process, of other tests too, may run, as the kernel writes it.
+/// Returns the CPU affinity list of each worker in this process, in the kernel's format. Includes the workers of other tests.
 fn processors_of_workers() -> Vec<String> {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().map(|task| task.unwrap().path());
     let workers = tasks.filter(|task| {
@@ -326,16 +326,16 @@ fn removed_interface_is_found(engine: EngineKind) {
     eventually("it is neither reported nor found", || {
         rig.deaths.try_recv() == Ok(PortId(2)) || rig.dataplane.find_dead() == [PortId(2)]
     });
-    // Frames for the port are only counted from then on.
+    // From now on, frames for the port are counted as drops.
     let sender = a.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap()).unwrap();
     eventually("no frame for the dead port was counted", || {
         let _ = sender.send_to(b"anybody?", (IpAddr::V4(ip(2)), 9));
         rig.dataplane.totals().dropped(DropReason::TapGone) > 0
     });
     rig.dataplane.detach(PortId(2)).unwrap().unwrap().delete().unwrap();
-    // The report came before or after it was found, or not at all.
+    // The worker may report the device before or after `find_dead` finds it, or not at all.
     assert!(rig.deaths.try_iter().count() <= 1);
-    // The port can have a new TAP.
+    // A new TAP can be attached to the port.
     plug(&rig.dataplane, &b, 2, persistent);
     assert!(reaches(&a, &b, ip(2)));
     assert_eq!(rig.dataplane.find_dead(), []);
@@ -343,7 +343,7 @@ fn removed_interface_is_found(engine: EngineKind) {
 
 fn a_flow_stays_in_order(engine: EngineKind) {
     const DATAGRAMS: u32 = 20_000;
-    // Fewer than a socket has room for.
+    // Small enough to fit in a socket's receive buffer.
     const WINDOW: u32 = 100;
     let rig = Rig::new(engine, 2);
     rig.dataplane.publish(tables(&[1, 2]));
@@ -352,7 +352,7 @@ fn a_flow_stays_in_order(engine: EngineKind) {
     let receiver = b.run(|| UdpSocket::bind((ip(2), 0)).unwrap()).unwrap();
     receiver.set_read_timeout(Some(DEADLINE)).unwrap();
     sender.connect(receiver.local_addr().unwrap()).unwrap();
-    // Whom to send to is known first: a kernel that has just learned it sends what has waited beside what is new.
+    // Resolve the neighbor first. Otherwise the kernel may interleave packets queued during resolution with new packets.
     sender.send(&[0]).unwrap();
     assert_eq!(receiver.recv(&mut [0; 4]).unwrap(), 1);
     for first in (0..DATAGRAMS).step_by(WINDOW as usize) {
@@ -374,7 +374,7 @@ fn a_port_that_never_stops_sending_can_be_detached(engine: EngineKind) {
     thread::scope(|scope| {
         scope.spawn(|| {
             while flowing.load(Ordering::Relaxed) {
-                // To an unused address behind the other port. A full queue does not end the loop.
+                // Send to an unused UDP port on the other host. A full queue does not end the loop.
                 let _ = sender.send_to(&[0; 1000], (ip(2), 9));
             }
         });
@@ -398,7 +398,7 @@ fn a_worker_goes_on_after_its_buffers_were_all_in_use(engine: EngineKind) {
     let sender = a.run(|| UdpSocket::bind((ip(1), 0)).unwrap()).unwrap();
     let burst = || (0..5000).for_each(|_| drop(sender.send_to(&[0; 1000], (ip(2), 9))));
     match engine {
-        // Its one buffer is free whenever it reads.
+        // The epoll engine has a single buffer, which is always free when it reads.
         EngineKind::Epoll => {
             burst();
             assert_eq!(rig.dataplane.totals().traffic.buffer_shortages, 0);
@@ -411,7 +411,8 @@ fn a_worker_goes_on_after_its_buffers_were_all_in_use(engine: EngineKind) {
     assert!(reaches(&a, &b, ip(2)) && reaches(&b, &a, ip(1)));
 }
 
-/// Holds a worker that finds a port's device gone, from when it says so until it is told to go on.
+/// Blocks a worker when it detects a removed device. The worker signals on the first channel, and resumes when the test sends on
+/// the second.
 fn hold_when_a_port_dies(config: &mut DataplaneConfig) -> (Receiver<()>, SyncSender<()>) {
     let (holding, held) = mpsc::sync_channel::<()>(0);
     let (release, released) = mpsc::sync_channel::<()>(0);
@@ -423,9 +424,9 @@ fn hold_when_a_port_dies(config: &mut DataplaneConfig) -> (Receiver<()>, SyncSen
     (held, release)
 }
 
-/// Two senders fill their TAPs while the worker is held; then their frames come in turns.
+/// Two senders fill their TAP queues while the worker is blocked. Afterward, the worker must alternate between them.
 fn ports_with_much_to_send_take_turns(engine: EngineKind) {
-    // Less than a TAP's queue and than what the receiver's buffer takes of both.
+    // Small enough for a TAP's queue, and for the frames of both senders to fit in the receiver's buffer.
     const EACH: usize = 3000;
     let mut hold = None;
     let rig = Rig::with(engine, 1, |config| hold = Some(hold_when_a_port_dies(config)));
@@ -438,7 +439,7 @@ fn ports_with_much_to_send_take_turns(engine: EngineKind) {
     let senders = [(&a, 1), (&b, 2)].map(|(ns, port)| {
         let sender = ns.run(|| UdpSocket::bind((ip(port), 0)).unwrap()).unwrap();
         sender.connect(receiver.local_addr().unwrap()).unwrap();
-        // Whom to send to is known before the worker is held.
+        // Resolve the neighbor before the worker is blocked.
         sender.send(&[0]).unwrap();
         assert_eq!(receiver.recv(&mut [0; 8]).unwrap(), 1);
         sender

@@ -1,7 +1,8 @@
-//! Frames from tunnels.
+//! Handles frames received from tunnels.
 //!
-//! A batch of datagrams is taken apart, and each frame is forwarded like one from a port ([`Delivery`]). TCP segments for a
-//! port are collected in the [`Coalescer`] until their group ends, at the latest with the batch.
+//! Each datagram in a batch is decapsulated, and its frame is forwarded like a frame from a port ([`Delivery`]). The
+//! [`Coalescer`] merges consecutive TCP segments into groups. A group is written to its port when it is complete, or at the end
+//! of the batch.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -21,20 +22,20 @@ use vswitch_datapath::forward::ecn::Ecn;
 use vswitch_datapath::forward::{Decision, DropReason, Ingress, Tunnel, Verdict, vxlan};
 use vswitch_datapath::frame::Frame;
 
-/// One batch of datagrams, and how its frames are forwarded.
+/// The state for forwarding one batch of tunnel datagrams.
 pub(super) struct TunnelInput<'a> {
     pub(super) delivery: Delivery<'a>,
     pub(super) coalescer: &'a mut Coalescer,
-    /// Whether TCP segments are merged.
+    /// Whether TCP segments are coalesced.
     pub(super) coalesces: bool,
     pub(super) batch: &'a Batch,
-    /// Cost of the batch up to now.
+    /// Cost of the batch so far.
     pub(super) cost: Cost,
 }
 
-/// Gives the packets in a batch the marks that routers on the way have made.
+/// Copies ECN marks from the outer headers in a batch to the inner packets.
 pub(super) fn take_marks(batch: &mut Batch) {
-    // There are hardly any.
+    // Marked packets are rare.
     let is_marked = |message: &Message| matches!(message.ecn, Ecn::Ce | Ecn::Ect1);
     let next = |batch: &Batch, from| batch.messages().enumerate().skip(from).find(|(_, m)| is_marked(m));
     let mut marked = next(batch, 0);
@@ -50,7 +51,7 @@ pub(super) fn take_marks(batch: &mut Batch) {
 }
 
 impl TunnelInput<'_> {
-    /// Forwards the messages that `admits` accepts, and returns what that took.
+    /// Forwards the messages that `admits` accepts, and returns the total cost.
     pub(super) fn forward_all(mut self, mut admits: impl FnMut(&Message, &[u8]) -> bool) -> Cost {
         let batch = self.batch;
         for message in batch.messages() {
@@ -77,12 +78,12 @@ impl TunnelInput<'_> {
         self.cost
     }
 
-    /// Drops a message, except for datagrams of other senders in it: the kernel merges datagrams by their outer flow, which
-    /// several containers share.
+    /// Drops a rejected message, except for any admitted datagrams in it from other senders. The kernel coalesces datagrams by
+    /// their outer flow, so one message can contain datagrams from several containers.
     fn spare(&mut self, message: &Message, admits: &mut impl FnMut(&Message, &[u8]) -> bool) {
         let sender = |range: &Range<usize>| {
             let bytes = &self.batch.buffer()[range.clone()];
-            // The network in the VXLAN header, and the source of the inner frame.
+            // A sender is identified by the VNI and the source MAC address of the inner frame.
             (bytes.get(4..7), bytes.get(14..20))
         };
         let first = message.datagrams().next().map(|range| sender(&range));
@@ -120,7 +121,7 @@ impl TunnelInput<'_> {
         self.delivery.tx.output.cells().dropped(None, DropReason::TunnelCongested);
     }
 
-    /// Forwards one frame, or adds it to a group. It ends at `end` in the buffer.
+    /// Forwards one frame, or adds it to a coalescing group. `end` is the frame's end offset in the batch buffer.
     fn pass(&mut self, tunnel: Tunnel, frame: &Frame<'_>, end: usize) {
         if !self.coalesces {
             return self.forward_single(tunnel, frame);
@@ -162,7 +163,7 @@ impl TunnelInput<'_> {
         self.forward(tunnel, frame, &|mtu| vxlan::unfinished(frame, mtu));
     }
 
-    /// `vnet` makes the virtio-net header for a port with this MTU.
+    /// Forwards a frame. `vnet` builds the virtio-net header, given the destination port's MTU.
     fn forward(&mut self, tunnel: Tunnel, frame: &Frame<'_>, vnet: &dyn Fn(usize) -> VnetHdr) {
         let decision = self.delivery.decide(frame, Ingress::Tunnel(tunnel));
         self.execute(&decision, tunnel, frame, vnet);

@@ -1,22 +1,22 @@
-//! Admission of packets from tunnels: the share of a receiver in its worker's time, and drops from the heaviest senders while
-//! packets arrive faster than they can be forwarded.
+//! Admission control for tunnel traffic. It limits a receiver's share of the worker's time, and drops packets from the heaviest
+//! senders during overload.
 //!
 //! # Theory of operation
-//! A receiver has the same share of its worker's time as a port (see [`super::share`]), and a read takes as many messages as cost
-//! about one share. The kernel's buffer in front of it is one queue for all senders: a backlog delays all of them, and a full
-//! buffer loses packets of all of them. So if the backlog costs more than [`BACKLOG`] to forward, or fills most of the buffer,
-//! the receiver is read faster, and the excess is dropped here, from the heaviest senders
+//! An underlay receiver has the same budget as a port (see [`super::share`]), and each read takes about one budget's worth of
+//! messages. All senders share the socket's receive buffer, so a backlog delays all of them, and an overflow drops packets from
+//! all of them. If the backlog would cost more than [`BACKLOG`] to forward, or fills most of the buffer, the worker reads the
+//! socket faster. It then drops the excess itself, from the heaviest senders
 //! ([`DropReason::TunnelShare`](vswitch_datapath::forward::DropReason::TunnelShare)).
 //!
-//! The cost of the packets is summed up for each network and tunnel endpoint. Senders above a level are thinned out to it, and
-//! the level is set so that a certain part of the whole remains. This part becomes smaller while the backlog grows. Containers
-//! that send little keep their packets, until the buffer is nearly full: then their MAC addresses, which a sender can invent,
-//! are no longer considered.
+//! Packet costs are summed per origin, which is a pair of network and tunnel endpoint. Origins above a threshold (the *level*)
+//! are throttled to that threshold. The threshold is chosen so that a target fraction of all traffic is forwarded, and this
+//! fraction shrinks while the backlog grows. Containers that send little traffic are exempt from drops. The exemption ends when
+//! the buffer is nearly full, because containers are identified by MAC address, which a sender can spoof.
 //!
-//! # Bounds
-//! Networks, endpoints and containers are distinguished by keyed hashes, in two rows of [`SLOTS`] slots each (a count-min
-//! sketch): a light sender is mistaken for a heavy one only if it shares its slots in both rows with heavy ones. The key
-//! changes after [`KEY_BATCHES`] batches with a backlog, so that no sender shares slots for long.
+//! # Limits
+//! Origins and containers are tracked in count-min sketches, each with two rows of [`SLOTS`] slots and a keyed hash. A light
+//! sender is mistaken for a heavy sender only if it collides with heavy senders in both rows. The hash key changes after
+//! [`KEY_BATCHES`] backlogged batches, so collisions do not last.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -32,35 +32,35 @@ const SLOTS: usize = 64;
 
 const WHOLE: u64 = 1 << 16;
 
-/// Largest backlog without drops, in units of cost, while only one container sends. Drops would cost it throughput without a gain
-/// for others.
+/// Maximum backlog, in cost units, before drops begin when only one container is sending. Earlier drops would reduce its
+/// throughput without helping anyone else.
 const BACKLOG: u64 = 16 * QUANTUM;
 
-/// Largest backlog while several containers send, each of which waits for all of it.
+/// Maximum backlog before drops begin when several containers are sending. It is lower because the backlog delays all of them.
 const BACKLOG_SHARED: u64 = 6 * QUANTUM;
 
-/// Largest value of [`TunnelAdmission::parts`].
+/// Maximum value of [`TunnelAdmission::parts`].
 const PARTS_MAX: u64 = 64;
 
-/// Approximate memory that the kernel uses for a message besides its bytes.
+/// Approximate kernel memory overhead per message, in bytes.
 const MESSAGE_BYTES: u64 = 512;
 
-/// Number of batches with a backlog for which a key is used: at most a second of overload.
+/// Number of backlogged batches after which the hash key changes. This is at most one second of overload.
 const KEY_BATCHES: u32 = 4096;
 
 /// The admission state of one receiver.
 pub(super) struct TunnelAdmission {
     account: Account,
-    /// Number of messages that cost about one share.
+    /// Number of messages that cost about one round's budget.
     messages: usize,
-    /// Reciprocal of the part of all packets that is forwarded: 1 without overload.
+    /// One in `parts` of all traffic is forwarded. The value is 1 when there is no overload.
     parts: u64,
-    /// The last backlog, in units of cost.
+    /// The most recently measured backlog, in cost units.
     backlog: u64,
-    /// Whether containers that send little keep their packets.
+    /// Whether containers that send little traffic are exempt from drops.
     spares: bool,
     key: RandomState,
-    /// Number of batches for which the key is still used.
+    /// Number of batches left until the hash key changes.
     key_batches: u32,
     origins: CountMinSketch,
     senders: CountMinSketch,
@@ -87,13 +87,13 @@ impl TunnelAdmission {
         self.account.is_in_debt(round)
     }
 
-    /// Number of messages for the next read.
+    /// Returns the number of messages to request in the next read.
     pub(super) fn messages(&self) -> usize {
         if self.parts == 1 { self.messages } else { BATCH_MESSAGES }
     }
 
-    /// Adds up the cost of a batch and sets the levels, before any of it is forwarded. The messages are in `buffer`; `fill` is
-    /// the fill level of the socket behind them, `None` if it is empty.
+    /// Estimates the cost of a batch and updates the drop thresholds, before the batch is forwarded. `buffer` holds the message
+    /// data. `fill` is the socket's remaining backlog, or `None` if the socket is empty.
     pub(super) fn weigh(
         &mut self,
         messages: impl Iterator<Item = Message>,
@@ -125,7 +125,7 @@ impl TunnelAdmission {
         }
         let bytes = u64::from(fill.bytes);
         let of = u64::from(fill.of);
-        // Less than 2^32 times less than 2^32.
+        // Both factors are below 2^32, so the product cannot overflow.
         let backlog = bytes * units / kept_bytes.max(1);
         let allowed = if self.senders.are_several() { BACKLOG_SHARED } else { BACKLOG };
         self.parts = match () {
@@ -139,7 +139,7 @@ impl TunnelAdmission {
         self.senders.set_level(self.parts);
     }
 
-    /// Whether a message is forwarded.
+    /// Decides whether to forward a message.
     pub(super) fn admits(&mut self, message: &Message, bytes: &[u8]) -> bool {
         if self.parts == 1 {
             return true;
@@ -150,14 +150,14 @@ impl TunnelAdmission {
             || self.origins.thin_out(origin, weight(message.datagrams().count(), bytes))
     }
 
-    /// Charges the cost of a number of messages. True if that brings the receiver into debt.
+    /// Charges the cost of `messages` messages. Returns true if this takes the receiver over budget.
     pub(super) fn charge(&mut self, cost: Cost, messages: usize, round: u64) -> bool {
         let each = (cost.units / messages.max(1) as u64).max(1);
         self.messages = (QUANTUM / each).clamp(1, BATCH_MESSAGES as u64) as usize;
         self.account.charge(cost, round)
     }
 
-    /// The slots of the network and tunnel endpoint, and those of the container.
+    /// Returns a message's sketch slots: first for its origin (network and tunnel endpoint), then for its sending container.
     fn slots(&self, vtep: IpAddr, bytes: &[u8]) -> (SketchSlots, SketchSlots) {
         let vni = bytes.get(4..7).unwrap_or_default();
         let sender = bytes.get(vxlan::HEADER_BYTES..).and_then(Ethernet::new).map(|inner| inner.source().0);
@@ -167,7 +167,7 @@ impl TunnelAdmission {
     }
 }
 
-/// A slot in each row.
+/// A sender's slot in each row of a sketch.
 type SketchSlots = [usize; ROWS];
 
 const ROWS: usize = 2;
@@ -177,7 +177,7 @@ fn place(hash: u64) -> SketchSlots {
     [hash as usize % SLOTS, (hash >> 32) as usize % SLOTS]
 }
 
-/// Cost of each sender's packets, counted in two rows, so that two senders rarely share both of their slots.
+/// A count-min sketch of the cost of each sender's packets. It has two rows, so two senders rarely collide in both.
 #[derive(Debug, Default)]
 struct CountMinSketch([SketchRow; ROWS]);
 
@@ -192,9 +192,9 @@ impl CountMinSketch {
         }
     }
 
-    /// Whether more than one sender was seen lately.
+    /// Whether more than one sender was active recently.
     fn are_several(&self) -> bool {
-        /// Where [`SketchRow::decay`] ends.
+        /// The value below which [`SketchRow::decay`] cannot reduce a sum.
         const NOTHING: u64 = 3;
         self.0.iter().any(|row| row.arrivals.iter().filter(|&&arrived| arrived > NOTHING).count() > 1)
     }
@@ -207,7 +207,8 @@ impl CountMinSketch {
         self.0.iter().zip(place).any(|(row, slot)| row.is_light(slot))
     }
 
-    /// Thins out by the row whose slot has the smaller sum, since less of that is from other senders.
+    /// Decides whether to forward a message from a heavy sender. It uses the row with the smaller sum, which includes less
+    /// traffic from other senders.
     fn thin_out(&mut self, place: SketchSlots, weight: u64) -> bool {
         let arrived = |row: usize| self.0[row].arrivals[place[row]];
         let row = usize::from(arrived(1) < arrived(0));
@@ -215,23 +216,24 @@ impl CountMinSketch {
     }
 }
 
-/// Approximate cost of forwarding a message.
+/// Estimates the cost of forwarding a message.
 fn weight(datagrams: usize, bytes: &[u8]) -> u64 {
     let inner = bytes.get(vxlan::HEADER_BYTES..).and_then(Headers::parse);
-    // TCP segments are merged; all others are written one by one.
+    // TCP segments are coalesced into one write. Other packets are written individually.
     let writes = if inner.is_some_and(|inner| inner.protocol == PROTOCOL_TCP) { 1 } else { datagrams };
     (Cost::received(datagrams, bytes.len()).units + Cost::written(0).units * writes as u64).max(1)
 }
 
-/// One row: recent arrivals by sender, in units of cost.
+/// One row of a sketch: the cost of recently received packets, per slot.
 #[derive(Debug)]
 struct SketchRow {
     arrivals: [u64; SLOTS],
-    /// Senders up to this level are not thinned out: the level that leaves half of all.
+    /// Threshold up to which a sender counts as light and is not throttled. Throttling all senders to it would halve the total
+    /// traffic.
     light: u64,
-    /// The level that the others are thinned out to.
+    /// Threshold to which heavy senders are throttled.
     level: u64,
-    /// Credit of senders above the level, in parts of which a unit of cost has [`WHOLE`].
+    /// Forwarding credit of each throttled slot, as a fixed-point number in which [`WHOLE`] is one cost unit.
     credits: [u64; SLOTS],
 }
 
@@ -247,7 +249,7 @@ impl SketchRow {
         self.arrivals.iter_mut().for_each(|arrived| *arrived -= *arrived / 4);
     }
 
-    /// Sets the level to where one of `parts` equal parts of all that arrived is left.
+    /// Sets the thresholds so that `1 / parts` of the received traffic is forwarded.
     fn set_level(&mut self, parts: u64) {
         let all = self.arrivals.iter().sum::<u64>();
         self.light = level(&self.arrivals, all / 2);
@@ -258,7 +260,7 @@ impl SketchRow {
         self.arrivals[slot] <= self.light
     }
 
-    /// Whether a message passes: true for as many messages of a slot as its level allows.
+    /// Decides whether to forward a message, so that the slot's forwarded traffic stays within the threshold.
     fn thin_out(&mut self, slot: usize, weight: u64) -> bool {
         let credit = &mut self.credits[slot];
         let arrived = self.arrivals[slot].max(1);
@@ -272,11 +274,11 @@ impl SketchRow {
     }
 }
 
-/// The level to which the largest values have to be cut so that the sum is `target` (max-min fairness); `u64::MAX` if the sum is
-/// not larger anyway.
+/// Returns the cap that reduces the sum of `arrivals` to `target` when it is applied to every value (max-min fairness). Returns
+/// `u64::MAX` if the sum is already within `target`.
 fn level(arrivals: &[u64; SLOTS], target: u64) -> u64 {
     let mut level = 0;
-    // Each round but the last finds another one that is below the level.
+    // Every iteration except the last finds at least one more value below the cap, so the loop is bounded.
     for _ in 0..=SLOTS {
         let below: u64 = arrivals.iter().filter(|&&arrived| arrived <= level).sum();
         let above = arrivals.iter().filter(|&&arrived| arrived > level).count() as u64;
@@ -330,7 +332,7 @@ mod tests {
 
     #[test]
     fn backlog_drops_packets_of_heavy_senders_only() {
-        // A header of VXLAN, and an Ethernet frame of no known protocol.
+        // A VXLAN header followed by an Ethernet frame with an unknown EtherType.
         let packet = |vni: u8, sender: u8| {
             [&[8, 0, 0, 0, 0, 0x10, vni, 0][..], &[2; 6], &[2, 0, 0, 0, 0, sender], &[9, 9], &[0; 46]]
                 .concat()
@@ -348,7 +350,7 @@ mod tests {
             }
             for _ in 0..100 {
                 admission.weigh(batch.iter().cloned(), &buffer, Some(Fill { bytes: fill, of: 1000 }));
-                // As if the backlog became smaller each time.
+                // Simulate a backlog that shrinks every time.
                 admission.backlog = u64::MAX;
                 for (at, message) in batch.iter().enumerate() {
                     passed[at / 15] += u32::from(admission.admits(message, &buffer[message.range.clone()]));
@@ -360,14 +362,14 @@ mod tests {
         for light in [[3, 1, 1], [2, 2, 1], [2, 1, 2]] {
             let [heavy, _] = passes(751, [2, 1, 1], light);
             assert!(heavy < 900 && heavy > 500, "{heavy} of 1500");
-            // One key in 4,096 has both in the same two slots.
+            // Retry, because one hash key in 4,096 puts both senders in the same two slots.
             assert!((0..20).any(|_| passes(751, [2, 1, 1], light)[1] == 100));
         }
-        // However little may be passed on, who sends little has it.
+        // A light sender keeps its packets, however small the forwarded fraction is.
         let mut slots = slots(&[1_000_000, 16_000]);
         slots.set_level(PARTS_MAX);
         assert!(slots.is_light(1) && !slots.is_light(0));
-        // An address may be invented, so it is not spared when there is no more room.
+        // MAC addresses can be spoofed, so light senders are not exempt when the buffer is nearly full.
         assert!((0..20).any(|_| passes(876, [2, 1, 1], [2, 1, 2])[1] < 100));
     }
 
@@ -381,7 +383,7 @@ mod tests {
         assert!(rows.is_light([1, 3]) && !rows.is_light([1, 1]) && !rows.is_light([1, 2]));
     }
 
-    /// However long the overload lasts.
+    /// The hash key keeps changing, however long the overload lasts.
     #[test]
     fn hash_key_changes_during_overload() {
         let mut admission = TunnelAdmission::default();
@@ -405,7 +407,7 @@ mod tests {
     #[test]
     fn less_is_passed_on_while_the_backlog_grows() {
         let mut admission = TunnelAdmission::default();
-        // 64 datagrams of 90 bytes, each of which is written by itself.
+        // 64 datagrams of 90 bytes, each of which needs its own write.
         let buffer = vec![8; 64 * 90];
         let message = Message {
             source: IpAddr::from([10, 8, 0, 2]),
@@ -418,7 +420,7 @@ mod tests {
             admission.weigh(std::iter::once(message.clone()), &buffer, fill);
             admission.parts
         };
-        // Far from full, and yet more than could be passed on in time.
+        // The buffer is far from full, but the backlog is too large to forward in time.
         assert_eq!([10, 400, 500, 600, 550, 300].map(&mut weigh), [1, 2, 4, 8, 8, 1]);
     }
 }

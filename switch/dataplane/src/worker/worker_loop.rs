@@ -1,4 +1,4 @@
-//! The main loop of a worker's thread: rounds of its engine, and commands of the control side between them.
+//! The main loop of a worker thread. It runs rounds of the I/O engine, and executes control plane commands between rounds.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -20,19 +20,20 @@ use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{features, schedule};
 
-/// Time that a worker runs while others wait for its processor. The default of some milliseconds is also the time that frames
-/// wait for the worker while a container computes.
+/// Scheduler time slice of a worker. With the default slice of several milliseconds, frames would wait that long whenever a
+/// container keeps the CPU busy.
 const SLICE: Duration = Duration::from_micros(100);
 
-/// Slice of a worker that goes before others. It runs soon anyway, and loses time with each change.
+/// Scheduler time slice of a worker with raised priority. Such a worker is scheduled promptly anyway, so a longer slice saves
+/// context switches.
 const LONG_SLICE: Duration = Duration::from_millis(1);
 
-/// Niceness of a worker beside that of the process. What it does is work of the containers, which the kernel's own switches do before
-/// anything else.
+/// Nice value of a worker, relative to the process. Workers get priority because they forward on behalf of the containers, just
+/// as the kernel's own bridges forward ahead of all other work.
 const NICENESS: i32 = -10;
 
 pub(super) enum Command {
-    /// `poll`: this worker is the one that reads.
+    /// Attaches a port. `poll` is true for the worker that reads the port.
     Attach {
         port: PortId,
         link: Arc<PortLink>,
@@ -55,12 +56,12 @@ pub(super) enum Command {
         publications: Vec<Publication>,
         done: SyncSender<io::Result<()>>,
     },
-    /// Frees a port of this host.
+    /// Frees a host port.
     ReleaseHostPort {
         port: u16,
         done: SyncSender<io::Result<()>>,
     },
-    /// Checks the flows that the kernel carries.
+    /// Rechecks the offloaded flows against the current rules.
     CheckFlows {
         done: SyncSender<io::Result<()>>,
     },
@@ -77,7 +78,7 @@ pub(super) enum Command {
 pub(super) struct WorkerLoop {
     pub(super) index: usize,
     pub(super) workers: usize,
-    /// Time for which it polls for more frames before it sleeps.
+    /// How long the worker busy-polls for more frames before it sleeps.
     pub(super) poll: Duration,
     pub(super) inbox: Receiver<Command>,
     pub(super) engine: Engine,
@@ -90,34 +91,35 @@ pub(super) struct WorkerLoop {
 }
 
 impl WorkerLoop {
-    /// Runs until the other end of the inbox is dropped. Sends the result of the start to `started`.
+    /// Runs the worker until the inbox's sender is dropped. Reports through `started` whether startup succeeded.
     pub(super) fn run(mut self, started: &SyncSender<io::Result<()>>) {
-        // An ordinary user's daemon asks for no right of the machine.
+        // A rootless daemon does not try to raise its priority, which requires host privileges.
         let is_preferred = !features::is_in_user_namespace() && schedule::add_niceness(NICENESS).is_ok();
-        // Where it is not allowed, the slice is that of all threads.
+        // If this is not permitted, the worker keeps the default time slice.
         let _ = schedule::set_slice(if is_preferred { LONG_SLICE } else { SLICE });
         let polled = Arc::clone(self.pipeline.uplink.descriptor());
         let start = self.engine.start().and_then(|()| self.engine.start_reading(Source::Uplink, &polled));
         let has_started = start.is_ok();
-        // If the receiver is gone, so is the other end of the inbox.
+        // If the receiver was dropped, the inbox's sender was dropped too, and the worker will exit.
         let _ = started.try_send(start);
         if has_started {
             self.serve_on();
         }
     }
 
-    /// Runs, and replaces a failed ring by epoll: frames in the ring are lost, ports are not. Without an engine the worker ends
-    /// and its ports are no longer served, so the daemon has to end too.
+    /// Runs the main loop, and falls back to epoll if io_uring fails. The fallback loses the frames in the ring but keeps all
+    /// ports. If no engine works, the worker reports the failure and exits. Its ports are then unserved, so the daemon must exit
+    /// too.
     fn serve_on(&mut self) {
         while let Err(e) = self.serve() {
             match self.engine.epoll_replacement(self.burst_frames, Arc::clone(&self.wake)) {
                 Some(Ok(engine)) => {
-                    tracing::warn!("io_uring has failed, epoll is used from now on: {e}");
+                    tracing::warn!("io_uring failed, falling back to epoll: {e}");
                     self.engine = engine;
                     self.has_failed.store(true, Ordering::Relaxed);
                 }
-                Some(Err(why)) => return self.report(&format!("{e}; and epoll does not start: {why}")),
-                None => return self.report(&format!("it cannot wait for frames: {e}")),
+                Some(Err(why)) => return self.report(&format!("{e}; cannot fall back to epoll: {why}")),
+                None => return self.report(&format!("cannot wait for frames: {e}")),
             }
         }
     }
@@ -149,11 +151,11 @@ impl WorkerLoop {
     }
 
     fn follow_commands(&mut self) -> io::Result<ControlFlow<()>> {
-        // A command may detach a device, so no write to it may be pending.
+        // A command may detach a device, so complete all pending writes first.
         self.engine.settle(&mut self.pipeline)?;
         self.pipeline.take_queued();
         loop {
-            // The sender of the command may have timed out.
+            // Ignore errors when replying, because the sender of the command may have timed out.
             let _ = match self.inbox.try_recv() {
                 Ok(Command::Attach { port, link, poll, impairment, done }) => {
                     if poll {
@@ -210,8 +212,8 @@ impl WorkerLoop {
         let mut stopped = self.engine.stop_reading(Source::Port(port), &mut self.pipeline);
         stopped = stopped.and(self.engine.settle(&mut self.pipeline));
         if let Err(e) = &stopped {
-            // The kernel, or the ring for it, still has the descriptor.
-            tracing::warn!(?port, "the device stays open until vswitchd ends: {e}");
+            // The kernel or the io_uring instance still holds the descriptor.
+            tracing::warn!(?port, "cannot release the device; it stays open until vswitchd exits: {e}");
         }
         self.pipeline.uplink.forget(port);
         self.pipeline.impairments.remove(port);
@@ -219,7 +221,7 @@ impl WorkerLoop {
         stopped
     }
 
-    /// Replaces the underlay. The worker with index `i` of `n` reads the receivers `i`, `i + n`, and so on. Packets in the old
+    /// Replaces the underlay. Worker `i` of `n` reads receivers `i`, `i + n`, and so on. Packets still queued in the old
     /// receivers are lost.
     fn set_underlay(&mut self, underlay: Option<Arc<Underlay>>) -> io::Result<()> {
         let before = self.pipeline.output.underlay().map_or(0, |before| before.receivers().len());

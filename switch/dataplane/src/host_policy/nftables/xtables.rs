@@ -4,7 +4,7 @@ use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 
 use super::super::ruleset::{Field, Step, Verdict};
 
-/// Matches with the same result for all packets of a flow.
+/// Names of the iptables matches that give the same result for all packets of a flow.
 const PER_FLOW: &str = "addrtype ah cgroup connmark devgroup dscp esp frag hl icmp icmp6 iprange ipv6header mac mark \
     multiport owner physdev pkttype policy rpfilter rt sctp socket tcpmss tos ttl udp";
 
@@ -16,7 +16,7 @@ pub(super) fn of_match(name: &str, revision: Option<u32>, info: &[u8]) -> Vec<St
         "conntrack" => conntrack(revision, info),
         "state" => info.first_chunk().map(|states| vec![any_state(u32::from_ne_bytes(*states), false)]),
         "tcp" => tcp(info),
-        // Conntrack does not see an offloaded connection close, and would go on counting it.
+        // Conntrack does not see an offloaded connection close, so it would keep counting the connection.
         "connlimit" => Some(vec![Step::Unsupported("-m connlimit".into())]),
         _ if PER_FLOW.split(' ').any(|known| known == name) => Some(vec![Step::PerFlow]),
         _ => None,
@@ -25,7 +25,7 @@ pub(super) fn of_match(name: &str, revision: Option<u32>, info: &[u8]) -> Vec<St
     uses_conntrack.then_some(Step::Conntrack).into_iter().chain(steps).collect()
 }
 
-/// Decodes a target. `None` if it has no effect on the packet.
+/// Decodes a target. Returns `None` if the target has no effect on the packet.
 pub(super) fn of_target(name: &str) -> Option<Step> {
     match name {
         "LOG" | "NFLOG" => None,
@@ -43,7 +43,7 @@ fn any_state(states: u32, is_inverted: bool) -> Step {
 fn conntrack(revision: Option<u32>, info: &[u8]) -> Option<Vec<Step>> {
     const STATE: u16 = 1;
     const EXPIRES: u16 = 1 << 7;
-    /// Only records that the rule was written with `-m state`.
+    /// Flag that only records that the rule was written with `-m state`.
     const STATE_ALIAS: u16 = 1 << 13;
     revision.filter(|revision| matches!(revision, 2 | 3))?;
     let number = |at: usize| info.get(at..)?.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes));
@@ -64,6 +64,6 @@ fn tcp(info: &[u8]) -> Option<Vec<Step>> {
         is_inverted,
     };
     let flags = test(Field::TcpFlags, mask, value, inverted & FLAGS_INVERTED != 0);
-    // The last step stands for the ports.
+    // The last step represents the port match.
     Some(vec![test(Field::Protocol, u8::MAX, PROTOCOL_TCP, false), flags, Step::PerFlow])
 }

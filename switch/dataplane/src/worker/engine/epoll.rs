@@ -1,4 +1,4 @@
-//! The engine for every kernel: readiness by epoll(7), edge-triggered, and one system call for each frame and direction.
+//! The I/O engine that works on every kernel. It uses edge-triggered epoll(7) and one system call per frame read or written.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -17,16 +17,16 @@ use super::{RoundResult, Source, Wake};
 use vswitch_datapath::frame;
 use vswitch_sys::ring::SharedFd;
 
-/// Token of the [`Wake`], above those of all sources.
+/// Token of the [`Wake`]. It is higher than all source tokens.
 const WAKE: Token = Token(usize::MAX);
 
-/// Token of the first receiver of the underlay. A port's token is its number, which is smaller.
+/// Token of the first underlay receiver. Ports use their port numbers as tokens, which are all lower.
 const RECEIVERS: usize = 1 << 32;
 
-/// Token of the uplink, above those of all receivers.
+/// Token of the NAT gateway. It is higher than all receiver tokens.
 const UPLINK: usize = usize::MAX - 1;
 
-/// Most events taken from the kernel at once.
+/// Maximum number of events per `epoll_wait`.
 const EVENTS_MAX: usize = 256;
 
 impl Source {
@@ -47,31 +47,31 @@ impl Source {
     }
 }
 
-/// An engine on epoll.
+/// An I/O engine based on epoll.
 pub(in crate::worker) struct EpollEngine {
     poll: Poll,
     events: Events,
     wake: Wake,
     sources: HashMap<Source, SourceState>,
-    /// Sources that may have something to read, each once.
+    /// Sources that may have data to read, without duplicates.
     ready: VecDeque<Source>,
     burst_frames: usize,
-    /// Room for one frame and one byte more, by which a longer one is recognised.
+    /// Buffer for one frame, plus one extra byte to detect oversized frames.
     buffer: Box<[u8]>,
 }
 
 /// State of a source.
 struct SourceState {
     fd: SharedFd,
-    /// Used for ports only.
+    /// The source's time budget. Used only for ports.
     account: Account,
-    /// Whether it is in `ready`.
+    /// Whether the source is in the `ready` queue.
     is_ready: bool,
 }
 
-/// End of a burst.
+/// The reason why a burst ended.
 enum BurstEnd {
-    /// There may be more frames.
+    /// The burst reached its limit, so more frames may be waiting.
     Full,
     /// The TAP is empty.
     Empty,
@@ -120,20 +120,20 @@ impl EpollEngine {
         Ok(RoundResult { is_woken, has_moved })
     }
 
-    /// Notes which sources are ready. Returns whether the worker was woken.
+    /// Marks the sources with events as ready. Returns whether the worker was woken.
     fn note_events(&mut self, pipeline: &Pipeline) -> bool {
         let mut is_woken = false;
         let events = std::mem::replace(&mut self.events, Events::with_capacity(0));
         for event in &events {
             if event.token() == WAKE {
                 is_woken = true;
-                // Every write to it is an event, so its value does not matter.
+                // Every write to the eventfd triggers an event, so its value does not matter.
                 let _ = self.wake.read();
                 continue;
             }
             match Source::of(event.token()) {
                 Source::Port(port) if event.is_error() => self.report_dead(port, pipeline),
-                // The next receipt of a socket returns its error.
+                // If a socket has an error, the next receive call returns it.
                 source => self.make_ready(source),
             }
         }
@@ -149,21 +149,21 @@ impl EpollEngine {
         Ok(())
     }
 
-    /// Reports that the device of a port was removed, once, and ends its events: EPOLLERR would be repeated for ever.
+    /// Reports once that a port's device was removed, and stops polling it. Otherwise EPOLLERR would repeat forever.
     fn report_dead(&mut self, port: PortId, pipeline: &Pipeline) {
         if self.stop_reading(Source::Port(port)) {
             pipeline.report_dead(port);
         }
     }
 
-    /// Removes a source. Returns false if this worker did not read it.
+    /// Removes a source. Returns false if this worker was not reading it.
     pub(super) fn stop_reading(&mut self, source: Source) -> bool {
         let Some(reading) = self.sources.remove(&source) else { return false };
         if reading.is_ready {
             self.ready.retain(|&other| other != source);
         }
         if let Err(e) = self.poll.registry().deregister(&mut SourceFd(&reading.fd.as_raw_fd())) {
-            tracing::warn!(?source, "a descriptor stays in the poll set until it is closed: {e}");
+            tracing::warn!(?source, "cannot remove a descriptor from the epoll set: {e}");
         }
         true
     }
@@ -196,7 +196,8 @@ impl EpollEngine {
         }
     }
 
-    /// Reads from a port until its share of this round is used up. A port with debts from earlier rounds is passed over.
+    /// Reads frames from a port until its budget for this round is used up. A port that is still over budget from earlier rounds
+    /// is skipped.
     fn burst(&mut self, port: PortId, pipeline: &mut Pipeline) -> BurstEnd {
         let round = pipeline.round();
         let Some(SourceState { account, .. }) = self.sources.get_mut(&Source::Port(port)) else {

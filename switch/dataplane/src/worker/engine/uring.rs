@@ -1,30 +1,32 @@
-//! The engine on io_uring(7): the kernel reads ahead from all TAPs into the buffers of one ring, and writes frames in
+//! The I/O engine based on io_uring(7). The kernel reads ahead from all TAPs into the buffers of one ring, and writes frames in
 //! batches.
 //!
 //! # Theory of operation
-//! Each TAP has a multishot read. A round enters the kernel once, which writes the frames of the previous round in their
-//! order, reads new ones, and waits if there are none. Then the frames are passed on, in groups whose table entries are
-//! prefetched together. A frame that leaves unchanged is not written at once: its write is requested from the buffer that it
-//! was read into. A round with a single such frame writes it by write(2), which costs less than a request.
+//! Each TAP has a multishot read. Each round enters the kernel once. That call writes the previous round's frames in order, reads
+//! new frames, and waits if there are none. The worker then forwards the new frames in groups, and prefetches the table entries
+//! for each group. A frame that is forwarded unchanged is not written immediately. Instead, a write is queued from the buffer
+//! that the frame was read into. If a round has only one such frame, it is written with write(2), which is cheaper than a ring
+//! request.
 //!
-//! The receivers of the underlay are polled through the ring and read as in the other engine. Replies and frames from tunnels
-//! are not in a buffer of the ring and are written at once. They belong to other flows, so no flow is reordered.
+//! The underlay's receiving sockets are polled through the ring, but read with ordinary system calls, as in the epoll engine.
+//! Gateway replies and frames from tunnels are not in ring buffers, so they are written immediately. They belong to different
+//! flows than the queued frames, so no flow is reordered.
 //!
-//! # Bounds
-//! There are [`BUFFERS`] buffers for all TAPs of a worker, each with room for the longest frame. Only as many as needed are
-//! provided to the kernel, so that a stream of long frames stays in the cache (see [`vswitch_sys::ring`]). A read that finds
-//! none ends with ENOBUFS and starts again when buffers are free; it is counted if all were in use. Meanwhile frames wait in
-//! the TAPs' queues, so a shortage costs a request, not a frame.
+//! # Limits
+//! All TAPs of a worker share [`BUFFERS`] buffers, each large enough for the longest frame. The kernel is given only as many
+//! buffers as it needs, so that a stream of large frames stays in the CPU cache (see [`vswitch_sys::ring`]). A read that finds no
+//! buffer ends with ENOBUFS and is restarted when buffers are free. This is counted as a shortage only if all buffers were in
+//! use. In the meantime, frames wait in the TAP queues, so a shortage costs an extra request but loses no frames.
 //!
 //! # Fairness
-//! The kernel reads one frame for each read that starts, and then continues with the first TAP until that one is empty or no
-//! buffer is left. So reads that ended start again in the order of the frames that they had brought, fewest first, and only
-//! when the buffers of the previous round are free. Ports that never stop sending thus take turns, and each has a frame in
-//! every round as long as there are more buffers than ports.
+//! The kernel reads one frame for each newly started read. It then keeps reading from the first TAP until that TAP is empty or
+//! the buffers run out. To keep this fair, reads that have ended are restarted in order of how many frames they delivered, fewest
+//! first, and only after the previous round's buffers are free. Ports that send continuously therefore take turns. Each port gets
+//! at least one frame per round, as long as there are more buffers than ports.
 //!
-//! The read of a port whose frames cost more than its share ([`super::super::share`]) is cancelled, and starts again when the
-//! debt is paid. Frames that the kernel had already read are passed on. To keep them few, expensive frames count as long
-//! ones when the number of provided buffers is chosen.
+//! If a port exceeds its budget ([`super::super::share`]), its read is canceled until the budget has recovered. Frames that the
+//! kernel has already read are still forwarded. To limit their number, expensive frames are treated as large frames when the
+//! engine chooses how many buffers to provide.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -42,29 +44,29 @@ use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::frame;
 use vswitch_sys::ring::{Completion, Filled, Ring, SharedFd};
 
-/// Number of buffers, enough for a batch of small frames. They take 8 MiB of addresses, but only pages that frames have
-/// filled are memory: 4 KiB of each buffer if no frame is longer.
+/// Number of buffers, enough for a batch of small frames. They occupy 8 MiB of address space, but only the pages that frames have
+/// touched use memory. With small frames, that is 4 KiB per buffer.
 pub(super) const BUFFERS: u16 = 128;
 
-/// Room for one frame and one byte more, by which a longer one is recognised.
+/// Size of a buffer: one frame, plus one extra byte to detect oversized frames.
 const BUFFER_BYTES: u32 = frame::BUFFER_BYTES as u32 + 1;
 
-/// Completions taken at once, so that the table entries for their frames are fetched from memory together.
+/// Number of completions handled as a group, so that the table entries for their frames can be prefetched together.
 const PREFETCHED: usize = 16;
 
-/// Key of the poll for the [`Wake`]. Receivers have smaller ones.
+/// Key of the poll request for the [`Wake`]. Underlay receivers use lower keys.
 const WAKE: u32 = u32::MAX;
 
-/// Key of the poll for the uplink.
+/// Key of the poll request for the NAT gateway.
 const UPLINK: u32 = u32::MAX - 1;
 
-/// Attempts to cancel a request. It is found by the first one, unless it is just running.
+/// Maximum number of attempts to cancel a request. The first attempt succeeds unless the request is executing at that moment.
 const CANCELLATIONS_MAX: usize = 1000;
 
-/// Attempts to complete all writes. They complete when they are submitted, unless the kernel is short of memory.
+/// Maximum number of attempts to complete all pending writes. Writes complete on submission unless the kernel is low on memory.
 const SETTLEMENTS_MAX: usize = 1000;
 
-/// An engine on io_uring.
+/// An I/O engine based on io_uring.
 pub(in crate::worker) struct UringEngine {
     ring: Ring,
     wake: Wake,
@@ -75,33 +77,33 @@ pub(in crate::worker) struct UringEngine {
 
 #[derive(Default)]
 struct Sources {
-    /// Everything that this worker reads.
+    /// All sources that this worker reads, with their descriptors.
     own: HashMap<Source, SharedFd>,
     ports: Map<PortId, PortState>,
-    /// Ports that exceeded their share in this round while the kernel reads from them.
+    /// Ports that exceeded their budget in this round and whose reads must be canceled.
     indebted: Vec<PortId>,
-    /// Sources in `own` without a request, because it has ended.
+    /// Sources in `own` whose requests have ended and must be restarted.
     idle: Vec<EndedRequest>,
     /// Number of requests that have ended.
     ended: u64,
     /// Number of reads that found no buffer in this round.
     shortages: u32,
-    /// Polled sources that may have something to read, each once.
+    /// Polled sources that may have data to read, without duplicates.
     ready: VecDeque<Source>,
 }
 
 /// State of a port.
 struct PortState {
-    /// Frames that its current request has brought.
+    /// Number of frames that the port's current read request has delivered.
     frames: u32,
     account: Account,
 }
 
-/// A request that ended and will start again, in ascending order.
+/// A request that has ended and will be restarted. Requests are restarted in ascending sort order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct EndedRequest {
     frames: u32,
-    /// Position among all requests that have ended.
+    /// Sequence number among all ended requests.
     order: u64,
     source: Source,
 }
@@ -121,7 +123,7 @@ impl UringEngine {
     pub(super) fn start(&mut self) -> io::Result<()> {
         self.ring.enable()?;
         self.ring.poll(&self.wake_fd, WAKE)?;
-        // Shows whether the kernel accepts requests.
+        // Enter the ring once to check that the kernel accepts requests.
         self.ring.enter(false)
     }
 
@@ -132,7 +134,7 @@ impl UringEngine {
         self.defer_indebted();
         let mut round = RoundResult::default();
         if !self.sources.idle.is_empty() && self.ring.has_unfinished_writes() {
-            // Reads that start before these buffers are free would find none.
+            // Complete the writes first to free their buffers. Otherwise the restarted reads would find no buffer.
             self.ring.enter(false)?;
             round.add(self.complete(pipeline)?);
         }
@@ -148,22 +150,22 @@ impl UringEngine {
         Ok(round)
     }
 
-    /// Writes a frame that is the only one to be written.
+    /// Writes the pending frame with write(2) if it is the only one.
     fn write_single(&self, pipeline: &Pipeline) {
         if let Some((key, result)) = self.ring.write_single() {
             pipeline.output.written(PortId(key), result);
         }
     }
 
-    /// Cancels the reads of ports that exceeded their share.
+    /// Cancels the reads of ports that exceeded their budget.
     fn defer_indebted(&mut self) {
         for port in self.sources.indebted.drain(..) {
-            // Without room for the request the port gets deeper into debt and waits longer.
+            // If the submission queue is full, the read continues. The port then goes further over budget and waits longer.
             let _ = self.ring.cancel_read(port.0);
         }
     }
 
-    /// Restarts requests that have ended, except reads that would find no buffer or whose port is in debt.
+    /// Restarts requests that have ended. Skips reads for which no buffer is available or whose port is over budget.
     fn renew(&mut self, round: u64) -> io::Result<()> {
         self.ring.provide_at_least(self.sources.idle.len());
         let mut left = self.ring.provided_buffers();
@@ -177,7 +179,7 @@ impl UringEngine {
                 return true;
             }
             if left == 0 {
-                // A port that was passed over is among the first next time.
+                // Give the skipped port priority next time.
                 ended.frames = 0;
                 return true;
             }
@@ -218,7 +220,7 @@ impl UringEngine {
                     Completion::Written { key, result } => pipeline.output.written(PortId(key), result),
                     Completion::Polled { key: WAKE, more } => {
                         round.is_woken = true;
-                        // Every write to it is an event, so its value does not matter.
+                        // Every write to the eventfd triggers an event, so its value does not matter.
                         let _ = wake.read();
                         if !more {
                             rearmed = ring.poll(wake_fd, WAKE);
@@ -243,7 +245,7 @@ impl UringEngine {
         rearmed.map(|()| round)
     }
 
-    /// Serves each polled source that is ready now for its share of the round.
+    /// Serves each polled source that is ready, up to its budget for this round.
     fn receive(&mut self, pipeline: &mut Pipeline) {
         for _ in 0..self.sources.ready.len() {
             let Some(source) = self.sources.ready.pop_front() else { return };
@@ -270,7 +272,7 @@ impl UringEngine {
 
     /// See [`Engine::stop_reading`](super::Engine::stop_reading).
     pub(super) fn stop_reading(&mut self, source: Source, pipeline: &mut Pipeline) -> io::Result<()> {
-        // Results of a request that could not be cancelled are ignored.
+        // If the request cannot be canceled, remove the source anyway and ignore its later completions.
         self.cancel(source, pipeline).inspect_err(|_| self.sources.forget(source))?;
         self.settle(pipeline)
     }
@@ -285,11 +287,11 @@ impl UringEngine {
                 Source::Receiver(index) => self.ring.cancel_poll(index as u32)?,
                 Source::Uplink => self.ring.cancel_poll(UPLINK)?,
             }
-            // At least the cancellation itself completes.
+            // This wait cannot hang, because at least the cancel request completes.
             self.ring.enter(true)?;
             self.complete(pipeline)?;
         }
-        Err(io::Error::other(format!("the request for {source:?} cannot be cancelled")))
+        Err(io::Error::other(format!("cannot cancel the io_uring request for {source:?}")))
     }
 
     /// See [`Engine::settle`](super::Engine::settle).
@@ -305,15 +307,15 @@ impl UringEngine {
                 done => return done,
             }
         }
-        Err(io::Error::other("writes to TAPs are not completed"))
+        Err(io::Error::other("writes to TAP devices did not complete"))
     }
 
-    /// Everything that the engine reads.
+    /// Iterates over all sources that the engine reads.
     pub(super) fn sources(&self) -> impl Iterator<Item = (Source, &SharedFd)> {
         self.sources.own.iter().map(|(source, fd)| (*source, fd))
     }
 
-    /// Whether a worker that waits counts as idle. See [`Ring::waits_as_idle`].
+    /// Whether the kernel accounts a waiting worker as idle rather than as iowait. See [`Ring::waits_as_idle`].
     pub(super) fn waits_as_idle(&self) -> bool {
         self.ring.waits_as_idle()
     }
@@ -334,7 +336,7 @@ fn request(ring: &Ring, source: Source, fd: &SharedFd) -> io::Result<()> {
     }
 }
 
-/// The frame that a completion brought, with its port.
+/// Returns the port and frame of a successful read completion.
 fn frame_of<'a>(completion: &'a Completion<'_>) -> Option<(PortId, &'a [u8])> {
     match completion {
         Completion::Read { key, result: Ok(filled), .. } => Some((PortId(*key), filled.bytes())),
@@ -343,7 +345,7 @@ fn frame_of<'a>(completion: &'a Completion<'_>) -> Option<(PortId, &'a [u8])> {
 }
 
 impl Sources {
-    /// Handles a result of a port's read: a frame or an error.
+    /// Handles a read completion for a port, which is either a frame or an error.
     fn take(
         &mut self,
         ring: &Ring,
@@ -365,7 +367,7 @@ impl Sources {
         }
     }
 
-    /// Handles the end of a port's read. Errors that do not pass mean that the device was removed.
+    /// Handles the end of a port's multishot read. Any error that is not transient means that the device was removed.
     fn end_read(&mut self, port: PortId, error: Option<io::Error>, pipeline: &Pipeline) {
         let source = Source::Port(port);
         if !self.own.contains_key(&source) {
@@ -382,7 +384,7 @@ impl Sources {
         self.note_ended(source);
     }
 
-    /// Handles a result of a poll.
+    /// Handles a poll completion.
     fn note_polled(&mut self, source: Source, more: bool) {
         if !self.own.contains_key(&source) {
             return;
@@ -399,7 +401,7 @@ impl Sources {
         }
     }
 
-    /// Passes on a frame and charges its port.
+    /// Forwards a frame and charges its cost to the port.
     fn pass(
         &mut self,
         ring: &Ring,
@@ -441,7 +443,7 @@ impl Sources {
         }
     }
 
-    /// Removes a source that has no request. Returns false if it has one.
+    /// Removes a source if it has no active request. Returns false if a request is still active.
     fn forget_ended(&mut self, source: Source) -> bool {
         let was_idle = self.idle.len();
         self.idle.retain(|ended| ended.source != source);

@@ -1,4 +1,4 @@
-//! Failures below the workers, and their consequences.
+//! Tests of how workers handle failures of the I/O engine, devices and sockets.
 
 use std::process::Command;
 
@@ -25,7 +25,7 @@ fn failed_ring_is_replaced_by_epoll() {
     assert_eq!(dataplane.engine(), EngineKind::Uring);
 
     break_ring();
-    // The call that the worker waits in still has the ring; the next one has not.
+    // The worker's current wait still uses the ring. Only its next call fails.
     eventually("the worker still has its ring", || {
         let _ = reaches(a, b, ip(2));
         dataplane.engine() == EngineKind::Epoll
@@ -35,7 +35,7 @@ fn failed_ring_is_replaced_by_epoll() {
     plug(&dataplane, c, 3, TapConfig::default());
     assert!(reaches(c, a, ip(1)));
     dataplane.detach(PortId(1)).unwrap().unwrap().delete().unwrap();
-    // The kernel ends the requests of a ring after the ring.
+    // The kernel cancels a ring's requests asynchronously, after the ring is closed.
     eventually("the TAP is still held", || links(a).unwrap().iter().all(|link| link.name == "lo"));
 }
 
@@ -104,7 +104,7 @@ fn removed_underlay_keeps_its_overflow_count() {
     let before = lost();
     release.send(()).unwrap();
     rig.dataplane.set_underlay(None).unwrap();
-    // What was on its way may have come to a full buffer, too.
+    // Packets that were still in flight may also have hit the full buffer.
     let at_the_end = lost();
     assert!(at_the_end >= before);
     rig.dataplane.set_underlay(Some(open())).unwrap();

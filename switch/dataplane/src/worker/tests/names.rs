@@ -1,10 +1,10 @@
-//! Names that the gateway asks other servers for.
+//! Tests of DNS queries that the gateway forwards to upstream servers.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
-/// A query for the address of a name.
+/// Builds a DNS query for the address of a name.
 fn query(id: u16, name: &str) -> Vec<u8> {
     let mut query = [&id.to_be_bytes()[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0, name.len() as u8]].concat();
     query.extend(name.as_bytes());
@@ -12,14 +12,14 @@ fn query(id: u16, name: &str) -> Vec<u8> {
     query
 }
 
-/// The response to a query, with one address.
+/// Builds the response to a query, with one address.
 fn response(query: &[u8], address: [u8; 4]) -> Vec<u8> {
     let mut response = [query, &[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4], &address].concat();
     (response[2], response[3], response[7]) = (0x81, 0x80, 1);
     response
 }
 
-/// A name server of this host, which answers only by hand.
+/// Opens a socket that acts as a DNS server on this host. The test sends each response explicitly.
 fn server() -> UdpSocket {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -32,7 +32,7 @@ fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
     (message[..bytes].to_vec(), from)
 }
 
-/// A socket of a container whose queries go to these servers.
+/// A container's DNS client socket, whose queries are forwarded to the given servers.
 struct Asker {
     socket: UdpSocket,
     namespace: NetNs,
@@ -43,7 +43,7 @@ impl Asker {
     fn new(engine: EngineKind, servers: &[&UdpSocket]) -> Asker {
         let rig = Rig::new(engine, 1);
         let mut tables = tables(&[1]);
-        // Only its own address may leave the network.
+        // Outbound packets must come from the container's registered address.
         tables.ports.get_mut(&PortId(1)).unwrap().ipv4 = Some(ip(1));
         rig.dataplane.publish(tables);
         let servers: Vec<SocketAddr> = servers.iter().map(|server| server.local_addr().unwrap()).collect();
@@ -66,14 +66,14 @@ pub(super) fn names_that_other_servers_know(engine: EngineKind) {
     asker.ask(7, "WWW");
     let (asked, from) = receive(&server);
     assert_eq!(asked[2..], query(0, "www")[2..]);
-    // Neither another id nor another sender is believed.
+    // A response with the wrong ID or from the wrong sender is ignored.
     let mut other = response(&asked, [192, 0, 2, 1]);
     other[0] ^= 1;
     server.send_to(&other, from).unwrap();
     self::server().send_to(&response(&asked, [192, 0, 2, 2]), from).unwrap();
     server.send_to(&response(&asked, [192, 0, 2, 3]), from).unwrap();
     assert_eq!(receive(&asker.socket).0, response(&query(7, "WWW"), [192, 0, 2, 3]));
-    // A server of this host is asked again: it has a cache of its own, and knows when that is outdated.
+    // Responses from a server on this host are not cached, because that server has its own cache and knows when it is stale.
     asker.ask(8, "www");
     let (asked, from) = receive(&server);
     server.send_to(&response(&asked, [192, 0, 2, 4]), from).unwrap();
@@ -84,7 +84,7 @@ pub(super) fn servers_that_do_not_answer(engine: EngineKind) {
     let (first, second) = (server(), server());
     let asker = Asker::new(engine, &[&first, &second]);
     let addresses = vec![first.local_addr().unwrap(), second.local_addr().unwrap()];
-    // The second one has answered long before the first one does.
+    // The second server responds long before the first.
     asker.ask(1, "one");
     let (asked, from) = receive(&second);
     let mut denial = asked.clone();
@@ -93,7 +93,7 @@ pub(super) fn servers_that_do_not_answer(engine: EngineKind) {
     let (asked, from) = receive(&first);
     first.send_to(&response(&asked, [192, 0, 2, 1]), from).unwrap();
     assert_eq!(receive(&asker.socket).0, response(&query(1, "one"), [192, 0, 2, 1]));
-    // The first one is silent for as long as the host waits.
+    // The first server stays silent for the whole timeout.
     let timeout = Duration::from_millis(400);
     asker.rig.dataplane.set_name_servers(Servers { timeout, ..addresses.clone().into() });
     asker.ask(2, "two");
@@ -114,7 +114,7 @@ pub(super) fn servers_that_do_not_answer(engine: EngineKind) {
     assert_eq!((told[1], told[3] & 0xf), (4, 2), "a failure of the server");
 }
 
-/// Reads one message of a stream.
+/// Reads one DNS message from a TCP stream.
 fn read(stream: &mut TcpStream) -> Vec<u8> {
     let mut length = [0; 2];
     stream.read_exact(&mut length).unwrap();
@@ -129,7 +129,7 @@ fn write(stream: &mut TcpStream, message: &[u8]) {
 
 pub(super) fn queries_over_tcp(engine: EngineKind) {
     const RECORDS: usize = 300;
-    // Another program may have the same port for TCP.
+    // Another program may already use the same port number for TCP.
     let pair = || {
         let server = server();
         Some((TcpListener::bind(server.local_addr().unwrap()).ok()?, server))
@@ -142,7 +142,7 @@ pub(super) fn queries_over_tcp(engine: EngineKind) {
     let (mut asked, from) = receive(&server);
     asked[2] = 0x83;
     server.send_to(&asked, from).unwrap();
-    // The whole answer is asked for over TCP.
+    // The gateway requests the full response over TCP.
     let (mut transfer, _) = listener.accept().unwrap();
     transfer.set_read_timeout(Some(DEADLINE)).unwrap();
     let asked = read(&mut transfer);
@@ -153,7 +153,7 @@ pub(super) fn queries_over_tcp(engine: EngineKind) {
     let told = read(&mut stream);
     assert_eq!((&told[..2], &told[2..]), (&[0, 1][..], &many[2..]));
 
-    // The connection serves further queries, also after the container has ended its half.
+    // The connection serves further queries, even after the container has closed its sending side.
     write(&mut stream, &query(2, "small"));
     stream.shutdown(std::net::Shutdown::Write).unwrap();
     let (asked, from) = receive(&server);
@@ -165,7 +165,7 @@ pub(super) fn queries_over_tcp(engine: EngineKind) {
 pub(super) fn a_thousand_queries_at_once(engine: EngineKind) {
     const COUNT: u16 = 1000;
     let server = server();
-    // Both directions have room for all.
+    // Make the buffers in both directions large enough for all messages.
     setsockopt(&server, RcvBufForce, &(4 << 20)).unwrap();
     let asker = Asker::new(engine, &[&server]);
     setsockopt(&asker.socket, RcvBufForce, &(4 << 20)).unwrap();

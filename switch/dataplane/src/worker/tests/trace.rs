@@ -1,5 +1,5 @@
-//! The way of a frame as [`trace`](vswitch_datapath::forward::trace::trace) tells it, beside what a worker then does: random tables and
-//! frames, in a namespace without a way out.
+//! Compares the path that [`trace`](vswitch_datapath::forward::trace::trace) predicts for a frame with what a worker actually
+//! does. The tests use random tables and frames, in a namespace without external connectivity.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -27,21 +27,21 @@ with_each_engine!(a_trace_says_what_a_worker_does,);
 
 const FRAMES: u16 = 1000;
 const PORTS: [u32; 3] = [1, 2, 3];
-/// Numbers of addresses: those of the ports, one on another host, and one that no endpoint has.
+/// Address numbers in addition to those of the ports: one on another host, and one that no endpoint has.
 const REMOTE: u32 = 5;
 const NOBODY: u32 = 9;
 
-/// Pause between two looks at the counters, in which a worker has the processor.
+/// Pause between two reads of the counters, which lets a worker run.
 const PAUSE: Duration = Duration::from_micros(50);
 
-/// Group whose frames no switch forwards.
+/// A reserved multicast address that switches do not forward.
 const LINK_LOCAL: MacAddr = MacAddr([1, 0x80, 0xc2, 0, 0, 3]);
 
 fn mac(port: u32) -> MacAddr {
     MacAddr::from_ipv4(ip(port))
 }
 
-/// Tables with random settings of the one network.
+/// Builds tables for a single network with random settings.
 fn random_tables(random: &mut StdRng) -> Tables {
     let mut tables = tables(&PORTS);
     for (id, port) in &mut tables.ports {
@@ -78,7 +78,7 @@ fn random_tables(random: &mut StdRng) -> Tables {
     tables
 }
 
-/// A frame as a container might send it, mostly from its own addresses.
+/// Builds a random frame that a container might send, usually with the container's own source addresses.
 fn random_frame(random: &mut StdRng, from: u32, source_port: u16) -> Vec<u8> {
     let any = |random: &mut StdRng| [1, 2, 3, REMOTE, NOBODY][random.random_range(0..5)];
     let own = |random: &mut StdRng| if random.random_bool(0.8) { from } else { any(random) };
@@ -115,7 +115,7 @@ fn random_frame(random: &mut StdRng, from: u32, source_port: u16) -> Vec<u8> {
             raw.extend(sender.0.into_iter().chain(source.octets()).chain([0; 6]).chain(destination.octets()));
         }
         2 => raw.truncate(random.random_range(vnet_hdr::HEADER_BYTES + 14..raw.len())),
-        // Another byte somewhere after the addresses of the frame.
+        // Change one byte somewhere after the frame's MAC addresses.
         3 => {
             let at = random.random_range(vnet_hdr::HEADER_BYTES + 12..raw.len());
             raw[at] = random.random();
@@ -125,14 +125,14 @@ fn random_frame(random: &mut StdRng, from: u32, source_port: u16) -> Vec<u8> {
     raw
 }
 
-/// Replaces the tables, and waits until no burst of frames goes on by the earlier ones.
+/// Replaces the tables, and waits until no worker is still using the old tables.
 fn publish(dataplane: &Dataplane, tables: Tables) {
     dataplane.publish(tables);
-    // Workers answer between two bursts.
+    // Workers reply to commands only between bursts.
     dataplane.flows().unwrap();
 }
 
-/// Opens a socket that sends whole frames by eth0.
+/// Opens a packet socket that sends raw frames on eth0.
 fn injector(ns: &NetNs) -> OwnedFd {
     let open = || {
         let fd = socket(AddressFamily::Packet, SockType::Raw, SockFlag::empty(), None).unwrap();
@@ -144,11 +144,11 @@ fn injector(ns: &NetNs) -> OwnedFd {
     ns.run(open).unwrap()
 }
 
-/// Counters that a frame changes.
+/// The counters that a frame can change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Seen {
     drops: Vec<u64>,
-    /// Frames that each port got.
+    /// Number of frames delivered to each port.
     sent: BTreeMap<PortId, u64>,
 }
 
@@ -170,7 +170,7 @@ impl Seen {
         *self.sent.get_mut(&to).unwrap_or_else(|| panic!("{to} is a port of this host")) += 1;
     }
 
-    /// Counts what a frame from this port should come to.
+    /// Adds the expected counts for a frame from this port with the predicted outcome.
     fn add(&mut self, from: PortId, outcome: &Outcome) {
         match outcome {
             Outcome::Delivered(to) => self.send(*to),
@@ -188,7 +188,7 @@ impl Seen {
     }
 }
 
-/// A data plane whose sockets reach nothing, not even the loopback interface, which is down.
+/// Starts a data plane whose sockets cannot reach anything. Even its loopback interface is down.
 fn isolated_dataplane(engine: EngineKind, fdb: &Arc<Fdb>) -> Dataplane {
     let nowhere = NetNs::create().expect("needs root");
     let mut config = config(engine, 2);
@@ -198,7 +198,7 @@ fn isolated_dataplane(engine: EngineKind, fdb: &Arc<Fdb>) -> Dataplane {
     dataplane
 }
 
-/// A container whose system neither answers nor asks, since it has no address.
+/// Creates a container that sends no traffic of its own, because it has no IP address.
 fn silent_container(dataplane: &Dataplane, port: u32) -> NetNs {
     let ns = NetNs::create().expect("needs root");
     disable_ipv6(&ns).unwrap();
@@ -234,13 +234,13 @@ fn a_trace_says_what_a_worker_does(engine: EngineKind) {
         let told = trace(&tables, &fdb, &frame, Ingress::Port(from), Instant::now());
         let mut expected = Seen::now(&dataplane, &PORTS);
         expected.add(from, &told.outcome);
-        // When the second one is counted, the first one has been dealt with.
+        // Once the second frame is counted, the first frame has been fully processed.
         expected.drop(DropReason::LinkLocal, 1);
         let last = [&LINK_LOCAL.0[..], &mac(from.0).0, &[0; 48]].concat();
         for bytes in [frame.bytes(), &last] {
             send(senders[at].as_raw_fd(), bytes, MsgFlags::empty()).unwrap();
         }
-        // The container may be told by an error that its packet does not arrive.
+        // The container may get an ICMP error or a reset because its packet is undeliverable.
         let is_told = told.decision.verdict == Verdict::Uplink && told.outcome != Outcome::Answered;
         let begin = Instant::now();
         loop {

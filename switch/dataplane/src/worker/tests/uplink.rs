@@ -1,5 +1,5 @@
-//! Containers and hosts beyond their network: the data plane runs in a namespace of its own, with a router behind it whose next
-//! link has a smaller MTU.
+//! Tests of the NAT gateway between containers and external hosts. The data plane runs in its own namespace. It is connected to a
+//! router whose other link has a smaller MTU.
 
 use std::io::{ErrorKind, IoSlice};
 use std::os::fd::AsFd;
@@ -23,7 +23,7 @@ with_each_engine!(
 const PORT: u32 = 1;
 const PATH_MTU: usize = 1300;
 
-/// Addresses of one family.
+/// The test addresses for one IP version.
 #[derive(Clone, Copy)]
 struct Family {
     container: &'static str,
@@ -79,7 +79,7 @@ fn ip_in(ns: &NetNs, lines: &str) {
     }
 }
 
-/// Connects two namespaces by a cable.
+/// Connects two namespaces with a veth pair.
 fn plug_cable((a, a_name): (&NetNs, &str), (b, b_name): (&NetNs, &str)) {
     let other = format!("/proc/{}/fd/{}", std::process::id(), b.as_fd().as_raw_fd());
     ip_in(a, &format!("link add {a_name} type veth peer name {b_name} netns {other}"));
@@ -93,7 +93,7 @@ impl World {
     fn with(engine: EngineKind, tap: TapConfig) -> World {
         let [container, host, router, remote] = [(); 4].map(|()| NetNs::create().expect("needs root"));
         for machine in [&host, &router, &remote] {
-            // Link-local addresses, too, can be used at once.
+            // Disable duplicate address detection, so that link-local addresses are also usable immediately.
             let write = || std::fs::write("/proc/sys/net/ipv6/conf/default/accept_dad", "0");
             machine.run(write).unwrap().unwrap();
         }
@@ -171,7 +171,7 @@ impl World {
     }
 }
 
-/// A socket in a namespace, whose receipts end with an error after a while.
+/// Binds a UDP socket with a receive timeout in a namespace.
 fn bind(ns: &NetNs, ip: &str, port: u16) -> UdpSocket {
     let address = SocketAddr::new(ip.parse().unwrap(), port);
     let socket = ns.run(|| UdpSocket::bind(address)).unwrap().unwrap();
@@ -179,12 +179,13 @@ fn bind(ns: &NetNs, ip: &str, port: u16) -> UdpSocket {
     socket
 }
 
-/// Sends until there is an answer, and returns it: the first datagrams may be lost while neighbours or the path's MTU are found.
+/// Resends a request until a reply arrives, and returns the reply. The first datagrams may be lost during neighbor resolution or
+/// path MTU discovery.
 fn ask(socket: &UdpSocket, to: SocketAddr, question: &[u8]) -> Vec<u8> {
     let mut answer = vec![0; 70_000];
     let begin = Instant::now();
     while begin.elapsed() < DEADLINE {
-        // An error is that of an earlier one.
+        // Any error belongs to an earlier datagram.
         let _ = socket.send_to(question, to);
         if let Ok((length, from)) = socket.recv_from(&mut answer)
             && from == to
@@ -196,7 +197,7 @@ fn ask(socket: &UdpSocket, to: SocketAddr, question: &[u8]) -> Vec<u8> {
     panic!("{to} does not answer");
 }
 
-/// Answers everything that a socket receives by `answer`, while `f` runs.
+/// Runs `f` while replying to every datagram that the sockets receive. `answer` builds each reply.
 fn answering<T>(
     servers: &[&UdpSocket],
     answer: impl Fn(SocketAddr, &[u8]) -> Vec<u8> + Sync,
@@ -214,7 +215,7 @@ fn answering<T>(
                 }
             });
         }
-        // The servers end, and the test with them, if `f` panics.
+        // Catch a panic in `f`, so that the servers stop and the test does not hang.
         let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(f));
         serves.store(false, Ordering::Relaxed);
         done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -235,7 +236,7 @@ fn every_remote_host_sees_the_same_port(engine: EngineKind) {
         let seen: SocketAddr = String::from_utf8(seen[0].clone()).unwrap().parse().unwrap();
         assert_eq!(seen.ip(), family.host.parse::<IpAddr>().unwrap());
 
-        // Whom it has not asked does not reach it there.
+        // A host that the container has not sent to cannot reach it through the mapping.
         let stranger = bind(&world.router, family.router, 0);
         let before = world.dataplane.totals().dropped(DropReason::EgressUnknown);
         eventually("the stranger's datagrams were not dropped", || {
@@ -270,7 +271,7 @@ fn datagrams_of_any_length_arrive(engine: EngineKind) {
                     let mut question = vec![0; length.next_multiple_of(8)];
                     Pattern(1 + length as u64).fill(&mut question);
                     question.truncate(length);
-                    // Answers to the previous question may still come.
+                    // Replies to the previous request may still arrive.
                     let to = server.local_addr().unwrap();
                     eventually("an answer is not what was sent", || ask(&client, to, &question) == question);
                 }
@@ -279,14 +280,14 @@ fn datagrams_of_any_length_arrive(engine: EngineKind) {
     }
 }
 
-/// The kernels on both sides send many datagrams as one.
+/// The kernels on both sides send batches of datagrams with UDP GSO.
 fn many_datagrams_at_once_stay_what_they_are(engine: EngineKind) {
     const COUNT: usize = 40;
     let world = World::new(engine);
     for family in FAMILIES {
         let far = bind(&world.remote, family.remote, 700);
         let near = bind(&world.container, family.container, 600);
-        // Both know where the other one is.
+        // Exchange one datagram first, so that each side knows the other's address.
         let host: SocketAddr = answering(
             &[&far],
             |from, _| from.to_string().into_bytes(),
@@ -326,7 +327,7 @@ fn a_container_is_told_what_went_wrong(engine: EngineKind) {
                 .is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
         });
 
-        // A route to the destination: the gateway, the router, and the destination itself.
+        // Trace the route to the destination: the gateway, the router, and the destination itself.
         let tracer = bind(&world.container, family.container, 0);
         udp::keep_failures(&tracer, family.is_ipv6).unwrap();
         for (hops, expected) in [(1, family.gateway), (2, family.router), (3, family.remote)] {
@@ -354,7 +355,7 @@ fn a_container_is_told_what_went_wrong(engine: EngineKind) {
 fn hosts_beyond_the_network_answer_pings(engine: EngineKind) {
     let world = World::new(engine);
     for family in FAMILIES {
-        // Behind two hops, on this host, and the gateway itself, which has to put a large request together.
+        // Ping a host two hops away, and the gateway itself, which must reassemble a large request.
         for (to, bytes) in [(family.remote, 64), (family.remote, 4000), (family.gateway, 4000)] {
             let (socket, kind) = world.container.run(|| icmp::open_echo(family.is_ipv6)).unwrap().unwrap();
             let socket = UdpSocket::from(socket);
@@ -373,7 +374,7 @@ fn hosts_beyond_the_network_answer_pings(engine: EngineKind) {
                 let Ok(length) = socket.recv(&mut reply) else { return false };
                 let at = if kind == icmp::EchoSocketKind::Raw && !family.is_ipv6 { 20 } else { 0 };
                 let reply = &reply[at..length];
-                // The identifier is the kernel's own choice where it gives echo sockets to all users.
+                // Ignore the identifier, because the kernel chooses it for ping sockets.
                 reply[0] == if family.is_ipv6 { 129 } else { 0 } && reply[6..] == request[6..]
             });
         }
@@ -397,7 +398,7 @@ fn a_published_port_shows_its_clients(engine: EngineKind) {
                 let seen = ask(&client, SocketAddr::new(host.parse().unwrap(), 5300), b"who am I?");
                 assert_eq!(String::from_utf8(seen).unwrap(), client.local_addr().unwrap().to_string());
             }
-            // An answer would be a frame for the tunnel endpoint there.
+            // A reply to this port would reach the remote tunnel endpoint as a VXLAN frame.
             let endpoint = bind(&world.remote, family.remote, vxlan::PORT);
             endpoint.send_to(b"who am I?", (family.host, 5300)).unwrap();
             let client = bind(&world.remote, family.remote, 0);
@@ -410,7 +411,7 @@ fn a_published_port_shows_its_clients(engine: EngineKind) {
             assert_eq!(seen.ip(), family.gateway.parse::<IpAddr>().unwrap());
         });
 
-        // What the container sends by itself comes from the published port, too.
+        // Datagrams that the container initiates are also sent from the published port.
         let far = bind(&world.remote, family.remote, 700);
         let seen = answering(&[&far], whoami, || ask(&server, far.local_addr().unwrap(), b"who am I?"));
         assert!(String::from_utf8(seen).unwrap().ends_with(":5300"));
@@ -420,7 +421,7 @@ fn a_published_port_shows_its_clients(engine: EngineKind) {
     eventually("the port is not free", free);
 }
 
-/// A socket for one family only.
+/// Binds a socket for a single IP version.
 fn bind_only(ns: &NetNs, ip: &str, port: u16) -> UdpSocket {
     use nix::sys::socket::sockopt::Ipv6V6Only;
     use nix::sys::socket::{SockaddrStorage, bind};

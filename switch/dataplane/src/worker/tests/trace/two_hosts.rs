@@ -1,5 +1,5 @@
-//! The way of a frame to another host, as the tables of both tell it, beside what their workers then do. The tables do not always fit
-//! together, as while a change is on its way.
+//! Compares the path that the tables of two hosts predict for a tunneled frame with what their workers actually do. The tables
+//! are sometimes inconsistent, as they are while a change propagates.
 
 use super::*;
 use crate::underlay::tests::{config as underlay_config, open, two_hosts};
@@ -13,7 +13,7 @@ const HERE: [u32; 2] = [1, 2];
 const THERE: [u32; 2] = [REMOTE, 6];
 const VTEPS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::new(10, 9, 0, 1)), IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2))];
 
-/// A host with the containers of these ports.
+/// One of the two hosts, with its containers.
 struct Side {
     dataplane: Dataplane,
     fdb: Arc<Fdb>,
@@ -42,7 +42,7 @@ impl Side {
     }
 }
 
-/// Tables of one of the hosts for the network that both have, with random settings.
+/// Builds one host's tables for the shared network, with random settings.
 fn tables_of(random: &mut StdRng, host: usize) -> Tables {
     let (own, others) = ([HERE, THERE][host], [HERE, THERE][1 - host]);
     let mut tables = tables(&own);
@@ -71,13 +71,13 @@ fn tables_of(random: &mut StdRng, host: usize) -> Tables {
         network.endpoints.remove(&mac(own[0]));
     }
     if random.random_bool(0.1) {
-        // It was the last one there.
+        // That endpoint was the last one on its host.
         network.overlay = None;
     }
     tables
 }
 
-/// Counts what a frame should come to on the sending host. Returns how many datagrams the other one gets.
+/// Adds the expected counts for a frame on the sending host. Returns the number of datagrams that the other host should receive.
 fn add_sent(seen: &mut Seen, from: PortId, frame: &Frame<'_>, outcome: &Outcome) -> usize {
     let copies = match outcome {
         Outcome::Tunneled(_) => 1,
@@ -99,7 +99,7 @@ fn add_sent(seen: &mut Seen, from: PortId, frame: &Frame<'_>, outcome: &Outcome)
     }
 }
 
-/// Waits until a host has counted this much, and no more.
+/// Waits until a host's counters equal the expected values.
 fn wait_for(side: &Side, expected: &Seen, what: &dyn Fn() -> String) {
     let begin = Instant::now();
     while side.seen() != *expected {
@@ -113,7 +113,7 @@ fn both_hosts_do_what_they_tell(engine: EngineKind) {
     let hosts = two_hosts();
     let [here, there] = [0, 1].map(|n| Side::new(engine, &hosts[n], VTEPS[n], [HERE, THERE][n]));
     let (from, sender) = (PortId(HERE[0]), injector(&here.containers[0]));
-    // Never read anew, so that what comes too late or too often is found, too.
+    // The expected counts are cumulative and never resynchronized, so late or duplicate frames are detected too.
     let mut expected = [here.seen(), there.seen()];
     let mut far = BTreeMap::<String, usize>::new();
     for number in 0..FRAMES {
@@ -126,7 +126,7 @@ fn both_hosts_do_what_they_tell(engine: EngineKind) {
         let frame = Frame::parse(&raw).unwrap();
         let told = trace(&near_tables, &here.fdb, &frame, Ingress::Port(from), Instant::now());
         if told.decision.verdict == Verdict::Uplink {
-            // Nothing of it goes to the other host.
+            // No part of this frame goes to the other host.
             continue;
         }
         let vni = told.decision.entry.unwrap().vni;

@@ -1,4 +1,4 @@
-//! TCP between a container and hosts beyond its network.
+//! Tests of TCP between a container and external hosts.
 
 use std::net::Shutdown;
 
@@ -30,7 +30,7 @@ fn connect(ns: &NetNs, server: &TcpListener) -> (TcpStream, TcpStream) {
     (client, server.accept().unwrap().0)
 }
 
-/// Sends `chunks` of 64 KiB in each direction at once, and ends each direction after them.
+/// Sends `chunks` of 64 KiB in both directions concurrently, and then shuts down each direction.
 fn exchange(a: TcpStream, b: TcpStream, chunks: usize) {
     let send = |mut socket: &TcpStream, seed| {
         let (mut pattern, mut chunk) = (Pattern(seed), vec![0; CHUNK_BYTES]);
@@ -66,7 +66,7 @@ fn exchange(a: TcpStream, b: TcpStream, chunks: usize) {
 fn data_arrives_whole_in_both_directions(engine: EngineKind) {
     let world = World::new(engine);
     for family in FAMILIES {
-        // On the same host, where nothing limits the speed, and behind a router.
+        // Test a server on the same host, where nothing limits the speed, and a server behind a router.
         for (ns, ip) in [(&world.host, family.host), (&world.remote, family.remote)] {
             let (client, accepted) = connect(&world.container, &listen(ns, ip));
             assert_eq!(accepted.peer_addr().unwrap().ip(), family.host.parse::<IpAddr>().unwrap());
@@ -86,7 +86,7 @@ fn a_container_without_offloads_does_as_well(engine: EngineKind) {
     }
 }
 
-/// Linux before 6.9 cannot read a socket from a position on.
+/// Linux before 6.9 does not support a peek offset on TCP sockets.
 fn an_older_kernel_does_as_well(engine: EngineKind) {
     vswitch_sys::tcp::lack_offsets();
     data_arrives_whole_in_both_directions(engine);
@@ -106,9 +106,9 @@ fn many_connections_come_and_go_at_once(engine: EngineKind) {
     eventually("flows are left", || world.dataplane.flows().unwrap().is_empty());
 }
 
-/// A flow is kept for a while after its end, in case the container repeats its last segment.
+/// A closed flow is kept for a while, in case the container retransmits its last segment.
 fn closed_connections_make_room(engine: EngineKind) {
-    // Each of the two workers may have a quarter of them, and the container half of that.
+    // Each of the two workers may use a quarter of the descriptor limit, and the container may use half of a worker's share.
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, 800, hard).unwrap();
     let world = World::new(engine);
@@ -137,13 +137,13 @@ fn a_refused_connection_is_refused(engine: EngineKind) {
     }
 }
 
-/// A receiver that does not read closes the window of the other end, in both directions, and loses nothing.
+/// When a receiver stops reading, the sender's window closes and no data is lost. This holds in both directions.
 fn receivers_that_pause_get_everything(engine: EngineKind) {
     let world = World::new(engine);
     let (client, accepted) = connect(&world.container, &listen(&world.remote, FAMILIES[0].remote));
     for (mut sender, mut receiver) in [(&client, &accepted), (&accepted, &client)] {
         let (mut pattern, mut chunk, mut sent) = (Pattern(3), vec![0; CHUNK_BYTES], Vec::new());
-        // Until all buffers between them are full.
+        // Write until all buffers between the two ends are full.
         sender.set_write_timeout(Some(Duration::from_secs(1))).unwrap();
         loop {
             pattern.fill(&mut chunk);
@@ -160,7 +160,7 @@ fn receivers_that_pause_get_everything(engine: EngineKind) {
     exchange(client, accepted, 32);
 }
 
-/// Publishes a port of the host for both families, and returns its number.
+/// Publishes a host port for both IPv4 and IPv6, and returns its number.
 fn publish(world: &World, container_port: u16) -> u16 {
     let listener = listen(&world.host, "::");
     let port = listener.local_addr().unwrap().port();
@@ -183,7 +183,7 @@ fn a_published_port_shows_its_clients_address(engine: EngineKind) {
         let (client, (accepted, seen)) = from(&world.remote, family.host);
         assert_eq!(seen, client.local_addr().unwrap());
         exchange(client, accepted, 32);
-        // The host itself, by the address that others use and by the loopback interface.
+        // Connect from the host itself, through its external address and through the loopback interface.
         let (client, (accepted, seen)) = from(&world.host, family.host);
         assert_eq!(seen, client.local_addr().unwrap());
         exchange(client, accepted, 32);
