@@ -1,4 +1,4 @@
-//! A simulated disk under the log: it runs full, it fails, it loses what was not synced, it tears writes.
+//! Simulated disk for testing the log. It can fill up, fail calls, lose unsynced data and tear writes.
 
 use std::io::{Error, ErrorKind, Result};
 use std::ops::Range;
@@ -10,13 +10,13 @@ use super::journal::Storage;
 struct Content {
     /// Content that survives a power cut.
     synced: Vec<u8>,
-    /// Content that reads see.
+    /// Content that reads return, including unsynced changes.
     cached: Vec<u8>,
     /// Changes since the last sync, in order.
     unsynced: Vec<Unsynced>,
-    /// Numbers of the writes, resizes and syncs that fail, counted from the first.
+    /// Sequence numbers of the writes, resizes and syncs that will fail, counted from the first such call.
     failing: Option<Range<u64>>,
-    /// Largest file that fits; `None`: any.
+    /// Maximum file size, or `None` for no limit.
     capacity: Option<u64>,
     calls: u64,
     syncs: u64,
@@ -28,7 +28,7 @@ enum Unsynced {
     Resize(u64),
 }
 
-/// A handle; clones are the same disk.
+/// Handle to a simulated disk. Clones refer to the same disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk(Arc<Mutex<Content>>);
 
@@ -37,7 +37,7 @@ fn carry_out(bytes: &mut Vec<u8>, change: &Unsynced) {
         Unsynced::Write(at, data) => {
             let (at, end) = (*at as usize, *at as usize + data.len());
             if end > bytes.len() {
-                // What is written is not filled with zeros before.
+                // Zero-fill only the gap before the write, not the range that is written.
                 bytes.resize(at, 0);
                 bytes.extend_from_slice(data);
             } else {
@@ -54,8 +54,8 @@ impl Disk {
         Disk(Arc::new(Mutex::new(content)))
     }
 
-    /// Calls that change something and will fail. As with a real one, what a failed sync should have written is
-    /// still read, and no later sync writes it.
+    /// Makes the given range of writes, resizes and syncs fail. As on a real disk, the data of a failed sync remains readable,
+    /// but no later sync persists it.
     pub(super) fn fail(&self, calls: Range<u64>) {
         self.0.lock().unwrap().failing = Some(calls);
     }
@@ -72,7 +72,7 @@ impl Disk {
         self.0.lock().unwrap().cached.len() as u64
     }
 
-    /// Calls so far that change something.
+    /// Returns the number of writes, resizes and syncs so far.
     pub(super) fn calls(&self) -> u64 {
         self.0.lock().unwrap().calls
     }
@@ -81,8 +81,8 @@ impl Disk {
         self.0.lock().unwrap().syncs
     }
 
-    /// The disk after a power cut: of what was not synced, `survives` says what got there: none, all, or the first
-    /// half of a write.
+    /// Returns the disk as it would be after a power failure. For each unsynced change, `survives` decides how much reached the
+    /// disk: nothing, everything, or the first half of a write.
     pub(super) fn cut_power(&self, mut survives: impl FnMut() -> Survives) -> Disk {
         let content = self.0.lock().unwrap();
         let mut bytes = content.synced.clone();

@@ -1,8 +1,8 @@
-//! Bytes of every level, which each later build has to read.
+//! Golden files for each protocol level, which every later build must be able to read.
 //!
-//! `golden/levelN` has what a build of level N wrote: commands of both logs and the states that they come to. Files of
-//! a level are written once, by `VSWITCH_WRITE_GOLDEN=1 cargo test -p vswitch-consensus golden` when it becomes the
-//! latest, and never again.
+//! `golden/levelN` contains the output of a build at level N: the commands of the local and shared logs, and the resulting
+//! states. The files are generated once, when the level is introduced, and never change afterward. To generate them, run
+//! `VSWITCH_WRITE_GOLDEN=1 cargo test -p vswitch-consensus golden`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -28,7 +28,7 @@ fn read(level: u8, name: &str) -> Vec<u8> {
     std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Commands one after the other, each after its length in two bytes.
+/// Concatenates commands, each prefixed with its two-byte length.
 fn joined(commands: &[Vec<u8>]) -> Vec<u8> {
     let with_length = |bytes: &Vec<u8>| [&(bytes.len() as u16).to_be_bytes()[..], bytes].concat();
     commands.iter().flat_map(with_length).collect()
@@ -56,7 +56,7 @@ fn map(key: &str, value: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(key.into(), value.into())])
 }
 
-/// With different values in fields of one type, so that none can take another's place.
+/// Builds a network in which fields of the same type have different values, so that swapped fields are detected.
 fn network(id: u8, driver: Driver) -> CreateNetwork {
     CreateNetwork {
         id: NetworkId([id; 32]),
@@ -87,7 +87,7 @@ fn attachment(network: u8, scope: Scope) -> Attachment {
     }
 }
 
-/// An attachment with everything that level 7 has added.
+/// Builds an attachment that uses every field added in protocol level 7.
 fn attachment_of_7(network: u8) -> Attachment {
     Attachment {
         interface: Some("net1".parse().unwrap()),
@@ -163,7 +163,7 @@ fn published(host_port: u16) -> PublishedPort {
     }
 }
 
-/// Commands with fields that only later levels than the first have.
+/// Returns the local commands that use fields added after the oldest protocol level.
 fn later_local_commands(level: u8) -> Vec<Command> {
     if level < 7 {
         return Vec::new();
@@ -181,12 +181,12 @@ fn later_local_commands(level: u8) -> Vec<Command> {
     commands
 }
 
-/// Network of a kind that has no addresses.
+/// Builds a network of a kind that has no IP addresses.
 fn unaddressed(id: u8, driver: Driver, kind: NetworkKind) -> CreateNetwork {
     CreateNetwork { pools: Vec::new(), kind, ..network(id, driver) }
 }
 
-/// A wire with an end, and an end of one of the cluster.
+/// Returns commands that create a local wire with one endpoint, and an endpoint of a cluster-wide wire.
 fn commands_of_11() -> Vec<Command> {
     let container = ContainerId([2; 32]);
     let connect = |attachment, endpoint| Command::Connect { container, attachment, endpoint };
@@ -201,7 +201,7 @@ fn commands_of_11() -> Vec<Command> {
     ]
 }
 
-/// Changes to a link.
+/// Returns commands that change a link.
 fn commands_of_10() -> Vec<Command> {
     let (container, network) = (ContainerId([4; 32]), NetworkId([13; 32]));
     let impairment = Impairment {
@@ -219,7 +219,7 @@ fn commands_of_10() -> Vec<Command> {
     ]
 }
 
-/// A network with every option that level 9 has added, and changes to a running container.
+/// Returns commands that create a network with every option added in protocol level 9 and modify a running container.
 fn commands_of_9() -> Vec<Command> {
     let container = ContainerId([4; 32]);
     let (rate, routes) = ("10mbit".into(), "10.99.0.0/16=10.14.0.7".into());
@@ -272,7 +272,7 @@ fn commands_of_7() -> Vec<Command> {
     ]
 }
 
-/// Every kind of command, in an order in which most are accepted.
+/// Returns every kind of local command, ordered so that most of them are accepted.
 #[expect(clippy::too_many_lines, reason = "a list")]
 fn local_commands() -> Vec<Command> {
     let (lab_id, adopted, owned) = (ContainerId([1; 32]), ContainerId([2; 32]), ContainerId([3; 32]));
@@ -416,7 +416,7 @@ fn shared_changes() -> Vec<SharedChange> {
     ]
 }
 
-/// Changes with fields that only later levels than the first have.
+/// Returns the cluster changes that use fields added after the oldest protocol level.
 fn later_shared_changes(level: u8) -> Vec<SharedChange> {
     if level < 8 {
         return Vec::new();
@@ -460,7 +460,7 @@ fn shared_story(level: u8) -> Vec<SharedEnvelope> {
 
 fn state_after<M: StateMachine>(story: &[M::Command]) -> M {
     let mut machine = M::default();
-    // Some are rejected, which the state remembers, too.
+    // Some commands are rejected. The state records those results too.
     story.iter().for_each(|command| drop(machine.apply(command)));
     machine
 }
@@ -507,7 +507,7 @@ fn golden_bytes_of_all_levels_are_read() {
     }
 }
 
-/// Checks fields of one type, which could be taken for each other.
+/// Checks fields that have the same type and could be swapped unnoticed.
 fn check_state(state: &State) {
     let network = state.network(&NetworkId([10; 32])).unwrap();
     assert_eq!((network.internal, network.ipv6, network.builtin), (true, false, false));

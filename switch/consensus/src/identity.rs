@@ -1,26 +1,26 @@
-//! Identities of nodes: the cluster's certificate authority, and the certificates that it issues.
+//! Node identities: the cluster's certificate authority (CA) and the certificates that it issues.
 //!
 //! # Theory of operation
-//! A cluster has one authority: a self-signed certificate that every node knows, and its key, which only voters have.
-//! A node's certificate contains the node and the cluster as a DNS name ([`dns_name`]), so that plain TLS
-//! verification identifies the other side. It is valid for [`NODE_DAYS`] and is replaced after two thirds of that
-//! time. A node makes its own key and sends only the public half.
+//! A cluster has one CA. Every node knows its self-signed certificate, but only voters hold its key. A node certificate encodes
+//! the node ID and the cluster ID in a DNS name ([`dns_name`]), so standard TLS verification identifies the peer. The certificate
+//! is valid for [`NODE_DAYS`] and is renewed after two thirds of that time. Each node generates its own key pair and sends only
+//! the public key.
 //!
-//! The authority can be replaced, see [`service`](crate::service). Its name contains a digest of its key, so that
-//! verifiers can distinguish the two. The former authority certifies the key of the next one. With that certificate
-//! besides its own, a node is trusted by nodes that know only the former authority.
+//! The CA can be rotated; see [`service`](crate::service). A CA's name contains a digest of its key, so verifiers can distinguish
+//! the old CA from the new one. The old CA cross-signs the new CA. A node presents this cross-signed certificate along with its
+//! own, so nodes that know only the old CA still trust it.
 //!
 //! # On disk
-//! | file | what | mode |
+//! | File | Content | Mode |
 //! | --- | --- | --- |
-//! | `identity` | [`Identity`]: the node, its key and certificate, the authority's certificate | 0600 |
-//! | `authority` | [`Authority`]: the key that signs; voters only | 0600 |
-//! | `authority.next` | the key of the next authority during a rotation | 0600 |
+//! | `identity` | [`Identity`]: the node ID, the node's key and certificate, and the CA certificate | 0600 |
+//! | `authority` | [`Authority`]: the CA key, on voters only | 0600 |
+//! | `authority.next` | the key of the new CA during a rotation | 0600 |
 //!
-//! A file consists of a version byte and postcard. It is replaced as a whole by renaming, so that a key is never read
-//! with the certificate of another one.
+//! Each file is a version byte followed by postcard data. Files are replaced atomically by renaming, so a key is never read
+//! together with the certificate of a different key.
 //!
-//! The time is an argument everywhere: milliseconds since the Unix epoch.
+//! Functions take the current time as an argument, in milliseconds since the Unix epoch.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -48,7 +48,7 @@ use super::voter_proof::statement;
 pub const NODE_DAYS: u64 = 90;
 const AUTHORITY_DAYS: u64 = 20 * 365;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// Time before its creation from which a certificate is valid, since the clocks of nodes differ.
+/// Amount by which the start of a certificate's validity is backdated, to tolerate clock skew between nodes.
 pub(super) const SLACK_MS: u64 = DAY_MS;
 const FILE_BYTES_MAX: u64 = 64 << 10;
 const VERSION: u8 = 1;
@@ -57,7 +57,7 @@ pub(super) const AUTHORITY: &str = "authority";
 pub(super) const NEXT_AUTHORITY: &str = "authority.next";
 const DOMAIN: &str = "vswitch.internal";
 
-/// Public half of a node's Ed25519 key.
+/// Ed25519 public key of a node.
 pub type PublicKey = [u8; 32];
 
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ pub enum IdentityError {
     Foreign,
 }
 
-/// Bytes that are never printed.
+/// Secret bytes, which are redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub Vec<u8>);
 
@@ -92,14 +92,14 @@ impl fmt::Debug for Secret {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issued {
-    /// X.509 in DER.
+    /// DER-encoded X.509 certificate.
     pub certificate: Vec<u8>,
     pub issued_at_ms: u64,
     pub expires_at_ms: u64,
 }
 
 impl Issued {
-    /// Time at which the certificate is renewed: after two thirds of its validity.
+    /// Returns the time at which the certificate should be renewed, which is after two thirds of its lifetime.
     pub fn renew_at_ms(&self) -> u64 {
         self.issued_at_ms + self.expires_at_ms.saturating_sub(self.issued_at_ms) / 3 * 2
     }
@@ -112,17 +112,17 @@ impl Issued {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub cluster: ClusterId,
-    /// Number of times that the cluster was recovered from a single node. Nodes with a lower number are refused.
+    /// Number of times the cluster was recovered from a single node. Nodes with a lower count are rejected.
     pub recoveries: u32,
     pub node: NodeId,
     pub issued: Issued,
-    /// Private key, PKCS #8 in DER.
+    /// Private key, in DER-encoded PKCS #8.
     pub key: Secret,
-    /// Certificate of the authority that issued the node's certificate, in DER.
+    /// DER-encoded certificate of the CA that issued the node's certificate.
     pub authority: Vec<u8>,
-    /// Certificate of the authority by the former one; empty if there was none.
+    /// Certificate of the current CA, cross-signed by the previous CA. It is empty if there was no previous CA.
     pub cross: Vec<u8>,
-    /// Certificates of all authorities whose nodes are trusted.
+    /// Certificates of all trusted CAs.
     pub trusted: Vec<Vec<u8>>,
 }
 
@@ -136,7 +136,7 @@ impl Identity {
     }
 }
 
-/// Certificate authority of a cluster, which signs the certificates of nodes.
+/// Certificate authority (CA) of a cluster, which signs node certificates.
 pub struct Authority {
     cluster: ClusterId,
     certificate: Vec<u8>,
@@ -191,7 +191,7 @@ impl Authority {
         remove(&dir.join(NEXT_AUTHORITY))
     }
 
-    /// Deletes the keys of a node that is no longer a voter.
+    /// Deletes the CA keys from a node that is no longer a voter.
     pub fn forget(dir: &Path) -> Result<(), IdentityError> {
         Authority::forget_next(dir)?;
         remove(&dir.join(AUTHORITY))
@@ -222,7 +222,7 @@ impl Authority {
         Ok(params.signed_by(&next.key, &issuer)?.der().to_vec())
     }
 
-    /// Signs that a node is a voter, see `voter_proof`.
+    /// Signs a statement that `node` is a voter; see `voter_proof`.
     pub fn prove_voter(&self, node: NodeId) -> Result<Vec<u8>, IdentityError> {
         Ok(self.key.sign(&statement(self.cluster, node))?)
     }
@@ -245,24 +245,24 @@ impl Authority {
     }
 }
 
-/// SHA-256 digest, of a certificate for example.
+/// Returns the SHA-256 digest of `bytes`, such as a certificate.
 pub fn digest(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-/// Makes a key for a node and returns both halves.
+/// Generates a key pair for a node and returns the private and public keys.
 pub fn new_key() -> Result<(Secret, PublicKey), IdentityError> {
     let pair = KeyPair::generate_for(&PKCS_ED25519)?;
     let public = pair.public_key_raw().try_into().expect("an Ed25519 key has 32 bytes");
     Ok((Secret(pair.serialize_der()), public))
 }
 
-/// DNS name in a node's certificate.
+/// Returns the DNS name that identifies a node in its certificate.
 pub fn dns_name(cluster: ClusterId, node: NodeId) -> String {
     format!("node-{}.{cluster}.{DOMAIN}", node.0)
 }
 
-/// Finds the node that a verified certificate belongs to.
+/// Extracts the node ID from a verified certificate.
 pub fn node_of(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Option<NodeId> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let mut names = certificate.valid_dns_names();
@@ -291,7 +291,7 @@ fn named(name: &str, cluster: ClusterId) -> DistinguishedName {
     distinguished
 }
 
-/// Parameters of an authority's certificate, which also name it as the issuer of others.
+/// Returns the parameters of a CA certificate. They also identify the CA as the issuer of other certificates.
 fn authority_params(cluster: ClusterId, key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     let digest = hex(&Sha256::digest(key.public_key_raw())[..8]);
@@ -304,7 +304,7 @@ fn authority_params(cluster: ClusterId, key: &KeyPair) -> CertificateParams {
 fn validity(now_ms: u64, days: u64) -> (OffsetDateTime, OffsetDateTime) {
     let at = |ms: u64| {
         let seconds = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
-        // X.509 dates end with the year 9999.
+        // X.509 cannot represent dates after the year 9999.
         OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(PrimitiveDateTime::MAX.assume_utc())
     };
     (at(now_ms.saturating_sub(SLACK_MS)), at(now_ms.saturating_add(days * DAY_MS)))
@@ -316,7 +316,7 @@ pub(super) fn make_private_dir(dir: &Path) -> Result<(), IdentityError> {
     made.map_err(|source| IdentityError::Io { path: dir.into(), source })
 }
 
-/// Replaces a file as a whole. The change is durable when this returns.
+/// Atomically replaces a file. The change is durable when this function returns.
 pub(super) fn save(dir: &Path, name: &str, value: &impl Serialize) -> Result<(), IdentityError> {
     make_private_dir(dir)?;
     let bytes =

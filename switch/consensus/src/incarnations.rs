@@ -1,25 +1,26 @@
-//! Detection of nodes that run twice, or from an old copy of their data directory.
+//! Detection of nodes that run twice or run from an old copy of their data directory.
 //!
 //! # Theory of operation
-//! A node's number and certificate are in its data directory, and thus in each copy of it. Two running copies would
-//! both vote and both acknowledge entries, and an old copy has forgotten its votes and acknowledgements. Either can
-//! lose entries that a majority had. So each start is an [`Incarnation`]: the number of starts of its directory, a
-//! random number, and the position of its log. Nodes tell each other their incarnation when they connect, and
-//! remember that of the other side. Another incarnation of the same node is refused if
+//! A node's ID and certificate are stored in its data directory, so every copy of the directory has them too. Two running copies
+//! would both vote and acknowledge entries. An old copy is missing later votes and acknowledged entries. Either case can lose
+//! committed entries.
 //!
-//! - the earlier one still answers, at a known address of the node or over an open connection; or
-//! - its directory was started as often or less often, which means that it was copied before; or
-//! - its log lacks entries that the node has acknowledged to the other side.
+//! Each run of a node is therefore identified by an [`Incarnation`]: the start count of its data directory, a random nonce, and
+//! its log position at startup. Nodes exchange incarnations when they connect, and remember the incarnation of each peer. A
+//! different incarnation of the same node is rejected in any of these cases:
 //!
-//! A node that a voter refuses for one of these reasons neither votes nor acknowledges until that voter accepts it
-//! again.
+//! - The previous incarnation still responds, at a known address of the node or on an open connection.
+//! - Its start count is not higher than the known count, which means that the directory is an earlier copy.
+//! - Its log is missing entries that the node acknowledged to the checking node.
 //!
-//! Each node reports its start to the cluster ([`NodeInfo::start`](vswitch_proto::command::NodeInfo)). So nodes that
-//! have never met it recognize it, even after their own restart.
+//! A node that a voter rejects for one of these reasons does not vote or acknowledge entries until that voter accepts it again.
 //!
-//! # Limits
-//! A copy that starts in another partition before the original has reported its own start is detected only when the
-//! nodes connect again.
+//! Each node also records its start in the cluster state ([`NodeInfo::start`](vswitch_proto::command::NodeInfo)). This lets other
+//! nodes recognize it even if they have never connected to it or have restarted since.
+//!
+//! # Limitations
+//! If a copy starts in another network partition before the original has recorded its own start, the copy is detected only when
+//! the partition heals.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -30,7 +31,7 @@ use vswitch_proto::id::NodeId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Incarnation {
-    /// Number of starts of this data directory, including this one.
+    /// Number of times the node was started from this data directory, including this start.
     pub starts: u64,
     pub nonce: [u8; 16],
     pub log_at_start: LogPosition,
@@ -38,7 +39,7 @@ pub struct Incarnation {
 
 vswitch_proto::record!(unleveled Incarnation { starts, nonce, log_at_start });
 
-/// End of a node's log: its term, and the index of the last entry.
+/// Position of the end of a node's log: the node's term and the index of its last entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPosition {
     pub term: u64,
@@ -46,8 +47,8 @@ pub struct LogPosition {
 }
 
 impl LogPosition {
-    /// Whether a node whose log ended here may have a log that ends at `later` after a crash. In a later term its
-    /// leader may have replaced entries, so that only the term counts.
+    /// Returns whether a node whose log ended at this position can legitimately be at `later` after a crash. If the term has
+    /// increased, a new leader may have replaced entries, so only the terms are compared.
     pub fn may_precede(&self, later: LogPosition) -> bool {
         later.term > self.term || (later.term == self.term && later.last >= self.last)
     }
@@ -55,22 +56,22 @@ impl LogPosition {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recognition {
-    /// It is the present one.
+    /// The incarnation is the node's current one.
     Known,
-    /// It is new, and accepted unless an earlier one still answers.
+    /// The incarnation is new. It is accepted unless a previous incarnation still responds.
     New,
 }
 
-/// Why an incarnation is refused: its data directory is not the node's present one.
+/// Reason why an incarnation is rejected for running from an outdated data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaleDirectory {
-    /// The directory was copied before the start that is known.
+    /// The data directory was copied before the node's last known start.
     Older,
-    /// The log lacks entries that the node has acknowledged.
+    /// The log is missing entries that the node has acknowledged.
     Behind,
 }
 
-/// Present incarnations of the other nodes.
+/// Current incarnation of each other node.
 #[derive(Debug, Default)]
 pub struct Incarnations {
     present: BTreeMap<NodeId, Incarnation>,
@@ -78,7 +79,7 @@ pub struct Incarnations {
 }
 
 impl Incarnations {
-    /// Checks an incarnation against the present one and the log position that the node has acknowledged.
+    /// Checks an incarnation against the node's current incarnation and its acknowledged log position.
     pub fn judge(
         &self,
         node: NodeId,
@@ -104,8 +105,8 @@ impl Incarnations {
         self.present.insert(node, incarnation);
     }
 
-    /// Records a node's present start according to the state. It replaces an equal or earlier start, since a majority
-    /// has agreed on it. A later one is kept, because the state learns of it with a delay.
+    /// Records a node's start as found in the cluster state. A quorum has agreed on that start, so it replaces a known
+    /// incarnation with the same or a lower start count. A higher count is kept, because the cluster state lags behind.
     pub fn learn(&mut self, node: NodeId, start: NodeStart) {
         let NodeStart { count: starts, nonce } = start;
         let is_later = |present: &Incarnation| present.nonce == nonce || present.starts > starts;
@@ -114,7 +115,7 @@ impl Incarnations {
         }
     }
 
-    /// Whether no other incarnation of the node is the present one.
+    /// Returns whether `nonce` belongs to the node's current incarnation. Also returns true if no incarnation is known.
     pub fn is_current(&self, node: NodeId, nonce: [u8; 16]) -> bool {
         self.present.get(&node).is_none_or(|present| present.nonce == nonce)
     }
@@ -158,9 +159,9 @@ mod tests {
         incarnations.accept(NODE, incarnation(3, 1, 5, 40));
         assert_eq!(incarnations.judge(NODE, &incarnation(3, 1, 5, 40), None), Ok(Recognition::Known));
         assert!(incarnations.is_current(NODE, [1; 16]) && !incarnations.is_current(NODE, [2; 16]));
-        // A crash and the next start.
+        // The node crashes and restarts.
         assert_eq!(incarnations.judge(NODE, &incarnation(4, 2, 5, 57), None), Ok(Recognition::New));
-        // A copy from before that start, and an older one.
+        // A copy made before that restart, and an even older copy.
         assert_eq!(incarnations.judge(NODE, &incarnation(3, 3, 5, 40), None), Err(StaleDirectory::Older));
         assert_eq!(incarnations.judge(NODE, &incarnation(1, 4, 9, 99), None), Err(StaleDirectory::Older));
         incarnations.forget(|node| node == NODE);
@@ -171,13 +172,13 @@ mod tests {
     fn start_in_the_state_replaces_a_copy() {
         let start = |count, nonce| NodeStart { count, nonce: [nonce; 16] };
         let mut incarnations = Incarnations::default();
-        // This node has met the copy only, which started as often as the original.
+        // This node has seen only the copy, which has the same start count as the original.
         incarnations.accept(NODE, incarnation(4, 9, 5, 40));
         incarnations.learn(NODE, start(4, 2));
         assert!(incarnations.is_current(NODE, [2; 16]) && !incarnations.is_current(NODE, [9; 16]));
         assert_eq!(incarnations.judge(NODE, &incarnation(4, 9, 5, 40), None), Err(StaleDirectory::Older));
         assert_eq!(incarnations.judge(NODE, &incarnation(4, 2, 5, 40), None), Ok(Recognition::Known));
-        // The next start is met before the state has it.
+        // The restarted node connects before the cluster state records its start.
         incarnations.accept(NODE, incarnation(5, 3, 5, 60));
         incarnations.learn(NODE, start(4, 2));
         assert!(incarnations.is_current(NODE, [3; 16]));
@@ -199,7 +200,7 @@ mod tests {
             Err(StaleDirectory::Behind)
         );
         assert_eq!(incarnations.judge(NODE, &incarnation(4, 2, 5, 57), acknowledged), Ok(Recognition::New));
-        // The leader of the next term had less.
+        // The leader of the next term had a shorter log.
         assert_eq!(incarnations.judge(NODE, &incarnation(4, 2, 6, 50), acknowledged), Ok(Recognition::New));
     }
 

@@ -1,19 +1,19 @@
-//! Proofs that a joining host has a join token, and that the cluster has issued it. Neither side reveals the secret.
+//! Mutual proofs that a joining host and the cluster both know the join token. Neither side reveals the token's secret.
 //!
 //! # Theory of operation
-//! Every node with a certificate of the cluster can answer a host that joins, including learners, and removed nodes
-//! until their certificate expires. Such a node must not learn the secret, with which it could become a voter. So
-//! each side sends a message authentication code under the secret. Only voters can derive the token, and thus check
-//! the host's proof and make the cluster's.
+//! Any node with a cluster certificate can respond to a joining host. This includes learners, and removed nodes until their
+//! certificates expire. Such a node must not learn the secret, because it could use the secret to become a voter. Each side
+//! therefore sends an HMAC that is keyed with the secret. Only voters can derive the token, so only voters can verify the host's
+//! proof and create the cluster's proof.
 //!
-//! A proof covers
+//! A proof covers:
 //!
-//! - the [`Channel`], a value that both ends of a TLS connection derive and that no other connection has. So a proof
-//!   is worthless later and on any other connection, even if it is forwarded at once;
-//! - the whole request or the whole answer: role, public key, and the host's information;
-//! - the [`Side`] that made it, so that it cannot be sent back.
+//! - The [`Channel`], a TLS channel binding that is unique to the connection. A proof cannot be replayed later or relayed to
+//!   another connection.
+//! - The entire request or response, including the role, the public key and the host's information.
+//! - The [`Side`] that created the proof, so that it cannot be reflected back to its sender.
 //!
-//! The secret has 128 random bits, so that it cannot be guessed.
+//! The secret has 128 random bits, so it cannot be guessed.
 #![forbid(unsafe_code)]
 
 use ring::hmac;
@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 
 use super::token::TokenSecret;
 
-/// Value that identifies a TLS connection, equal at both of its ends (RFC 9266).
+/// TLS channel binding (RFC 9266): a value that identifies a connection and is the same at both ends.
 pub type Channel = [u8; 32];
 
-/// Side that makes a proof.
+/// Party that creates a join proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     Joiner,
@@ -35,13 +35,13 @@ pub enum Side {
 pub struct JoinProof([u8; 32]);
 
 impl TokenSecret {
-    /// Proves on one connection that its side has the secret and sent `statement`.
+    /// Creates a proof, valid only on this connection, that `side` knows the secret and sent `statement`.
     pub fn prove(&self, side: Side, channel: &Channel, statement: &impl Serialize) -> JoinProof {
         let tag = hmac::sign(&self.key(), &message(side, channel, statement));
         JoinProof(*tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
     }
 
-    /// Checks that the other end of the connection has the secret and sent `statement`.
+    /// Verifies that the peer on this connection knows the secret and sent `statement`.
     pub fn is_proved(
         &self,
         side: Side,
@@ -54,7 +54,7 @@ impl TokenSecret {
 }
 
 fn message(side: Side, channel: &Channel, statement: &impl Serialize) -> Vec<u8> {
-    // All purposes have the same length, so that no two messages have the same bytes.
+    // Both prefixes have the same length, so different inputs never produce the same message.
     let purpose: &[u8; 16] = match side {
         Side::Joiner => b"vswitch joiner 1",
         Side::Cluster => b"vswitch admits 1",

@@ -1,26 +1,25 @@
-//! File with records, each of which one sync makes durable.
+//! File format of the write-ahead log: a sequence of records, each made durable by a single sync.
 //!
-//! | offset | content |
+//! | Offset | Content |
 //! | --- | --- |
-//! | 0 and 4096 | the header, twice: magic number, checksum, then [`JournalHeader`] in postcard |
-//! | 8192 | room for records |
+//! | 0 and 4096 | two copies of the header: magic number, checksum, and [`JournalHeader`] encoded with postcard |
+//! | 8192 | space for records |
 //!
-//! The header names the part of the file that is in use. That part contains one record after the other, then zeros. A
-//! record consists of its length and the complement of that, a checksum, the content, and the length with its
-//! complement again.
+//! The header identifies the *active region* of the file. This region contains consecutive records, followed by zeros. A record
+//! consists of its length, the bitwise complement of the length, a checksum, the content, and the length and its complement
+//! again.
 //!
 //! # Durability
-//! 1. Records are written over zeros that are on disk already, so that a sync writes only the record and no metadata.
-//! 2. [`Journal::restart`] writes the first record of a new part next to the one in use, and then the header.
-//! 3. The second copy of the header is written after the first one is durable. At least one of them is intact at any
-//!    time.
-//! 4. If the last sync failed, [`Journal::open`] may have read data that is not on disk. So [`Journal::settle`]
-//!    writes the last record and the header again before anything relies on them.
+//! 1. Records overwrite preallocated zeros, so a sync writes only the record and no file metadata.
+//! 2. [`Journal::restart`] writes the first record of a new region outside the active region, and then updates the header.
+//! 3. The second copy of the header is written only after the first copy is durable. At least one copy is always intact.
+//! 4. If the last sync failed, [`Journal::open`] may read data that is not on disk. [`Journal::settle`] therefore rewrites the
+//!    last record and the header before anything relies on them.
 //!
-//! # Unfinished and damaged records
-//! A power cut can leave sectors of the last record unwritten. They are zeros, which distinguishes such a record from
-//! a damaged one. An unfinished record was never acknowledged and is dropped; a damaged one is an error. Only the
-//! last record can be unfinished.
+//! # Torn and corrupt records
+//! A power failure can leave sectors of the last record unwritten. These sectors contain zeros, which distinguishes a torn record
+//! from a corrupt one. A torn record was never acknowledged and is discarded. A corrupt record is an error. Only the last record
+//! can be torn.
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -67,29 +66,29 @@ impl Storage for File {
 const MAGIC: &[u8; 8] = b"vswitch\n";
 /// Offsets of the two copies of the header.
 const HEADERS: [u64; 2] = [0, 4096];
-/// Size of a copy of the header, and unit of atomic writes, bytes.
+/// Size of one header copy, and the unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
-/// Offset of the first part with records.
+/// File offset at which the space for records begins.
 const ROOM: u64 = 8192;
-/// Bytes by which the part in use grows, up to the end of a sector.
+/// Number of bytes to preallocate when the active region grows. The region's end is rounded up to a sector boundary.
 const GROWTH: u64 = 256 << 10;
 const LENGTH_BYTES: usize = 8;
 const SUM_BYTES: usize = 8;
-/// Bytes of a record besides its content.
+/// Framing overhead of a record, in bytes.
 const FRAME_BYTES: usize = 2 * LENGTH_BYTES + SUM_BYTES;
 
-/// Description of a journal, in one sector. Later versions may change all fields but the first two.
+/// Header of a journal, stored in one sector. Future versions may change every field except the first two.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JournalHeader {
-    /// Highest [level](vswitch_proto::stored) of anything in the records.
+    /// Highest [protocol level](vswitch_proto::stored) of any data in the records.
     pub(super) level: u8,
-    /// Version of the vswitchd that brought the journal to this level.
+    /// Version of the vswitchd that raised the journal to this protocol level.
     pub(super) writer: String,
-    /// Number of this node in the group, which never changes.
+    /// ID of this node in the Raft group. It never changes.
     pub(super) node: NodeId,
-    /// Number of this version of the header; the highest one is the present one.
+    /// Sequence number of the header. The copy with the higher number is current.
     sequence: u64,
-    /// Part of the file that is in use.
+    /// Start offset of the active region, which extends to `end`.
     start: u64,
     end: u64,
 }
@@ -100,7 +99,7 @@ pub(super) enum ReadError {
     Foreign,
     Truncated,
     Corrupt,
-    /// Level and writer of a journal that this build cannot read.
+    /// This build cannot read the journal. The fields are the journal's protocol level and the version that wrote it.
     Level(u8, String),
 }
 
@@ -117,7 +116,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Makes a new journal with its first record in empty storage.
+    /// Creates a journal in empty storage and writes its first record.
     pub(super) fn create(
         storage: impl Storage,
         node: NodeId,
@@ -132,7 +131,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Reads a journal: its header, and the content of its records. It does not write, see [`Journal::settle`].
+    /// Reads a journal's header and the content of its records. This function does not write; see [`Journal::settle`].
     pub(super) fn open(
         storage: impl Storage,
         is_readable: impl FnOnce(u8) -> bool,
@@ -159,8 +158,8 @@ impl Journal {
         Ok((Journal { storage: Box::new(storage), header, next }, records))
     }
 
-    /// Makes the read records durable, and clears the rest of an unfinished one. `last` is the content of the last
-    /// record.
+    /// Makes the records that `open` read durable, and zeroes the remains of a torn record. `last` is the content of the last
+    /// complete record.
     pub(super) fn settle(&mut self, last: &[u8]) -> Result<()> {
         let record = encode_record(last);
         let start = self.next - record.len() as u64;
@@ -176,13 +175,13 @@ impl Journal {
         self.header.level
     }
 
-    /// Raises the level in the header, before a record of that level is written.
+    /// Raises the protocol level in the header. Call this before writing a record of that level.
     pub(super) fn raise_level(&mut self, level: u8, writer: &str) -> Result<()> {
         (self.header.level, self.header.writer) = (level, writer.into());
         self.write_header()
     }
 
-    /// Appends a record, which is durable when this returns. After an error the journal has to be opened again.
+    /// Appends a record and syncs it to disk. After an error, the journal must be reopened.
     pub(super) fn append(&mut self, content: &[u8]) -> Result<()> {
         let bytes = encode_record(content);
         let next = self.next + bytes.len() as u64;
@@ -199,8 +198,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Replaces all records by one, which is durable when this returns. After an error the journal has to be opened
-    /// again.
+    /// Replaces all records with a single record and syncs it to disk. After an error, the journal must be reopened.
     pub(super) fn restart(&mut self, content: &[u8]) -> Result<()> {
         let record = encode_record(content);
         let bytes = padded(&record, (record.len() + GROWTH as usize).next_multiple_of(SECTOR));
@@ -213,7 +211,7 @@ impl Journal {
         self.write_header()?;
         self.next = start + record.len() as u64;
         if fits_before {
-            // Nothing after the end is in use. A failure only wastes space.
+            // The file is unused beyond `end`, so a failed truncation only wastes space.
             _ = self.storage.resize(end);
         }
         Ok(())
@@ -241,7 +239,7 @@ fn encode_header(header: &JournalHeader) -> Result<Vec<u8>> {
     Ok([&MAGIC[..], &checksum(&content), &content].concat())
 }
 
-/// Level, writer, and the header itself if this build can decode it.
+/// Header as read from disk: the protocol level, the writer's version, and the full header if this build can decode it.
 type FoundHeader = (u8, String, Option<JournalHeader>);
 
 fn read_header(storage: &impl Storage, length: u64) -> std::result::Result<FoundHeader, ReadError> {
@@ -277,21 +275,21 @@ fn encode_record(content: &[u8]) -> Vec<u8> {
     [&length, &checksum(content)[..], content, &length].concat()
 }
 
-/// A record, and zeros up to `length`. Those of a new allocation need not be written.
+/// Returns `record` padded with zeros to `length`. A zeroed allocation avoids writing the padding explicitly.
 fn padded(record: &[u8], length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     bytes[..record.len()].copy_from_slice(record);
     bytes
 }
 
-/// Size of a record with this length field, if the field is valid.
+/// Returns the total size of a record from its length field, or `None` if the field is invalid.
 fn record_bytes(length: &[u8]) -> Option<usize> {
     let (length, complement) = length.split_first_chunk()?;
     let length = u32::from_le_bytes(*length);
     (complement == (!length).to_le_bytes()).then_some(length as usize + FRAME_BYTES)
 }
 
-/// Content of the record at `at`, or `None` after the last one.
+/// Returns the content of the record at offset `at`, or `None` after the last record.
 fn next_record(bytes: &[u8], at: usize) -> std::result::Result<Option<&[u8]>, ReadError> {
     let rest = &bytes[at..];
     let size = rest.get(..LENGTH_BYTES).and_then(record_bytes);
@@ -304,12 +302,13 @@ fn next_record(bytes: &[u8], at: usize) -> std::result::Result<Option<&[u8]>, Re
     if is_unfinished(rest, at, size) { Ok(None) } else { Err(ReadError::Corrupt) }
 }
 
-/// Whether a power cut during a write can have left `rest`, which starts `at` bytes into the part. `size` is the size
-/// in the record's first field.
+/// Returns whether `rest` could be the result of a write that was torn by a power failure. `rest` starts at offset `at` in the
+/// active region. `size` is the record size according to the leading length field.
 fn is_unfinished(rest: &[u8], at: usize, size: Option<usize>) -> bool {
     let used = used_bytes(rest);
     let Some(size) = size else {
-        // A valid length at the end would belong to a complete record, and thus to an earlier write.
+        // A valid trailing length for a shorter record means that a complete record follows. The invalid record then comes from
+        // an earlier write and is corrupt.
         let last = used.checked_sub(LENGTH_BYTES).and_then(|start| record_bytes(&rest[start..used]));
         let length = &rest[..LENGTH_BYTES.min(rest.len())];
         return has_missing_sector(length, at) && last.is_none_or(|last| last >= used);
@@ -319,20 +318,20 @@ fn is_unfinished(rest: &[u8], at: usize, size: Option<usize>) -> bool {
     used <= size && (has_missing_sector(record, at) || is_zero(end))
 }
 
-/// Whether a sector contains none of `bytes`, which start `at` bytes into the part.
+/// Returns whether `bytes` is all zeros within at least one sector. `bytes` starts at offset `at` in the active region.
 fn has_missing_sector(bytes: &[u8], at: usize) -> bool {
     let (first, others) = bytes.split_at((SECTOR - at % SECTOR).min(bytes.len()));
     is_zero(first) || others.chunks(SECTOR).any(is_zero)
 }
 
-/// Length of `bytes` without the zeros at the end, which are most of a part.
+/// Returns the length of `bytes` without trailing zeros, which make up most of the active region.
 fn used_bytes(bytes: &[u8]) -> usize {
     let zeros: usize = bytes.rchunks(SECTOR).take_while(|sector| is_zero(sector)).map(<[u8]>::len).sum();
     let others = &bytes[..bytes.len() - zeros];
     others.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
-/// Whether all bytes are zeros. Slices are compared much faster than single bytes where nothing is optimized.
+/// Returns whether all bytes are zero. In unoptimized builds, comparing slices is much faster than comparing single bytes.
 fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; SECTOR] = [0; SECTOR];
     bytes.chunks(SECTOR).all(|chunk| *chunk == ZEROS[..chunk.len()])

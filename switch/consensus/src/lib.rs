@@ -1,27 +1,26 @@
-//! Replicated state: a state machine, a durable log, and agreement of several nodes on the log.
+//! Replicated state: state machines, a write-ahead log, and Raft consensus between nodes.
 //!
 //! # Theory of operation
-//! A proposal is appended to the logs of a majority of the group's members and synced there. Then every member applies it
-//! to its state machine, and the proposer gets the outcome, which thus survives a crash. Opening reads the last snapshot
-//! and applies the entries after it. Snapshots replace old entries, which bounds the log.
+//! A proposal is committed once a quorum of the group has appended and synced it to the log. Every member then applies it to its
+//! state machine, and the proposer receives the result. An acknowledged change therefore survives a crash. On startup, a node
+//! loads its last snapshot and replays the entries after it. Snapshots replace old entries, which limits the size of the log.
 //!
-//! The log decides the order, and `apply` the outcome: rejected proposals are logged, too. The state machine remembers
-//! outcomes, rejections included, under the id of the request. So the same log gives the same state on each node, to the
-//! last byte. Only a request whose outcome is remembered is answered without an entry.
+//! The log determines the order of commands, and `apply` determines their results, so rejected proposals are logged too. The
+//! state machine remembers each result, including rejections, by request ID. The same log thus produces a byte-identical state on
+//! every node. A request skips the log only if its result is already remembered.
 //!
-//! Two groups run by the same code. The local one has one voter, this node, and is driven by [`Replica`]; its networks
-//! need no other node. The shared one spans the hosts of a cluster.
+//! The same code runs two Raft groups. The local group has this node as its only voter and is driven by [`Replica`]. It stores
+//! the networks that involve no other node. The shared group spans all hosts of a cluster.
 //!
 //! Modules in reading order:
 //!
-//! 1. [`group`]: one member of a group, without sockets or clocks.
+//! 1. [`group`]: one member of a Raft group, without sockets or clocks.
 //! 2. `state_machine`: the replicated state.
-//! 3. `log` and `journal`: the files on disk.
-//! 4. `replica`: a group with one voter.
-//! 5. `identity`, `token`, `join_proof`, `voter_proof` and `incarnations`: certificates, permission to join, and proofs
-//!    of which node another side is.
+//! 3. `log` and `journal`: the write-ahead log.
+//! 4. `replica`: a group with a single voter.
+//! 5. `identity`, `token`, `join_proof`, `voter_proof` and `incarnations`: certificates, join tokens and peer authentication.
 //! 6. `transport`: connections between nodes.
-//! 7. [`service`]: the cluster as the daemon uses it.
+//! 7. [`service`]: the daemon's interface to the cluster.
 #![forbid(unsafe_code)]
 
 use vswitch_sys::lock;
@@ -57,10 +56,10 @@ pub use replica::{ProposeError, Replica};
 pub use state_machine::{StateMachine, Unreadable};
 pub use transport::LinkError;
 
-/// Version of this vswitchd, which other nodes and files name.
+/// Returns the version of this vswitchd, as sent to other nodes and recorded in files.
 pub fn version() -> &'static str {
     if vswitch_proto::stored::newest() > vswitch_proto::stored::NEWEST {
-        // A rehearsal of an upgrade, see `stored::pretend`.
+        // This build is simulating the next version for an upgrade test; see `stored::pretend`.
         concat!(env!("CARGO_PKG_VERSION"), "+next")
     } else {
         env!("CARGO_PKG_VERSION")

@@ -1,13 +1,13 @@
-//! The log on disk: entries, one snapshot, and Raft's persistent state, in a [`journal`](super::journal).
+//! The write-ahead log: log entries, one snapshot and Raft's persistent state, stored in a [`journal`](super::journal).
 //!
-//! The first record of the journal is a [`Checkpoint`]: term, vote and commit index, a snapshot, and entries. Each later
-//! record is a [`LogUpdate`] with the changes of one turn of the protocol, so that one sync makes them durable together.
-//! A snapshot restarts the journal.
+//! The first record of the journal is a [`Checkpoint`], which holds the term, vote, commit index, a snapshot and entries. Each
+//! later record is a [`LogUpdate`] with the changes of one ready cycle, so a single sync makes them durable together. Taking a
+//! snapshot replaces all records with a new checkpoint.
 //!
-//! A record consists of a version byte and postcard.
+//! Each record is a version byte followed by postcard data.
 //!
-//! A new store is made under another name and renamed when it is complete. So an empty file under the store's name is a
-//! damaged store, not a new one. Existing content is never reset.
+//! A new store is created under a temporary name and renamed when it is complete. An empty file at the store's path is therefore
+//! a damaged store, not a new one. Existing content is never reset.
 
 use std::borrow::Cow;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -27,7 +27,7 @@ use super::version;
 
 const VALUE_VERSION: u8 = 1;
 
-/// Why `Store::open` or `create` failed. The store is left unchanged.
+/// Error returned by `Store::open` or `create`. The store is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cannot use the store {}: {source}: check the path and its permissions", path.display())]
@@ -63,7 +63,7 @@ fn by(writer: Option<&str>) -> String {
 
 type Opener = Box<dyn Fn(&Path) -> Result<(Log, Recovered), OpenError> + Send>;
 
-/// Place of a member's log, which can be opened more than once. `create` makes it.
+/// Location of a member's write-ahead log, which can be opened repeatedly. Use `create` to create the log.
 pub struct Store {
     path: PathBuf,
     open: Opener,
@@ -74,7 +74,7 @@ impl Store {
         Store { path: path.into(), open: Box::new(Log::open) }
     }
 
-    /// A store in storage that [`initialise`] has filled. Each opening uses a new handle.
+    /// Returns a store backed by storage that [`initialise`] has prepared. `handle` is called each time the store is opened.
     pub fn on<S: Storage>(handle: impl Fn() -> S + Send + 'static) -> Store {
         Store { path: "storage".into(), open: Box::new(move |path| Log::open_in(handle(), path)) }
     }
@@ -98,25 +98,25 @@ impl Store {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InitialLog {
-    /// A state machine and the first member of a group. The log begins with a snapshot at index 1, from which nodes
-    /// that join later get the membership: the log does not contain it before the first change.
+    /// Initial log of a group's first member, with the given state machine. The log begins with a snapshot at index 1. Nodes that
+    /// join later get the initial membership from this snapshot, because no log entry records it.
     Founder { machine: Vec<u8>, level: u8 },
-    /// An empty log, which a leader fills with a snapshot.
+    /// Empty log of a joining node. The leader sends the node a snapshot.
     Joiner,
 }
 
 impl InitialLog {
-    /// Content for a group that begins with this state machine.
+    /// Returns the initial log of a new group that starts with this state machine.
     pub fn founder<M: StateMachine>(machine: &M) -> InitialLog {
         InitialLog::Founder { machine: machine.to_bytes(), level: machine.level() }
     }
 }
 
-/// Raft's persistent state besides the log (thesis, figure 3.1), and the commit index.
+/// Raft's persistent state other than the log (Raft thesis, figure 3.1), plus the commit index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HardState {
     pub(super) term: u64,
-    /// Node that got the vote; 0 for none.
+    /// ID of the node that this node voted for, or 0 if it has not voted.
     pub(super) vote: u64,
     pub(super) commit: u64,
 }
@@ -124,21 +124,21 @@ pub(super) struct HardState {
 pub(super) struct Recovered {
     pub(super) node: NodeId,
     pub(super) hard: HardState,
-    /// Absent in the log of a joiner before its first snapshot.
+    /// Latest snapshot. A joining node has none until the leader sends one.
     pub(super) snapshot: Option<Snapshot>,
-    /// Index and term of the entry before the first of `entries`; not after the snapshot.
+    /// Index and term of the entry just before the first entry in `entries`. The index is at most the snapshot's index.
     pub(super) base: (u64, u64),
     pub(super) entries: Vec<Entry>,
-    /// Size of the records since the snapshot.
+    /// Total size of the records written since the snapshot, in bytes.
     pub(super) bytes: u64,
 }
 
-/// First record of a journal, which replaces all earlier ones.
+/// First record of a journal. Writing a checkpoint replaces all earlier records.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Checkpoint<'a> {
     pub(super) hard: HardState,
     pub(super) snapshot: Option<Cow<'a, Snapshot>>,
-    /// Index and term of the entry before the first of `entries`.
+    /// Index and term of the entry just before the first entry in `entries`.
     pub(super) base: (u64, u64),
     pub(super) entries: Cow<'a, [Entry]>,
 }
@@ -146,11 +146,11 @@ pub(super) struct Checkpoint<'a> {
 #[derive(Serialize, Deserialize)]
 pub(super) struct LogUpdate<'a> {
     pub(super) hard: Option<HardState>,
-    /// New entries. They replace those with the same or a higher index.
+    /// New entries. They replace any existing entries with the same or a higher index.
     pub(super) entries: Cow<'a, [Entry]>,
 }
 
-/// Highest level of the commands in `entries`: their first byte.
+/// Returns the highest protocol level of the commands in `entries`. The level is the first byte of each command.
 fn level_of(entries: &[Entry]) -> u8 {
     let level = |entry: &Entry| match &entry.payload {
         Payload::Command(bytes) => bytes.first().copied(),
@@ -159,7 +159,7 @@ fn level_of(entries: &[Entry]) -> u8 {
     entries.iter().filter_map(level).max().unwrap_or(OLDEST)
 }
 
-/// Open log. After an error it has to be opened again.
+/// An open write-ahead log. After an error, it must be reopened.
 pub(super) struct Log {
     journal: Journal,
 }
@@ -179,7 +179,7 @@ impl Log {
         }
     }
 
-    /// Opens the log in `storage`; `path` is for error messages.
+    /// Opens the log in `storage`. `path` is used only in error messages.
     pub(super) fn open_in(storage: impl Storage, path: &Path) -> Result<(Log, Recovered), OpenError> {
         let is_readable = |level| Levels::own().include(level);
         let (mut journal, records) =
@@ -211,8 +211,8 @@ impl Log {
         Ok((Log { journal }, recovered))
     }
 
-    /// Appends the changes of a turn, which are durable when this returns, and returns the size of their record. `level`
-    /// is that of the state machine.
+    /// Appends the changes of one ready cycle, syncs them to disk, and returns the size of the record. `level` is the protocol
+    /// level of the state machine.
     pub(super) fn persist(&mut self, update: &LogUpdate<'_>, level: u8) -> std::io::Result<u64> {
         self.prepare(level.max(level_of(&update.entries)))?;
         let record = encode(update);
@@ -220,13 +220,13 @@ impl Log {
         Ok(record.len() as u64)
     }
 
-    /// Replaces all content. `level` is that of the state machine.
+    /// Replaces the entire log with a checkpoint. `level` is the protocol level of the state machine.
     pub(super) fn restart(&mut self, checkpoint: &Checkpoint<'_>, level: u8) -> std::io::Result<()> {
         self.prepare(level.max(level_of(&checkpoint.entries)))?;
         self.journal.restart(&encode(checkpoint))
     }
 
-    /// Raises the level in the header before anything of that level is written.
+    /// Raises the protocol level in the journal header before any data of that level is written.
     fn prepare(&mut self, level: u8) -> std::io::Result<()> {
         if level > self.journal.level() { self.journal.raise_level(level, version()) } else { Ok(()) }
     }
@@ -286,7 +286,7 @@ fn unreadable(error: ReadError, path: &Path) -> OpenError {
     }
 }
 
-/// Makes a new store. It replaces one that was not finished before a crash.
+/// Creates a new store, replacing any incomplete store left by a crash.
 pub fn create(path: &Path, node: NodeId, initial: InitialLog) -> Result<(), OpenError> {
     let io = |source| OpenError::Io { path: path.into(), source };
     if path.try_exists().map_err(io)? {

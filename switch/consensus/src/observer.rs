@@ -1,5 +1,5 @@
-//! Questions of other nodes about this one, which the daemon answers: how its switch treats a packet, and the like. Neither side of the
-//! cluster reads them.
+//! Diagnostic queries between nodes, such as how a node's switch would handle a packet. The daemon handles the queries. This
+//! crate treats queries and responses as opaque bytes.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -8,13 +8,13 @@ use std::sync::OnceLock;
 use tokio::sync::Mutex;
 use vswitch_proto::id::NodeId;
 
-/// Longest question or answer, bytes.
+/// Maximum size of a diagnostic query or response, in bytes.
 pub const OBSERVATION_BYTES_MAX: usize = 256 << 10;
 
-/// Why another node has not answered a question.
+/// Reason why another node did not respond to a diagnostic query.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unobserved {
-    /// Not a fault: the node does not know the question.
+    /// The node does not support the query. This does not indicate a fault.
     #[error("node {} runs an earlier version, which does not know the question, or has just been started", .0.0)]
     Older(NodeId),
     #[error("{0}")]
@@ -23,21 +23,22 @@ pub enum Unobserved {
 
 type Answer = dyn Fn(NodeId, &[u8]) -> Vec<u8> + Send + Sync;
 
-/// The daemon's function that answers a node. There is none until the daemon can.
+/// Holder of the daemon's handler for diagnostic queries from other nodes. No handler is set until the daemon is ready.
 #[derive(Default)]
 pub struct Observer {
     answer: OnceLock<Box<Answer>>,
-    /// Held for each question: a node that asks very many must not take all threads of this one.
+    /// Lock that serializes queries, so that a peer that sends many queries cannot occupy all threads of this node.
     pub(crate) turn: Mutex<()>,
 }
 
 impl Observer {
-    /// Answers by this function from now on; a second one is ignored.
+    /// Sets the query handler. Only the first call has an effect.
     pub fn answer_by(&self, answer: impl Fn(NodeId, &[u8]) -> Vec<u8> + Send + Sync + 'static) {
         _ = self.answer.set(Box::new(answer));
     }
 
-    /// Answers a node's question; with nothing if that is not possible. May block for a moment.
+    /// Handles a query from `node`. The response is empty if no handler is set or the result is too large. This call may block
+    /// briefly.
     pub(crate) fn answer(&self, node: NodeId, question: &[u8]) -> Vec<u8> {
         let mut answer = self.answer.get().map(|answer| answer(node, question)).unwrap_or_default();
         if answer.len() > OBSERVATION_BYTES_MAX {

@@ -1,8 +1,8 @@
-//! Present problems of this node, for the API, for `node ls` and `cluster health` on all nodes, and for warnings
-//! about changes that will not work.
+//! Current problems of this node. They appear in the API, in `node ls` and `cluster health` on every node, and in warnings about
+//! changes that will not work.
 //!
-//! The component that detects a problem sets it, and clears it when it is over. Each [`ProblemArea`] has one, which
-//! bounds the list.
+//! The component that detects a problem sets it, and clears it once it is resolved. Each [`ProblemArea`] holds at most one
+//! problem, which limits the size of the list.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::lock;
 pub struct Problems(Mutex<BTreeMap<ProblemArea, Problem>>);
 
 impl Problems {
-    /// Replaces the problem of an area, or clears it with `None`. Returns whether that is a change.
+    /// Sets the problem of an area, or clears it if `problem` is `None`. Returns whether anything changed.
     pub fn set(&self, area: ProblemArea, problem: Option<(Severity, String)>) -> bool {
         let mut problems = lock(&self.0);
         let now = problem.map(|(severity, message)| Problem { area, severity, message });
@@ -31,7 +31,7 @@ impl Problems {
         lock(&self.0).values().cloned().collect()
     }
 
-    /// Messages of the problems that keep frames of other hosts from this node's overlay networks.
+    /// Returns the messages of the problems that prevent overlay traffic from other hosts from reaching this node.
     pub fn of_overlays(&self) -> Vec<String> {
         let concerns = |problem: &&Problem| {
             problem.severity == Severity::Error

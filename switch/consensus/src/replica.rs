@@ -1,13 +1,14 @@
-//! State of this node alone: its own networks and containers, which need no other node.
+//! Local state of this node: the networks and containers that involve no other node.
 //!
-//! It is a [`Group`] with one voter. Proposals are synchronous: one turn of the protocol, with one sync, applies
-//! each.
+//! The state is stored in a [`Group`] with a single voter. Proposals are synchronous: each is applied in one ready cycle, with
+//! one sync.
 //!
 //! # Failures
-//! After a failed write, for example on a full disk, it is unknown whether the entry reached the disk. So the store
-//! is opened again. If it contains the entry, the proposal is applied and answered; otherwise it has failed without
-//! effect. As long as the store cannot be opened, proposals fail, the state stays readable, and the next proposal
-//! tries again. An entry that is found is durable although its sync failed: opening writes the last record again.
+//! After a failed write, for example on a full disk, the entry may or may not have reached the disk. The replica reopens the
+//! store to find out. If the store contains the entry, the proposal is applied and succeeds. Otherwise it fails with no effect. A
+//! recovered entry is durable even though its sync failed, because opening the store rewrites the last record.
+//!
+//! While the store cannot be opened, the state remains readable and proposals fail. Each new proposal tries to reopen the store.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,13 +24,13 @@ use super::log::{InitialLog, OpenError, Store, create};
 use super::state_machine::StateMachine;
 use vswitch_state::{Applied, Rejected, State};
 
-/// Snapshot policy without trailing entries, since there are no followers.
+/// Snapshot policy of the local log. It keeps no trailing entries, because there are no followers.
 const LIMITS: SnapshotPolicy =
     SnapshotPolicy { entries: 1024, worth_percent: 50, bytes: 8 << 20, trailing: 0 };
 
 pub struct Replica {
     group: Group<State>,
-    /// See [`Replica::set_level`].
+    /// Maximum protocol level of commands; see [`Replica::set_level`].
     level: u8,
 }
 
@@ -79,8 +80,8 @@ impl Replica {
         Ok(replica)
     }
 
-    /// State after the last proposal. To detect changes, compare the `Arc` after every proposal, also after a failed
-    /// one: an earlier proposal with an uncertain outcome may take effect with a later one.
+    /// Returns the state as of the last proposal. To detect changes, compare the `Arc` after every proposal, including failed
+    /// ones: an earlier proposal with an uncertain result may take effect during a later proposal.
     pub fn state(&self) -> &Arc<State> {
         self.group.machine()
     }
@@ -90,13 +91,13 @@ impl Replica {
         &self.group
     }
 
-    /// Limits commands to a [level](vswitch_proto::stored): that of the cluster that the node is in, so that the node can
-    /// go back to an earlier version as long as the others can. Without a limit, commands may have any level.
+    /// Limits commands to a [protocol level](vswitch_proto::stored). The daemon sets this to the level of its cluster, so that
+    /// this node can be downgraded for as long as the other nodes can. By default, all levels are allowed.
     pub fn set_level(&mut self, level: u8) {
         self.level = level;
     }
 
-    /// Makes `envelope` durable, applies it, and says what came of it.
+    /// Persists and applies `envelope`, and returns the result.
     pub fn propose(&mut self, envelope: &Envelope) -> Result<Applied, ProposeError> {
         if self.group.role() != RaftRole::Leader {
             self.reopen().map_err(ProposeError::Unavailable)?;
@@ -113,7 +114,7 @@ impl Replica {
             Ok(()) => {}
             Err(NotProposed::TooLarge(bytes)) => return Err(ProposeError::TooLarge(bytes)),
             Err(refused @ NotProposed::Level { .. }) => return Err(ProposeError::Level(refused)),
-            // None of the others is said by an only voter that leads and has nothing under way.
+            // These errors cannot occur on a sole voter that is the leader and has no pending proposals.
             Err(NotProposed::NotLeader { .. } | NotProposed::Busy | NotProposed::Down) => {
                 return Err(ProposeError::NotStored(Failure::Panicked));
             }
@@ -125,7 +126,7 @@ impl Replica {
         }
     }
 
-    /// Replaces the log by a snapshot of the state. A failure is logged, and the next proposal opens the store again.
+    /// Compacts the log into a snapshot. A failure is logged, and the next proposal reopens the store.
     pub fn compact(&mut self) {
         self.group.compact_now();
     }
@@ -134,7 +135,7 @@ impl Replica {
         StateMachine::outcome(self.state().as_ref(), &envelope.request_id)
     }
 
-    /// After a failed append: finds out whether the entry is on the disk all the same.
+    /// Determines whether an entry reached the disk even though its append failed.
     fn settle(&mut self, envelope: &Envelope, failure: Failure) -> Result<Applied, ProposeError> {
         if self.reopen().is_err() {
             return Err(ProposeError::Uncertain(failure));
@@ -150,7 +151,7 @@ impl Replica {
         self.lead()
     }
 
-    /// Becomes the leader, which commits and applies whatever is in the log.
+    /// Becomes the leader, which commits and applies all entries in the log.
     fn lead(&mut self) -> Result<(), OpenError> {
         self.group.campaign();
         match self.run() {

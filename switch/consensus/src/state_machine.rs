@@ -1,4 +1,4 @@
-//! Deterministic state machines that groups replicate, and the encoding of their commands.
+//! Deterministic state machines that Raft groups replicate, and the encoding of their commands.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -9,12 +9,11 @@ use vswitch_proto::stored::{self, Leveled, Levels};
 use vswitch_state::shared::{Shared, SharedApplied};
 use vswitch_state::{Applied, Rejected, SnapshotError, State};
 
-/// Deterministic state machine: equal commands result in equal states on all nodes.
+/// Deterministic state machine: the same commands produce the same state on every node.
 ///
-/// The state includes the outcomes of the last requests, so that a repeated request is applied once and always has
-/// the same answer.
+/// The state includes the results of recent requests, so a retried request is applied only once and always gets the same result.
 pub trait StateMachine: Clone + Default {
-    /// Command, which contains all random numbers and times that it depends on.
+    /// Command type. A command must contain every random number and timestamp that it depends on.
     type Command: Serialize + DeserializeOwned + Leveled;
     type Outcome: Clone;
 
@@ -22,24 +21,25 @@ pub trait StateMachine: Clone + Default {
 
     fn apply(&mut self, command: &Self::Command) -> Self::Outcome;
 
-    /// Outcome of a request, if it is still remembered.
+    /// Returns the result of a request, if it is still remembered.
     fn outcome(&self, request: &RequestId) -> Option<Self::Outcome>;
 
-    /// First [level](vswitch_proto::stored) whose builds can read [`StateMachine::to_bytes`].
+    /// Returns the lowest [protocol level](vswitch_proto::stored) that a build must support to decode [`StateMachine::to_bytes`].
     fn level(&self) -> u8;
 
-    /// Latest level that a command may have. Another command has to raise the level of the state first.
+    /// Returns the highest protocol level that a command may use. To use a higher level, another command must first raise the
+    /// level of the state.
     fn allowed_level(&self) -> u8 {
         self.level()
     }
 
-    /// Canonical encoding: equal states have equal bytes.
+    /// Encodes the state canonically, so that equal states produce identical bytes.
     fn to_bytes(&self) -> Vec<u8>;
 
     fn from_bytes(bytes: &[u8]) -> Result<Self, Unreadable>;
 }
 
-/// Why bytes cannot be read.
+/// Reason why a command or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
     #[error("it has level {0}, this vswitchd reads {own}: use the newer one that wrote it", own = Levels::own())]
@@ -52,7 +52,7 @@ impl From<SnapshotError> for Unreadable {
     fn from(error: SnapshotError) -> Unreadable {
         match error {
             SnapshotError::Newer(found) => Unreadable::Newer(found),
-            // The format of the store was checked before.
+            // The store's format was already checked, so these errors indicate corruption.
             SnapshotError::Older(_)
             | SnapshotError::Foreign
             | SnapshotError::Malformed
@@ -61,12 +61,12 @@ impl From<SnapshotError> for Unreadable {
     }
 }
 
-/// Encodes a command after a byte with its level.
+/// Encodes a command, prefixed with one byte that holds its protocol level.
 pub(super) fn encode<C: Serialize + Leveled>(command: &C) -> Vec<u8> {
     postcard::to_allocvec(&(command.level(), command)).expect("plain data into memory can always be encoded")
 }
 
-/// Decodes a command of any level that this build can read.
+/// Decodes a command of any protocol level that this build supports.
 pub(super) fn decode<C: DeserializeOwned>(bytes: &[u8]) -> Result<C, Unreadable> {
     match bytes.split_first() {
         Some((&level, body)) if Levels::own().include(level) => match postcard::take_from_bytes(body) {
@@ -118,7 +118,7 @@ state_machine!(
     State,
     Envelope,
     Applied,
-    /// Allows all levels here, since [`Replica::set_level`](super::Replica::set_level) restricts them.
+    /// Allows every protocol level, because [`Replica::set_level`](super::Replica::set_level) enforces the limit instead.
     fn allowed_level(&self) -> u8 {
         stored::newest()
     }

@@ -26,10 +26,10 @@ use vswitch_state::testing::{Lab, adopted, bridge, to};
 const LIMITS: SnapshotPolicy =
     SnapshotPolicy { entries: 1024, worth_percent: 50, bytes: 8 << 20, trailing: 0 };
 const SMALL: SnapshotPolicy = SnapshotPolicy { entries: 7, worth_percent: 0, bytes: 1 << 20, trailing: 0 };
-/// Index of the first proposal in a new store: a snapshot and the first entry of the leader come before it.
+/// Index of the first proposal in a new store. It follows the initial snapshot and the leader's first entry.
 const FIRST: u64 = 3;
 
-/// Every kind of command, accepted and rejected, more than once.
+/// Returns a command sequence that contains every kind of command several times, both accepted and rejected.
 fn story(length: usize) -> Vec<Envelope> {
     let mut lab = Lab::new();
     let bridge = lab.named("bridge");
@@ -79,7 +79,7 @@ fn create(lab: &mut Lab, n: usize, network: vswitch_proto::id::NetworkId) -> Com
     })
 }
 
-/// The digest after each prefix of `story`, the empty one first.
+/// Returns the state digest after each prefix of `story`, starting with the empty prefix.
 fn digests(story: &[Envelope]) -> Vec<[u8; 32]> {
     let mut state = State::new();
     let mut digests = vec![state.digest()];
@@ -201,7 +201,7 @@ fn snapshots_bound_the_log() {
     }
 }
 
-/// Calls that change the disk while a replica on a copy of it applies the story.
+/// Returns the range of disk operations that a replica performs when it applies `story` to a copy of `start`.
 fn calls(start: &Disk, story: &[Envelope]) -> std::ops::Range<u64> {
     let disk = start.cut_power(|| Survives::All);
     let mut replica = on(&disk, SMALL).unwrap();
@@ -210,7 +210,7 @@ fn calls(start: &Disk, story: &[Envelope]) -> std::ops::Range<u64> {
     opened..disk.calls()
 }
 
-/// Cuts the power at every call that changes the disk, loses and tears what was not synced, and opens again.
+/// Simulates a power failure at every disk operation, loses or tears the unsynced writes, and reopens the store.
 #[test]
 fn answered_proposal_survives_a_power_cut() {
     let story = story(60);
@@ -242,7 +242,7 @@ fn answered_proposal_survives_a_power_cut() {
     }
 }
 
-/// Lets one call fail: refused proposals have no effect, and answered ones are durable.
+/// Fails one disk operation at a time. Failed proposals must have no effect, and acknowledged proposals must be durable.
 #[test]
 fn outcome_after_a_temporary_failure_is_certain() {
     let story = story(20);
@@ -403,7 +403,7 @@ fn damaged_store_is_refused_or_unchanged() {
     let mut replica = on(&disk, SMALL).unwrap();
     story(40).iter().for_each(|envelope| drop(replica.propose(envelope)));
     let digest = replica.state().digest();
-    // Once as a daemon that was killed leaves it, once as one that ended.
+    // Test the disk both after a killed daemon and after a clean shutdown.
     let killed = disk.cut_power(|| Survives::All);
     drop(replica);
     let ended = disk.cut_power(|| Survives::All);
@@ -411,7 +411,7 @@ fn damaged_store_is_refused_or_unchanged() {
     let (mut opened, mut refused) = (0, 0);
     for round in 0..600 {
         let mut bytes = if round % 2 == 0 { killed.bytes() } else { ended.bytes() };
-        // The header, its copy too, the last records, anything.
+        // Corrupt the header, both header copies, the last records, or any other bytes.
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let reach = [0..400, 0..4200, used - 3000..used, 0..bytes.len()][round % 4].clone();
         for _ in 0..rng.random_range(1..4) {
@@ -443,5 +443,5 @@ fn large_request_is_refused() {
     assert_eq!(status(&replica).applied, FIRST - 1);
 }
 
-/// A level that this build does not read.
+/// A protocol level that this build does not support.
 const LATER: u8 = NEWEST + 1;

@@ -1,13 +1,14 @@
-//! Join tokens, which an operator passes to a host that is to become a node.
+//! Join tokens, which an operator gives to a host so that it can join the cluster.
 //!
-//! `vswitch-1-voter-<64 hex digits>-<32 hex digits>`: version, role, SHA-256 of the authority's certificate, secret.
-//! With the digest the host recognizes the right cluster. With the secret the cluster recognizes who may join, and in
-//! which role. The secret is never sent, but [proved](super::join_proof).
+//! A token has the form `vswitch-1-voter-<64 hex digits>-<32 hex digits>`. Its fields are the version, the role, the SHA-256
+//! digest of the CA certificate, and a secret. The host uses the digest to authenticate the cluster. The cluster uses the secret
+//! to authorize the host for that role. The host never sends the secret; it only [proves](super::join_proof) that it knows the
+//! secret.
 //!
 //! # Derivation of the secret
-//! It is a message authentication code of role and epoch under a key that is derived from the authority's. So the
-//! replicated state contains no secret, only an epoch for each role, and every voter can show and check the present
-//! token. Raising the epoch rotates the token: earlier ones are refused.
+//! The secret is an HMAC of the role and an epoch, with a key that is derived from the CA key. The cluster state therefore stores
+//! only an epoch for each role and no secrets, and every voter can show and verify the current token. Incrementing the epoch
+//! rotates the token and invalidates all earlier tokens.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -40,7 +41,7 @@ pub struct TokenSecret([u8; SECRET_BYTES]);
 impl TokenSecret {
     /// Compares two secrets in constant time.
     pub fn is(&self, other: &TokenSecret) -> bool {
-        // The comparison is between tags under a key that only this side has, so that its duration reveals nothing.
+        // Compare HMAC tags under a key that only this side has, so that timing reveals nothing.
         let tag = hmac::sign(&self.key(), &self.0);
         hmac::verify(&self.key(), &other.0, tag.as_ref()).is_ok()
     }
@@ -56,11 +57,11 @@ impl fmt::Debug for TokenSecret {
     }
 }
 
-/// Join token. Its text is only available from [`Token::reveal`], so that no other output contains it.
+/// A join token. Only [`Token::reveal`] returns its text, so the token cannot leak into other output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token {
     pub role: Role,
-    /// SHA-256 of the authority's certificate.
+    /// SHA-256 digest of the CA certificate.
     pub authority: [u8; 32],
     pub secret: TokenSecret,
 }

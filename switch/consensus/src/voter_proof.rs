@@ -1,23 +1,21 @@
-//! Proof that a node is a voter: a signature of its number with the key of the cluster's authority, which only voters
-//! have.
+//! Proof that a node is a voter. The proof is a signature of the node ID with the cluster's CA key, which only voters hold.
 //!
-//! The certificate of the connection identifies the node, so that no other node can use its proof. A proof does not
-//! expire: a former voter that kept the key is trusted until the authority is rotated. It could issue certificates,
-//! too.
+//! The TLS certificate identifies the sender, so no other node can use the proof. A proof does not expire. A former voter that
+//! kept the CA key is trusted until the CA is rotated, but such a node could issue certificates anyway.
 #![forbid(unsafe_code)]
 
 use rustls::pki_types::CertificateDer;
 use vswitch_proto::id::{ClusterId, NodeId};
 use webpki::EndEntityCert;
 
-/// Prefix that distinguishes these signatures from all others of the key.
+/// Domain separation prefix that distinguishes voter proofs from other signatures made with the CA key.
 const PURPOSE: &[u8] = b"vswitch: this node is a voter\0";
 
 pub(super) fn statement(cluster: ClusterId, node: NodeId) -> Vec<u8> {
     [PURPOSE, &cluster.0, &node.0.to_be_bytes()].concat()
 }
 
-/// Checks that one of the trusted authorities, given by their certificates, has signed that the node is a voter.
+/// Returns whether `proof` is a valid voter proof for `node`, signed by one of the `trusted` CA certificates.
 pub fn is_voter(trusted: &[Vec<u8>], cluster: ClusterId, node: NodeId, proof: &[u8]) -> bool {
     let statement = statement(cluster, node);
     !proof.is_empty()

@@ -1,4 +1,4 @@
-//! The state machine and the membership after the entries that are applied.
+//! The state machine and the group membership as of the last applied log entry.
 
 use std::sync::Arc;
 
@@ -12,20 +12,20 @@ use crate::state_machine::{StateMachine, Unreadable, decode};
 
 pub(super) struct AppliedState<M> {
     machine: Arc<M>,
-    /// Index and term of the last entry that is applied.
+    /// Index and term of the last applied log entry.
     last: (u64, u64),
     members: Members,
-    /// Index of the last applied change of `members`, or of a snapshot that has it.
+    /// Log index of the last applied membership change, or of a snapshot that includes it.
     members_index: u64,
     snapshot_index: u64,
-    /// Size of the state machine in the snapshot.
+    /// Size of the encoded state machine in the last snapshot.
     snapshot_bytes: u64,
-    /// Approximate size of the entries after the snapshot; replaced ones are counted, too.
+    /// Approximate size of the log entries written since the last snapshot, including overwritten entries.
     log_bytes: u64,
 }
 
 impl<M: StateMachine> AppliedState<M> {
-    /// The state in the snapshot of a store that was opened.
+    /// Restores the state from the snapshot of a newly opened store.
     pub(super) fn recover(recovered: &Recovered, store: &Store) -> Result<AppliedState<M>, OpenError> {
         let unreadable = |error| match error {
             Unreadable::Newer(found) => store.newer(found),
@@ -51,7 +51,7 @@ impl<M: StateMachine> AppliedState<M> {
         Ok(AppliedState { log_bytes: recovered.bytes, ..state })
     }
 
-    /// The state in a snapshot, whose machine was decoded before.
+    /// Builds the state from a snapshot and its already decoded state machine.
     pub(super) fn restore(snapshot: &Snapshot, machine: M) -> AppliedState<M> {
         AppliedState {
             machine: Arc::new(machine),
@@ -92,14 +92,15 @@ impl<M: StateMachine> AppliedState<M> {
         let command: M::Command = decode(command)?;
         let machine = Arc::make_mut(&mut self.machine);
         let outcome = machine.apply(&command);
-        // Another version raised the level and this node went back since: it must not go on by rules that it does not know.
+        // A newer version raised the protocol level, and this node was downgraded afterward. It must not apply entries under
+        // rules that it does not know.
         if machine.level() > stored::newest() {
             return Err(Unreadable::Newer(machine.level()));
         }
         Ok((M::request(&command), outcome))
     }
 
-    /// Applies a change of the membership; `None` stands for one that was refused.
+    /// Applies a membership change. `members` is `None` if the change was rejected.
     pub(super) fn change_members(&mut self, index: u64, members: Option<Members>) {
         if let Some(members) = members {
             self.members = members;
@@ -120,11 +121,11 @@ impl<M: StateMachine> AppliedState<M> {
         let entries = self.index() - self.snapshot_index;
         let is_worth_it = self.log_bytes >= self.snapshot_bytes.saturating_mul(policy.worth_percent) / 100;
         let is_due = (entries >= policy.entries && is_worth_it) || self.log_bytes >= policy.bytes;
-        // A joiner has no state machine before its first snapshot.
+        // A joining node has no state machine until it receives its first snapshot.
         is_due && self.index() > 0
     }
 
-    /// Remembers that the log begins with this snapshot.
+    /// Records that the log was compacted up to this snapshot.
     pub(super) fn note_snapshot(&mut self, snapshot: &Snapshot) {
         self.snapshot_index = snapshot.index;
         self.snapshot_bytes = snapshot.machine.len() as u64;
@@ -135,7 +136,7 @@ impl<M: StateMachine> AppliedState<M> {
         self.log_bytes += bytes;
     }
 
-    /// Index of the snapshot, and size of the entries after it.
+    /// Returns the index of the last snapshot and the size of the log entries after it.
     #[cfg(test)]
     pub(super) fn since_snapshot(&self) -> (u64, u64) {
         (self.snapshot_index, self.log_bytes)

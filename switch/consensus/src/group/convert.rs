@@ -1,7 +1,7 @@
-//! Conversion between this crate's messages and those of the protocol library.
+//! Conversion between this crate's messages and the messages of the `raft` crate.
 //!
-//! The library's types are generated from a protobuf schema. They are built and read here, but never parsed: an entry
-//! that changes the membership has this crate's encoding in its context, and no data.
+//! The `raft` crate's types are generated from a protobuf schema. This module builds and reads them, but never parses protobuf. A
+//! membership change entry carries this crate's own encoding in its `context` field, and its `data` field is empty.
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry as RaftEntry,
@@ -12,7 +12,7 @@ use vswitch_proto::peer::{
     AppendRejected, Body, Entry, MemberChange, Members, MembershipChange, Message, Payload, Snapshot,
 };
 
-/// Context of an election that begins at once, since the leader hands over (`raft::CAMPAIGN_TRANSFER`).
+/// Vote context that marks an election triggered by a leadership transfer (`raft::CAMPAIGN_TRANSFER`).
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
 pub(super) fn encode_change(change: &MembershipChange) -> Vec<u8> {
@@ -45,7 +45,7 @@ pub(super) fn entry_from_raft(raft: &RaftEntry) -> Entry {
     Entry { term: raft.term, index: raft.index, payload }
 }
 
-/// Removes the data of a membership change, which only the library of the proposing leader reads.
+/// Clears the protobuf data of a membership change entry. Only the `raft` crate on the proposing leader reads that data.
 pub(super) fn without_protobuf(mut raft: RaftEntry) -> RaftEntry {
     if raft.get_entry_type() != EntryType::EntryNormal {
         raft.data.clear();
@@ -66,7 +66,7 @@ pub(super) fn change_to_raft(change: &MembershipChange) -> ConfChangeV2 {
     };
     let mut raft = ConfChangeV2::default();
     raft.set_changes(change.0.iter().map(single).collect::<Vec<_>>().into());
-    // The leader leaves a joint configuration explicitly, see `membership`.
+    // The leader leaves a joint configuration explicitly; see `membership`.
     let joint = change.0.len() > 1;
     raft.set_transition(if joint { ConfChangeTransition::Explicit } else { ConfChangeTransition::Auto });
     raft
@@ -172,7 +172,7 @@ fn with_data(data: Vec<u8>) -> RaftEntry {
     RaftEntry { data: data.into(), ..RaftEntry::default() }
 }
 
-/// Converts a message of the library. Returns `None` for those that stay on their node.
+/// Converts a message from the `raft` crate. Returns `None` for message types that are never sent to other nodes.
 pub(super) fn from_raft(raft: RaftMessage) -> Option<Message> {
     let context = || raft.context.to_vec();
     let data = || raft.entries.first().map_or(Vec::new(), |entry| entry.data.to_vec());
@@ -215,7 +215,7 @@ pub(super) fn from_raft(raft: RaftMessage) -> Option<Message> {
         MessageType::MsgTimeoutNow => Body::TimeoutNow,
         MessageType::MsgReadIndex => Body::ReadIndex { context: data() },
         MessageType::MsgReadIndexResp => Body::ReadIndexAnswer { index: raft.index, context: data() },
-        // Proposals and transfers are not forwarded; the others are internal.
+        // Proposals and leadership transfers are not forwarded. The other types are local to a node.
         MessageType::MsgHup
         | MessageType::MsgBeat
         | MessageType::MsgPropose

@@ -1,6 +1,6 @@
-//! Copy of the log in memory, from which the protocol reads.
+//! In-memory copy of the Raft log, which serves as the storage of the `raft` crate.
 //!
-//! It has all entries since the last compaction, so that no read can fail. The snapshot policy bounds them.
+//! The cache holds every entry since the last compaction, so reads cannot fail. The snapshot policy limits its size.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -10,12 +10,12 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
 pub(super) struct LogCache {
     initial: RaftState,
-    /// Index and term of the entry before the first one here.
+    /// Index and term of the entry just before the first cached entry.
     base: (u64, u64),
     entries: VecDeque<Entry>,
     /// Snapshot for followers that need compacted entries.
     offer: Option<Snapshot>,
-    /// Whether the protocol has asked for a snapshot that is not here.
+    /// Whether the `raft` crate has requested a snapshot that is not available yet.
     wanted: Cell<bool>,
 }
 
@@ -32,7 +32,7 @@ impl LogCache {
         self.base.0 + 1
     }
 
-    /// Term of an entry, 0 if it is not here.
+    /// Returns the term of the entry at `index`, or 0 if the entry is not cached.
     pub(super) fn term_at(&self, index: u64) -> u64 {
         match index.checked_sub(self.base.0) {
             Some(0) => self.base.1,
@@ -41,19 +41,19 @@ impl LogCache {
         }
     }
 
-    /// Whether a change of the membership is among the entries after `low` and up to `high`.
+    /// Returns whether any entry after `low`, up to and including `high`, is a membership change.
     pub(super) fn has_change_between(&self, low: u64, high: u64) -> bool {
         let nth = |index: u64| (index.saturating_sub(self.base.0) as usize).min(self.entries.len());
         let mut between = self.entries.range(nth(low.min(high))..nth(high));
         between.any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
     }
 
-    /// Entries after `index`, which is not before the base.
+    /// Returns the entries after `index`. `index` must be at least the base index.
     pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         self.entries.range((index - self.base.0) as usize..)
     }
 
-    /// Appends entries, which replace those that conflict with them.
+    /// Appends entries, replacing any existing entries from the first new index on.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         if let Some(first) = entries.first() {
             self.entries.truncate((first.index - self.first()) as usize);
@@ -74,7 +74,7 @@ impl LogCache {
         self.offer = None;
     }
 
-    /// Whether a snapshot has been wanted since the last call.
+    /// Returns whether a snapshot was requested since the last call.
     pub(super) fn take_wanted(&self) -> bool {
         self.wanted.take()
     }

@@ -1,21 +1,23 @@
-//! The members of a group, and how they change while it works.
+//! Membership changes in a running Raft group.
 //!
-//! A change is an entry of the log and is in force once it is applied. One that changes several members at once goes
-//! through a joint configuration, in which both the old and the new voters have to agree (thesis, section 4.3).
+//! A membership change is a log entry and takes effect when it is applied. A change to several members at once goes through a
+//! joint configuration, which needs a quorum of both the old and the new voters (Raft thesis, section 4.3).
 //!
-//! # Why there are two additional rules
-//! In the thesis a configuration is in force as soon as its entry is *appended*; in the library, as in etcd's before it,
-//! when it is *applied*. Quorums of neighbouring configurations overlap. But a node may have the entries of two changes
-//! in its log without knowing that either is committed. It would stand for election among the voters of the
-//! configuration before both, whose quorums need not overlap with those after both. There could be two leaders.
+//! # Two additional rules
+//! In the thesis, a configuration takes effect as soon as its entry is *appended*. In the `raft` crate, as in etcd, it takes
+//! effect when the entry is *applied*. Quorums of consecutive configurations overlap. But a node can have two changes in its log
+//! without knowing that either is committed. It would then campaign under the configuration that precedes both changes, whose
+//! quorums need not overlap with the quorums of the newest configuration. The result could be two leaders. Two rules prevent
+//! this:
 //!
-//! 1. A node refuses its vote to a candidate that does not know that the last change applied here is committed. It
-//!    tells the candidate what is committed, so that it can catch up and stand again.
-//! 2. A leader proposes no change, and leaves no joint configuration, before a majority of the present configuration
-//!    has confirmed that it knows that the last change is committed.
+//! 1. A node denies its vote to a candidate whose commit index is below the last membership change that the node applied. The
+//!    response carries the node's commit index, so the candidate can catch up and campaign again.
+//! 2. A leader does not propose a change or leave a joint configuration until a quorum of the current configuration has reported
+//!    a commit index that covers the previous change.
 //!
-//! By 2, each majority of the former configuration has a member that refuses by 1, so that no node is elected in it
-//! while the next change is under way. For both, the commit index is on disk before a change is applied.
+//! Rule 2 ensures that every quorum of the old configuration contains a member that denies its vote under rule 1. No leader can
+//! therefore be elected under the old configuration while the next change is in progress. Both rules require the commit index to
+//! be persisted before a change is applied.
 
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, MEMBERS_MAX, MemberChange, Members, MembershipChange, Message, VOTERS_MAX};
@@ -24,7 +26,7 @@ use super::Group;
 use super::raft_node::RaftNode;
 use crate::state_machine::StateMachine;
 
-/// Election timeouts of silence after which a member is unreachable.
+/// Number of election timeouts without a message after which a member is considered unreachable.
 const SILENT_TIMEOUTS: u64 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,8 +61,8 @@ pub enum NotChanged {
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Proposes all of `changes` in one step. They are in force once [`Group::members`] has them and is not joint. A new
-    /// leader may have dropped them, so look and propose them again.
+    /// Proposes `changes` as a single membership change. The change has taken effect once [`Group::members`] reflects it and is
+    /// not a joint configuration. A new leader may drop the proposal, so the caller must check and retry.
     pub fn change_members(&mut self, changes: &[MemberChange]) -> Result<(), NotChanged> {
         if !self.raft.as_ref().is_some_and(RaftNode::is_leader) {
             return Err(NotChanged::NotLeader { leader: self.leader() });
@@ -83,7 +85,7 @@ impl<M: StateMachine> Group<M> {
         id == self.node || silent.is_some_and(|ticks| ticks <= self.timers.timeouts(SILENT_TIMEOUTS))
     }
 
-    /// Checks the second rule, and the library's own: one change at a time.
+    /// Returns whether a membership change may be proposed: rule 2 of this module holds, and no other change is pending.
     fn may_change(&self) -> bool {
         let Some(raft) = self.raft.as_ref().filter(|raft| raft.is_leader()) else { return false };
         let knows = |id: NodeId| {
@@ -107,19 +109,21 @@ impl<M: StateMachine> Group<M> {
         self.state.change_members(index, members);
         self.peers.retain(self.state.members());
         if raft.is_leader() && !self.state.members().all_voters().any(|id| id == self.node) {
-            // An earlier leader proposed it. The library would go on and look for this node among the members.
+            // A previous leader proposed to demote or remove this node. The `raft` crate would remain leader and look this node
+            // up among the members.
             raft.step_down();
         }
     }
 
-    /// Leaves a joint configuration as soon as the rules allow it.
+    /// Leaves a joint configuration as soon as a membership change is allowed.
     pub(super) fn leave_joint_membership(&mut self) {
         if self.state.members().is_joint() && self.may_change() {
             self.propose_change(MembershipChange(Vec::new()));
         }
     }
 
-    /// Refuses a vote by the first rule, and answers a pre-vote in the protocol's place.
+    /// Returns whether a vote request must be denied because the candidate's commit index is too old (rule 1 of this module). A
+    /// denied pre-vote is answered here, bypassing the `raft` crate.
     pub(super) fn refuses_vote(&mut self, message: &Message) -> bool {
         let Body::Vote { pre, commit, .. } = message.body else { return false };
         let Some(raft) = &self.raft else { return false };
@@ -127,7 +131,7 @@ impl<M: StateMachine> Group<M> {
         if is_refused && pre {
             let commit = raft.committed();
             let commit_term = raft.term_at(commit);
-            // The candidate ignores terms below its own.
+            // The candidate ignores responses with a term below its own.
             let term = raft.term().max(message.term.saturating_sub(1));
             let body = Body::VoteAnswer { pre, rejected: true, commit, commit_term };
             self.outbox.push(Message { from: self.node, to: message.from, term, body });

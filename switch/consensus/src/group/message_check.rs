@@ -1,25 +1,25 @@
-//! Checks of a message before the protocol sees it: what its sender may send, and whether its claims are possible. The
-//! library trusts its peers, and panics where a claim is impossible.
+//! Validation of incoming Raft messages. The checks ensure that the sender may send the message type and that the content is
+//! plausible. The `raft` crate trusts its peers and panics on impossible content.
 //!
 //! # Permissions
-//! Raft trusts its voters: a voter that lies can always break its group. A learner is not trusted. Its certificate proves
-//! which node it is, but nothing that it sends may change what others believe to be committed, who leads, or which term
-//! it is.
+//! Raft trusts its voters: a malicious voter can always break the group. A learner is not trusted. Its certificate proves its
+//! identity, but its messages must not change the commit index, the leader or the term of other nodes.
 //!
-//! | message | voter | learner | non-member |
+//! | Message | Voter | Learner | Non-member |
 //! | --- | --- | --- | --- |
-//! | `Append`, `Snapshot`, `Heartbeat`, `TimeoutNow`, `ReadIndexAnswer`: from a leader | yes | no | no |
-//! | `Vote`, `VoteAnswer`: from a candidate, and to one | yes | no | no |
-//! | `AppendAnswer`, `HeartbeatAnswer`: to a leader | yes | yes, see below | no |
-//! | `ReadIndex`: a question to the leader | yes | yes | no |
+//! | `Append`, `Snapshot`, `Heartbeat`, `TimeoutNow`, `ReadIndexAnswer`: sent by a leader | yes | no | no |
+//! | `Vote`, `VoteAnswer`: sent by and to a candidate | yes | no | no |
+//! | `AppendAnswer`, `HeartbeatAnswer`: sent to a leader | yes | yes, see below | no |
+//! | `ReadIndex`: sent to a leader | yes | yes | no |
 //!
-//! An answer in a higher term ends a leadership. That is necessary if a node voted in an election without a result and
-//! was demoted since. Learners may do it once in a while, and by a few terms only, see [`Group::step`](super::Group::step).
+//! A response with a higher term makes the leader step down. This is necessary when a node voted in an election that had no
+//! winner and was later demoted. Learners may therefore raise the term, but only rarely and by a few terms; see
+//! [`Group::step`](super::Group::step).
 //!
 //! # How a voter is recognized
-//! Usually by the members that this node has applied. But a node that was away does not know who was promoted since, and
-//! would never learn of it if it refused the present leader for that. So a voter also shows a
-//! [proof](crate::voter_proof) that it has the key of the cluster's authority, which only voters are given.
+//! A node normally recognizes voters from the membership that it has applied. But a node that was offline does not know which
+//! nodes were promoted in the meantime. If it rejected the current leader as a non-voter, it would never catch up. A voter
+//! therefore also presents a [proof](crate::voter_proof) that it holds the cluster's CA key, which only voters receive.
 
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, Entry, Members, Message, Payload, Snapshot};
@@ -28,20 +28,20 @@ use super::Dropped;
 use super::raft_node::RaftNode;
 use crate::state_machine::{StateMachine, Unreadable, decode};
 
-/// Highest term that is accepted. No cluster reaches it by elections, and higher ones could overflow.
+/// Maximum accepted term. Elections never reach this value, and higher terms could overflow.
 const TERM_MAX: u64 = 1 << 48;
 
-/// Node that a message came from.
+/// Authenticated sender of a Raft message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sender {
-    /// Node that its certificate names.
+    /// Node ID from the sender's certificate.
     pub node: NodeId,
-    /// Whether it has shown that it has the key of the authority.
+    /// Whether the sender has proved that it holds the CA key.
     pub has_key: bool,
 }
 
 impl From<NodeId> for Sender {
-    /// Makes a sender that has shown nothing but its certificate.
+    /// Creates a sender that has presented only its certificate, without a voter proof.
     fn from(node: NodeId) -> Sender {
         Sender { node, has_key: false }
     }
@@ -66,7 +66,7 @@ impl SenderRole {
         }
     }
 
-    /// Looks a message up in the table above.
+    /// Returns whether a sender with this role may send the message; see the table in the module documentation.
     fn may_send(self, body: &Body) -> bool {
         match body {
             Body::Append { .. }
@@ -99,7 +99,7 @@ fn name(body: &Body) -> &'static str {
     }
 }
 
-/// Why a message cannot come from a correct node.
+/// Reason why a Raft message cannot have come from a correctly working node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
     #[error("its entries do not follow each other")]
@@ -153,7 +153,7 @@ pub(super) fn claims(message: &Message, raft: &RaftNode) -> Result<(), InvalidMe
 }
 
 fn follows(term: u64, index: u64, log_term: u64, entries: &[Entry]) -> Result<(), InvalidMessage> {
-    // To the library, a missing entry has term 0.
+    // The `raft` crate treats a missing entry as having term 0.
     if (index == 0) != (log_term == 0) {
         return Err(InvalidMessage::Gap);
     }
@@ -178,7 +178,7 @@ fn is_sound(term: u64, snapshot: &Snapshot) -> Result<(), InvalidMessage> {
     if snapshot.members.is_sound() { Ok(()) } else { Err(InvalidMessage::Members) }
 }
 
-/// Refuses entries with commands that this version cannot read.
+/// Checks that this version can decode the command in each entry.
 pub(super) fn commands<M: StateMachine>(entries: &[Entry]) -> Result<(), Unreadable> {
     entries.iter().try_for_each(|entry| match &entry.payload {
         Payload::Command(bytes) => decode::<M::Command>(bytes).map(drop),

@@ -1,35 +1,37 @@
-//! One member of a replicated group: Raft around a state machine and a log on disk.
+//! One member of a Raft group, with its state machine and its write-ahead log.
 //!
 //! # Theory of operation
-//! A group has no socket, no clock and no thread. Time passes by calls of [`Group::tick`], messages arrive by calls of
-//! [`Group::step`], and all output comes from [`Group::ready`], which performs one turn of the protocol and is called as
-//! long as [`Group::has_ready`] is true. With one voter, the same code is the log of a single node; in the simulator it is
-//! every node of a cluster.
+//! A [`Group`] has no sockets, clock or threads. The caller advances time with [`Group::tick`] and delivers messages with
+//! [`Group::step`]. All output comes from [`Group::ready`], which runs one *ready cycle* (a *turn* in identifiers): it persists,
+//! sends and applies whatever is pending. The caller repeats it while [`Group::has_ready`] is true. The same code runs a cluster
+//! member, the single-voter log of a standalone node, and every node in the simulator.
 //!
-//! The `raft` crate implements the protocol, with pre-vote (a node that was partitioned does not disturb its group when
-//! it returns), check-quorum (a leader that hears from no majority steps down) and reads that a majority confirms, not a
-//! clock.
+//! The `raft` crate implements the protocol, with these options:
+//!
+//! - Pre-vote: a node that returns from a partition does not disrupt the group.
+//! - Check-quorum: a leader steps down if it does not hear from a quorum.
+//! - ReadIndex reads: a quorum confirms each read, so reads do not depend on clocks.
 //!
 //! # Guarantees
-//! 1. An outcome in [`Output::applied`] belongs to a command that is durable on a majority and applied here.
-//! 2. A request in [`Output::lost`] may still be applied or not: ask the present leader again, under the same id. The
-//!    state machine remembers its last requests and applies none of them twice.
-//! 3. After a read in [`Output::reads`] succeeded, [`Group::machine`] includes everything that any node had answered
-//!    before [`Group::read`] was called. Reads that a new leader drops are repeated, and fail in the end.
-//! 4. No message claims anything that is not on disk. When a write fails, the node falls silent, drops its pending
-//!    messages, opens its store again after a while and continues as a follower from what is there.
+//! 1. Each result in [`Output::applied`] belongs to a command that is durable on a quorum and applied on this node.
+//! 2. A request in [`Output::lost`] may or may not be applied. Retry it on the current leader with the same request ID. The state
+//!    machine remembers recent requests and never applies one twice.
+//! 3. After a read in [`Output::reads`] succeeds, [`Group::machine`] includes every change that any node acknowledged before
+//!    [`Group::read`] was called. A read that a new leader drops is retried until it times out.
+//! 4. No message acknowledges anything that is not on disk. When a write fails, the node stops sending and drops its pending
+//!    messages. After a delay, it reopens its store and resumes as a follower from the persisted state.
 //!
-//! # Traps
-//! - A lost data directory takes its node number with it: a node that returns without its log joins under a new number.
-//!   Under the old one it could vote twice, or deny entries that it had acknowledged.
-//! - Proposals are matched by request id. Their position in a queue means nothing after the leader was replaced.
-//! - Proposals and transfers are not forwarded to the leader here; the callers' own protocol does that, and tells the
-//!   client who the leader is.
+//! # Pitfalls
+//! - A node that loses its data directory must rejoin with a new node ID. With the old ID, it could vote twice in a term or be
+//!   missing entries that it had acknowledged.
+//! - Proposals are matched by request ID. Queue positions are meaningless after a leader change.
+//! - This module does not forward proposals or leadership transfers to the leader. The caller's own protocol does that, and
+//!   reports the leader to the client.
 //!
-//! # Parts
-//! [`Group`] consists of the protocol and its log (`raft_node`), the state machine and the membership (`applied_state`),
-//! `proposals`, `reads`, what it knows of its `peers`, and `timers`. `ready` has the turn, `membership` the rules for its
-//! changes, and `message_check` the rules for messages.
+//! # Submodules
+//! A [`Group`] consists of the Raft node and its log (`raft_node`), the state machine and the membership (`applied_state`),
+//! `proposals`, `reads`, `peers` and `timers`. `ready` implements the ready cycle, `membership` the rules for membership changes,
+//! and `message_check` the validation of messages.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -69,19 +71,19 @@ use reads::Reads;
 pub use status::{PeerStatus, Status};
 use timers::Timers;
 
-/// Election timeouts after which a read without an answer fails.
+/// Number of election timeouts after which a pending read fails.
 const READ_TIMEOUTS: u64 = 4;
-/// Election timeouts after which a snapshot that was not confirmed is sent again.
+/// Number of election timeouts after which an unacknowledged snapshot is resent.
 const SNAPSHOT_TIMEOUTS: u64 = 4;
-/// Election timeouts between two raises of the term by learners, all learners together.
+/// Minimum number of election timeouts between two term increases caused by learners. All learners share this limit.
 const RAISE_TIMEOUTS: u64 = 64;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
-    /// Random number of this start of the node. It spreads elections, and tells reads of this start from those of
-    /// earlier ones.
+    /// Random seed, chosen at each start of the node. It randomizes election timeouts and distinguishes the reads of this run
+    /// from the reads of earlier runs.
     pub seed: u64,
-    /// Shortest time without a leader before an election, in ticks. The longest is twice as long.
+    /// Minimum election timeout, in ticks. The maximum is twice this value.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
     pub snapshot_policy: SnapshotPolicy,
@@ -93,16 +95,17 @@ impl Settings {
     }
 }
 
-/// When a snapshot replaces entries of the log, and how many it leaves.
+/// Policy that determines when the log is compacted into a snapshot and how many entries are kept.
 #[derive(Debug, Clone, Copy)]
 pub struct SnapshotPolicy {
-    /// Entries since the last snapshot that cause the next one, if they are worth it.
+    /// Number of entries since the last snapshot that triggers a new snapshot, provided that `worth_percent` is also reached.
     pub entries: u64,
-    /// Size from which they are worth it, in percent of the last snapshot. A large state is thus written less often.
+    /// Minimum size of the new entries, as a percentage of the last snapshot's size, for the `entries` threshold to apply. This
+    /// causes a large state to be written less often.
     pub worth_percent: u64,
-    /// Size of the entries since the last snapshot that always causes the next one.
+    /// Total size of the entries since the last snapshot that always triggers a new snapshot.
     pub bytes: u64,
-    /// Entries before the snapshot that are kept for followers that lack only a few.
+    /// Number of entries to keep before the snapshot, so that slightly lagging followers can catch up from the log.
     pub trailing: u64,
 }
 
@@ -112,28 +115,28 @@ impl Default for SnapshotPolicy {
     }
 }
 
-/// One member of a group. See the module's documentation.
+/// One member of a Raft group. See the module documentation.
 pub struct Group<M: StateMachine> {
     node: NodeId,
     settings: Settings,
     store: Store,
-    /// Absent after a failure, until the store was opened again.
+    /// The running Raft node. It is `None` after a failure, until the store is reopened.
     raft: Option<RaftNode>,
     state: AppliedState<M>,
     proposals: Proposals,
     reads: Reads,
     peers: Peers,
     timers: Timers,
-    /// Snapshot that was decoded when it arrived, with its index.
+    /// Index and state machine of a received snapshot, decoded on arrival.
     received: Option<(u64, M)>,
-    /// Refusals of votes, which the next turn sends.
+    /// Vote rejections to send in the next ready cycle.
     outbox: Vec<Message>,
     output: Output<M::Outcome>,
     is_muted: bool,
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Opens the store and applies what is known to be committed. Sends nothing.
+    /// Opens the store and applies the entries that are known to be committed. No messages are sent.
     pub fn open(store: Store, settings: Settings) -> Result<Group<M>, OpenError> {
         let (log, recovered) = store.open()?;
         let state = AppliedState::recover(&recovered, &store)?;
@@ -154,7 +157,7 @@ impl<M: StateMachine> Group<M> {
             output: Output::default(),
             is_muted: false,
         };
-        // Committed entries come before everything else, above all before this node votes.
+        // Apply committed entries first, in particular before this node can vote.
         while group.has_ready() {
             if let Some(failure) = group.ready(|_| {}).failure {
                 return Err(group.open_error(failure));
@@ -172,12 +175,12 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Opens the store again after a failure. [`Group::tick`] does so by itself.
+    /// Reopens the store after a failure. [`Group::tick`] calls this automatically.
     pub fn reopen(&mut self) -> Result<(), OpenError> {
-        // The old handle refuses further work, and holds the file's lock.
+        // Drop the old handle first: it is unusable and holds the file lock.
         self.raft = None;
         let (log, recovered) = self.store.open()?;
-        // What is applied stays applied, although the commit index on disk may be older.
+        // Keep the applied state, even if the commit index on disk is older.
         let (index, term) = self.state.last();
         if recovered.term_at(index) != Some(term) {
             self.state = AppliedState::recover(&recovered, &self.store)?;
@@ -192,12 +195,12 @@ impl<M: StateMachine> Group<M> {
         self.node
     }
 
-    /// State machine after the last applied entry. It is linearizable only after a [`Group::read`].
+    /// Returns the state machine as of the last applied entry. It is linearizable only after a successful [`Group::read`].
     pub fn machine(&self) -> &Arc<M> {
         self.state.machine()
     }
 
-    /// Index of the last entry that [`Group::machine`] includes.
+    /// Returns the index of the last entry applied to [`Group::machine`].
     pub fn applied(&self) -> u64 {
         self.state.index()
     }
@@ -223,7 +226,7 @@ impl<M: StateMachine> Group<M> {
         self.state.since_snapshot()
     }
 
-    /// Tells the group that one unit of time has passed.
+    /// Advances the group's logical clock by one tick.
     pub fn tick(&mut self) {
         self.timers.advance();
         if self.raft.is_none() {
@@ -273,7 +276,7 @@ impl<M: StateMachine> Group<M> {
             return Err(Dropped::Ahead { node: sender.node, terms: ahead });
         }
         let is_member = self.state.members().all().any(|id| id == sender.node);
-        // An answer in another term is for a role that this node has given up.
+        // A response from another term refers to a role that this node no longer has.
         if is_member && message.term == term {
             self.peers.note_acknowledged(&message);
         }
@@ -293,7 +296,7 @@ impl<M: StateMachine> Group<M> {
         Ok(())
     }
 
-    /// Appends a command to the log, if this node leads. Its outcome comes from a later turn.
+    /// Proposes a command if this node is the leader. A later ready cycle reports the result.
     pub fn propose(&mut self, command: &M::Command) -> Result<(), NotProposed> {
         let Some(raft) = &self.raft else { return Err(NotProposed::Down) };
         if !raft.is_leader() {
@@ -344,8 +347,8 @@ impl<M: StateMachine> Group<M> {
         self.output.lost.extend(self.proposals.enter_term(term));
     }
 
-    /// Asks for a moment from which on [`Group::machine`] includes everything that was answered before this call. `token`
-    /// is returned in [`Output::reads`]. Any member may ask. Returns false if too many reads are under way.
+    /// Starts a linearizable read. `token` appears in [`Output::reads`] once [`Group::machine`] includes every change that was
+    /// acknowledged before this call. Any member may read. Returns false if too many reads are pending.
     #[must_use]
     pub fn read(&mut self, token: u64) -> bool {
         self.reads.add(token)
@@ -367,27 +370,27 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Transfers the leadership to a voter that has the whole log. Without effect unless this node leads.
+    /// Transfers leadership to a voter whose log is up to date. Does nothing unless this node is the leader.
     pub fn transfer_leader(&mut self, to: NodeId) {
         if self.role() == RaftRole::Leader && to != self.node {
             self.with_raft(|raft| raft.transfer_leader(to));
         }
     }
 
-    /// Tells the group that the transport could not deliver to `node`.
+    /// Reports that the transport could not deliver a message to `node`.
     pub fn report_unreachable(&mut self, node: NodeId) {
         self.with_raft(|raft| raft.report_unreachable(node));
     }
 
-    /// Excludes this node from the protocol, or includes it again. A muted node does not vote, acknowledge or lead. Nodes
-    /// that others take for a duplicate, or that have forgotten what they acknowledged, are muted.
+    /// Mutes or unmutes this node. A muted node does not vote, acknowledge entries or act as leader. A node is muted when other
+    /// nodes detect it as a duplicate, or when its log is missing entries that it had acknowledged.
     pub fn set_muted(&mut self, is_muted: bool) {
         if std::mem::replace(&mut self.is_muted, is_muted) != is_muted && is_muted {
             self.with_raft(RaftNode::step_down);
         }
     }
 
-    /// Runs a step of the protocol. A panic in it stops this member, not the process.
+    /// Runs a protocol step and catches panics, so that a panic stops this member rather than the process.
     fn catch_panic(&mut self, run: impl FnOnce(&mut Group<M>)) {
         if catch_unwind(AssertUnwindSafe(|| run(self))).is_err() {
             self.fail(Failure::Panicked);

@@ -10,11 +10,11 @@ use crate::state_machine::Unreadable;
 
 #[derive(Debug)]
 pub struct Output<O> {
-    /// Outcomes of proposals made here, in the order of the log.
+    /// Results of this node's proposals, in log order.
     pub applied: Vec<(RequestId, O)>,
-    /// Proposals made here whose outcome this node will not learn; see the module's documentation.
+    /// Proposals whose result this node will never learn. They may or may not be applied, and can be retried with the same ID.
     pub lost: Vec<RequestId>,
-    /// Tokens and results of reads. They fail while the leader is unknown or unreachable.
+    /// Tokens and results of completed reads. Reads fail while the leader is unknown or unreachable.
     pub reads: Vec<(u64, Result<(), ReadLost>)>,
     pub advanced: bool,
     pub members_changed: bool,
@@ -49,7 +49,7 @@ impl<O> Output<O> {
 #[error("no leader confirmed the read: the cluster has no quorum at present, try again")]
 pub struct ReadLost;
 
-/// Why the node stopped taking part. It tries again by itself.
+/// Reason why the node stopped participating in the group. The node retries automatically.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     #[error("the log could not be written: {0}: free some space or check the disk")]
@@ -62,7 +62,7 @@ pub enum Failure {
     Panicked,
 }
 
-/// Why [`Group::propose`](super::Group::propose) did not take a command, which thus has no effect.
+/// Reason why [`Group::propose`](super::Group::propose) rejected a command. A rejected command has no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotProposed {
     #[error("this node does not lead the cluster: ask the leader")]
@@ -73,7 +73,7 @@ pub enum NotProposed {
     TooLarge(usize),
     #[error("the log of this node is out of reach: check its disk")]
     Down,
-    /// Some nodes may run an earlier version, which could not read the command.
+    /// The command needs a higher protocol level than the cluster has. Nodes with an older version could not decode it.
     #[error(
         "this needs level {needed}, and the cluster is at level {allowed}: update every node, then \
          `vswitchctl cluster upgrade --commit`"
@@ -91,24 +91,25 @@ impl NotProposed {
     }
 }
 
-/// Why [`Group::step`](super::Group::step) dropped a message.
+/// Reason why [`Group::step`](super::Group::step) dropped a message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Dropped {
     #[error("the message is for node {}, this is node {}", .to.0, .here.0)]
     Misdirected { to: NodeId, here: NodeId },
     #[error("node {} sent a message in the name of node {}", .sender.0, .from.0)]
     Forged { sender: NodeId, from: NodeId },
-    /// The sender's role does not include such messages.
+    /// The sender's role does not permit this message type.
     #[error(
         "node {}, {}, sent {message}, which only a voter may send",
         .node.0,
         if *.role == SenderRole::Learner { "a learner" } else { "not a member" }
     )]
     NotAllowed { node: NodeId, role: SenderRole, message: &'static str },
-    /// A learner may not end the leadership now. It is heard once the leader's term is as high.
+    /// A learner sent a higher term but may not force the leader to step down at this time. Its messages are accepted again once
+    /// the leader reaches that term.
     #[error("node {}, a learner, is ahead by {terms} terms", .node.0)]
     Ahead { node: NodeId, terms: u64 },
-    /// A voter has refused this node.
+    /// This node is muted because a voter has rejected it.
     #[error("this node does not take part until the other voters take it again")]
     Muted,
     #[error("the message makes no sense: {0}")]
@@ -123,8 +124,8 @@ pub enum Dropped {
 pub enum RaftRole {
     Leader,
     Follower,
-    /// The node stands for election, or asks whether it would win one.
+    /// The node is a candidate in an election or a pre-vote.
     Candidate,
-    /// The log cannot be used.
+    /// The node is not participating because its log is unavailable.
     Down,
 }

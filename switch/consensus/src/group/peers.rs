@@ -1,4 +1,4 @@
-//! Knowledge about the other members, from their messages.
+//! Per-member information that is derived from received messages.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use vswitch_proto::peer::{Body, Members, Message};
 
 use crate::incarnations::LogPosition;
 
-/// Terms by which a learner may be ahead.
+/// Maximum number of terms by which a learner may raise the current term.
 const RAISE_TERMS_MAX: u64 = 16;
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ impl Peers {
         self.heard_at.insert(node, now);
     }
 
-    /// Ticks since the last message of a member.
+    /// Returns the number of ticks since the last message from a member.
     pub(super) fn silent_ticks(&self, node: NodeId, now: u64) -> Option<u64> {
         self.heard_at.get(&node).map(|at| now - at)
     }
@@ -33,7 +33,7 @@ impl Peers {
         self.acknowledged.get(&node).copied()
     }
 
-    /// Remembers the log position that a member acknowledges: its next start has to have it, too.
+    /// Records the log position that a member acknowledged. After a restart, the member's log must still reach this position.
     pub(super) fn note_acknowledged(&mut self, message: &Message) {
         let last = match message.body {
             Body::AppendAnswer { index, rejected: None, .. } => index,
@@ -51,7 +51,8 @@ impl Peers {
         self.acknowledged.retain(|node, _| members.all().any(|member| member == *node));
     }
 
-    /// Lets a learner raise the term by `terms`, at most once in `interval` ticks. Returns whether it may.
+    /// Returns whether a learner may raise the term by `terms`, which is allowed at most once every `interval` ticks. Records the
+    /// increase if it is allowed.
     pub(super) fn raise_term(&mut self, terms: u64, now: u64, interval: u64) -> bool {
         let is_allowed = terms <= RAISE_TERMS_MAX && self.raised_at.is_none_or(|at| now - at >= interval);
         if is_allowed {

@@ -1,19 +1,19 @@
-//! Proposals of this node that have no outcome yet.
+//! Pending proposals of this node.
 
 use std::collections::BTreeSet;
 
 use vswitch_proto::id::RequestId;
 
 const PROPOSALS_MAX: usize = 4096;
-/// Largest size of all proposals that are not committed yet, bytes.
+/// Maximum total size of uncommitted proposals, in bytes.
 pub(super) const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct Proposals {
-    /// Term in which this node leads and they were made; 0 if it does not lead.
+    /// Term in which this node, as leader, accepted the pending proposals, or 0 if this node is not the leader.
     term: u64,
     open: BTreeSet<RequestId>,
-    /// Encoded commands that the next turn appends, all at once. They are part of `open`.
+    /// Encoded commands that the next ready cycle appends as one batch. Their requests are also in `open`.
     queue: Vec<(RequestId, Vec<u8>)>,
     queue_bytes: usize,
 }
@@ -31,8 +31,8 @@ impl Proposals {
         !self.queue.is_empty()
     }
 
-    /// Whether there is room for a command of this size, besides the `uncommitted` bytes in the log. A large command is
-    /// taken if nothing else is under way.
+    /// Returns whether a command of this size fits, given the `uncommitted` bytes already in the log. The size limit does not
+    /// apply when nothing else is uncommitted.
     pub(super) fn has_room(&self, bytes: usize, uncommitted: usize) -> bool {
         let uncommitted = uncommitted + self.queue_bytes;
         self.open.len() < PROPOSALS_MAX && (uncommitted == 0 || uncommitted + bytes <= UNCOMMITTED_BYTES_MAX)
@@ -53,7 +53,7 @@ impl Proposals {
         self.open.remove(request)
     }
 
-    /// Gives up all proposals if `term` is not the one in which they were made, and returns them.
+    /// Switches to `term`. If the term changed, abandons all pending proposals and returns their IDs.
     pub(super) fn enter_term(&mut self, term: u64) -> BTreeSet<RequestId> {
         if std::mem::replace(&mut self.term, term) == term { BTreeSet::new() } else { self.give_up() }
     }

@@ -1,14 +1,14 @@
-//! Raft's state machine on this node, and the log under it.
+//! This node's instance of the Raft protocol, together with its write-ahead log.
 //!
-//! # The commit index
-//! Committed entries stay committed if a node forgets the commit index, since a majority has them. So a new commit
-//! index alone causes no sync, which would double what a change costs each node. It is written with the next entries,
-//! or with the next tick if there are none, and on shutdown. A node that restarts after a crash while there is no leader
-//! thus lacks at most the changes of the last tick.
+//! # Persisting the commit index
+//! Committed entries are stored on a quorum, so they stay committed even if a node loses its commit index. A new commit index
+//! alone therefore triggers no sync, which would double the cost of each change on every node. The index is written with the next
+//! entries, on the next tick if there are no entries, and on shutdown. A node that crashes and restarts while there is no leader
+//! is missing at most the changes of its last tick.
 //!
-//! Changes of the membership are the exception. A restarted node has to know which configuration is in force, or it
-//! might stand for election in a former one. So **the commit index on disk covers each change of the membership that is
-//! known here to be committed** before other nodes are told of it and before it is applied.
+//! Membership changes are the exception. A restarted node must know the current configuration, or it could campaign under an old
+//! one. So **once this node knows that a membership change is committed, it persists a commit index that covers the change**
+//! before it notifies other nodes or applies the change.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,21 +39,21 @@ pub(super) struct RaftNode {
     log: Log,
     /// Term, vote and commit index on disk.
     persisted: HardState,
-    /// Term, vote and commit index in memory. Other nodes learn of a term or vote only after it is on disk.
+    /// Term, vote and commit index in memory. A term or vote is sent to other nodes only after it is persisted.
     current: HardState,
     /// Commit index that was on disk at the last tick.
     commit_at_tick: u64,
-    /// Whether the next turn writes the commit index, even without entries.
+    /// Whether the next ready cycle must persist the commit index, even if there are no new entries.
     commit_is_due: bool,
-    /// Tick at which a snapshot was last made for a follower.
+    /// Tick at which a snapshot was last created for a follower.
     offered_at: Option<u64>,
-    /// Followers that wait for a snapshot, and since which tick.
+    /// Followers that are waiting for a snapshot, with the tick at which each started waiting.
     receivers: BTreeMap<NodeId, u64>,
 }
 
 impl RaftNode {
-    /// Starts the protocol from a log. `applied` is the index of the last entry in the state machine. Returns `None` if
-    /// the content of the log contradicts itself in a way that only the protocol detects.
+    /// Starts the Raft node from a recovered log. `applied` is the index of the last entry applied to the state machine. Returns
+    /// `None` if the `raft` crate finds the log inconsistent.
     pub(super) fn start(
         log: Log,
         recovered: Recovered,
@@ -77,8 +77,8 @@ impl RaftNode {
             check_quorum: true,
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
-            // The library's batching appends entries to an earlier message that they do not follow if the follower's
-            // progress changed in between. `RaftNode::propose` batches instead.
+            // If a follower's progress changes between two appends, the `raft` crate's batching merges non-consecutive entries
+            // into one message. `RaftNode::propose` does the batching instead.
             batch_append: false,
             max_uncommitted_size: UNCOMMITTED_BYTES_MAX as u64,
             ..Config::default()
@@ -135,20 +135,20 @@ impl RaftNode {
         self.raw.raft.raft_log.committed
     }
 
-    /// Term of an entry in memory, 0 if it is not there.
+    /// Returns the term of the entry at `index`, or 0 if the entry is not in memory.
     pub(super) fn term_at(&self, index: u64) -> u64 {
         self.raw.store().term_at(index)
     }
 
-    /// Replication progress of another member; only a leader has any.
+    /// Returns the replication progress of another member. Only the leader tracks progress.
     pub(super) fn progress(&self, node: NodeId) -> Option<&Progress> {
         self.raw.raft.prs().get(node.0).filter(|_| self.is_leader())
     }
 
-    /// Advances the protocol's timers.
+    /// Advances the election and heartbeat timers by one tick.
     pub(super) fn tick(&mut self, timers: &mut Timers) {
         let raft = &mut self.raw.raft;
-        // The library would draw from the thread's generator, and runs of the simulator have to be repeatable.
+        // The `raft` crate would use the thread-local RNG, but simulator runs must be reproducible.
         let timeout = timers.election_timeout((raft.term, raft.state, raft.leader_id));
         raft.set_randomized_election_timeout(timeout);
         self.raw.tick();
@@ -157,17 +157,17 @@ impl RaftNode {
         }
     }
 
-    /// Stands for election. The library refuses where that makes no sense, on a leader for example.
+    /// Starts an election. The `raft` crate ignores the call when it does not apply, for example on the leader.
     pub(super) fn campaign(&mut self) {
         _ = self.raw.campaign();
     }
 
-    /// Takes a message of another member. The library's errors say that it came too late to matter.
+    /// Processes a message from another member. Errors are ignored, because they only mean that the message is stale.
     pub(super) fn step(&mut self, message: Message) {
         _ = self.raw.step(to_raft(message));
     }
 
-    /// Becomes a follower. Messages that were not sent yet are dropped, as if they were lost on the way.
+    /// Becomes a follower. Unsent messages are dropped, as if the network had lost them.
     pub(super) fn step_down(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.state != StateRole::Follower {
@@ -192,12 +192,13 @@ impl RaftNode {
         self.raw.read_index(context);
     }
 
-    /// Encoded size of the proposals that are appended and not committed.
+    /// Returns the encoded size of the proposals that are appended but not yet committed.
     pub(super) fn uncommitted_bytes(&self) -> usize {
         self.raw.raft.uncommitted_size()
     }
 
-    /// Appends commands in one step, so that each follower gets one message. Returns whether this node still leads.
+    /// Appends commands as one batch, so that each follower receives a single message. Returns whether this node is still the
+    /// leader.
     pub(super) fn propose(&mut self, commands: impl Iterator<Item = Vec<u8>>) -> bool {
         let entry = |command: Vec<u8>| RaftEntry { data: command.into(), ..RaftEntry::default() };
         let mut message = RaftMessage { from: self.raw.raft.id, ..RaftMessage::default() };
@@ -210,23 +211,23 @@ impl RaftNode {
         self.raw.raft.has_pending_conf()
     }
 
-    /// Proposes a change of the membership; an empty one leaves a joint configuration.
+    /// Proposes a membership change. An empty change leaves the joint configuration.
     pub(super) fn propose_change(&mut self, change: &MembershipChange) -> bool {
         self.raw.propose_conf_change(encode_change(change), change_to_raft(change)).is_ok()
     }
 
-    /// Applies a committed change and returns the new membership. `None` means that it was refused, as on every other
-    /// node: it may have been proposed twice around a change of the leader.
+    /// Applies a committed membership change and returns the new membership. Returns `None` if the change is invalid, for example
+    /// because it was proposed twice across a leader change. Every node rejects the same changes.
     pub(super) fn apply_change(&mut self, change: &MembershipChange) -> Option<Members> {
         let members = self.raw.apply_conf_change(&change_to_raft(change)).ok();
-        // A node that was just added ignores a snapshot whose membership lacks it.
+        // A newly added node would ignore the cached snapshot, which does not list it as a member.
         self.withdraw_snapshot();
         members.map(|members| members_from_raft(&members))
     }
 
-    // --- turns of the protocol, see `ready` ---
+    // --- ready cycle; see `ready` ---
 
-    /// Whether the protocol or the commit index asks for a turn.
+    /// Returns whether a ready cycle is needed, either for the protocol or to persist the commit index.
     pub(super) fn has_work(&self) -> bool {
         self.has_ready() || self.commit_is_due
     }
@@ -243,7 +244,7 @@ impl RaftNode {
         ready
     }
 
-    /// Tells the protocol that everything in `ready` is persisted.
+    /// Notifies the `raft` crate that everything in `ready` is persisted.
     pub(super) fn advance(&mut self, ready: Ready) -> LightReady {
         let light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
@@ -252,13 +253,14 @@ impl RaftNode {
         light
     }
 
-    /// Tells the protocol that all committed entries it handed out are applied.
+    /// Notifies the `raft` crate that all committed entries it returned are applied.
     pub(super) fn advance_apply(&mut self) {
         self.raw.advance_apply();
     }
 
-    /// Writes a snapshot or entries, with term, vote and commit index, in one record. Without a snapshot and entries it
-    /// writes only what must not wait. Returns the size of an appended record. `level` is that of the state machine.
+    /// Writes a snapshot or entries in one record, together with the term, vote and commit index. If there is no snapshot and no
+    /// entry, writes only when `must_persist` requires it. `level` is the protocol level of the state machine. Returns the size
+    /// of the appended record, or 0 if none was appended.
     pub(super) fn persist(
         &mut self,
         snapshot: Option<&Snapshot>,
@@ -291,20 +293,20 @@ impl RaftNode {
         Ok(written)
     }
 
-    /// Whether a term, a vote or a committed change of the membership is not on disk yet.
+    /// Returns whether a new term, a new vote or the commit of a membership change still has to be persisted.
     fn must_persist(&self) -> bool {
         let RaftNode { raw, persisted, current, .. } = self;
         (current.term, current.vote) != (persisted.term, persisted.vote)
             || raw.store().has_change_between(persisted.commit, current.commit)
     }
 
-    /// Makes the commit index due if no entries have taken it to the disk since the last tick.
+    /// Schedules a write of the commit index, unless it was persisted along with entries since the last tick.
     pub(super) fn tick_commit(&mut self) {
         self.commit_is_due = self.current != self.persisted && self.persisted.commit == self.commit_at_tick;
         self.commit_at_tick = self.persisted.commit;
     }
 
-    /// Writes the commit index if it is due or `now`. Returns the size of the record.
+    /// Persists the commit index if a write is scheduled or `now` is true. Returns the size of the record.
     pub(super) fn persist_commit(&mut self, now: bool, level: u8) -> std::io::Result<u64> {
         let is_due = std::mem::take(&mut self.commit_is_due) || now;
         if !is_due || self.current == self.persisted {
@@ -316,7 +318,7 @@ impl RaftNode {
         Ok(written)
     }
 
-    /// Replaces the log by a snapshot of all that is applied. `trailing` entries before it are kept, if there are so many.
+    /// Compacts the log into a snapshot of the applied state, keeping up to `trailing` entries before the snapshot.
     pub(super) fn compact(&mut self, snapshot: &Snapshot, trailing: u64, level: u8) -> std::io::Result<()> {
         let cache = self.raw.store();
         let base = snapshot.index.saturating_sub(trailing).max(cache.first() - 1);
@@ -331,7 +333,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Makes a snapshot when a follower needs one, and keeps it until no follower waits for it and `timeout` has passed.
+    /// Creates a snapshot when a follower needs one. The snapshot is cached until `timeout` has passed and no follower is waiting
+    /// for it.
     pub(super) fn offer_snapshot(&mut self, now: u64, timeout: u64, make: impl FnOnce() -> Snapshot) {
         if self.raw.store().take_wanted() {
             self.offered_at = Some(now);
@@ -354,8 +357,8 @@ impl RaftNode {
         waiting.map(|(id, _)| NodeId(*id)).collect()
     }
 
-    /// Gives up snapshots that were not confirmed within `timeout`, so that they are sent again. The transport does not
-    /// report their loss.
+    /// Marks snapshots that were not acknowledged within `timeout` as failed, so that they are resent. The transport does not
+    /// report lost snapshots.
     pub(super) fn retry_snapshots(&mut self, now: u64, timeout: u64) {
         let waiting = self.waiting_for_snapshot();
         self.receivers.retain(|id, _| waiting.contains(id));

@@ -1,12 +1,12 @@
-//! Linearizable reads: each sees everything that was answered before it began.
+//! Linearizable reads. Each read sees every change that was acknowledged before the read began.
 //!
-//! A reader asks the leader for its commit index. The leader answers once a majority has confirmed that it still leads
-//! (thesis, section 6.4), and the read succeeds as soon as that index is applied here. Reads that begin during a round
-//! share the next one.
+//! The reader sends a ReadIndex request to the leader. The leader responds with its commit index once a quorum has confirmed its
+//! leadership (Raft thesis, section 6.4). The read succeeds as soon as this node has applied that index. Reads are batched into
+//! *rounds*: reads that begin during one round share the next round.
 //!
-//! Leaders drop questions silently: before they have committed an entry in their term, when they step down, and when a
-//! message is lost. So a round is repeated under new numbers, and fails in the end. An answer to any of its questions
-//! will do, since each was asked after the reads began.
+//! A request is lost silently if the leader has not yet committed an entry in its term, if the leader steps down, or if a message
+//! is dropped. A round therefore retries with new request numbers until it times out. A response to any of its requests is valid,
+//! because all of them were sent after the reads began.
 
 use vswitch_proto::id::NodeId;
 
@@ -20,13 +20,13 @@ type Outcomes = Vec<(u64, Result<(), ReadLost>)>;
 #[derive(Debug)]
 pub(super) struct Reads {
     node: NodeId,
-    /// Random number of this start of the node.
+    /// Random seed that is chosen at each start of the node.
     seed: u64,
     next: u64,
-    /// Tokens of reads that no round includes yet.
+    /// Tokens of reads that are not yet assigned to a round.
     new: Vec<u64>,
     asked: Vec<Round>,
-    /// Rounds with an answer, and the index that has to be applied.
+    /// Rounds that received a response, each with the index that must be applied before its reads succeed.
     answered: Vec<(u64, Round)>,
     count: usize,
 }
@@ -44,7 +44,7 @@ impl Reads {
         Reads { node, seed, next: 1, new: Vec::new(), asked: Vec::new(), answered: Vec::new(), count: 0 }
     }
 
-    /// Returns false if too many reads are under way.
+    /// Queues a read. Returns false if too many reads are pending.
     pub(super) fn add(&mut self, token: u64) -> bool {
         let has_room = self.count < READS_MAX;
         if has_room {
@@ -62,7 +62,7 @@ impl Reads {
         !self.new.is_empty() && self.asked.len() < ROUNDS_MAX
     }
 
-    /// Number and context of the next question. The context is unique among those of all nodes.
+    /// Returns the number and context of the next ReadIndex request. The context is unique across all nodes.
     fn question(&mut self) -> (u64, Vec<u8>) {
         let number = self.next;
         self.next += 1;
@@ -70,7 +70,7 @@ impl Reads {
         (number, parts.iter().flat_map(|part| part.to_be_bytes()).collect())
     }
 
-    /// Starts a round for the new reads, if there are any, and returns the context of its question.
+    /// Starts a round if there are new reads, and returns the context of its ReadIndex request.
     pub(super) fn start(&mut self, now: u64) -> Option<Vec<u8>> {
         if !self.can_start() {
             return None;
@@ -81,7 +81,7 @@ impl Reads {
         Some(context)
     }
 
-    /// Repeats the questions that were asked `interval` ticks ago, and returns their new contexts.
+    /// Retries the ReadIndex requests that were sent at least `interval` ticks ago, and returns their new contexts.
     pub(super) fn repeat(&mut self, now: u64, interval: u64) -> Vec<Vec<u8>> {
         let due: Vec<usize> =
             (0..self.asked.len()).filter(|at| now - self.asked[*at].asked_tick >= interval).collect();
@@ -112,7 +112,7 @@ impl Reads {
         done
     }
 
-    /// Removes the reads that began `timeout` ticks ago.
+    /// Removes the reads that have been pending for at least `timeout` ticks, and returns them as failed.
     pub(super) fn take_overdue(&mut self, now: u64, timeout: u64) -> Outcomes {
         let is_overdue = |round: &Round| now - round.since_tick >= timeout;
         let asked = self.asked.extract_if(.., |round| is_overdue(round));

@@ -1,19 +1,19 @@
-//! One turn of the protocol.
+//! The ready cycle, which persists, sends and applies the pending output of the Raft protocol.
 //!
-//! The order is the library's contract (`raft::RawNode::ready`). The numbers are repeated in the code:
+//! The contract of `raft::RawNode::ready` prescribes the order. The step numbers also appear in the code:
 //!
-//! 1. Send messages that claim nothing about this node's disk. Only a leader has any.
-//! 2. Apply a snapshot, which was decoded when it arrived.
-//! 3. Note the answers to reads.
-//! 4. Apply committed entries, which are on disk already.
-//! 5. Append entries, and
-//! 6. persist term, vote and, where necessary, the commit index (see `raft_node`), with 2 and 5 in one record.
-//! 7. Send the messages that claim what was persisted: acknowledgements and votes.
-//! 8. Tell the protocol that it is persisted, which may commit more.
-//! 9. Persist the new commit index where necessary, send, and apply what was committed.
-//! 10. Tell the protocol what is applied.
+//! 1. Send the messages that do not depend on this node's disk. Only the leader has such messages.
+//! 2. Apply a received snapshot, which was decoded on arrival.
+//! 3. Record the responses to ReadIndex requests.
+//! 4. Apply committed entries, which are already on disk.
+//! 5. Append new entries.
+//! 6. Persist the term, the vote and, if necessary, the commit index (see `raft_node`), in one record with steps 2 and 5.
+//! 7. Send the messages that depend on the persisted data: acknowledgments and votes.
+//! 8. Notify the `raft` crate that the data is persisted, which may commit more entries.
+//! 9. Persist the new commit index if necessary, send new messages, and apply the newly committed entries.
+//! 10. Notify the `raft` crate that the entries are applied.
 //!
-//! A write that fails ends the turn: later messages are not sent, and nothing more is applied.
+//! A failed write aborts the cycle: no further messages are sent and no further entries are applied.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -40,7 +40,7 @@ impl<M: StateMachine> Group<M> {
         has_work || !self.output.is_empty()
     }
 
-    /// Performs one turn. Messages go to `send` as soon as they may be sent.
+    /// Runs one ready cycle. Each message is passed to `send` as soon as it is safe to send.
     pub fn ready(&mut self, mut send: impl FnMut(Message)) -> Output<M::Outcome> {
         self.drop_stale_proposals();
         self.append_proposals();
@@ -99,8 +99,8 @@ impl<M: StateMachine> Group<M> {
         Ok(())
     }
 
-    /// Sends this node's own messages. A question of another node that reached a follower would go on in that node's
-    /// name; the node asks again itself.
+    /// Sends the messages that originate from this node. A follower would otherwise forward another node's ReadIndex request
+    /// under that node's ID. Such requests are dropped, and the original sender retries.
     fn dispatch(&self, messages: Vec<RaftMessage>, send: &mut impl FnMut(Message)) {
         let own = messages.into_iter().filter_map(from_raft).filter(|message| message.from == self.node);
         own.for_each(send);
@@ -166,7 +166,7 @@ impl<M: StateMachine> Group<M> {
         if self.state.is_snapshot_due(&self.settings.snapshot_policy) { self.compact() } else { Ok(()) }
     }
 
-    /// Replaces the log by a snapshot, whether or not one is due.
+    /// Compacts the log into a snapshot, regardless of the snapshot policy.
     pub(crate) fn compact_now(&mut self) {
         if let Err(failure) = self.compact() {
             self.fail(failure);

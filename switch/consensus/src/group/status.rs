@@ -1,4 +1,4 @@
-//! Status of a group, for reports and for decisions about its members.
+//! Status of a Raft group, used for reports and for membership decisions.
 
 use raft::ProgressState;
 use vswitch_proto::id::NodeId;
@@ -16,14 +16,14 @@ pub struct Status {
     pub term: u64,
     pub leader: Option<NodeId>,
     pub members: Members,
-    /// Indices in the log: its first, last, last committed and last applied entry.
+    /// Index of the first log entry. The next three fields index the last, last committed and last applied entries.
     pub first: u64,
     pub last: u64,
     pub committed: u64,
     pub applied: u64,
-    /// Number of this node's proposals without an outcome.
+    /// Number of pending proposals on this node.
     pub proposals: usize,
-    /// The other members. Only a leader knows their progress.
+    /// Status of the other members. Only the leader knows their replication progress.
     pub peers: Vec<PeerStatus>,
     pub is_muted: bool,
 }
@@ -31,11 +31,12 @@ pub struct Status {
 #[derive(Debug, Clone, Copy)]
 pub struct PeerStatus {
     pub node: NodeId,
-    /// Last entry that the member is known to have.
+    /// Index of the last entry that is known to be replicated to the member.
     pub matched: u64,
-    /// Whether it gets entries as they are appended. Otherwise the leader looks for its last entry or sends a snapshot.
+    /// Whether the member receives entries as they are appended. If false, the leader is probing for the member's last matching
+    /// entry or sending it a snapshot.
     pub is_replicating: bool,
-    /// Ticks since its last message.
+    /// Number of ticks since the member's last message.
     pub silent_ticks: Option<u64>,
     pub is_reachable: bool,
     pub acknowledged: Option<LogPosition>,

@@ -1,4 +1,4 @@
-//! Three groups in a row, and messages that no group sends.
+//! Tests of a three-member Raft group with in-memory message delivery, including messages that no correct node sends.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,7 @@ struct TestCluster {
     groups: Vec<Group<State>>,
     disks: Vec<Disk>,
     lab: Lab,
-    /// Hears and says nothing.
+    /// Partitioned node, which neither sends nor receives messages.
     cut_off: Option<NodeId>,
 }
 
@@ -33,7 +33,7 @@ impl TestCluster {
         net
     }
 
-    /// Node 1 leads, 2 and 3 vote.
+    /// Creates a cluster in which node 1 is the leader and nodes 2 and 3 are voters.
     fn of_three() -> TestCluster {
         let mut net = TestCluster::of_one();
         for id in [2, 3] {
@@ -52,7 +52,7 @@ impl TestCluster {
         self.groups.push(group);
     }
 
-    /// Delivers messages until no group has any.
+    /// Delivers messages until none are pending.
     fn settle(&mut self) -> Vec<Output<<State as StateMachine>::Outcome>> {
         let (mut outputs, mut messages) = (Vec::new(), VecDeque::new());
         loop {
@@ -71,13 +71,13 @@ impl TestCluster {
         }
     }
 
-    /// A node that votes has the key of the authority.
+    /// Returns the sender identity of a node. Voters hold the CA key.
     fn sender(&self, node: NodeId) -> Sender {
         let members = self.groups[node.0 as usize - 1].members();
         Sender { node, has_key: members.all_voters().any(|voter| voter == node) }
     }
 
-    /// Time passes for the leader only, so that no other node stands for election.
+    /// Ticks only the leader, so that no other node starts an election.
     fn beat(&mut self) {
         for _ in 0..4 {
             self.groups[0].tick();
@@ -165,7 +165,7 @@ fn members_change_one_step_at_a_time() {
     assert_eq!(net.groups[1].change_members(&[Remove(NodeId(3))]), Err(NotChanged::NotLeader { leader }));
     net.start(4, InitialLog::Joiner);
     net.change(&[AddLearner(NodeId(4))]).unwrap();
-    // A replacement, through a joint configuration, which is left without being asked for.
+    // Replace a voter. This goes through a joint configuration, which the leader leaves automatically.
     net.change(&[AddVoter(NodeId(4)), Demote(NodeId(3))]).unwrap();
     for group in &net.groups {
         assert_eq!((&group.members().voters, &group.members().learners), (&ids(&[1, 2, 4]), &ids(&[3])));
@@ -173,11 +173,11 @@ fn members_change_one_step_at_a_time() {
     }
 }
 
-/// The two rules of `membership`.
+/// Tests the two additional rules described in `membership`.
 #[test]
 fn former_configuration_elects_no_leader() {
     let mut net = TestCluster::of_three();
-    // Node 3 has the entry of a change, and does not hear that it is committed.
+    // Node 3 has the membership change in its log, but does not learn that it is committed.
     net.start(4, InitialLog::Joiner);
     net.beat();
     net.groups[0].change_members(&[MemberChange::AddLearner(NodeId(4))]).unwrap();
@@ -220,7 +220,7 @@ fn leader_with_a_full_disk_steps_down() {
     assert_eq!(net.groups[0].role(), RaftRole::Follower, "it comes back by itself");
 }
 
-/// Mostly such as occur, and some that are too large for arithmetic.
+/// Generates mostly realistic numbers, and some that are large enough to overflow.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0..15u64, 1 => (u64::MAX - 2)..=u64::MAX]
 }
@@ -281,7 +281,7 @@ fn bodies() -> impl Strategy<Value = Body> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
-    /// A member that lies can stop the others from agreeing; it cannot make them fall over.
+    /// A malicious member can prevent consensus, but it must not be able to crash other members.
     #[test]
     fn no_message_stops_a_node(
         at in 0..3usize,

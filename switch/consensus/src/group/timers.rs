@@ -1,4 +1,4 @@
-//! Time of a group, counted in ticks since its start, and what waits for it.
+//! Logical clock and timers of a Raft group, measured in ticks since the group started.
 
 use raft::StateRole;
 use rand::rngs::StdRng;
@@ -6,18 +6,18 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::Settings;
 
-/// Election timeouts for which a node does not stand for election after a failed write: another one, whose disk works,
-/// should lead.
+/// Number of election timeouts during which a node does not campaign after a failed write. This lets a node with a working disk
+/// become the leader.
 const COOL_DOWN_TIMEOUTS: u64 = 4;
 
 pub(super) struct Timers {
     now: u64,
-    /// Tick of the next attempt to open the store.
+    /// Tick of the next attempt to reopen the store.
     reopen_at: u64,
     no_election_before: u64,
     election_ticks: usize,
     election_timeout: usize,
-    /// Term, role and leader for which the election timeout was drawn.
+    /// Term, role and leader for which the current election timeout was chosen.
     drawn_for: Option<(u64, StateRole, u64)>,
     rng: StdRng,
 }
@@ -47,7 +47,7 @@ impl Timers {
         count * self.election_ticks as u64
     }
 
-    /// Delays the next attempt to open the store, and the next election, after a failure.
+    /// Delays reopening the store and campaigning after a failure.
     pub(super) fn back_off(&mut self) {
         self.reopen_at = self.now + self.timeouts(1);
         self.no_election_before = self.now + self.timeouts(COOL_DOWN_TIMEOUTS);
@@ -61,7 +61,7 @@ impl Timers {
         self.now >= self.no_election_before
     }
 
-    /// Election timeout for a term, role and leader. It is drawn once for each.
+    /// Returns the randomized election timeout. A new value is chosen whenever the term, role or leader changes.
     pub(super) fn election_timeout(&mut self, situation: (u64, StateRole, u64)) -> usize {
         if self.drawn_for != Some(situation) {
             self.election_timeout = self.rng.random_range(self.election_ticks..2 * self.election_ticks);
@@ -70,7 +70,7 @@ impl Timers {
         self.election_timeout
     }
 
-    /// Has the next election timeout drawn anew, after one has expired.
+    /// Discards an expired election timeout, so that a new random value is chosen.
     pub(super) fn redraw_election_timeout(&mut self) {
         self.drawn_for = None;
     }

@@ -1,4 +1,4 @@
-//! Requests and messages of other nodes, and their answers. Those of removed nodes are refused ([`Handler::check_node`]).
+//! Handlers for requests and Raft messages from other nodes. Removed nodes are rejected by [`Handler::check_node`].
 #![forbid(unsafe_code)]
 
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use crate::transport::wire::{
 use crate::transport::{Caller, Handler, LinkError};
 use vswitch_state::shared::{Membership, SharedApplied};
 
-/// Time to apply the entries that a digest has to cover.
+/// Maximum time to wait for entries to be applied before computing a state digest.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Handler for Member {
@@ -32,7 +32,8 @@ impl Handler for Member {
         self.state().level()
     }
 
-    /// Refuses removed nodes. An unknown node was added recently, since the authority signs certificates of members only.
+    /// Rejects removed nodes. An unknown node is accepted: the CA signs certificates only for members, so the node must have
+    /// joined recently.
     fn check_node(&self, node: NodeId) -> Result<(), Refusal> {
         match self.state().membership(node) {
             Membership::Removed => Err(Refusal::Removed(node)),
@@ -94,7 +95,7 @@ impl Handler for Member {
     }
 
     fn not_connected(&self, node: NodeId, error: &LinkError) {
-        // Another error does not mean that the clock is right: the connection may break before the reason arrives.
+        // Other errors do not clear a clock problem, because the connection can break before the TLS alert arrives.
         if matches!(error, LinkError::OutOfTime { .. } | LinkError::FoundOutOfTime(_)) {
             self.clocks.note(node, error.to_string().into());
         }
@@ -118,7 +119,7 @@ impl Member {
         }
     }
 
-    /// Has the daemon answer a question.
+    /// Passes a diagnostic query from another node to the daemon.
     async fn observe(&self, node: NodeId, question: Vec<u8>) -> Response {
         if question.len() > OBSERVATION_BYTES_MAX {
             return Response::Denied(Denied::TooLarge);
@@ -127,7 +128,7 @@ impl Member {
         let observer = Arc::clone(&self.config.observer);
         match tokio::task::spawn_blocking(move || observer.answer(node, &question)).await {
             Ok(answer) => Response::Observed(answer),
-            // Only a runtime that is stopping drops its tasks.
+            // The task is canceled only when the Tokio runtime shuts down.
             Err(_) => Response::Busy,
         }
     }
@@ -162,7 +163,8 @@ impl Member {
         Response::NotLeader { leader: leader.and_then(address) }
     }
 
-    /// Adds a host as a node if `has_token` confirms that it has the present token. Also returns the token's secret.
+    /// Adds a joining host to the cluster if `has_token` confirms that it has the current join token. Returns the join response
+    /// and the token's secret.
     async fn admit_joiner(
         &self,
         applicant: Applicant,
@@ -171,7 +173,7 @@ impl Member {
         if !self.is_leader() {
             return Err(self.not_leader());
         }
-        // A leader that does not know yet that it was replaced may not know of a rotation either.
+        // A deposed leader could be unaware of a token rotation, so confirm leadership first.
         if self.group.read().await.is_err() {
             return Err(self.not_leader());
         }
@@ -190,7 +192,7 @@ impl Member {
         if self.check_node(node).is_err() {
             return Err(Response::Denied(Denied::NotAMember(node)));
         }
-        // The authority may have been replaced meanwhile; a repeated request gets the next one.
+        // The CA may have been rotated in the meantime. A retried request then gets a certificate from the new CA.
         let authority = self.present_authority().ok_or(Response::Busy)?;
         let issued = authority.sign(node, &public_key, (self.config.clock)());
         let issued = issued.map_err(|_| Response::Denied(Denied::Certificate))?;
@@ -232,12 +234,12 @@ impl Member {
         let digest = tokio::task::spawn_blocking(move || view.state.digest()).await;
         match digest {
             Ok(digest) => Response::Digest { index: view.status.applied, digest },
-            // Only a runtime that is stopping drops its tasks.
+            // The task is canceled only when the Tokio runtime shuts down.
             Err(_) => Response::Busy,
         }
     }
 
-    /// Progress of all nodes. Returns `None` if this node does not lead.
+    /// Returns the replication progress of all nodes, or `None` if this node is not the leader.
     pub(super) fn progress(&self) -> Option<Progress> {
         let status = self.view().status;
         if status.role != RaftRole::Leader {

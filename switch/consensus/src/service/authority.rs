@@ -1,22 +1,22 @@
-//! Rotation of the cluster's certificate authority, and distribution of its key.
+//! Rotation of the cluster's certificate authority (CA), and distribution of the CA key.
 //!
 //! # Theory of operation
-//! The state names the authority that signs, and the former one as long as it is trusted. A rotation has four steps:
+//! The cluster state records the current CA, and the previous CA for as long as it is trusted. A rotation has four steps:
 //!
-//! 1. The leader makes the next authority and sends its key to the voters, who store it without using it.
-//! 2. Once a majority has the key, the state names the new authority. From then on it signs, and its join tokens are valid
-//!    instead of the former ones.
-//! 3. Every node that learns of it requests a new certificate, and reports in the state when it has one. Nodes that have
-//!    not heard of the rotation trust it, too: the former authority has certified the new one's key.
-//! 4. The leader drops the former authority when all nodes have new certificates, after [`TRUST_FORMER_MS`], or on request.
-//!    All connections are then made again. A node that was away until then is refused, and told what to do.
+//! 1. The leader creates a new CA and sends its key to the voters, which store the key without using it.
+//! 2. Once a quorum has the key, the leader commits the new CA to the cluster state. From then on, the new CA signs certificates,
+//!    and its join tokens replace the old tokens.
+//! 3. Each node that sees the change requests a new certificate and records in the cluster state that it has one. Nodes that have
+//!    not seen the change accept the new certificates too, because the old CA has cross-signed the new CA.
+//! 4. The leader drops the old CA when all nodes have new certificates, after [`TRUST_FORMER_MS`], or on request. All connections
+//!    are then reestablished. A node that was offline for the entire rotation is rejected, with instructions for rejoining.
 //!
-//! A leader that fails before step 2 leaves keys behind that never sign anything. After it, a majority of the voters has
-//! the key, and the others request it.
+//! If the leader fails before step 2, the distributed key is never used. After step 2, a quorum of voters has the key, and the
+//! remaining voters request it.
 //!
-//! # Who gets a key
-//! Only a voter, as a majority confirms at that moment: the answering node has its view of the state confirmed first. So a
-//! partitioned node that does not know of a demotion sends no key to the demoted node.
+//! # Access to the CA key
+//! Only voters receive the CA key. The sending node first performs a linearizable read to confirm that the requester is still a
+//! voter. A partitioned node that missed a demotion therefore cannot send the key to the demoted node.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -34,12 +34,12 @@ use crate::identity::{self, Authority, AuthorityKey};
 use crate::transport::wire::{Denied, Request, RequestStamp, Response, RotationStatus};
 use vswitch_state::shared::{Authorities, Shared};
 
-/// Time for which nodes that are away may still return with a certificate of the former authority.
+/// How long the previous CA stays trusted after a rotation, so that offline nodes can still return.
 pub(super) const TRUST_FORMER_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Member {
-    /// Rotates the authority as the leader. A repeated request continues where the first one stopped.
+    /// Rotates the CA. Runs on the leader. A retried request resumes the rotation that it started.
     pub(super) async fn rotate_authority(&self, stamp: RequestStamp) -> Result<Response, Response> {
         if !self.state().is_settled(&stamp.request) {
             let change = self.prepare_rotation().await?;
@@ -53,7 +53,7 @@ impl Member {
         self.rotation()
     }
 
-    /// Makes the next authority and distributes its key.
+    /// Creates the new CA and distributes its key to the voters.
     async fn prepare_rotation(&self) -> Result<SharedChange, Response> {
         let authority = self.present_authority().ok_or(Response::Denied(Denied::NoAuthority))?;
         let now_ms = (self.config.clock)();
@@ -69,7 +69,7 @@ impl Member {
         Ok(SharedChange::RotateAuthority { certificate: next.certificate().to_vec(), cross })
     }
 
-    /// Sends the key to the voters until a majority has it. A voter may get the same key twice.
+    /// Sends the CA key to the voters until a quorum has it. A voter may receive the same key twice.
     async fn distribute_key(&self, next: &Authority) -> Result<(), Response> {
         let voters = self.view().status.members.voters.clone();
         let mut without: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != self.node).collect();
@@ -96,7 +96,7 @@ impl Member {
         }
     }
 
-    /// Drops the former authority as the leader.
+    /// Stops trusting the previous CA. Runs on the leader.
     pub(super) async fn drop_authority(&self) -> Result<Response, Response> {
         if let Some(generation) = former(&self.state()).map(|authorities| authorities.generation) {
             self.commit_change(SharedChange::DropAuthority { generation }).await?;
@@ -115,7 +115,8 @@ impl Member {
         }))
     }
 
-    /// Generation of the present authority, if its predecessor is no longer needed or its time is over.
+    /// Returns the generation of the current CA if the previous CA can be dropped, because no node uses it or its grace period
+    /// has expired.
     pub(super) fn may_drop_authority(&self) -> Option<u64> {
         let state = self.state();
         let authorities = former(&state)?;
@@ -141,7 +142,7 @@ impl Member {
         }
     }
 
-    /// Answers a voter that requests the key of the present authority.
+    /// Responds to a voter's request for the current CA key.
     pub(super) async fn send_authority_key(&self, node: NodeId) -> Response {
         if self.read().await.is_err() {
             return Response::Busy;
@@ -153,7 +154,7 @@ impl Member {
         }
     }
 
-    /// The authority that the state names, if its key is on this node.
+    /// Returns the cluster's current CA, if this node has its key.
     pub(super) fn present_authority(&self) -> Option<Arc<Authority>> {
         let state = self.state();
         let current = &state.authorities()?.current;
@@ -161,12 +162,12 @@ impl Member {
     }
 }
 
-/// The authorities, while a former one is trusted.
+/// Returns the cluster's CAs if a previous CA is still trusted.
 fn former(state: &Shared) -> Option<&Authorities> {
     state.authorities().filter(|authorities| !authorities.former.is_empty())
 }
 
-/// Number of reachable nodes without a certificate of the present authority.
+/// Returns the number of reachable nodes that have no certificate from the current CA.
 fn waiting_for_reachable(view: &View, own: NodeId) -> usize {
     view.state.behind_authority().filter(|node| *node == own || is_reachable(view, *node)).count()
 }

@@ -1,8 +1,8 @@
-//! Thread of the group.
+//! The thread that runs the cluster's Raft group.
 //!
-//! The group has a thread of its own, because a turn of the protocol waits for the disk. The thread passes its inputs
-//! to the group, performs turns as long as there is something to do, and publishes the result. All inputs that arrive
-//! during a turn are part of the next one, so that many proposals share a sync under load.
+//! The group needs its own thread because a ready cycle blocks on disk I/O. The thread passes inputs to the group, runs ready
+//! cycles until no work is left, and publishes the result. Inputs that arrive during a cycle are batched into the next cycle, so
+//! many proposals share one sync under load.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -25,16 +25,16 @@ use vswitch_state::shared::{Shared, SharedApplied};
 use vswitch_sys::vitals::Vitals;
 
 const INPUTS_MAX: usize = 8192;
-/// Most inputs between two turns.
+/// Maximum number of inputs to process between two ready cycles.
 const BATCH_MAX: usize = 1024;
-/// Number of turns whose duration is remembered.
+/// Number of recent ready cycles whose durations are kept.
 const SYNCS_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) enum Proposed {
     Applied(Result<SharedApplied, Rejected>),
     Refused(NotProposed),
-    /// The command may still be applied: repeat it under the same id.
+    /// The result is unknown, and the command may still be applied. Retry it with the same request ID.
     Lost,
 }
 
@@ -45,24 +45,24 @@ pub(super) enum Input {
     Change(Vec<MemberChange>, oneshot::Sender<Result<(), NotChanged>>),
     Transfer(NodeId),
     Unreachable(NodeId),
-    /// Excludes this node from the protocol, or includes it again.
+    /// Mutes or unmutes this node. A muted node does not participate in Raft.
     Mute(bool),
     Stop,
 }
 
-/// State of the group, published after each turn and tick.
+/// State of the Raft group, published after each ready cycle and tick.
 #[derive(Clone)]
 pub(super) struct View {
     pub(super) state: Arc<Shared>,
     pub(super) status: Arc<Status>,
     pub(super) sync_times: Arc<SyncTimes>,
     pub(super) commit_times: CommitTimes,
-    /// Why the group stopped taking part, in one line.
+    /// One-line description of the failure that stopped this node from participating, if any.
     pub(super) failure: Option<Arc<str>>,
     pub(super) violations: Arc<BTreeMap<NodeId, Violations>>,
 }
 
-/// Refused messages of a node whose role does not include them.
+/// Record of the messages that were rejected because the sender's role does not permit them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Violations {
     pub(super) message: &'static str,
@@ -70,7 +70,7 @@ pub(super) struct Violations {
     pub(super) last: Instant,
 }
 
-/// Durations of the last turns that changed the state.
+/// Durations of the most recent ready cycles that changed the state.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SyncTimes(VecDeque<Duration>);
 
@@ -93,7 +93,7 @@ impl SyncTimes {
     }
 }
 
-/// Handle to the group on its thread. Clones share it.
+/// Handle to the Raft group's thread. Clones refer to the same group.
 #[derive(Clone)]
 pub(super) struct GroupHandle {
     inputs: SyncSender<Input>,
@@ -101,7 +101,7 @@ pub(super) struct GroupHandle {
     leader: watch::Receiver<Option<NodeId>>,
 }
 
-/// Thread that ends after [`Input::Stop`].
+/// Join handle of the group's thread, which exits after [`Input::Stop`].
 pub(super) type Thread = JoinHandle<()>;
 
 impl GroupHandle {
@@ -150,12 +150,12 @@ impl GroupHandle {
         self.view.clone()
     }
 
-    /// Subscribes to changes of the leader, but not to other changes of the [`View`].
+    /// Subscribes to leader changes only, ignoring other changes to the [`View`].
     pub(super) fn watch_leader(&self) -> watch::Receiver<Option<NodeId>> {
         self.leader.clone()
     }
 
-    /// Queues an input. Returns false if it was dropped because the thread is overloaded or has ended.
+    /// Queues an input. Returns false if the input was dropped because the thread is overloaded or has exited.
     pub(super) fn offer(&self, input: Input) -> bool {
         self.inputs.try_send(input).is_ok()
     }
@@ -169,7 +169,7 @@ impl GroupHandle {
         }
     }
 
-    /// Waits until the view includes everything that any node had answered before.
+    /// Performs a linearizable read: waits until the view includes every change that was acknowledged before this call.
     pub(super) async fn read(&self) -> Result<(), ReadLost> {
         let (sender, outcome) = oneshot::channel();
         if !self.offer(Input::Read(sender)) {
@@ -178,7 +178,7 @@ impl GroupHandle {
         outcome.await.unwrap_or(Err(ReadLost))
     }
 
-    /// Proposes a change of the membership. The view shows when it is in force.
+    /// Proposes a membership change. Watch the view to see when the change takes effect.
     pub(super) async fn change(&self, changes: Vec<MemberChange>) -> Result<(), NotChanged> {
         let (sender, outcome) = oneshot::channel();
         if !self.offer(Input::Change(changes, sender)) {
@@ -187,17 +187,17 @@ impl GroupHandle {
         outcome.await.unwrap_or(Err(NotChanged::InProgress))
     }
 
-    /// Stops the thread. Waits for room in the queue.
+    /// Requests the thread to stop. Blocks until the input queue has space.
     pub(super) fn stop(&self) {
-        // An error means that the thread has ended already.
+        // An error means that the thread has already exited.
         _ = self.inputs.send(Input::Stop);
     }
 }
 
-/// A proposal without an outcome.
+/// A pending proposal.
 struct Proposal {
     since: Instant,
-    /// Waiting callers. A request that was forwarded twice has several.
+    /// Callers that are waiting for the result. A request that was forwarded twice has more than one caller.
     answers: Vec<oneshot::Sender<Proposed>>,
 }
 
@@ -208,7 +208,7 @@ struct ClusterThread {
     reads: HashMap<u64, oneshot::Sender<Result<(), ReadLost>>>,
     next_read: u64,
     sync_times: SyncTimes,
-    /// Durations as of the last tick.
+    /// Copy of `sync_times` as of the last tick.
     published_sync_times: Arc<SyncTimes>,
     commit_times: CommitTimes,
     failure: Option<Arc<str>>,
@@ -242,7 +242,8 @@ impl ClusterThread {
             if ticks {
                 self.group.tick();
                 self.published_sync_times = Arc::new(self.sync_times.clone());
-                // After a pause of the process the missed ticks are skipped. Otherwise the leader would seem silent.
+                // Skip the ticks that were missed while the process was paused. Otherwise the leader would appear to have timed
+                // out.
                 next_tick = (next_tick + tick).max(now);
             }
             while self.group.has_ready() {
@@ -268,7 +269,7 @@ impl ClusterThread {
                     let new = || Proposal { since: Instant::now(), answers: Vec::new() };
                     self.proposals.entry(envelope.request_id).or_insert_with(new).answers.push(answer);
                 }
-                // The caller may have given up; so below.
+                // Send errors are ignored here and below, because the caller may have stopped waiting.
                 Err(error) => _ = answer.send(Proposed::Refused(error)),
             },
             Input::Read(answer) => {
@@ -292,8 +293,8 @@ impl ClusterThread {
         true
     }
 
-    /// Counts the forbidden messages of a learner, and logs the first one. Those of non-members are ignored, since
-    /// they may have just been removed or are about to be added.
+    /// Counts forbidden messages from a learner and logs the first one. Messages from non-members are not counted, because the
+    /// sender may have just been removed or may be about to be added.
     fn note_violation(&mut self, dropped: &Dropped) {
         let Dropped::NotAllowed { node, role: SenderRole::Learner, message } = *dropped else { return };
         let violations = Arc::make_mut(&mut self.violations);
@@ -315,7 +316,7 @@ impl ClusterThread {
         self.is_published = false;
         let Output { applied, lost, reads, failure, advanced, .. } = output;
         if advanced || !applied.is_empty() {
-            // Published first, so that a caller with an answer finds the change in the view.
+            // Publish before responding, so that the caller sees its change in the view.
             self.publish();
         }
         for (request, outcome) in applied {

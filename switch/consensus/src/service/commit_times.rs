@@ -1,12 +1,12 @@
-//! Histogram of the time from a proposal to its commit.
+//! Histogram of commit latency, which is the time from a proposal to its commit.
 #![forbid(unsafe_code)]
 
 use std::time::Duration;
 
-/// Upper bounds of the buckets in seconds. One more bucket has what took longer.
+/// Upper bounds of the buckets, in seconds. An additional bucket counts all longer durations.
 const BOUNDS_S: [f64; 8] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0];
 
-/// Times from the arrival of proposals at this node, as the leader, until they were committed.
+/// Histogram of the commit latency of proposals that this node handled as the leader.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CommitTimes {
     /// Number of commits in each bucket.
@@ -21,7 +21,7 @@ impl CommitTimes {
         self.sum += took;
     }
 
-    /// Upper bounds in seconds, each with the number of commits that took no longer.
+    /// Returns the cumulative buckets: each upper bound in seconds, with the number of commits that took at most that long.
     pub fn up_to(&self) -> impl Iterator<Item = (f64, u64)> {
         BOUNDS_S
             .into_iter()
@@ -29,12 +29,12 @@ impl CommitTimes {
             .map(move |(at, bound_s)| (bound_s, self.buckets[..=at].iter().sum::<u64>()))
     }
 
-    /// Number of all commits.
+    /// Returns the total number of commits.
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
-    /// Sum of all times.
+    /// Returns the sum of all commit latencies.
     pub fn sum(&self) -> Duration {
         self.sum
     }

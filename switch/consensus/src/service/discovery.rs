@@ -1,10 +1,12 @@
-//! Discovery of nodes whose addresses differ from those in the state.
+//! Discovery of nodes whose addresses differ from the addresses in the cluster state.
 //!
-//! A node that moved announces its address to each node that it connects to. Two nodes that moved at once do not find
-//! each other, but a third one that both have found knows their addresses. So a node without a leader, and a leader that
-//! cannot reach all nodes, asks the voters for addresses. It only tries them: the other side has to prove which node it
-//! is. Known addresses are kept in the file `whereabouts`, since a node that restarts may lack the last changes of the
-//! state. If all nodes moved at once, the addresses of `--cluster-store` are tried, too.
+//! A node whose address changed announces the new address to each node that it connects to. Two nodes that change addresses at
+//! the same time cannot find each other, but a third node that both have contacted knows both addresses. A node without a leader,
+//! or a leader that cannot reach all nodes, therefore queries the voters for addresses. The results are only hints: a peer still
+//! has to authenticate with its certificate.
+//!
+//! Known addresses are saved in the file `whereabouts`, because a restarted node may be missing the latest changes to the cluster
+//! state. If all nodes changed addresses at once, the addresses from `--cluster-store` are tried too.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -20,9 +22,9 @@ use super::member::Member;
 use crate::identity::{load, save};
 use crate::transport::wire::{Request, Response};
 
-/// File with the last known addresses.
+/// Name of the file that stores the last known node addresses.
 pub(super) const ADDRESSES_FILE: &str = "whereabouts";
-/// Most addresses that are kept: those of voters, and of nodes that moved.
+/// Maximum number of saved addresses. The saved addresses belong to voters and to nodes whose address changed.
 const KEPT_MAX: usize = 1024;
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -31,13 +33,13 @@ const HINTS_MAX: usize = 16;
 
 type NodeAddresses = Vec<(NodeId, SocketAddr)>;
 
-/// Looks for missing nodes until the member stops.
+/// Periodically searches for unreachable nodes until the member stops.
 pub(super) async fn run(member: Arc<Member>) {
     let mut looks = interval(DISCOVERY_INTERVAL.min(member.config.tick * 10));
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut kept: NodeAddresses =
         load(&member.config.dir.join(ADDRESSES_FILE)).ok().flatten().unwrap_or_default();
-    // A node that has just started is about to hear from the others.
+    // Skip the first tick: the other nodes will contact a newly started node shortly.
     looks.tick().await;
     loop {
         looks.tick().await;
@@ -53,7 +55,7 @@ pub(super) async fn run(member: Arc<Member>) {
 }
 
 impl Member {
-    /// Writes the addresses of the other nodes to disk, if they changed while there is a leader.
+    /// Saves the addresses of the other nodes to disk, if they changed and the cluster has a leader.
     fn save_addresses(&self, kept: &mut NodeAddresses) {
         let mut found = self.node_addresses();
         found.truncate(KEPT_MAX);
@@ -87,7 +89,7 @@ impl Member {
             asked.spawn(async move { member.call(voter, Request::NodeAddresses, CALL_TIMEOUT).await });
         }
         while let Some(answer) = asked.join_next().await {
-            // A voter that is unreachable or older has no answer.
+            // Ignore voters that are unreachable or run an older version.
             if let Ok(Ok(Response::NodeAddresses(node_addresses))) = answer {
                 transport.book().report(node_addresses);
             }
@@ -98,7 +100,7 @@ impl Member {
         let mut found = Vec::new();
         for hint in &self.config.hints {
             let lookup = tokio::net::lookup_host((hint.host.as_str(), hint.port));
-            // A failure is temporary; the next attempt tries again.
+            // Ignore lookup failures. The next discovery round retries.
             if let Ok(Ok(addresses)) = timeout(DNS_TIMEOUT, lookup).await {
                 found.extend(addresses);
             }
@@ -107,11 +109,11 @@ impl Member {
         found
     }
 
-    /// Addresses at which this node finds other nodes.
+    /// Returns the addresses that this node knows for other nodes.
     pub(super) fn node_addresses(&self) -> NodeAddresses {
         let state = self.state();
         let by_state = state.voters().map(|node| (node.id, node.info.address));
-        // Announced addresses are last, and take precedence.
+        // Announced addresses come last, so they take precedence.
         by_state
             .chain(self.transport().map(|transport| transport.book().announced()).unwrap_or_default())
             .collect()

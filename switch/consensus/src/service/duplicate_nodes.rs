@@ -1,6 +1,6 @@
-//! Nodes that run twice, or from an old copy of their data directory: refused here, and shown to the operator.
+//! Reporting of nodes that were rejected because they run twice or run from an old copy of their data directory.
 //!
-//! The transport refuses them, see [`incarnations`](crate::incarnations).
+//! The transport performs the rejection; see [`incarnations`](crate::incarnations).
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -19,20 +19,20 @@ use crate::lock;
 use crate::transport::wire::Refusal;
 
 pub(super) const STARTS: &str = "starts";
-/// Time for which a refusal is shown. A refused node tries again every second.
+/// How long a rejection is reported as a problem. A rejected node retries every second.
 const SHOWN: Duration = Duration::from_secs(30);
 
 #[derive(Serialize, Deserialize)]
 struct StartCount(u64);
 
-/// Counts a start, durably, before any other node learns of it.
+/// Increments the start count and persists it before any other node can see it.
 pub(super) fn next_start(dir: &Path) -> Result<u64, ClusterError> {
     let before = load::<StartCount>(&dir.join(STARTS))?.map_or(0, |StartCount(before)| before);
     save(dir, STARTS, &StartCount(before + 1))?;
     Ok(before + 1)
 }
 
-/// Refused starts of other nodes: address, reason, and time of the last refusal.
+/// Rejected incarnations of other nodes, each with its address, the reason and the time of the last rejection.
 #[derive(Default)]
 pub(super) struct DuplicateNodes(Mutex<BTreeMap<NodeId, (SocketAddr, Refusal, Instant)>>);
 

@@ -1,4 +1,4 @@
-//! Errors of requests to the cluster.
+//! Errors returned by cluster operations.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -89,14 +89,14 @@ pub enum ClusterError {
     Unexpected,
 }
 
-/// Effect of a request without an answer.
+/// Possible effect of a request that received no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The request asked for no change.
+    /// The request was read-only.
     None,
     /// The change will not take effect, or will be undone automatically.
     NotDone,
-    /// The change may be in a log, and take effect when there is a quorum again.
+    /// The change may be in a node's log, and may take effect when the quorum is restored.
     Open,
 }
 
@@ -117,7 +117,7 @@ fn list(names: &[Name]) -> String {
 }
 
 impl ClusterError {
-    /// Converts this into the error of a change that is undone automatically if it takes effect later.
+    /// Marks a `NoQuorum` error as having no effect. Use this for a change that is undone automatically if it commits later.
     pub fn without_effect(self) -> ClusterError {
         match self {
             ClusterError::NoQuorum { voters, needed, leader, .. } => {
@@ -127,7 +127,7 @@ impl ClusterError {
         }
     }
 
-    /// Whether the requested change may still take effect.
+    /// Returns whether the requested change may still take effect.
     pub fn is_open(&self) -> bool {
         use ClusterError::*;
         matches!(self, NoQuorum { effect: Effect::Open, .. } | Fenced(_) | StoreFailed(_))

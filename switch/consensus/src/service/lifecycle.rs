@@ -1,4 +1,4 @@
-//! Start and end of a member: creating, joining, leaving, restoring and recovering a cluster.
+//! Lifecycle of a cluster member: creating, joining, leaving, restoring and recovering a cluster.
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -40,18 +40,18 @@ use vswitch_state::shared::Shared;
 
 const LOG: &str = "log.journal";
 const JOINING: &str = "joining";
-/// Time to wait for a leader of the cluster that this node joins.
+/// Maximum time that a joining node waits for the cluster to have a leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const JOIN_RETRY: Duration = Duration::from_millis(200);
-/// Time to wait for the cluster's state after a join.
+/// Maximum time to wait for the cluster state after joining.
 const STATE_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time to wait for the last entries at the start, during which nothing is forwarded.
+/// Maximum time to wait at startup for the last log entries to be applied. No traffic is forwarded during this wait.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Listening address of a node without `--listen`.
 const UNREACHED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// Request to join, stored because its answer may get lost. Repeating it results in the same node.
+/// A join request, stored on disk in case the response is lost. Retrying the same request yields the same node ID.
 #[derive(Serialize, Deserialize)]
 struct JoinAttempt {
     authority: [u8; 32],
@@ -68,15 +68,15 @@ pub(super) struct RunningMember {
 }
 
 impl Drop for RunningMember {
-    /// Stops the thread without waiting for its end, unlike [`RunningMember::stop`].
+    /// Stops the group's thread. Unlike [`RunningMember::stop`], this does not wait for the thread to exit.
     fn drop(&mut self) {
-        // The transport and its handler hold each other.
+        // Break the reference cycle between the transport and its handler.
         self.member.drop_transport();
         if let Some(thread) = self.thread.take() {
             let group = self.member.group.clone();
             std::thread::spawn(move || {
                 group.stop();
-                // A panic of the thread was reported already.
+                // If the thread panicked, the panic was already reported.
                 _ = thread.join();
             });
         }
@@ -135,7 +135,7 @@ impl RunningMember {
         Ok(RunningMember { member, thread: Some(thread), transport: Some(going), tasks })
     }
 
-    /// Stops the member. Afterwards nothing listens, and all files are closed.
+    /// Stops the member, and waits until its listener and all its files are closed.
     async fn stop(mut self) {
         self.tasks.shutdown().await;
         let group = self.member.group.clone();
@@ -188,7 +188,7 @@ impl ClusterHandle {
         }
     }
 
-    /// Waits until a leader confirms the last entries of the log. The commit index on disk may be older.
+    /// Waits briefly for a leader to commit the last entries in the log, because the commit index on disk may be outdated.
     async fn catch_up(&self) -> Result<(), ClusterError> {
         let member = self.member()?;
         let last = member.view().status.last;
@@ -202,7 +202,7 @@ impl ClusterHandle {
         Ok(())
     }
 
-    /// Waits for a leader, but not longer than `timeout`, and not if the cluster refuses this node.
+    /// Waits up to `timeout` for a leader. Returns immediately if the cluster has rejected this node.
     pub async fn wait_for_leader(&self, timeout: Duration) {
         let Ok(member) = self.member() else { return };
         if member.fenced().is_none() {
@@ -210,19 +210,19 @@ impl ClusterHandle {
         }
     }
 
-    /// Transfers the leadership, if this node has it, and stops. The daemon calls it at its end.
+    /// Transfers leadership if this node is the leader, and then stops the member. The daemon calls this on shutdown.
     pub async fn shut_down(&self) {
         if let Ok(member) = self.member()
             && member.is_leader()
             && member.view().status.members.voters.len() > 1
         {
-            // Without another voter, there is nothing to transfer.
+            // The transfer fails if no other voter can take over. Shut down anyway.
             _ = member.carry_out(member.node, ManagementRequest::Transfer { to: None }).await;
         }
         self.stop().await;
     }
 
-    /// Stops this node's member. The other nodes notice after a while.
+    /// Stops this node's member without notifying the other nodes, which detect it by timeout.
     pub async fn stop(&self) {
         let running = lock(&self.0.running).take();
         if let Some(running) = running {
@@ -231,7 +231,8 @@ impl ClusterHandle {
         }
     }
 
-    /// Creates a cluster with this node, or returns the token of the one that it is alone in.
+    /// Creates a cluster with this node as its first member. If this node is already the only member of a cluster, returns that
+    /// cluster and its join token.
     pub async fn init(&self) -> Result<ClusterFounded, ClusterError> {
         if self.0.config.listen.is_none() {
             return Err(ClusterError::NotListening);
@@ -245,8 +246,8 @@ impl ClusterHandle {
         Ok(ClusterFounded { cluster: identity.cluster, node: member.node, address, token })
     }
 
-    /// Creates a cluster with this node if it is in none, for its overlay networks. The creation is completed even if
-    /// the caller stops waiting, since partial files would prevent the next attempt.
+    /// Creates a single-node cluster if this node is not in a cluster, because overlay networks need one. The creation completes
+    /// even if the caller is canceled, because partial files would block the next attempt.
     pub async fn ensure_cluster(&self) -> Result<(), ClusterError> {
         if self.member().is_ok() {
             return Ok(());
@@ -271,14 +272,14 @@ impl ClusterHandle {
                 );
                 Ok(())
             }
-            // Another request has created one.
+            // A concurrent request has already created a cluster.
             Err(ClusterError::InACluster(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Creates a cluster with the networks of a snapshot. Nodes have to join again. If the snapshot has a node with
-    /// this one's name, this node takes its place and its leases.
+    /// Creates a cluster from the networks in a snapshot. All other nodes must rejoin. If the snapshot contains a node with this
+    /// node's name, this node takes over its ID and its address allocations.
     pub async fn restore(&self, bytes: &[u8]) -> Result<ClusterFounded, ClusterError> {
         self.create_cluster(snapshot::read(bytes)?.state, newest()).await
     }
@@ -331,7 +332,7 @@ impl ClusterHandle {
         entered
     }
 
-    /// Joins the cluster of a token. The cluster's state is available when this returns.
+    /// Joins the cluster that issued the token. The cluster state is available when this function returns.
     pub async fn join(&self, request: &ClusterJoin) -> Result<ClusterJoined, ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
         let config = &self.0.config;
@@ -367,7 +368,7 @@ impl ClusterHandle {
             let join_attempt = self.join_attempt(token.authority)?;
             let outcome = ask_to_join(config, &request.addresses, token, &join_attempt).await;
             if let Err(ClusterError::Denied(denied)) = &outcome {
-                // The refusal is final, so that the next attempt needs a new request.
+                // The rejection is final, so the next attempt needs a new request.
                 remove(&config.dir.join(JOINING))?;
                 // An earlier attempt added a node, but its answer was lost and the node was removed since.
                 if is_first && matches!(denied, Denied::NotAMember(_)) {
@@ -404,7 +405,7 @@ impl ClusterHandle {
         Ok(join_attempt)
     }
 
-    /// Waits for the state, which the leader sends. If it does not arrive, the node is removed again.
+    /// Waits for the leader to send the cluster state. On timeout, removes this node from the cluster again.
     async fn wait_for_state(&self, nodes: &[(NodeId, SocketAddr)]) -> Result<(), ClusterError> {
         let member = self.member()?;
         if let Some(transport) = member.transport() {
@@ -426,8 +427,8 @@ impl ClusterHandle {
         Err(ClusterError::NotReached(self.0.config.address()))
     }
 
-    /// Leaves the cluster permanently, which releases this node's leases. With `force`, the other nodes are not
-    /// asked.
+    /// Leaves the cluster permanently, which releases this node's address allocations. With `force`, the other nodes are not
+    /// contacted.
     pub async fn leave(&self, force: bool) -> Result<(), ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
         let member = self.member()?;
@@ -435,7 +436,7 @@ impl ClusterHandle {
         if !force && !is_last && member.fenced().is_none() {
             let leave = ManagementRequest::Remove { node: member.node, force: true };
             match member.manage(leave).await {
-                // Once this node is removed, no other node answers it.
+                // Once this node is removed, the other nodes reject it, so `Fenced` also means success.
                 Ok(_) | Err(ClusterError::Fenced(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -445,7 +446,7 @@ impl ClusterHandle {
     }
 }
 
-/// Asks one address after the other, and the leaders that they name.
+/// Sends the join request to each address in turn, following redirects to the leader.
 async fn ask_to_join(
     config: &Config,
     addresses: &[SocketAddr],
@@ -498,11 +499,12 @@ fn check_joined(joined: &Joined, token: &Token) -> Result<(), ClusterError> {
     if is_pinned && named == Some(joined.node) { Ok(()) } else { Err(IdentityError::Foreign.into()) }
 }
 
-/// Continues with this node alone after a permanent loss of the others. The daemon must not be running.
+/// Recovers the cluster with this node as its only member, after the other nodes are permanently lost. The daemon must not be
+/// running.
 ///
-/// All entries in the log of this node are applied, even if they are not known to be committed, since they may have
-/// been answered. The other nodes have to join again, and are refused with their old data. Without an address in
-/// `config`, the node keeps its present one.
+/// All entries in this node's log are applied, even if they are not known to be committed, because they may have been
+/// acknowledged to a client. The other nodes must rejoin, and are rejected if they return with their old data. If `config` has no
+/// listen address, the node keeps its current address.
 pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
     let dir = &config.dir;
     let mut identity = Identity::load(dir)?.ok_or(ClusterError::NotInACluster)?;
@@ -523,7 +525,7 @@ pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
     let recovered = dir.join("log.recovered");
     remove(&recovered)?;
     create(&recovered, identity.node, InitialLog::founder(&state))?;
-    // From here on the other nodes are refused.
+    // Incrementing the recovery count locks out the other nodes.
     identity.recoveries += 1;
     identity.save(dir)?;
     let io = |source| IdentityError::Io { path: path.clone(), source };
@@ -535,7 +537,7 @@ pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
     Ok(identity.node)
 }
 
-/// The authority that the state names, or the former one, whose key this node has.
+/// Loads the cluster's current CA from disk, or the previous CA if this node has only that key.
 fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> {
     let signs = |authority: &Authority| {
         state.authorities().is_some_and(|authorities| authorities.current == authority.certificate())
@@ -559,14 +561,14 @@ fn replay_log(path: &Path) -> Result<Shared, ClusterError> {
     for entry in recovered.entries.iter().filter(|entry| entry.index > applied) {
         if let Payload::Command(bytes) = &entry.payload {
             let envelope = decode(bytes).map_err(|_| store.corrupt())?;
-            // A rejection is a valid outcome, too.
+            // A rejected command is a valid result.
             _ = StateMachine::apply(&mut state, &envelope);
         }
     }
     Ok(state)
 }
 
-/// Removes a member's files. The identity is the first: without it, the others count as left over.
+/// Removes a member's files. The identity is removed first, so that any files left after a crash are treated as orphaned.
 fn remove_files(dir: &Path, also_joining: bool) -> Result<(), ClusterError> {
     for name in [
         "identity",

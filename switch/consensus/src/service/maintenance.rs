@@ -1,4 +1,4 @@
-//! Periodic maintenance of a member: its authority key, its certificate, and its information in the state.
+//! Periodic maintenance of a member's CA key, its certificate and its entry in the cluster state.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(super) async fn run(member: Arc<Member>) {
 }
 
 impl Member {
-    /// Gets the key of the present authority on a voter, and deletes it on a learner.
+    /// Fetches the current CA key if this node is a voter, and deletes the key if this node is a learner.
     async fn update_authority_key(&self) -> Result<(), ClusterError> {
         let view = self.view();
         let state = &view.state;
@@ -95,7 +95,7 @@ impl Member {
         Ok(None)
     }
 
-    /// Trusts the authorities that the state names.
+    /// Updates this node's trusted CAs to match the cluster state.
     fn update_trust(&self) -> Result<(), ClusterError> {
         let state = self.state();
         let Some(authorities) = state.authorities() else { return Ok(()) };
@@ -117,8 +117,8 @@ impl Member {
         Ok(())
     }
 
-    /// Gets a new certificate for a new key, after two thirds of the present one's validity or after a rotation of the
-    /// authority.
+    /// Generates a new key and obtains a certificate for it. This happens after two thirds of the current certificate's lifetime,
+    /// or after a CA rotation.
     async fn renew_certificate(&self) -> Result<(), ClusterError> {
         let before = self.identity();
         let state = self.state();
@@ -130,7 +130,7 @@ impl Member {
             return Ok(());
         }
         let (key, public_key) = identity::new_key()?;
-        // Other nodes refuse a certificate outside its validity, so that a voter has to sign its own.
+        // Other nodes reject a certificate that is expired or not yet valid, so a voter has to sign its own renewal.
         let is_out_of_time = !(from_ms..before.issued.expires_at_ms).contains(&now_ms);
         let has_leader = self.view().status.leader.is_some();
         let response = if self.is_leader() || (is_out_of_time && !has_leader) {
@@ -138,7 +138,7 @@ impl Member {
         } else {
             self.ask_leader(Request::Renew { public_key }, CALL_TIMEOUT).await
         };
-        // Other responses are temporary. At least a week is left for the next attempts.
+        // Any other response is a temporary failure. At least a week remains for retries.
         let Some(Response::Renewed { issued, authority }) = response else { return Ok(()) };
         let Some(authorities) = state.authorities().filter(|authorities| authorities.current == authority)
         else {
@@ -151,7 +151,7 @@ impl Member {
         Ok(())
     }
 
-    /// Reports in the state that this node has a certificate of the present authority.
+    /// Records in the cluster state that this node has a certificate from the current CA.
     async fn report_authority(&self) -> Result<(), ClusterError> {
         let view = self.view();
         let Some(authorities) = view.state.authorities() else { return Ok(()) };
@@ -164,7 +164,7 @@ impl Member {
         Ok(())
     }
 
-    /// Shows other nodes the proof that this one is a voter, if it has the key.
+    /// Configures the transport to present this node's voter proof, if this node has the CA key.
     pub(super) fn show_voter_proof(&self) {
         let Some(transport) = self.transport() else { return };
         let proof = self.authority().and_then(|authority| authority.prove_voter(self.node).ok());
@@ -182,13 +182,13 @@ impl Member {
         Ok(())
     }
 
-    /// Updates this node's information in the state after a change of its address, name or version.
+    /// Updates this node's entry in the cluster state after its address, name or version has changed.
     async fn update_info(&self) -> Result<(), ClusterError> {
         let view = self.view();
         let Some(known) = view.state.node(self.node) else { return Ok(()) };
         let mut info = self.info();
         if self.namesake(&view.state).is_some() {
-            // Everything else is updated.
+            // Another node has the new name. Keep the old name and update the other fields.
             info.name.clone_from(&known.info.name);
         }
         let has_leader = view.status.leader.is_some() && view.status.role != RaftRole::Down;
@@ -207,7 +207,7 @@ impl Member {
         state.nodes().find(|node| node.id != self.node && node.info.name == name)
     }
 
-    /// Proposes a change. Without a quorum, later maintenance repeats it.
+    /// Proposes a change and ignores a missing quorum, because the next maintenance run retries.
     async fn propose_if_possible(
         &self,
         change: SharedChange,

@@ -1,8 +1,8 @@
-//! Changes that an operator requests and the leader carries out: membership, tokens, authority and level.
+//! Administrative operations that run on the leader: changes to the membership, join tokens, the CA and the protocol level.
 //!
-//! The state has the nodes and their roles, and the group follows it, see `reconcile_members`. A removal works the other way
-//! round: the node leaves the group first. Once the state lacks it, no other node talks to it, and the group might still
-//! need its vote for that change.
+//! Nodes and their roles are normally changed in the cluster state first, and the Raft group follows; see `reconcile_members`.
+//! Removal uses the opposite order: the node leaves the Raft group first. Other nodes reject a node once it is removed from the
+//! cluster state, but the group may still need its vote to commit the membership change.
 #![forbid(unsafe_code)]
 
 use tokio::time::Instant;
@@ -17,18 +17,18 @@ use super::member::Member;
 use crate::group::{NotChanged, PeerStatus, Status};
 use crate::transport::wire::{Denied, ManagementRequest, RequestStamp, Response};
 
-/// Most entries that a node may lack and still count as up to date.
+/// Maximum number of entries by which a node may lag and still count as caught up.
 const LAG_MAX: u64 = 128;
-/// Ticks after which a leader has heard from every reachable node.
+/// Number of ticks within which a leader hears from every reachable node.
 const HEARING_TICKS: u32 = 16;
 
 impl Member {
-    /// Carries out a request of `caller`, if this node leads.
+    /// Executes an administrative request from `caller`, if this node is the leader.
     pub(super) async fn carry_out(&self, caller: NodeId, manage: ManagementRequest) -> Response {
         if !self.is_leader() {
             return self.not_leader();
         }
-        // A leader that does not know yet that it was replaced may not know who was demoted either.
+        // A deposed leader could be unaware that the caller was demoted, so confirm leadership first.
         if self.group.read().await.is_err() {
             return self.not_leader();
         }
@@ -51,7 +51,8 @@ impl Member {
         outcome.unwrap_or_else(|response| response)
     }
 
-    /// Raises the level to the latest one that all nodes read. If some nodes prevent that, the refusal names them.
+    /// Raises the protocol level to the newest level that all nodes support. If older nodes prevent any increase, the error lists
+    /// them.
     async fn raise_level(&self) -> Result<Response, Response> {
         let state = self.state();
         let newest = || state.nodes().map(|node| node.info.levels.newest);
@@ -124,7 +125,7 @@ impl Member {
         Ok(Response::Done)
     }
 
-    /// Transfers the leadership, since a leader cannot remove or demote itself. The caller asks the next one.
+    /// Transfers leadership, because a leader cannot remove or demote itself. The caller then retries on the new leader.
     async fn step_aside(&self) -> Result<Response, Response> {
         self.transfer(None).await?;
         Err(self.not_leader())
@@ -183,7 +184,7 @@ impl Member {
         }
     }
 
-    /// Proposes a change of the group repeatedly until it is in force.
+    /// Proposes a membership change repeatedly until it takes effect or times out.
     async fn change_until(
         &self,
         change: MemberChange,
@@ -200,7 +201,7 @@ impl Member {
                     return Err(Response::Denied(Denied::BreaksQuorum { reachable, voters }));
                 }
                 Err(NotChanged::TooManyVoters) => return Err(Response::Denied(Denied::TooManyVoters)),
-                // The task that reconciles the members, or an earlier attempt, was faster.
+                // The reconciliation task or an earlier attempt has already made the change.
                 Err(_) => {}
             }
             let soon = (Instant::now() + self.config.tick * 5).min(deadline);
@@ -218,7 +219,7 @@ impl Member {
         }
     }
 
-    /// Checks that a majority of the remaining voters can be reached.
+    /// Checks that a quorum of the voters other than `node` is reachable.
     async fn check_quorum_without(&self, node: NodeId) -> Result<(), Response> {
         let count = |view: &View| {
             let voters = view.status.members.voters.iter().filter(|voter| **voter != node);
@@ -242,7 +243,7 @@ impl Member {
         }
     }
 
-    /// Waits for a condition on the reachability of nodes. A new leader has not heard from all of them yet.
+    /// Waits briefly for a condition on node reachability, because a new leader has not yet heard from every node.
     async fn becomes_true(&self, is_met: impl FnMut(&View) -> bool) -> bool {
         let deadline = Instant::now() + self.config.tick * HEARING_TICKS;
         self.wait_for(deadline, is_met).await.is_some()

@@ -1,7 +1,7 @@
-//! This node in its cluster: its proposals, its reads, and its requests to the leader.
+//! This node as a cluster member: its proposals, its reads and its requests to the leader.
 //!
-//! Requests go to the present leader, which may be this node, until there is an answer or the time is up. Repeated ones are
-//! harmless, since the state remembers the ids of requests.
+//! Requests go to the current leader, which may be this node, and are retried until they get a response or time out. Retries are
+//! safe, because the cluster state remembers request IDs.
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -29,9 +29,9 @@ use vswitch_state::Rejected;
 use vswitch_state::shared::{Membership, Shared, SharedApplied};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Time for one attempt. A leader that has failed does not answer.
+/// Timeout for a single attempt. A failed leader never responds.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for one attempt at a change of the membership, which takes several steps.
+/// Timeout for a single attempt at a membership change, which takes several steps.
 const MANAGE_CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const OPEN_REQUESTS_MAX: usize = 1024;
 
@@ -42,7 +42,7 @@ pub(super) struct Member {
     pub(super) node: NodeId,
     pub(super) start: NodeStart,
     pub(super) group: GroupHandle,
-    /// Held during changes of the membership that take several steps.
+    /// Lock that is held during multi-step membership changes.
     pub(super) management_lock: tokio::sync::Mutex<()>,
     pub(super) refusals: Refusals,
     pub(super) duplicates: DuplicateNodes,
@@ -53,8 +53,8 @@ pub(super) struct Member {
     open_requests: OpenRequests,
 }
 
-/// Latest requests of this node that have no answer, with the number of requests in the state when each was first made.
-/// A repeated request keeps that number, see [`Shared::requests`].
+/// Recent requests from this node that have no response yet. Each is stored with the cluster state's request count at its first
+/// attempt. A retry reuses that count; see [`Shared::requests`].
 #[derive(Default)]
 struct OpenRequests(Mutex<VecDeque<(RequestId, u64)>>);
 
@@ -81,9 +81,9 @@ impl OpenRequests {
 
 enum Attempt {
     Settled(Result<Result<SharedApplied, Rejected>, ClusterError>),
-    /// The change is in no log.
+    /// The change was not appended to any log.
     NotDone,
-    /// The change may be in a log.
+    /// The change may have been appended to a log.
     Open,
 }
 
@@ -133,7 +133,7 @@ impl Member {
         self.show_voter_proof();
     }
 
-    /// Ends the use of the transport, which holds this member itself.
+    /// Drops the transport, which breaks its reference cycle with this member.
     pub(super) fn drop_transport(&self) {
         lock(&self.transport).take();
     }
@@ -142,9 +142,9 @@ impl Member {
         lock(&self.transport).clone()
     }
 
-    /// Whether the leases of this node in the state are valid. They are not once the node is removed, or if it is refused
-    /// and knows no leader: others may have its addresses by then. A refusal by a single node while the others still
-    /// talk to it does not end them, nor does one for this node's version.
+    /// Returns whether this node's address allocations in the cluster state are valid. They become invalid when the node is
+    /// removed, or when it is rejected and has no leader, because its addresses may have been reassigned. They stay valid if only
+    /// one node rejects this node while the others accept it, or if the rejection is due to this node's version.
     pub(super) fn is_in_effect(&self) -> bool {
         let view = self.view();
         let is_removed = view.state.membership(self.node) == Membership::Removed;
@@ -174,7 +174,7 @@ impl Member {
         RequestStamp { request, at: self.state().requests() }
     }
 
-    /// Makes a change in the name of this node. [`Member::state`] includes it when this returns.
+    /// Proposes a change on behalf of this node. [`Member::state`] includes the change when this function returns.
     pub(super) async fn propose(
         &self,
         change: SharedChange,
@@ -187,14 +187,14 @@ impl Member {
         }
         let deadline = Instant::now() + self.config.timeout;
         let at = self.open_requests.asked_at(request).unwrap_or_else(|| self.state().requests());
-        // Noted before the answer, since the client may disconnect.
+        // Record the request before waiting, because the client may disconnect.
         self.open_requests.note(request, at);
         let outcome = self.propose_until(deadline, &change, RequestStamp { request, at }).await;
         if !outcome.as_ref().is_err_and(ClusterError::is_open) {
             self.open_requests.remove(request);
         }
         let outcome = outcome?;
-        // If another node leads, its next message brings the change here.
+        // On a follower, wait for the leader's next message to deliver the change.
         _ = self.wait_for(deadline, |view| view.state.is_settled(&request)).await;
         Ok(outcome?)
     }
@@ -242,12 +242,12 @@ impl Member {
         }
     }
 
-    /// Returns the state with everything that any node had answered before this call.
+    /// Performs a linearizable read. The returned state includes every change that was acknowledged before this call.
     pub(super) async fn read(&self) -> Result<Arc<Shared>, ClusterError> {
         self.read_within(self.config.timeout).await
     }
 
-    /// As [`Member::read`], with another time to wait for a quorum.
+    /// Performs a linearizable read like [`Member::read`], but waits up to `timeout` for a quorum.
     pub(super) async fn read_within(&self, timeout: Duration) -> Result<Arc<Shared>, ClusterError> {
         let deadline = Instant::now() + timeout;
         while !matches!(timeout_at(deadline, self.group.read()).await, Ok(Ok(()))) {
@@ -265,7 +265,7 @@ impl Member {
         loop {
             let is_led = self.view().status.leader.is_some();
             match timeout_at(deadline, self.try_manage(&manage)).await {
-                // An earlier attempt succeeded, but its leader was replaced before it could answer.
+                // An earlier attempt succeeded, but the leader changed before it could respond.
                 Ok(Some(Response::Denied(denied))) if is_repeated && was_due && is_done(&manage, &denied) => {
                     return Ok(Response::Done);
                 }
@@ -275,7 +275,7 @@ impl Member {
                 }
                 _ => {
                     is_repeated = true;
-                    // A change of several steps has more time, as long as there is a leader.
+                    // Extend the timeout of a multi-step change as long as there is a leader.
                     if self.view().status.leader.is_some() {
                         led_at = Instant::now();
                     }
@@ -298,7 +298,7 @@ impl Member {
         self.ask_leader(Request::Manage(manage.clone()), MANAGE_CALL_TIMEOUT).await
     }
 
-    /// Waits before the next attempt, or returns the error if there is no time for one.
+    /// Waits before the next attempt. Returns an error if the deadline is too close or the cluster has rejected this node.
     async fn pause(&self, deadline: Instant, effect: Effect) -> Result<(), ClusterError> {
         if let Some(refusal) = self.fenced() {
             return Err(ClusterError::Fenced(refusal));
@@ -310,13 +310,13 @@ impl Member {
         Ok(())
     }
 
-    /// Sends a request to the leader. Returns `None` if there is no leader or it does not answer.
+    /// Sends a request to the leader. Returns `None` if there is no leader or the leader does not respond.
     pub(super) async fn ask_leader(&self, request: Request, timeout: Duration) -> Option<Response> {
         let leader = self.view().status.leader.filter(|leader| *leader != self.node)?;
         let mut leaders = self.group.watch_leader();
         tokio::select! {
             response = self.call(leader, request, timeout) => response.ok(),
-            // Another node leads now, so this one's answer would not help.
+            // The leader changed, so a response from the old leader would be useless.
             _ = leaders.wait_for(|next| *next != Some(leader)) => None,
         }
     }
@@ -342,7 +342,7 @@ impl Member {
         met.ok()?.ok().map(|view| view.clone())
     }
 
-    /// Error of a request that was not answered in time.
+    /// Returns the error for a request that timed out.
     pub(super) fn no_quorum(&self, effect: Effect) -> ClusterError {
         let view = self.view();
         if let Some(refusal) = self.fenced() {
@@ -355,7 +355,7 @@ impl Member {
         ClusterError::NoQuorum { voters, needed: voters / 2 + 1, leader: view.status.leader, effect }
     }
 
-    /// Checks that a node may propose this change. The others are made by the leader only.
+    /// Checks that `node` may propose this change. Some kinds of change can originate only from the leader.
     pub(super) fn may_propose(&self, node: NodeId, change: &SharedChange) -> Result<(), Denied> {
         match change {
             SharedChange::AddNode { .. }
@@ -397,7 +397,7 @@ fn is_due(state: &Shared, manage: &ManagementRequest) -> bool {
     }
 }
 
-/// Whether the refusal means that the change was made already.
+/// Returns whether the error means that the requested change has already been made.
 fn is_done(manage: &ManagementRequest, denied: &Denied) -> bool {
     match (manage, denied) {
         (ManagementRequest::Promote(node), Denied::AlreadyVoter(done))

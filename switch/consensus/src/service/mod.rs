@@ -1,22 +1,22 @@
-//! The cluster as the daemon uses it.
+//! The daemon's interface to the cluster.
 //!
 //! # Theory of operation
-//! Without a cluster, nothing of this runs: [`ClusterHandle::state`] is empty and changes are refused. Creating or joining
-//! a cluster starts a member: the group on its own thread (`cluster_thread`), the transport with its handler (`answer`),
-//! and tasks that reconcile the members, look for missing nodes, and maintain certificates. Leaving stops them and removes
-//! their files.
+//! While the node is not in a cluster, nothing in this module runs: [`ClusterHandle::state`] is empty and changes are rejected.
+//! Creating or joining a cluster starts a *member*. A member consists of the Raft group on its own thread (`cluster_thread`), the
+//! transport and its handler (`answer`), and background tasks that reconcile the membership, discover unreachable nodes and renew
+//! certificates. Leaving the cluster stops the member and removes its files.
 //!
-//! Any node takes any request, and asks the leader for what only a leader can do. An answer means that the change is
-//! durable on a majority. Without a majority the answer is [`ClusterError::NoQuorum`] after a bounded time, and
-//! [`ClusterHandle::state`] keeps the last state that was applied.
+//! Any node accepts any request and forwards it to the leader if necessary. A successful response means that the change is
+//! durable on a quorum. Without a quorum, the request times out with [`ClusterError::NoQuorum`], and [`ClusterHandle::state`]
+//! keeps returning the last applied state.
 //!
 //! # On disk
-//! The cluster's directory contains `identity` and `authority` (see `identity.rs`), `log.journal`, and
-//! `joining` while a join is under way. The identity is written last and removed first. Without it there is no member, and
-//! other files are left over from a failed attempt.
+//! The cluster directory contains `identity` and `authority` (see `identity.rs`), `log.journal`, and, while a join is in
+//! progress, `joining`. The identity is written last and removed first. If it is missing, the node is not a member, and any other
+//! files are left over from a failed attempt.
 //!
-//! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`,
-//! `maintenance`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `lifecycle`, `report`, `snapshot`.
+//! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
+//! `authority`, `refusals`, `duplicate_nodes`, `discovery`, `lifecycle`, `report`, `snapshot`.
 #![forbid(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -70,25 +70,25 @@ use member::Member;
 pub use report::{CLOCK_IS_WRONG, IS_SILENT, inspect};
 pub use snapshot::SnapshotFileError;
 
-/// Time for which a change waits for a quorum.
+/// Maximum time that a change waits for a quorum.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const TICK: Duration = Duration::from_millis(100);
-/// Fewest ticks without a leader before an election.
+/// Minimum election timeout, in ticks.
 const ELECTION_TICKS: usize = 8;
-/// Time for a change of the membership, which takes several steps.
+/// Timeout for an entire membership change, which takes several steps.
 const MANAGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for another node's answer to a question about it. Several nodes are asked at the same time, so that the silent ones are named
-/// within five seconds.
+/// Timeout for a diagnostic query to another node. Nodes are queried in parallel, so unresponsive nodes are reported within five
+/// seconds.
 pub const OBSERVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for one step of a change of the membership.
+/// Timeout for one step of a membership change.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
 pub struct Config {
-    /// Directory of the cluster's files. It is created when necessary.
+    /// Directory for the cluster's files. It is created on demand.
     pub dir: PathBuf,
     pub name: Name,
-    /// Address at which this node listens for others. Without one it can only be in a cluster of its own.
+    /// Address on which this node listens for other nodes. Without it, the node can only form a single-node cluster.
     pub listen: Option<SocketAddr>,
     /// Address at which other nodes reach this one, if it differs from `listen`.
     pub advertise: Option<SocketAddr>,
@@ -98,29 +98,29 @@ pub struct Config {
     pub timeout: Duration,
     pub tick: Duration,
     pub snapshot_policy: SnapshotPolicy,
-    /// Milliseconds since the Unix epoch.
+    /// Wall clock, in milliseconds since the Unix epoch.
     pub clock: Clock,
-    /// Addresses to try if no node answers at the address in the state.
+    /// Fallback addresses to try when a node does not respond at its address in the cluster state.
     pub hints: Vec<HostPort>,
-    /// Problems of this node, which other nodes can request.
+    /// Current problems of this node, which other nodes can query.
     pub problems: Arc<Problems>,
-    /// Answers questions of other nodes about this one.
+    /// Handler for diagnostic queries from other nodes.
     pub observer: Arc<Observer>,
     pub vitals: Vitals,
-    /// Facts about this host that the daemon has learned since the start.
+    /// Information about this host that the daemon discovers at run time.
     pub host_info: Arc<HostInfo>,
 }
 
-/// Information about this host that the daemon learns while it runs, and that other nodes need.
+/// Information about this host that the daemon discovers at run time and shares with other nodes.
 #[derive(Debug, Default)]
 pub struct HostInfo {
-    /// Name of the host, if it differs from the configured one.
+    /// Current name of the host, if it differs from the configured name.
     name: Mutex<Option<Name>>,
-    /// Prefixes that the host uses, see [`NodeInfo::prefixes`].
+    /// IP prefixes that the host uses; see [`NodeInfo::prefixes`].
     prefixes: Mutex<Vec<IpNet>>,
 }
 
-/// Address of a node that is alone in its cluster and does not listen.
+/// Placeholder address for the node of a single-node cluster that has no listen address.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
 
 impl Config {
@@ -157,7 +157,7 @@ impl Config {
             certificate: None,
             levels: Levels::own(),
             start: Default::default(),
-            // A host that joins does not know whether the cluster's level includes prefixes.
+            // A joining host does not yet know whether the cluster's protocol level supports prefixes.
             prefixes: Vec::new(),
         }
     }
@@ -168,21 +168,21 @@ fn now_ms() -> u64 {
     now.map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Handle to the cluster. Clones share it.
+/// Handle to the cluster. Clones refer to the same cluster.
 #[derive(Clone)]
 pub struct ClusterHandle(Arc<Inner>);
 
 struct Inner {
     config: Arc<Config>,
     running: Mutex<Option<RunningMember>>,
-    /// Held while this node joins or leaves a cluster.
+    /// Lock that is held while this node joins or leaves a cluster.
     membership_lock: tokio::sync::Mutex<()>,
     revision: watch::Sender<u64>,
     nothing: Arc<Shared>,
 }
 
 impl ClusterHandle {
-    /// Starts this node's member if it is in a cluster.
+    /// Creates the handle, and starts the member if this node belongs to a cluster.
     pub async fn start(config: Config) -> Result<ClusterHandle, ClusterError> {
         let handle = ClusterHandle(Arc::new(Inner {
             config: Arc::new(config),
@@ -195,13 +195,14 @@ impl ClusterHandle {
         Ok(handle)
     }
 
-    /// State after the last entry that was applied here, without waiting. It is empty if this node is in no cluster.
+    /// Returns the cluster state as of the last entry applied on this node, without waiting. The state is empty if this node is
+    /// not in a cluster.
     pub fn state(&self) -> Arc<Shared> {
         self.member().map_or_else(|_| self.0.nothing.clone(), |member| member.state())
     }
 
-    /// The state and this node's number, while the state is in effect for this node. It is not if the node is in no cluster
-    /// or was removed.
+    /// Returns the cluster state and this node's ID, if this node should act on that state. Returns `None` if the node is not in
+    /// a cluster or was removed from it.
     pub fn in_effect(&self) -> Option<(Arc<Shared>, NodeId)> {
         let member = self.member().ok()?;
         member.is_in_effect().then(|| (member.state(), member.node))
@@ -216,20 +217,20 @@ impl ClusterHandle {
         &self.0.config.problems
     }
 
-    /// Answers questions of other nodes about this one.
+    /// Returns the handler for diagnostic queries from other nodes.
     pub fn observer(&self) -> &Observer {
         &self.0.config.observer
     }
 
-    /// Has the daemon of another node answer a question, which it may get twice.
+    /// Sends a diagnostic query to the daemon on another node. The query may be delivered twice.
     ///
     /// # Errors
-    /// When there is no answer, with the reason.
+    /// Fails if the node does not respond. The error gives the reason.
     pub async fn observe(&self, node: NodeId, question: Vec<u8>) -> Result<Vec<u8>, Unobserved> {
         let member = self.member().map_err(|error| Unobserved::Silent(error.to_string()))?;
         let deadline = Instant::now() + OBSERVE_TIMEOUT;
         let mut answer = member.call(node, Request::Observe(question.clone()), OBSERVE_TIMEOUT).await;
-        // A healthy node ends its connections, too: when it becomes a voter, and when its authority changes.
+        // Retry once, because a healthy node also closes its connections when it becomes a voter or its CA changes.
         if matches!(answer, Err(CallError::Broken(_))) {
             let left = deadline.saturating_duration_since(Instant::now());
             answer = member.call(node, Request::Observe(question), left).await;
@@ -242,7 +243,7 @@ impl ClusterHandle {
         }
     }
 
-    /// Reports the prefixes that this host uses to the other nodes, see [`NodeInfo::prefixes`].
+    /// Reports the IP prefixes that this host uses to the other nodes; see [`NodeInfo::prefixes`].
     pub fn set_prefixes(&self, prefixes: Vec<IpNet>) {
         *lock(&self.0.config.host_info.prefixes) = prefixes;
     }
@@ -251,12 +252,12 @@ impl ClusterHandle {
         self.0.config.info().name
     }
 
-    /// Renames this node. The cluster learns of it soon.
+    /// Renames this node. The cluster state is updated shortly afterward.
     pub fn rename(&self, name: Name) {
         *lock(&self.0.config.host_info.name) = Some(name);
     }
 
-    /// All problems that this node knows, those of the cluster included.
+    /// Returns all problems known to this node, including cluster problems.
     pub fn faults(&self) -> Vec<Problem> {
         self.member().map_or_else(|_| self.problems().list(), |member| member.report().problems)
     }
@@ -265,8 +266,9 @@ impl ClusterHandle {
         self.member().ok().map(|member| member.node)
     }
 
-    /// Makes a change in the name of this node, whichever node leads. [`ClusterHandle::state`] includes it when this returns.
-    /// After [`ClusterError::NoQuorum`] with [`Effect::Open`] it may still take effect: repeat it under the same id.
+    /// Proposes a change on behalf of this node, forwarding it to the leader if necessary. [`ClusterHandle::state`] includes the
+    /// change when this function returns. After [`ClusterError::NoQuorum`] with [`Effect::Open`], the change may still take
+    /// effect, so retry it with the same request ID.
     pub async fn propose(
         &self,
         change: SharedChange,
@@ -275,7 +277,7 @@ impl ClusterHandle {
         self.member()?.propose(change, request).await
     }
 
-    /// Returns the state with everything that any node had answered before this call.
+    /// Returns a cluster state that includes every change that was acknowledged before this call.
     pub async fn linearizable_read(&self) -> Result<Arc<Shared>, ClusterError> {
         self.member()?.read().await
     }
@@ -290,7 +292,7 @@ impl ClusterHandle {
         self.manage(ManagementRequest::Demote(node)).await
     }
 
-    /// Removes a node permanently and releases its leases.
+    /// Removes a node permanently and releases its address allocations.
     pub async fn remove(&self, node: &str, force: bool) -> Result<(), ClusterError> {
         let node = self.find(node)?;
         self.manage(ManagementRequest::Remove { node, force }).await
@@ -301,7 +303,7 @@ impl ClusterHandle {
         self.manage(ManagementRequest::Transfer { to }).await
     }
 
-    /// Sets the address of a node that moved while there was no quorum.
+    /// Sets the address of a node whose address changed while the cluster had no quorum.
     pub async fn update_address(&self, node: &str, address: SocketAddr) -> Result<(), ClusterError> {
         let node = self.find(node)?;
         let info = self.state().node(node).map(|node| NodeInfo { address, ..node.info.clone() });
@@ -314,27 +316,27 @@ impl ClusterHandle {
         self.ask_for_token(role, ManagementRequest::ShowToken(role)).await
     }
 
-    /// Replaces the join token of a role. The former one is no longer valid.
+    /// Rotates the join token for a role, which invalidates the previous token.
     pub async fn rotate_token(&self, role: Role) -> Result<ClusterToken, ClusterError> {
         let stamp = self.member()?.new_stamp(RequestId(rand::random()));
         self.ask_for_token(role, ManagementRequest::RotateToken { role, stamp }).await
     }
 
-    /// Replaces the authority that signs the certificates of nodes, and thus all join tokens. Nodes get new certificates
-    /// automatically. The former authority is trusted until all nodes have one, for a week at most, or until
-    /// [`ClusterHandle::drop_former_authority`].
+    /// Rotates the CA that signs node certificates, which also replaces all join tokens. Nodes get new certificates
+    /// automatically. The previous CA stays trusted until all nodes have new certificates, a week has passed, or
+    /// [`ClusterHandle::drop_former_authority`] is called.
     pub async fn rotate_authority(&self) -> Result<AuthorityRotation, ClusterError> {
         let stamp = self.member()?.new_stamp(RequestId(rand::random()));
         self.ask_for_rotation(ManagementRequest::RotateAuthority { stamp }).await
     }
 
-    /// Ends the trust in the former authority. Nodes without a certificate of the present one have to join again.
+    /// Stops trusting the previous CA. Nodes without a certificate from the current CA must rejoin.
     pub async fn drop_former_authority(&self) -> Result<AuthorityRotation, ClusterError> {
         self.ask_for_rotation(ManagementRequest::DropAuthority).await
     }
 
-    /// Raises the level of the cluster to the latest one that every node can read. Afterwards no node can return to a
-    /// version that cannot read it.
+    /// Raises the cluster's protocol level to the newest level that every node supports. Afterward, nodes cannot be downgraded to
+    /// a version that does not support that level.
     pub async fn raise_level(&self) -> Result<(), ClusterError> {
         self.manage(ManagementRequest::RaiseLevel).await
     }

@@ -1,8 +1,8 @@
-//! Reconciliation of the Raft group's members with the nodes in the replicated state.
+//! Reconciliation of the Raft group's membership with the nodes in the cluster state.
 //!
-//! The state has the nodes and their roles. The leader changes the group accordingly, one member at a time: nodes of the
-//! state join the group as learners, and learners that are to vote are promoted once they have caught up and there is
-//! room.
+//! The cluster state lists the nodes and their roles. The leader changes the Raft group to match, one member at a time. New nodes
+//! join the group as learners. A learner that should become a voter is promoted once it has caught up, provided that the voter
+//! limit allows it.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use super::manage::has_caught_up;
 use super::member::Member;
 use vswitch_state::shared::{Membership, Shared};
 
-/// Ticks between two checks of the group if nothing changes.
+/// Number of ticks between periodic membership checks.
 const LOOK_TICKS: u32 = 5;
-/// Reports changes of the state to the daemon and the transport, until the member stops.
+/// Notifies the daemon and the transport of changes to the cluster state, until the member stops.
 pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender<u64>) {
     let mut views = member.group.watch();
     let mut last: Option<(Arc<Shared>, bool)> = None;
@@ -45,7 +45,7 @@ pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender
 
 fn note_nodes(member: &Member, state: &Shared) {
     let Some(transport) = member.transport() else { return };
-    // After a join, the addresses in the answer are used until the state has arrived.
+    // After a join, keep the addresses from the join response until the cluster state arrives.
     if state.nodes().next().is_none() {
         return;
     }
@@ -77,10 +77,10 @@ pub(super) async fn run(member: Arc<Member>) {
         if !member.is_leader() {
             continue;
         }
-        // A request is changing the membership.
+        // Skip this check if an administrative request is changing the membership.
         let Ok(_management_lock) = member.management_lock.try_lock() else { continue };
         if let Some(generation) = member.may_drop_authority() {
-            // A refusal is temporary; the next check tries again. So below.
+            // Errors are ignored here and below, because the next check retries.
             _ = member.commit_change(SharedChange::DropAuthority { generation }).await;
         }
         match next_step(&member.view(), member.node) {
@@ -99,7 +99,7 @@ enum Step {
     Promote(NodeId),
 }
 
-/// Next step towards the membership in the state, if one is due.
+/// Returns the next change needed to make the Raft group match the cluster state, if any.
 fn next_step(view: &View, own: NodeId) -> Option<Step> {
     let View { state, status, .. } = view;
     let members = &status.members;

@@ -1,8 +1,8 @@
-//! Refusals of this node by other nodes.
+//! Tracking of the rejections that this node receives from other nodes.
 //!
-//! Voters refuse a node that runs twice, and one whose data directory was copied or put back from a backup. Such a node
-//! is muted until every voter that refused it accepts it again. Other refusals, of a removed node for example, are shown to
-//! the operator, and end its leases.
+//! Voters reject a node that runs twice, or whose data directory was copied or restored from a backup. Such a node is muted until
+//! every voter that rejected it accepts it again. Other rejections, such as the rejection of a removed node, are reported to the
+//! operator and invalidate the node's address allocations.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use super::member::Member;
 use crate::lock;
 use crate::transport::wire::Refusal;
 
-/// Time after which a refusal that was not repeated is over. A node that refuses this one does so every second.
+/// Time after which a rejection expires unless it is repeated. A peer that rejects this node does so every second.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -30,14 +30,14 @@ pub(super) struct Refusals {
 
 #[derive(Default)]
 struct Received {
-    /// Last refusal, and the index of the last entry that was applied here then.
+    /// Last rejection, with this node's applied index at that time.
     last: Option<(Refusal, u64)>,
-    /// Voters that mute this node, with the time of their last refusal.
+    /// Voters whose rejections keep this node muted, each with its last rejection and the time of that rejection.
     muting: BTreeMap<NodeId, (Refusal, Instant)>,
 }
 
 impl Refusals {
-    /// Last refusal, unless an entry was applied since: then the cluster still talks to this node.
+    /// Returns the last rejection, unless an entry was applied since, which shows that the cluster still accepts this node.
     fn last(&self, applied: u64) -> Option<Refusal> {
         lock(&self.received)
             .last
@@ -52,14 +52,14 @@ impl Refusals {
         is_first
     }
 
-    /// Notes a refusal that mutes this node. Returns whether it is the voter's first one.
+    /// Records a rejection that mutes this node. Returns whether it is the first such rejection from this voter.
     fn note_muting(&self, voter: NodeId, refusal: Refusal, applied: u64) -> bool {
         let is_first = lock(&self.received).muting.insert(voter, (refusal.clone(), Instant::now())).is_none();
         self.note(refusal, applied);
         is_first
     }
 
-    /// Removes refusals that mute this node. Returns whether they were the last ones.
+    /// Removes the muting rejections that match `is_over`. Returns true if this call removed the last one.
     fn end_muting(&self, is_over: impl Fn(NodeId, &Refusal, Instant) -> bool) -> bool {
         let mut received = lock(&self.received);
         let before = received.muting.len();
@@ -82,7 +82,7 @@ fn is_muting(refusal: &Refusal) -> bool {
 }
 
 impl Member {
-    /// Reason why the cluster does not talk to this node, if it does not.
+    /// Returns the reason why the cluster rejects this node, or `None` if the cluster accepts it.
     pub(super) fn fenced(&self) -> Option<Refusal> {
         let view = self.view();
         if view.state.membership(self.node) == Membership::Removed {
@@ -94,7 +94,7 @@ impl Member {
     pub(super) fn note_refusal(&self, by: NodeId, refusal: Refusal) {
         let applied = self.view().status.applied;
         match refusal {
-            // A learner must not keep this node from voting.
+            // A learner must not be able to prevent this node from voting.
             Refusal::Duplicate { .. } | Refusal::Restored(_) if !self.is_voter(by) => {}
             Refusal::Duplicate { .. } | Refusal::Restored(_) => {
                 if self.refusals.note_muting(by, refusal.clone(), applied) {
@@ -117,8 +117,8 @@ impl Member {
         self.unmute(|voter, _, _| voter == by);
     }
 
-    /// Ends refusals as a duplicate by voters that do not repeat them: they may never return. A voter that knows
-    /// entries which this node has lost keeps it muted.
+    /// Expires duplicate-node rejections that a voter has stopped repeating, because that voter may never return. A rejection for
+    /// missing log entries does not expire, so it keeps this node muted.
     pub(super) fn expire_refusals(&self) {
         self.unmute(|_, refusal, at| {
             !matches!(refusal, Refusal::Restored(_)) && at.elapsed() >= REFUSAL_TIMEOUT

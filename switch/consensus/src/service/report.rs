@@ -1,7 +1,7 @@
-//! Reports about the cluster for the operator: status, nodes, levels, digests and health.
+//! Cluster reports for the operator: status, nodes, protocol levels, state digests and health.
 //!
-//! Each node keeps its own [`Problems`](crate::problems::Problems) and reports them when it is asked. So the health that one
-//! node shows includes the problems of all nodes that answer in time, and names the others.
+//! Each node tracks its own [`Problems`](crate::problems::Problems) and returns them on request. A health report therefore
+//! includes the problems of all nodes that respond in time, and lists the nodes that do not respond.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -30,17 +30,18 @@ use crate::transport::wire::{NodeReport, Progress, Request, Response};
 use crate::transport::{CallError, Counters, utc};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time for which a report about all nodes waits for a quorum. With the answers of the nodes, it takes less than five seconds.
+/// Maximum time that a cluster-wide report waits for a quorum. Including the queries to the nodes, a report takes less than five
+/// seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// Remaining validity below which a certificate is reported. It should have been renewed long before.
+/// A certificate that expires within this time is reported as a problem, because it should have been renewed much earlier.
 const EXPIRY_WARNING_MS: u64 = 14 * 24 * 60 * 60 * 1000;
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which a problem with a clock is shown. Connections are tried again every second.
+/// How long a clock problem is reported after it last occurred. Connections are retried every second.
 const CLOCK_SHOWN: Duration = Duration::from_secs(30);
-/// Difference of two clocks that is reported. Certificates allow for a day.
+/// Clock skew between two nodes above which a problem is reported. Certificates tolerate a skew of one day.
 const SKEW_MS: u64 = 60 * 60 * 1000;
-/// Time for which forbidden messages of a learner are shown: an operator should look into them.
+/// How long forbidden messages from a learner are reported, so that an operator can investigate them.
 const VIOLATION_SHOWN: Duration = Duration::from_secs(60 * 60);
 
 pub fn inspect(bytes: &[u8]) -> Result<SnapshotSummary, ClusterError> {
@@ -48,7 +49,7 @@ pub fn inspect(bytes: &[u8]) -> Result<SnapshotSummary, ClusterError> {
 }
 
 impl ClusterHandle {
-    /// Status of this node in its cluster. If `stale`, it is not confirmed by a majority.
+    /// Returns this node's cluster status. If `stale` is true, the status is not confirmed with a quorum.
     pub async fn status(&self, stale: bool) -> ClusterStatus {
         let Ok(member) = self.member() else { return alone() };
         let confirmed = match stale {
@@ -111,7 +112,7 @@ impl ClusterHandle {
         })
     }
 
-    /// Digest of every node's state, at the same entry or a later one.
+    /// Collects a digest of each node's state. Every node first catches up to at least the same log entry.
     pub async fn hash(&self) -> Result<ClusterHash, ClusterError> {
         let member = self.member()?;
         let begin = Instant::now();
@@ -140,17 +141,18 @@ impl ClusterHandle {
         Ok(ClusterHash { is_equal, nodes })
     }
 
-    /// Median time in which this node makes the log durable, if it has done so lately.
+    /// Returns the median duration of this node's recent log syncs, if there were any.
     pub fn sync_median(&self) -> Option<Duration> {
         self.member().ok()?.view().sync_times.median()
     }
 
-    /// Times of the commits that this node has led since it became a member; `None` if it is in no cluster.
+    /// Returns the latencies of the commits that this node handled as the leader since its member started. Returns `None` if the
+    /// node is not in a cluster.
     pub fn commit_times(&self) -> Option<CommitTimes> {
         Some(self.member().ok()?.view().commit_times)
     }
 
-    /// Snapshot file of the state, with everything that was answered before.
+    /// Returns a snapshot file of the cluster state that includes every change acknowledged before this call.
     pub async fn save_snapshot(&self) -> Result<Vec<u8>, ClusterError> {
         let member = self.member()?;
         member.read().await?;
@@ -181,7 +183,7 @@ fn alone() -> ClusterStatus {
 }
 
 impl Member {
-    /// Progress of all nodes according to the leader. Returns `None` if no leader can be reached.
+    /// Queries the leader for the replication progress of all nodes. Returns `None` if no leader is reachable.
     async fn ask_progress(&self) -> Option<Progress> {
         match self.progress() {
             Some(progress) => Some(progress),
@@ -245,8 +247,8 @@ impl Member {
     }
 }
 
-/// Nodes without a connection because a clock is outside the validity of a certificate: the reason, and the time of the
-/// last attempt.
+/// Nodes that are unreachable because a certificate is expired or not yet valid by one side's clock. Each entry holds the reason
+/// and the time of the last connection attempt.
 #[derive(Default)]
 pub(super) struct ClockProblems(Mutex<BTreeMap<NodeId, (Arc<str>, Instant)>>);
 
@@ -273,7 +275,7 @@ impl ClusterHandle {
         let member = self.member()?;
         let (read, mut progress) = tokio::join!(member.read_within(READ_TIMEOUT), member.ask_progress());
         if read.is_ok() && progress.is_none() {
-            // There was no leader at first. The read has waited for one.
+            // There was no leader at first, but the read has waited for an election.
             progress = member.ask_progress().await;
         }
         let view = member.view();
@@ -316,10 +318,10 @@ impl ClusterHandle {
     }
 }
 
-/// Middle of the problem of a node that is kept away by a clock, after the node.
+/// Text that follows the node name in the problem message for a node that is unreachable because of a wrong clock.
 pub const CLOCK_IS_WRONG: &str = " is not reached because of a clock";
 
-/// Middle of the problem of a node that is down, after the node.
+/// Text that follows the node name in the problem message for a node that is down.
 pub const IS_SILENT: &str = " does not answer";
 
 fn silent(name: &Name) -> String {
@@ -334,7 +336,7 @@ fn attach_problems(nodes: &mut [Node], reports: &BTreeMap<NodeId, NodeReport>) {
     }
 }
 
-/// Adds the reported problems of all nodes to those of the cluster.
+/// Adds the problems that the nodes reported to the cluster's problems and warnings.
 fn report_nodes(health: &mut ClusterHealth) {
     let ClusterHealth { nodes, problems, warnings, .. } = health;
     for node in nodes {
@@ -352,8 +354,8 @@ fn micros(duration: Duration) -> u64 {
     duration.as_micros() as u64
 }
 
-/// Problem for an error, with a remedy. Nodes return once their clocks are set, so that a recovery, which gives up the
-/// other nodes, is not suggested for them.
+/// Formats an error as a problem message with a remedy. If a wrong clock is the cause, the message does not suggest a recovery:
+/// recovery discards the other nodes, whereas correcting the clocks brings them back.
 fn with_remedy(error: &ClusterError, is_clock: bool) -> String {
     match error {
         ClusterError::NoQuorum { voters, needed, .. } if is_clock => format!(
@@ -371,7 +373,7 @@ fn with_remedy(error: &ClusterError, is_clock: bool) -> String {
 fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String> {
     let mut problems = Vec::new();
     for node in health.nodes.iter().filter(|node| node.state == NodeState::Down) {
-        // Its clock is the reason, which is reported separately.
+        // The cause is a wrong clock, which is reported separately.
         if member.clocks.recent().contains_key(&node.id) {
             continue;
         }
@@ -403,7 +405,8 @@ fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String>
     problems
 }
 
-/// Warnings about nodes of other versions. They work together: hosts are updated one after the other.
+/// Returns a warning for each node that runs a different version. Mixed versions are not an error, because hosts are upgraded one
+/// at a time.
 fn other_versions(own: &str, nodes: &[Node]) -> Vec<String> {
     let warning = |node: &Node| {
         format!(
@@ -414,7 +417,8 @@ fn other_versions(own: &str, nodes: &[Node]) -> Vec<String> {
     nodes.iter().filter(|node| node.version != own).map(warning).collect()
 }
 
-/// Warning that an upgrade is not finished: all nodes run the new version and still write the former level.
+/// Returns a warning if an upgrade is unfinished: all nodes run the new version, but the cluster still uses the old protocol
+/// level.
 fn upgrade_left(state: &Shared) -> Option<String> {
     let level = state.level();
     let common = state.nodes().map(|node| node.info.levels.newest).min()?;
@@ -431,7 +435,7 @@ impl Member {
         let mut problems = self.node_problems();
         problems.extend(self.config.problems.list());
         let level = self.state().level();
-        // Nodes that do not know the problem's area yet get it in another one.
+        // If older nodes might not know the problem's area, report the problem under the `Cluster` area.
         for problem in problems.iter_mut().filter(|problem| problem.level() > level) {
             problem.area = ProblemArea::Cluster;
         }
@@ -480,7 +484,7 @@ impl Member {
             asked.spawn(async move { (id, member.call(id, Request::NodeReport, REPORT_TIMEOUT).await) });
         }
         for (id, answer) in asked.join_all().await {
-            // Nodes that are older or busy are listed without one.
+            // Nodes that are busy or run an older version are listed without a report.
             if let Ok(Response::NodeReport(told)) = answer {
                 reports.insert(id, told.bounded());
             }
@@ -488,7 +492,7 @@ impl Member {
         reports
     }
 
-    /// Problems of clocks that are outside the validity of a certificate, or far from this host's.
+    /// Returns problem messages for clocks that are outside a certificate's validity period or far from this host's clock.
     fn clock_problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
         let state = self.state();
         let name = |id: &NodeId| state.node(*id).map_or(id.0.to_string(), |node| node.info.name.to_string());

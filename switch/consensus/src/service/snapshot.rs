@@ -1,7 +1,7 @@
-//! Snapshot files of the cluster's state, for backups.
+//! Snapshot files of the cluster state, used for backups.
 //!
-//! A file consists of a magic number, a version, a SHA-256 digest of the rest, a header, and the state. It contains
-//! no keys and no tokens.
+//! A file consists of a magic number, a format version, a SHA-256 digest of the remaining bytes, a header, and the state. It
+//! contains no keys or tokens.
 #![forbid(unsafe_code)]
 
 use sha2::{Digest as _, Sha256};
@@ -16,7 +16,7 @@ use vswitch_state::shared::Shared;
 use vswitch_state::{Rejected, SnapshotError};
 
 const MAGIC: &[u8] = b"vswitch snapshot\n";
-/// Version of the file format. The state in it has its own level.
+/// Version of the snapshot file format. It is independent of the protocol level of the state in the file.
 const VERSION: u8 = 2;
 
 #[derive(Debug, thiserror::Error)]
@@ -102,9 +102,9 @@ impl SnapshotFile {
     }
 }
 
-/// Reduces a state to a cluster of one node, and returns that node. It is `node`, or else the node with the same
-/// name, or else any voter; in an empty state it is a new one. The leases of all other nodes are released.
-/// `authority` is the certificate of the authority that signs from then on.
+/// Reduces a cluster state to a single node and returns that node's ID. The remaining node is `node` if given, otherwise the node
+/// named in `info`, otherwise any voter. An empty state gets a new node. The address allocations of all other nodes are released.
+/// `authority` is the certificate of the CA to use from then on.
 pub(super) fn reduce(
     state: &mut Shared,
     node: Option<NodeId>,
@@ -155,7 +155,8 @@ fn reduce_nodes(
         apply(NodeId(1), SharedChange::AddNode { info: info.clone(), role: Role::Voter })?;
         return Ok(NodeId(1));
     };
-    // The last voter cannot be removed, and there may be no room for another one.
+    // The last voter cannot be removed, and the voter limit may prevent a promotion. So keep one voter until this node is
+    // promoted.
     let last = voters.first().copied().filter(|_| !voters.contains(&own));
     for node in all.into_iter().filter(|node| *node != own && Some(*node) != last) {
         apply(own, SharedChange::RemoveNode { node })?;
@@ -185,7 +186,8 @@ mod tests {
         }
     }
 
-    /// `voters` of `nodes`; the last node is a learner if there are more.
+    /// Builds a state with `nodes` nodes, of which `voters` are voters. If there are more nodes than voters, the last node is a
+    /// learner.
     fn state(nodes: u8, voters: u64) -> Shared {
         let mut state = Shared::new();
         for at in 1..=nodes {
@@ -224,7 +226,7 @@ mod tests {
         assert_eq!(reduce(&mut fresh, None, &info(1), &[1], 5).unwrap(), NodeId(1));
         assert_eq!(fresh.voters().count(), 1);
         assert_eq!(fresh.authorities().unwrap().trusted().collect::<Vec<_>>(), [[1]]);
-        // With the same authority, and with another one while a former one is trusted.
+        // Test with the same CA, and with a different CA while a previous CA is still trusted.
         for (authority, generation) in [(1, 1), (2, 2)] {
             reduce(&mut fresh, Some(NodeId(1)), &info(1), &[authority], 6).unwrap();
             assert_eq!(fresh.authorities().unwrap().generation, generation);

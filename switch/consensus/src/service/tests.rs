@@ -1,4 +1,4 @@
-//! Clusters of real services: TLS over loopback, logs on the disk.
+//! Tests of real clusters, with TLS over loopback and logs on disk.
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
@@ -21,18 +21,18 @@ mod rotation;
 mod upgrade;
 
 const LONG: Duration = Duration::from_secs(60);
-/// How long changes wait for a quorum where there is one: a busy machine may stop all nodes of a test for a while.
+/// Quorum timeout for changes that should succeed. It is long because a busy machine can stall all nodes of a test.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// An address that no other test has: of the process, and of the node.
+/// Returns an address that no other test uses, derived from the process and the node.
 fn address() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
     SocketAddr::from(([127, high, low, NEXT.fetch_add(1, Ordering::Relaxed)], 7946))
 }
 
-/// A host with a directory, and a daemon's worth of cluster on it.
+/// Test host with its own data directory and cluster service.
 struct Host {
     _dir: TempDir,
     config: Config,
@@ -64,7 +64,7 @@ impl Host {
         self.config.address()
     }
 
-    /// As a crash: whatever was not on the disk is gone.
+    /// Stops the host as if it had crashed, losing everything that is not on disk.
     async fn stop(&mut self) {
         if let Some(handle) = self.handle.take() {
             handle.stop().await;
@@ -94,7 +94,7 @@ async fn eventually(what: &str, mut is_met: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Waits until all nodes have the same state, and the cluster is without problems.
+/// Waits until all nodes have the same state and the cluster reports no problems.
 async fn wait_until_healthy(hosts: &[Host]) {
     for host in hosts {
         eventually("good health", async || {
@@ -110,7 +110,7 @@ async fn wait_until_healthy(hosts: &[Host]) {
     .await;
 }
 
-/// Joins a host, which is refused for a reason with this part. On a busy machine the connection may break first.
+/// Attempts a join and expects an error that contains `part`. On a busy machine, the connection may break first.
 async fn refused(host: &Host, request: &ClusterJoin, part: &str) -> ClusterError {
     let deadline = Instant::now() + LONG;
     loop {
@@ -125,7 +125,7 @@ async fn refused(host: &Host, request: &ClusterJoin, part: &str) -> ClusterError
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_is_created_although_the_caller_has_left() {
     let host = Host::new("host1").await;
-    // Polled once: it has begun, and is given up.
+    // Poll the future once and drop it, so that it is canceled after it has started.
     tokio::select! {
         biased;
         _ = host.ensure_cluster() => {}
@@ -224,7 +224,7 @@ async fn repeated_request_is_applied_once() {
     for outcome in outcomes {
         assert!(matches!(outcome.await, Ok(SharedApplied::NetworkCreated { .. })));
     }
-    // What the state rejects comes as its rejection, from a follower too.
+    // A change that the state machine rejects returns that rejection, even through a follower.
     for host in &hosts {
         let rejected = host.network("n1").await.unwrap_err();
         assert_eq!(rejected.kind(), ErrorKind::Conflict, "{rejected}");
@@ -239,7 +239,7 @@ async fn change_before_the_loss_of_the_quorum_may_still_take_effect() {
     hosts[0].start().await;
     let change = SharedChange::CreateNetwork(overlay(NetworkId([1; 32]), "n1"));
     let request = RequestId([5; 16]);
-    // On a busy machine the leader may notice the loss before the change comes.
+    // On a busy machine, the leader may notice the lost quorum before the change arrives.
     loop {
         eventually("the first one to lead", async || {
             _ = hosts[1].transfer_leader(Some("host1")).await;
@@ -258,7 +258,7 @@ async fn change_before_the_loss_of_the_quorum_may_still_take_effect() {
             host.start().await;
         }
     }
-    // It is in the log of the leader, and nowhere else.
+    // The change is only in the leader's log.
     eventually("the leader to notice", async || hosts[0].status(true).await.leader.is_none()).await;
     let error = hosts[0].network("n2").await.unwrap_err();
     assert!(error.to_string().contains("nothing was changed"), "{error}");
@@ -325,7 +325,7 @@ async fn token_is_valid_for_one_cluster_and_role_until_rotated() {
     fresh.join(&join(&hosts[0], &new)).await.unwrap();
     eventually("the learner", async || hosts[0].status(true).await.learners == [NodeId(2)]).await;
 
-    // A learner has no key of the authority and no say in the membership.
+    // A learner has no CA key and cannot change the membership.
     assert!(!fresh.config.dir.join("authority").exists());
     let error = fresh.token(Role::Voter).await.unwrap_err();
     assert!(error.to_string().contains("only voters"), "{error}");
@@ -349,7 +349,7 @@ async fn join_is_refused_in_a_cluster_or_with_own_networks() {
     assert!(matches!(error, ClusterError::InACluster(_)), "{error}");
     assert!(matches!(hosts[1].init().await, Err(ClusterError::InACluster(_))));
 
-    // A name that is taken is free once its node is removed; the same host may try again.
+    // A node name becomes available once its node is removed, and the rejected host can then retry.
     let third = Host::new("host2").await;
     let error = refused(&third, &join(&hosts[0], &token), "host2").await;
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
@@ -393,7 +393,7 @@ async fn certificates_are_renewed_in_time() {
             eventually("the renewal", async || expiry(host).await == renewed).await;
         }
     }
-    // The first certificates are long past; new connections are made all the same.
+    // The original certificates expired long ago, but new connections still succeed.
     hosts[1].stop().await;
     hosts[1].start().await;
     hosts[1].network("n1").await.unwrap();
@@ -428,7 +428,7 @@ async fn files_of_a_failed_attempt_are_removed_and_a_lost_log_is_reported() {
     let error = ClusterHandle::start(hosts[0].config.clone()).await.err().unwrap();
     assert!(matches!(error, ClusterError::LogMissing(_)), "{error}");
     std::fs::rename(dir.join("elsewhere"), dir.join("log.journal")).unwrap();
-    // The identity is written last. Without it the other files are from a failed attempt.
+    // The identity is written last. Without it, the other files are left over from a failed attempt.
     std::fs::remove_file(dir.join("identity")).unwrap();
     hosts[0].start().await;
     assert_eq!(hosts[0].status(true).await.membership, Membership::Alone);

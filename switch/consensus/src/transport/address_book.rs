@@ -1,4 +1,4 @@
-//! Addresses at which nodes may answer.
+//! Known and candidate addresses of other nodes.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -9,22 +9,22 @@ use vswitch_proto::id::NodeId;
 #[derive(Default)]
 pub(crate) struct AddressBook {
     replicated: HashMap<NodeId, SocketAddr>,
-    /// Addresses that nodes have announced themselves, where they differ from those in the state.
+    /// Addresses that nodes announced for themselves, where they differ from the cluster state.
     announced: HashMap<NodeId, SocketAddr>,
-    /// Addresses that nodes have reported of others.
+    /// Addresses that nodes reported for other nodes.
     reported: HashMap<NodeId, SocketAddr>,
-    /// Addresses at which any node of the cluster may answer.
+    /// Fallback addresses at which any node of the cluster might be listening.
     hints: Vec<SocketAddr>,
 }
 
 impl AddressBook {
-    /// Replaces the addresses of the state. Where one has changed, it is newer than what the node announced.
+    /// Replaces the addresses from the cluster state. A changed address supersedes the address that the node announced.
     pub(crate) fn set_replicated(&mut self, replicated: HashMap<NodeId, SocketAddr>) {
         self.announced.retain(|node, _| replicated.get(node) == self.replicated.get(node));
         self.replicated = replicated;
     }
 
-    /// Notes where a node listens that has proved which one it is.
+    /// Records the listen address that an authenticated node announced.
     pub(crate) fn announce(&mut self, node: NodeId, address: SocketAddr) {
         if !is_usable(address) || self.replicated.get(&node) == Some(&address) {
             self.announced.remove(&node);
@@ -37,7 +37,8 @@ impl AddressBook {
         self.announced.iter().map(|(node, address)| (*node, *address)).collect()
     }
 
-    /// Notes where another node has found members of the cluster. The other side has to prove which node it is.
+    /// Records member addresses that another node reported. They are only hints: a peer at such an address must still
+    /// authenticate.
     pub(crate) fn report(&mut self, addresses: Vec<(NodeId, SocketAddr)>) {
         for (node, address) in addresses {
             if self.replicated.get(&node).is_some_and(|known| *known != address) && is_usable(address) {
@@ -50,7 +51,7 @@ impl AddressBook {
         self.hints = hints;
     }
 
-    /// Addresses of a node, in the order in which they are tried.
+    /// Returns the known addresses of a node, in order of preference.
     pub(crate) fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
         let known = [self.announced.get(&node), self.replicated.get(&node)];
         let mut addresses: Vec<SocketAddr> = known.into_iter().flatten().copied().collect();
@@ -58,7 +59,7 @@ impl AddressBook {
         addresses
     }
 
-    /// Addresses to try if a node does not answer at its own.
+    /// Returns fallback addresses to try if a node does not respond at its known addresses.
     pub(crate) fn guesses(&self, node: NodeId) -> Vec<SocketAddr> {
         let addresses = self.addresses(node);
         let guesses = self.reported.get(&node).into_iter().chain(&self.hints).copied();

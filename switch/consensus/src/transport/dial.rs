@@ -1,4 +1,4 @@
-//! Connecting to other nodes: TCP, TLS, hello, introduction, verdict.
+//! Establishment of outgoing connections: TCP, TLS, and the exchange of `Hello`, `Introduction` and `Verdict`.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -28,10 +28,10 @@ use crate::incarnations::Incarnation;
 use crate::join_proof::Side;
 use crate::token::Token;
 
-/// Time for an answer to a request to join, which may have to wait for an election.
+/// Timeout for the response to a join request, which may have to wait for an election.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Why a connection could not be made.
+/// Reason why a connection to another node could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error("cannot connect to {address}: {source}: check the address, and that vswitchd listens there")]
@@ -57,7 +57,7 @@ pub enum LinkError {
          both hosts"
     )]
     FoundOutOfTime(SocketAddr),
-    /// The other side's certificate was valid.
+    /// The peer has a valid certificate, but does not trust the CA that issued this node's certificate.
     #[error("{0} does not trust the authority of this node's certificate any more")]
     Distrusted(SocketAddr),
     #[error("TLS with {address} failed: {source}: check the clocks of both hosts and what listens there")]
@@ -91,8 +91,8 @@ pub enum LinkError {
     Credentials(#[from] CredentialsError),
 }
 
-/// How a certificate's validity and a clock disagree. Times are in seconds since the Unix epoch, where they are
-/// known.
+/// Reason why a certificate is invalid at the current time. If known, the values are the current time and the validity limit, in
+/// seconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutOfTime {
     NotYet(Option<(u64, u64)>),
@@ -114,7 +114,7 @@ impl fmt::Display for OutOfTime {
 }
 
 pub(in super::super) fn utc(seconds: u64) -> impl fmt::Display {
-    // Later times than the end of the year 9999 cannot be formatted.
+    // Times after the year 9999 cannot be formatted.
     let seconds = seconds.min(253_402_300_799);
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds))
 }
@@ -156,12 +156,12 @@ fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
 
 struct PeerInfo {
     levels: Levels,
-    /// Incarnation of the other side, which a joiner does not get.
+    /// Incarnation of the peer. It is not sent to joining hosts.
     incarnation: Option<Incarnation>,
 }
 
-/// Asks the node at `address` to add this host, after it has proved that it belongs to the token's cluster. The node
-/// does not learn the token's secret. An answer of [`Response::Joined`] comes from a voter.
+/// Sends a join request to the node at `address`, after verifying that the node belongs to the token's cluster. The node does not
+/// learn the token's secret. A [`Response::Joined`] result is verified to come from a voter.
 pub async fn join(
     address: SocketAddr,
     token: &Token,
@@ -227,7 +227,7 @@ async fn introduce<T: AsyncRead + AsyncWrite + Unpin>(
     address: SocketAddr,
     introduction: &Introduction,
 ) -> Result<PeerInfo, LinkError> {
-    // In TLS 1.3 the other side's alert about this side's certificate arrives with the first read.
+    // In TLS 1.3, the peer's alert about the client certificate arrives with the first read.
     let broken = |source| match source {
         FrameError::Io(source) if is_unknown_ca(&source) => LinkError::Distrusted(address),
         FrameError::Io(source) if is_expired(&source) => LinkError::FoundOutOfTime(address),
@@ -289,7 +289,7 @@ fn is_unknown_ca(error: &std::io::Error) -> bool {
     matches!(rustls_error(error), Some(rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA)))
 }
 
-/// Whether the other side rejected this node's certificate as outside its validity.
+/// Returns whether the peer rejected this node's certificate as expired or not yet valid.
 fn is_expired(error: &std::io::Error) -> bool {
     matches!(
         rustls_error(error),

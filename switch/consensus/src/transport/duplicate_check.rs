@@ -1,4 +1,4 @@
-//! Check that the other side is the node's present incarnation, see [`incarnations`](crate::incarnations).
+//! Checks that a peer is the current incarnation of its node; see [`incarnations`](crate::incarnations).
 #![forbid(unsafe_code)]
 
 use std::net::SocketAddr;
@@ -14,10 +14,10 @@ use super::{Handler, TransportState, dial};
 use crate::incarnations::{Incarnation, Recognition, StaleDirectory};
 use crate::lock;
 
-/// Time for another incarnation at the node's known addresses to answer.
+/// Timeout for probing a node's known addresses for another incarnation.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Connection with an incarnation of a node, counted until it is dropped.
+/// Guard that counts an open connection to an incarnation of a node until it is dropped.
 pub(super) struct OpenConnection<S: Handler> {
     transport: Arc<TransportState<S>>,
     node: NodeId,
@@ -34,7 +34,7 @@ impl<S: Handler> OpenConnection<S> {
         OpenConnection { transport: transport.clone(), node, nonce: incarnation.nonce }
     }
 
-    /// Whether this is still the node's present incarnation.
+    /// Returns whether the peer is still the node's current incarnation.
     pub(super) fn is_current(&self) -> bool {
         lock(&self.transport.incarnations).is_current(self.node, self.nonce)
     }
@@ -46,7 +46,7 @@ impl<S: Handler> Drop for OpenConnection<S> {
     }
 }
 
-/// Checks an incarnation that connects. `from` is the address that it announces.
+/// Checks the incarnation of a node that connects to this node. `from` is the address that the node announces.
 pub(super) async fn check_connecting<S: Handler>(
     transport: &Arc<TransportState<S>>,
     node: NodeId,
@@ -54,7 +54,8 @@ pub(super) async fn check_connecting<S: Handler>(
     from: SocketAddr,
 ) -> Result<(), Refusal> {
     let addresses = transport.addresses(node);
-    // An incarnation that is refused is a copy if the present incarnation answers; otherwise its directory was restored from a backup.
+    // A rejected incarnation is a duplicate if the current incarnation responds to a probe. Otherwise its data directory was
+    // restored from a backup.
     if judge(transport, node, &incarnation, from) == Ok(Recognition::Known) {
         return Ok(());
     }
@@ -70,12 +71,12 @@ pub(super) async fn check_connecting<S: Handler>(
     while let Some(found) = asked.join_next().await {
         match found {
             Ok(Some((_, found))) if found.nonce == incarnation.nonce => answers_itself = true,
-            // Another incarnation.
+            // A different incarnation responded.
             Ok(Some((at, _))) => return Err(Refusal::Duplicate { node, at }),
             Ok(None) | Err(_) => {}
         }
     }
-    // Another incarnation may have been accepted meanwhile.
+    // Check again, because another incarnation may have been accepted in the meantime.
     if judge(transport, node, &incarnation, from)? == Recognition::Known {
         return Ok(());
     }
@@ -117,7 +118,7 @@ fn judge<S: Handler>(
     let present = transport.addresses(node).first().copied().unwrap_or(at);
     let incarnations = lock(&transport.incarnations);
     incarnations.judge(node, incarnation, acknowledged).map_err(|stale| match stale {
-        // The present incarnation is connected, so that this one is the copy.
+        // The current incarnation is connected, so this incarnation is the duplicate.
         _ if incarnations.has_other_connection(node, incarnation.nonce) => {
             Refusal::Duplicate { node, at: present }
         }

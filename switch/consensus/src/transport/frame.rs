@@ -1,13 +1,12 @@
-//! Framing of messages on a byte stream: each message is sent in chunks with their length.
+//! Message framing on a byte stream. Each message is sent as one or more length-prefixed chunks.
 //!
 //! ```text
-//! bit 31: more chunks follow | bits 0 to 30: bytes in this chunk
-//! the bytes
+//! header:  bit 31: more chunks follow | bits 0 to 30: bytes in this chunk
+//! payload: the bytes of the chunk
 //! ```
 //!
-//! Numbers are big-endian. A chunk has at most [`CHUNK_BYTES_MAX`], so that memory is allocated only as data arrives.
-//! The reader limits the size of all chunks of a message together. Each chunk has to arrive within [`STALL_TIMEOUT`]
-//! of its first byte.
+//! The header is big-endian. A chunk holds at most [`CHUNK_BYTES_MAX`], so memory is allocated only as data arrives. The reader
+//! limits the total size of a message. Each chunk must arrive within [`STALL_TIMEOUT`] of its first byte.
 #![forbid(unsafe_code)]
 
 use std::time::Duration;
@@ -16,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
-/// Longest time that one chunk may take.
+/// Maximum time to transfer one chunk.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const MORE: u32 = 1 << 31;
 
@@ -36,7 +35,7 @@ pub enum FrameError {
     Stalled,
 }
 
-/// Reads one message. It is not cancellation safe.
+/// Reads one message. This function is not cancellation safe.
 pub async fn read<R: AsyncRead + Unpin>(
     reader: &mut R,
     bytes_max: usize,
@@ -139,7 +138,7 @@ mod tests {
         assert!(matches!(read(&mut near, 64, LONG).await, Err(FrameError::Silent)));
         far.write_all(&[0, 0]).await.unwrap();
         assert!(matches!(read(&mut near, 64, LONG).await, Err(FrameError::Stalled)));
-        // The other end reads nothing: the buffer of 64 bytes fills up.
+        // The peer does not read, so the 64-byte buffer fills up.
         assert!(matches!(write(&mut far, &[0; 100]).await, Err(FrameError::Stalled)));
     }
 }

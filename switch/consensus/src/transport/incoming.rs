@@ -1,4 +1,4 @@
-//! Connections that other sides make.
+//! Incoming connections from other nodes and from joining hosts.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -36,9 +36,9 @@ use crate::join_proof::Channel;
 use crate::lock;
 use crate::voter_proof;
 
-/// Pause after a failure to accept a connection, for example without free descriptors.
+/// Delay after `accept` fails, for example because no file descriptors are available.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Pause before a refusal to join, which makes guessing a token slow.
+/// Delay before a join request is rejected, which slows down attempts to guess a token.
 const JOIN_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn run<S: Handler>(transport: Arc<TransportState<S>>, listener: TcpListener) {
@@ -58,7 +58,7 @@ pub(super) async fn run<S: Handler>(transport: Arc<TransportState<S>>, listener:
     }
 }
 
-/// Connections whose other side is not identified yet.
+/// Counts of the connections whose peer is not yet authenticated.
 #[derive(Default)]
 struct Handshakes {
     hosts: HashMap<IpAddr, usize>,
@@ -114,7 +114,7 @@ async fn connection<S: Handler>(
     from: SocketAddr,
     slot: HandshakeSlot,
 ) {
-    // Subscribed before the credentials are read, so that no change is missed.
+    // Subscribe before reading the credentials, so that no change is missed.
     let renewals = transport.renewals.subscribe();
     let introduced = timeout(HANDSHAKE_TIMEOUT, introduce(&transport, tcp));
     let outcome = match introduced.await.unwrap_or(Err(ConnectionFailure::Frame(FrameError::Silent))) {
@@ -157,9 +157,9 @@ async fn connection<S: Handler>(
 
 struct Identified {
     caller: Caller,
-    /// Absent for a joiner.
+    /// Incarnation of the peer, or `None` for a joining host.
     incarnation: Option<Incarnation>,
-    /// Whether it has proved that it is a voter.
+    /// Whether the peer has proved that it is a voter.
     has_key: bool,
 }
 
@@ -210,7 +210,7 @@ async fn introduce<S: Handler>(
     }
 }
 
-/// Identifies the other side by its certificate, and decides whether it may do what its introduction asks for.
+/// Identifies the peer by its certificate, and decides whether to accept its introduction.
 async fn judge<S: Handler>(
     transport: &Arc<TransportState<S>>,
     identity: &Identity,
@@ -249,7 +249,7 @@ async fn judge<S: Handler>(
     Ok(Identified { caller: Caller::Node(node), incarnation: Some(incarnation), has_key })
 }
 
-/// Closes a connection in order, so that everything written before arrives.
+/// Closes a connection gracefully, so that all written data is delivered.
 async fn close(mut stream: TlsStream<TcpStream>) {
     _ = timeout(SILENCE_TIMEOUT, stream.shutdown()).await;
 }
@@ -283,12 +283,12 @@ async fn joiner_connection<S: Handler>(
 struct ConnectedNode<S: Handler> {
     sender: Sender,
     open: Option<OpenConnection<S>>,
-    /// Version and levels of its vswitchd.
+    /// Version and supported protocol levels of the peer.
     version: Hello,
 }
 
 impl<S: Handler> ConnectedNode<S> {
-    /// Reason to accept no further frames from it.
+    /// Returns the reason to reject further frames from the peer, if there is one.
     fn refusal(&self, transport: &TransportState<S>) -> Option<Refusal> {
         let node = self.sender.node;
         if let Err(refusal) = transport.handler.check_node(node) {
@@ -304,7 +304,7 @@ impl<S: Handler> ConnectedNode<S> {
     }
 }
 
-/// Refusal of a side that cannot read the level of the cluster.
+/// Builds the rejection for a peer that does not support the cluster's protocol level.
 fn below_level(theirs: &Hello, level: u8) -> Refusal {
     Refusal::Level { theirs: theirs.to_string(), ours: crate::version().into(), level }
 }
@@ -319,7 +319,7 @@ async fn node_connection<S: Handler>(
     let (sender, answers) = mpsc::channel(QUEUE_MAX);
     tokio::select! {
         outcome = read(transport, reader, peer, sender) => outcome,
-        // The node connects again and shows its present certificate.
+        // Close the connection, so that the peer reconnects with its current certificate.
         _ = renewals.changed() => Ok(()),
         outcome = write(writer, answers) => outcome,
     }
@@ -338,7 +338,7 @@ async fn read<S: Handler>(
         let bytes = frame::read(&mut reader, FRAME_BYTES_MAX, SILENCE_TIMEOUT).await?;
         if let Some(refusal) = peer.refusal(transport) {
             _ = answers.send(ServerFrame::Refused(refusal)).await;
-            // The writer ends the connection once that is out.
+            // The writer closes the connection after sending the rejection.
             return std::future::pending().await;
         }
         transport.counters.received.fetch_add(1, Ordering::Relaxed);
@@ -354,10 +354,10 @@ async fn read<S: Handler>(
                     let answers = answers.clone();
                     transport.spawn(async move {
                         let response = handler.answer(Caller::Node(node), request).await;
-                        // A response that the node cannot read would end its connection.
+                        // The peer would close the connection on a response that it cannot decode.
                         let is_read = levels.include(response.level());
                         let response = if is_read { response } else { Response::Busy };
-                        // The connection may be gone by now.
+                        // The connection may already be closed.
                         _ = answers.send(ServerFrame::Answer { id, response }).await;
                         drop(permit);
                     });

@@ -1,4 +1,4 @@
-//! Limit for repeated log lines. A refused node tries again every second, possibly for days.
+//! Rate limit for repeated log lines. A rejected node retries every second, possibly for days.
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 use crate::lock;
 
-/// Time between two equal lines.
+/// Minimum time between two identical log lines.
 const QUIET: Duration = Duration::from_secs(600);
 
-/// Most lines that are remembered. The oldest is forgotten first.
+/// Maximum number of log lines to remember. The oldest line is evicted first.
 const KEPT_MAX: usize = 64;
 
 #[derive(Default)]

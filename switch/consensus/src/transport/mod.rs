@@ -1,27 +1,26 @@
-//! Connections between nodes: mutual TLS, one connection per pair and direction, bounded queues.
+//! Connections between nodes, with mutual TLS, one connection per node pair and direction, and bounded queues.
 //!
 //! # Theory of operation
-//! A node connects to another one when it has something to send, and keeps the connection while it is used. It sends
-//! messages of the group, which are not answered, and calls, which are. Each side sends a sign of life every second. A
-//! connection that is silent for [`SILENCE_TIMEOUT`] is closed and made again, after a pause that doubles from 50 ms to
-//! 1 s. Snapshots have a connection of their own, so that heartbeats do not wait for them.
+//! A node connects to a peer when it has something to send, and keeps the connection open while it is in use. A connection
+//! carries one-way Raft messages and *calls*, which are requests that get a response. Each side sends a keepalive every second. A
+//! connection that is silent for [`SILENCE_TIMEOUT`] is closed and reestablished, with an exponential backoff from 50 ms to 1 s.
+//! Snapshots use a separate connection, so they do not delay heartbeats.
 //!
-//! Queues are bounded. A message of the group that finds its queue full is dropped and counted, since the protocol repeats
-//! its messages. A call that finds it full fails at once.
+//! When a queue is full, a Raft message is dropped and counted, because Raft retransmits. A call fails immediately instead.
 //!
-//! # Who may connect
-//! TLS verifies which node of this cluster the other side is. A node that was removed is refused, with the reason, when it
-//! connects and on each later frame. A host without a certificate may ask to join, in one frame of bounded size. Until a
-//! connection is identified it counts against [`HANDSHAKES_MAX`], and against [`HANDSHAKES_PER_HOST_MAX`] of its address.
-//! It has [`HANDSHAKE_TIMEOUT`] for that.
+//! # Authentication
+//! TLS verifies the peer's node ID and cluster. A removed node is rejected, with the reason, both when it connects and on every
+//! later frame. A host without a certificate may send only a join request, in a single frame of limited size. A peer must
+//! authenticate within [`HANDSHAKE_TIMEOUT`]. Until then, its connection counts against [`HANDSHAKES_MAX`] and against
+//! [`HANDSHAKES_PER_HOST_MAX`] for its IP address.
 //!
 //! # Addresses
-//! The state has the addresses of all nodes. A node that connects also announces where it listens, which is tried first:
-//! it may have moved while there was no quorum to change the state. Nodes tell each other on request which addresses were
-//! announced to them, so that two nodes that moved find each other through a third one.
+//! The cluster state contains the address of every node. A connecting node also announces its listen address. The announced
+//! address is preferred, because the node's address may have changed while there was no quorum to update the state. Nodes share
+//! announced addresses on request, so two nodes whose addresses both changed can find each other through a third node.
 //!
-//! Modules in reading order: `frame`, `wire`, `tls`, `dial` (connecting), `outgoing` (a connection of this side),
-//! `incoming` (a connection of the other side), `duplicate_check`, `address_book`.
+//! Modules in reading order: `frame`, `wire`, `tls`, `dial` (establishing a connection), `outgoing`, `incoming`,
+//! `duplicate_check`, `address_book`.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -62,11 +61,11 @@ pub use socket::listen;
 use tls::Credentials;
 use wire::{NodeIntroduction, Refusal, Request, Response};
 
-/// Silence after which the other side counts as gone.
+/// Time without any data after which a connection is considered dead.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time from a connection to the identification of both sides.
+/// Maximum time for both sides of a new connection to authenticate.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most connections whose other side is not identified yet.
+/// Maximum number of connections whose peer is not yet authenticated.
 pub const HANDSHAKES_MAX: usize = 256;
 pub const HANDSHAKES_PER_HOST_MAX: usize = 32;
 const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,17 +73,18 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time after which an unused connection is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most messages and calls that wait for one node.
+/// Maximum number of queued messages and calls per peer.
 const QUEUE_MAX: usize = 1024;
-/// Most calls of one connection that are answered at a time.
+/// Maximum number of calls that are handled concurrently per connection.
 const CALLS_MAX: usize = 1024;
 
-/// Receiver of what the transport gets from other nodes.
+/// Handler for the messages, requests and connection events that the transport receives.
 pub trait Handler: Send + Sync + 'static {
-    /// Level of the cluster, as far as this node knows. Nodes that cannot read it are refused.
+    /// Returns the cluster's protocol level, as known to this node. Peers that do not support this level are rejected.
     fn level(&self) -> u8;
 
-    /// Decides whether a node may talk to this one: when it connects, and again for each frame that it sends.
+    /// Checks whether a node may communicate with this node. It is called when the node connects and for each frame that it
+    /// sends.
     fn check_node(&self, node: NodeId) -> Result<(), Refusal>;
 
     fn receive(&self, from: Sender, message: Message);
@@ -93,43 +93,43 @@ pub trait Handler: Send + Sync + 'static {
 
     fn acknowledged(&self, node: NodeId) -> Option<LogPosition>;
 
-    /// Learns that a duplicate of the node was refused, or one whose log lacks entries.
+    /// Called when a peer was rejected because it is a duplicate or its log is missing entries.
     fn refused_duplicate(&self, node: NodeId, at: SocketAddr, refusal: &Refusal);
 
     fn refused(&self, by: NodeId, refusal: Refusal);
 
-    /// Learns that a message could not be delivered.
+    /// Called when a message could not be delivered to `node`.
     fn unreachable(&self, node: NodeId);
 
     fn connected(&self, node: NodeId);
 
-    /// Learns that no connection to the node could be made.
+    /// Called when a connection attempt to `node` failed.
     fn not_connected(&self, node: NodeId, error: &LinkError);
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
     Node(NodeId),
-    /// A host without a certificate, on this connection.
+    /// A joining host without a certificate, identified by the channel binding of its connection.
     Joiner(Channel),
-    /// A node that only asked which incarnation answers.
+    /// A node that connected only to learn this node's incarnation.
     Prober,
 }
 
-/// Events since the start.
+/// Counters of transport events since startup.
 #[derive(Debug, Default)]
 pub struct Counters {
     pub received: AtomicU64,
-    /// Messages of the group that found a queue full or no connection.
+    /// Number of Raft messages that were dropped because a queue was full or there was no connection.
     pub dropped: AtomicU64,
-    /// Frames and introductions that could not be decoded.
+    /// Number of frames and introductions that could not be decoded.
     pub malformed: AtomicU64,
-    /// Connections that were refused: without a certificate of this cluster, of a removed node, of another version, or
-    /// because there were too many.
+    /// Number of rejected connections. The possible reasons are a missing cluster certificate, a removed node, an incompatible
+    /// version, and too many connections.
     pub refused: AtomicU64,
 }
 
-/// Why [`Transport::call`] has no answer. The call may still have been carried out, unless it was not sent.
+/// Reason why [`Transport::call`] returned no response. If the request was sent, the peer may still have executed it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     #[error("node {} is not known here", .0.0)]
@@ -138,7 +138,7 @@ pub enum CallError {
     Full(NodeId),
     #[error("node {} cannot be reached: {reason}", .node.0)]
     Unreachable { node: NodeId, reason: String },
-    /// The node may have got the request.
+    /// The connection broke. The peer may have received the request.
     #[error("node {} cannot be reached: the connection broke", .0.0)]
     Broken(NodeId),
     #[error("node {} did not answer in time", .0.0)]
@@ -149,7 +149,7 @@ pub enum CallError {
     Stopped,
 }
 
-/// Handle to the connections of a node. Clones share them.
+/// Handle to this node's connections. Clones share the same connections.
 pub struct Transport<S>(Arc<TransportState<S>>);
 
 impl<S> Clone for Transport<S> {
@@ -163,18 +163,18 @@ pub(super) struct TransportState<S> {
     advertised: SocketAddr,
     incarnation: Incarnation,
     incarnations: Mutex<Incarnations>,
-    /// Proof that this node is a voter, see [`voter_proof`](crate::voter_proof); empty for a learner.
+    /// Proof that this node is a voter, or empty on a learner; see [`voter_proof`](crate::voter_proof).
     proof: Mutex<Vec<u8>>,
     credentials: Mutex<Credentials>,
-    /// Changes when all connections have to be made again.
+    /// Channel that signals when all connections must be reestablished.
     renewals: watch::Sender<()>,
     book: Mutex<AddressBook>,
     peers: Mutex<HashMap<NodeId, PeerQueues>>,
     counters: Counters,
     log_throttle: LogThrottle,
-    /// Closed when all tasks have to stop.
+    /// Channel that is closed when all tasks must stop.
     stop: watch::Receiver<()>,
-    /// Held by each task.
+    /// Sender that each task holds while it runs, so that shutdown can wait for all tasks.
     alive: mpsc::WeakSender<()>,
 }
 
@@ -184,7 +184,7 @@ struct PeerQueues {
     bulk: mpsc::Sender<OutgoingItem>,
 }
 
-/// Owner of a transport's tasks, which end when it is dropped.
+/// Guard that owns a transport's tasks and stops them when it is dropped.
 #[must_use]
 pub struct TransportGuard {
     stop: watch::Sender<()>,
@@ -193,17 +193,17 @@ pub struct TransportGuard {
 }
 
 impl TransportGuard {
-    /// Stops all tasks and waits for their end. Nothing listens afterwards.
+    /// Stops all tasks and waits for them to exit, which also closes the listener.
     pub async fn stop(self) {
         let TransportGuard { stop, alive, mut ended } = self;
         drop((stop, alive));
-        // Nothing is sent: this returns when the last task has dropped its sender.
+        // Nothing is ever sent on this channel. `recv` returns when the last task drops its sender.
         _ = ended.recv().await;
     }
 }
 
 impl<S: Handler> Transport<S> {
-    /// Starts to answer on `listener`, which other nodes reach at `advertised`.
+    /// Starts accepting connections on `listener`, which other nodes reach at `advertised`.
     pub fn start(
         listener: TcpListener,
         advertised: SocketAddr,
@@ -232,7 +232,7 @@ impl<S: Handler> Transport<S> {
         (Transport(transport), TransportGuard { stop: sender, alive, ended })
     }
 
-    /// Queues a message of the group. It may get lost.
+    /// Queues a Raft message. Delivery is not guaranteed.
     pub fn send(&self, message: Message) {
         let node = message.to;
         let is_bulk = matches!(message.body, Body::Snapshot(_));
@@ -266,21 +266,21 @@ impl<S: Handler> Transport<S> {
         self.0.book().set_replicated(addresses);
     }
 
-    /// Learns the present starts of nodes from the state. Only later ones are accepted from now on.
+    /// Records the latest start of each node from the cluster state. Incarnations from earlier starts are rejected from then on.
     pub fn learn_starts(&self, starts: impl Iterator<Item = (NodeId, NodeStart)>) {
         let mut incarnations = lock(&self.0.incarnations);
         starts.for_each(|(node, start)| incarnations.learn(node, start));
     }
 
-    /// Ends the connections to nodes that were removed.
+    /// Closes the connections to removed nodes.
     pub fn forget(&self, is_gone: impl Fn(NodeId) -> bool) {
         lock(&self.0.peers).retain(|node, _| !is_gone(*node));
         self.0.book().forget(&is_gone);
         lock(&self.0.incarnations).forget(is_gone);
     }
 
-    /// Sets the proof that this node is a voter. If there was none, all connections are made again, so that every node
-    /// sees it.
+    /// Sets the proof that this node is a voter. If there was no proof before, reestablishes all connections so that every peer
+    /// receives it.
     pub fn set_proof(&self, proof: Vec<u8>) {
         let shown = !proof.is_empty();
         let before = std::mem::replace(&mut *lock(&self.0.proof), proof);
@@ -297,8 +297,8 @@ impl<S: Handler> Transport<S> {
         *lock(&self.0.credentials) = credentials;
     }
 
-    /// Ends all connections, so that both sides make them again with their present credentials. It is necessary when an
-    /// authority is no longer trusted.
+    /// Closes all connections, so that both sides reconnect with their current credentials. This is necessary when a CA is no
+    /// longer trusted.
     pub fn reconnect(&self) {
         self.0.renewals.send_replace(());
     }
@@ -355,7 +355,7 @@ impl<S: Handler> TransportState<S> {
         peer.clone()
     }
 
-    /// Runs a task until it is done or the transport stops.
+    /// Spawns a task that runs until it completes or the transport stops.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let Some(alive) = self.alive.upgrade() else { return };
         let mut stop = self.stop.clone();
@@ -363,7 +363,7 @@ impl<S: Handler> TransportState<S> {
             let _alive = alive;
             tokio::select! {
                 () = work => {}
-                // The only change is the error that the sender is gone.
+                // `changed` returns only when the sender is dropped.
                 _ = stop.changed() => {}
             }
         });

@@ -1,4 +1,4 @@
-//! A connection that this side makes. It is made when there is something to send, and made again when it breaks.
+//! Outgoing connections to other nodes. A connection is opened when there is something to send, and reopened if it breaks.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -36,9 +36,9 @@ enum ConnectionEnd {
     Malformed,
     Refused(Refusal),
     Idle,
-    /// It is made again with this node's present credentials.
+    /// The connection must be reestablished with this node's current credentials.
     Renewed,
-    /// The node was removed.
+    /// The peer was removed from the cluster.
     Forgotten,
 }
 
@@ -49,7 +49,7 @@ pub(super) async fn run<S: Handler>(
 ) {
     let mut backoff = BACKOFF_MIN;
     while let Some(first) = items.recv().await {
-        // Subscribed before the credentials are read, so that no change is missed.
+        // Subscribe before reading the credentials, so that no change is missed.
         let renewals = transport.renewals.subscribe();
         match connect(&transport, node).await {
             Ok(link) => {
@@ -112,7 +112,7 @@ async fn pause(backoff: &mut Duration) {
 fn drop_item<S: Handler>(transport: &TransportState<S>, node: NodeId, item: OutgoingItem, reason: &str) {
     match item {
         OutgoingItem::Message(_) => _ = transport.counters.dropped.fetch_add(1, Ordering::Relaxed),
-        // The caller may have given up.
+        // The caller may have stopped waiting.
         OutgoingItem::Call { answer, .. } => {
             _ = answer.send(Err(CallError::Unreachable { node, reason: reason.into() }));
         }
@@ -121,7 +121,7 @@ fn drop_item<S: Handler>(transport: &TransportState<S>, node: NodeId, item: Outg
 
 async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -> Result<Link, LinkError> {
     let mut last = None;
-    // First the known addresses, all at once, then the guesses.
+    // Try all known addresses in parallel, then the fallback addresses.
     for addresses in [transport.addresses(node), transport.guesses(node)] {
         let mut dialled = JoinSet::new();
         for address in addresses {
@@ -133,7 +133,7 @@ async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -
         while let Some(outcome) = dialled.join_next().await {
             match outcome {
                 Ok(Ok(link)) => return take(transport, node, link),
-                // A refusal says more than silence.
+                // Prefer to report a rejection, which is more informative than a timeout.
                 Ok(Err(error)) if !matches!(last, Some(LinkError::Refused { .. })) => last = Some(error),
                 Ok(Err(_)) | Err(_) => {}
             }
@@ -143,7 +143,7 @@ async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -
     Err(last.unwrap_or_else(|| LinkError::Connect { address: transport.advertised, source: nowhere }))
 }
 
-/// Checks that the other side is the node's present incarnation.
+/// Checks that the peer is the current incarnation of the node.
 fn take<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId, link: Link) -> Result<Link, LinkError> {
     match check_answering(transport, node, link.incarnation, link.address) {
         Ok(()) => Ok(link),
@@ -169,7 +169,7 @@ async fn serve_connection<S: Handler>(
     let encoder = Encoder { node, levels, waiting: &waiting, next_call: 0 };
     let end = tokio::select! {
         end = read(reader, &waiting) => end,
-        // An error means that the transport is gone, which ends this task, too.
+        // An error means that the transport was dropped, which also stops this task.
         _ = renewals.changed() => ConnectionEnd::Renewed,
         end = write(writer, encoder, first, items) => end,
     };
@@ -252,12 +252,12 @@ struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// Returns the frame to write. A call that the node cannot read fails here and has none.
+    /// Encodes an item as a frame. If the peer is too old to decode a call, fails the call and returns `None`.
     fn prepare(&mut self, item: OutgoingItem) -> Option<Vec<u8>> {
         match item {
             OutgoingItem::Message(bytes) => Some(encode(&ClientFrame::Group(bytes))),
             OutgoingItem::Call { request, answer } if !self.levels.include(request.level()) => {
-                // The caller may have given up.
+                // The caller may have stopped waiting.
                 _ = answer.send(Err(CallError::Older(self.node)));
                 None
             }

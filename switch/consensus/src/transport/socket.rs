@@ -1,4 +1,4 @@
-//! Sockets between nodes.
+//! TCP sockets for connections between nodes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,25 +6,25 @@ use std::net::SocketAddr;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-/// Connections that the kernel completes before they are accepted.
+/// Listen backlog: the maximum number of established connections that are waiting for `accept`.
 const BACKLOG: u32 = 1024;
 
-/// Listens at an address that this host may not have yet, for example that of a VPN or one that DHCP assigns. Other
-/// nodes reach it as soon as the host has it.
+/// Listens on an address that need not be assigned to this host yet, such as a VPN or DHCP address. Other nodes can connect as
+/// soon as the address is assigned.
 ///
 /// # Errors
 ///
-/// Fails if another program listens there, or if this one is not allowed to.
+/// Fails if the address is already in use or permission is denied.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     setsockopt(&socket, sockopt::IpFreebind, &true)?;
-    // Old connections that are still closing do not block the port.
+    // `SO_REUSEADDR` keeps old connections that are still closing from blocking the port.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// Connects from a port on which a service of this host can still listen.
+/// Connects with `SO_REUSEADDR`, so that a service on this host can still listen on the connection's source port.
 pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -37,7 +37,7 @@ mod tests {
 
     #[tokio::test]
     async fn listener_accepts_an_address_that_the_host_lacks() {
-        // Addresses for documentation, which no host has.
+        // These addresses are reserved for documentation, so no host has them.
         for address in ["192.0.2.77:0", "[2001:db8::77]:0"] {
             let listener = listen(address.parse().unwrap()).unwrap();
             assert!(listener.local_addr().unwrap().port() != 0);

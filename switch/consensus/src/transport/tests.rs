@@ -1,4 +1,4 @@
-//! Real TLS over loopback: who gets in, who does not, and what is said to them.
+//! Tests with real TLS over loopback, which check which peers are accepted and which errors rejected peers receive.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -44,7 +44,7 @@ fn identity(authority: &Authority, node: u64) -> Identity {
     Identity { cluster: CLUSTER, recoveries: 0, node: NodeId(node), issued, key, authority, cross, trusted }
 }
 
-/// Answers calls with their own number, and remembers what else came.
+/// Test handler that echoes the number in each call and records all other events.
 #[derive(Default)]
 pub(crate) struct Echo {
     received: StdMutex<Vec<(Sender, Message)>>,
@@ -144,7 +144,7 @@ async fn eventually(what: &str, mut is_met: impl FnMut() -> bool) {
     }
 }
 
-/// A connection with a certificate of choice, not introduced yet.
+/// Opens a TLS connection with the given client configuration, without sending an introduction.
 async fn tls(to: &TestNode, config: Arc<rustls::ClientConfig>) -> std::io::Result<TlsStream<TcpStream>> {
     let tcp = TcpStream::connect(to.address).await?;
     let node = to.credentials.identity.node;
@@ -188,7 +188,7 @@ async fn messages_and_calls_arrive() {
     }
     eventually("the message", || *b.echo.received.lock().unwrap() == [(NodeId(1).into(), heartbeat(2))])
         .await;
-    // The other side learned where the first one listens, and can answer on a connection of its own.
+    // The peer learned the first node's listen address and can open its own connection to it.
     assert!(b.transport.call(NodeId(1), digest(1), LONG).await.is_ok());
 }
 
@@ -219,7 +219,7 @@ async fn rotated_authority_is_trusted_by_nodes_with_the_former_one() {
     assert!(a.transport.call(NodeId(2), digest(1), LONG).await.is_ok());
     assert!(behind.transport.call(NodeId(1), digest(1), LONG).await.is_ok());
 
-    // Once the former one is dropped, connections that there are end too.
+    // Dropping the previous CA also closes existing connections.
     let alone = Identity { trusted: vec![next.certificate().to_vec()], ..moved_on };
     a.transport.set_credentials(Credentials::new(Arc::new(alone), &clock()).unwrap());
     a.transport.reconnect();
@@ -244,7 +244,7 @@ async fn node_of_another_authority_is_refused_on_both_sides() {
     let error = a.transport.call(NodeId(2), digest(1), LONG).await.unwrap_err();
     assert!(error.to_string().contains("no certificate of this cluster"), "{error}");
 
-    // One that does not look at the other's certificate gets no further.
+    // A client that skips verification of the server's certificate is still rejected.
     let mut config = rustls::ClientConfig::clone(&foreign.credentials.client);
     config.dangerous().set_certificate_verifier(trusting(&a));
     let mut stream = tls(&a, Arc::new(config)).await.unwrap();
@@ -255,7 +255,7 @@ async fn node_of_another_authority_is_refused_on_both_sides() {
     assert_eq!(a.transport.counters().received.load(Ordering::Relaxed), 0);
 }
 
-/// Accepts the host's certificate.
+/// Returns a verifier that accepts the host's certificate.
 fn trusting(host: &TestNode) -> Arc<dyn rustls::client::danger::ServerCertVerifier> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(host.credentials.identity.authority.clone().into()).unwrap();
@@ -267,7 +267,7 @@ fn trusting(host: &TestNode) -> Arc<dyn rustls::client::danger::ServerCertVerifi
 async fn certificate_of_another_node_is_refused() {
     let authority = authority();
     let (a, b) = (host(identity(&authority, 1)).await, host(identity(&authority, 2)).await);
-    // Node 3 is looked for where node 2 is.
+    // Node 3 is configured with the address of node 2.
     a.transport.set_addresses(HashMap::from([(NodeId(3), b.address)]));
     let error = a.transport.call(NodeId(3), digest(1), LONG).await.unwrap_err();
     assert!(error.to_string().contains("no certificate of this cluster"), "{error}");
@@ -309,7 +309,7 @@ async fn joiner_refuses_another_cluster_than_that_of_its_token() {
     let a = host(identity(&others, 1)).await;
     let error = join(a.address, &token, applicant(), &clock()).await.unwrap_err();
     assert!(matches!(error, LinkError::Foreign(_)), "{error}");
-    // Its certificate says so, but its own authority did not sign it.
+    // The certificate claims to belong to the cluster, but the cluster's CA did not sign it.
     let mut forged = identity(&others, 1);
     forged.authority = ours.certificate().to_vec();
     let b = host(forged).await;
@@ -340,7 +340,7 @@ async fn refusal_of_another_version_names_both() {
     assert_eq!(introduce(&mut stream, NEXT, &introduction()).await, None);
     eventually("the refusal", || a.transport.counters().refused.load(Ordering::Relaxed) == 1).await;
 
-    // The other way round: a node of another version answers.
+    // Test the opposite direction, in which the server runs another version.
     let newer = Credentials::new(Arc::new(identity(&authority, 3)), &clock()).unwrap();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     a.transport.set_addresses(HashMap::from([(NodeId(3), listener.local_addr().unwrap())]));
@@ -350,7 +350,7 @@ async fn refusal_of_another_version_names_both() {
         let hello = Hello { levels: NEXT, version: "9.9.9".into() };
         frame::write(&mut stream, &hello.encode()).await.unwrap();
         frame::flush(&mut stream).await.unwrap();
-        // Until the other side has read it and closes.
+        // Wait until the peer has read the hello and closed the connection.
         while stream.read(&mut [0; 256]).await.is_ok_and(|count| count > 0) {}
     });
     let error = a.transport.call(NodeId(3), digest(1), LONG).await.unwrap_err().to_string();
@@ -385,7 +385,7 @@ async fn removed_node_learns_the_reason() {
     let (a, b) = pair().await;
     assert!(a.transport.call(NodeId(2), digest(1), LONG).await.is_ok());
     b.echo.removed.lock().unwrap().push(NodeId(1));
-    // On the connection that it has, and on new ones.
+    // The node is rejected on its existing connection and on new connections.
     eventually("the refusal", || !a.echo.refusals.lock().unwrap().is_empty()).await;
     let error = a.transport.call(NodeId(2), digest(1), LONG).await.unwrap_err();
     assert!(error.to_string().contains("was removed"), "{error}");
@@ -396,7 +396,7 @@ async fn removed_node_learns_the_reason() {
 async fn invalid_or_oversized_frame_ends_the_connection() {
     let authority = authority();
     let a = host(identity(&authority, 1)).await;
-    // Not even TLS.
+    // Send data that is not TLS.
     let mut tcp = TcpStream::connect(a.address).await.unwrap();
     tcp.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     assert!(tcp.read_to_end(&mut Vec::new()).await.is_ok_and(|count| count < 64));
@@ -404,7 +404,7 @@ async fn invalid_or_oversized_frame_ends_the_connection() {
     let config = Credentials::new(Arc::new(identity(&authority, 2)), &clock()).unwrap().client;
     for garbage in [&[0, 0, 0, 3, 9, 9, 9][..], &[0x7f, 0xff, 0xff, 0xff], &[0x80, 0, 0, 0]] {
         let mut stream = tls(&a, config.clone()).await.unwrap();
-        // In place of a hello, and after an introduction.
+        // Send garbage in place of a hello, and after an introduction.
         stream.write_all(garbage).await.unwrap();
         stream.flush().await.unwrap();
         assert!(frame::read(&mut stream, 4096, LONG).await.is_err());
@@ -417,7 +417,7 @@ async fn invalid_or_oversized_frame_ends_the_connection() {
             assert_eq!(decode(&up), Some(ServerFrame::Alive));
         }
     }
-    // An invalid message of the group.
+    // Send an invalid Raft message.
     let mut stream = tls(&a, config).await.unwrap();
     introduce(&mut stream, OWN, &introduction()).await.unwrap();
     frame::write(&mut stream, &encode(&ClientFrame::Group(vec![9, 9, 9]))).await.unwrap();
@@ -437,16 +437,16 @@ async fn slow_strangers_do_not_block_nodes() {
         strangers.push(tcp);
     }
     let full = || b.transport.counters().refused.load(Ordering::Relaxed);
-    // No other connection from this address is accepted meanwhile.
+    // No further connection from this address is accepted in the meantime.
     let deadline = Instant::now() + LONG;
     while full() == 0 {
         assert!(Instant::now() < deadline);
         let mut tcp = TcpStream::connect(b.address).await.unwrap();
         _ = tokio::time::timeout(Duration::from_millis(200), tcp.read(&mut [0])).await;
-        // The first ones may have been thrown out already.
+        // The earliest connections may already have been closed.
         strangers.push(tcp);
     }
-    // They send only one byte, and are disconnected for that.
+    // These peers send only one byte, so they are disconnected.
     for mut tcp in strangers {
         assert!(matches!(tcp.read(&mut [0]).await, Ok(0) | Err(_)));
     }

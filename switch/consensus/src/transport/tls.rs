@@ -1,7 +1,7 @@
-//! TLS 1.3 between nodes, with certificates of the cluster on both sides.
+//! Mutual TLS 1.3 between nodes, using certificates from the cluster's CA.
 //!
-//! A host that joins has no certificate yet, and may only ask to join. Its token contains the digest of the
-//! authority's certificate, and it accepts only a certificate that this authority has signed.
+//! A joining host has no certificate yet and may send only a join request. Its token contains the digest of the CA certificate,
+//! and it accepts only a server certificate that this CA has signed.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -31,7 +31,7 @@ pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 #[error("the certificates of this node cannot be used: {0}: remove the cluster's directory and join again")]
 pub struct CredentialsError(#[from] Box<Error>);
 
-/// Identity of this node, and the TLS configurations that prove it.
+/// This node's identity, with the TLS server and client configurations that present it.
 #[derive(Clone)]
 pub struct Credentials {
     pub identity: Arc<Identity>,
@@ -52,8 +52,8 @@ fn configs(identity: &Identity, clock: &Clock) -> Result<(ServerConfig, ClientCo
         roots.add(CertificateDer::from(trusted.clone()))?;
     }
     let roots = Arc::new(roots);
-    // The chain includes the authority's certificate, which a joiner checks against its token, and its certificate by
-    // the former authority, for nodes that know only that one.
+    // The chain includes the CA certificate, which a joining host checks against its token. It also includes the cross-signed CA
+    // certificate, for nodes that know only the previous CA.
     let chain = [&identity.issued.certificate, &identity.authority, &identity.cross];
     let chain = chain.into_iter().filter(|der| !der.is_empty());
     let chain: Vec<_> = chain.map(|der| CertificateDer::from(der.clone())).collect();
@@ -66,7 +66,7 @@ fn configs(identity: &Identity, clock: &Clock) -> Result<(ServerConfig, ClientCo
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(clients)
         .with_single_cert(chain.clone(), key())?;
-    // A resumed session would continue with an old certificate.
+    // Disable session resumption, because a resumed session would keep using an old certificate.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 
@@ -78,7 +78,7 @@ fn configs(identity: &Identity, clock: &Clock) -> Result<(ServerConfig, ClientCo
     Ok((server, client))
 }
 
-/// Configuration of a host that knows only the digest of the authority's certificate.
+/// Returns the TLS configuration for a joining host, which knows only the digest of the CA certificate.
 pub fn joiner(authority: [u8; 32], clock: &Clock) -> Result<ClientConfig, CredentialsError> {
     let verifier = PinnedAuthority { authority, provider: provider() };
     let builder = ClientConfig::builder_with_details(provider(), WallClock::of(clock));
@@ -90,7 +90,7 @@ pub fn joiner(authority: [u8; 32], clock: &Clock) -> Result<ClientConfig, Creden
     Ok(client)
 }
 
-/// Derives a value that both ends of this connection have, and no other connection (RFC 9266).
+/// Derives the TLS channel binding (RFC 9266), which is unique to this connection and the same at both ends.
 pub fn channel<T>(connection: &ConnectionCommon<T>) -> Result<Channel, Error> {
     connection.export_keying_material(Channel::default(), b"EXPORTER-Channel-Binding", None)
 }
@@ -119,7 +119,7 @@ impl TimeProvider for WallClock {
     }
 }
 
-/// Verifier that trusts any node of the authority with this digest.
+/// Certificate verifier that accepts any node certificate signed by the CA with the pinned digest.
 #[derive(Debug)]
 struct PinnedAuthority {
     authority: [u8; 32],

@@ -1,11 +1,11 @@
-//! Messages between nodes, except those of the Raft protocol.
+//! Messages between nodes, other than Raft messages.
 //!
-//! A connection begins with a [`Hello`] from each side. Its layout never changes, so that any two versions can name
-//! each other. The client sends an [`Introduction`], gets a [`Verdict`], and sends [`ClientFrame`]s, which the server
-//! answers with [`ServerFrame`]s. All but the hello is encoded as postcard.
+//! A connection begins with a [`Hello`] from each side. Its layout never changes, so any two versions can identify each other.
+//! The client then sends an [`Introduction`] and receives a [`Verdict`]. After that, the client sends [`ClientFrame`]s and the
+//! server sends [`ServerFrame`]s. Everything except the hello is encoded with postcard.
 //!
-//! Types are extended like stored ones, see [`stored`](vswitch_proto::stored). A request or response is not sent if
-//! the other side cannot read its level.
+//! These types follow the same extension rules as stored types; see [`stored`](vswitch_proto::stored). A request or response is
+//! not sent if the peer does not support its protocol level.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -27,13 +27,14 @@ use vswitch_state::Rejected;
 use vswitch_state::shared::SharedApplied;
 
 pub const FRAME_BYTES_MAX: usize = MESSAGE_BYTES_MAX + 64;
-/// Largest frame from a host without a certificate, bytes.
+/// Maximum size of a frame from a host without a certificate, in bytes.
 pub const JOIN_BYTES_MAX: usize = 4096;
 pub const HELLO_BYTES_MAX: usize = 256;
 const MAGIC: &[u8] = b"vswitch\n";
 const VERSION_CHARS_MAX: usize = 64;
 
-/// Version of a side: a magic number, the oldest and newest level that it can read, and its version as text.
+/// First message from each side of a connection. It contains a magic number, the oldest and newest supported protocol levels, and
+/// the version string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     pub levels: Levels,
@@ -63,14 +64,14 @@ impl fmt::Display for Hello {
     }
 }
 
-/// First message of the client after its hello.
+/// Message that the client sends after its hello to state the purpose of the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Introduction {
-    /// A node, which its certificate identifies.
+    /// The client is a cluster node, identified by its certificate.
     Node(Box<NodeIntroduction>),
-    /// A host without a certificate, which may only ask to join.
+    /// The client is a host without a certificate, which may send only a join request.
     Joiner,
-    /// A node that only asks for the incarnation of the other side.
+    /// The client is a node that only wants to learn the server's incarnation.
     Probe,
 }
 
@@ -78,11 +79,11 @@ pub enum Introduction {
 pub struct NodeIntroduction {
     pub cluster: ClusterId,
     pub recoveries: u32,
-    /// Level of the cluster, as far as this node knows.
+    /// The cluster's protocol level, as known to the sender.
     pub level: u8,
     pub address: SocketAddr,
     pub incarnation: Incarnation,
-    /// Proof that the node is a voter, see [`voter_proof`](crate::voter_proof); empty for a learner.
+    /// Proof that the sender is a voter, or empty for a learner; see [`voter_proof`](crate::voter_proof).
     pub proof: Vec<u8>,
 }
 
@@ -92,7 +93,7 @@ vswitch_proto::record!(unleveled NodeIntroduction { cluster, recoveries, address
 pub enum Verdict {
     Welcome,
     Refused(Refusal),
-    /// `Welcome` with the server's incarnation, for a `Node` or `Probe`.
+    /// Accepts a `Node` or `Probe` introduction, and carries the server's incarnation.
     WelcomeBy(Incarnation),
 }
 
@@ -136,37 +137,37 @@ pub enum Refusal {
     Level { theirs: String, ours: String, level: u8 },
 }
 
-/// Message from the side that connected.
+/// Frame sent by the client, which is the side that opened the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientFrame {
-    /// An encoded [`Message`](vswitch_proto::peer::Message).
+    /// An encoded Raft [`Message`](vswitch_proto::peer::Message).
     Group(#[serde(with = "serde_bytes")] Vec<u8>),
     Call {
         id: u64,
         request: Request,
     },
-    /// Sign of life without content.
+    /// Keepalive from the client.
     Alive,
 }
 
-/// Message to the side that connected.
+/// Frame sent by the server, which is the side that accepted the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerFrame {
     Answer {
         id: u64,
         response: Response,
     },
-    /// Sign of life without content.
+    /// Keepalive from the server.
     Alive,
-    /// The server refuses the client from now on, and closes the connection.
+    /// The server no longer accepts the client and closes the connection.
     Refused(Refusal),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Request of a host without a certificate whose version does not know [`Request::ProveJoin`].
+    /// Legacy join request, sent by versions that do not support [`Request::ProveJoin`].
     Join(Box<Join>),
-    /// Proposal in the name of the sender, for the leader.
+    /// Proposal that the sender forwards to the leader.
     Propose {
         stamp: RequestStamp,
         change: Box<SharedChange>,
@@ -175,32 +176,32 @@ pub enum Request {
         public_key: PublicKey,
     },
     Authority,
-    /// Key of the next authority, from the leader to a voter.
+    /// Key of the new CA, which the leader sends to each voter during a rotation.
     NextAuthority(AuthorityKey),
-    /// Request for the digest of the state, after this entry was applied.
+    /// Requests a digest of the cluster state once the entry at index `at_least` is applied.
     Digest {
         at_least: u64,
     },
-    /// Request for the progress of all nodes, for the leader.
+    /// Requests the replication progress of all nodes from the leader.
     Progress,
-    /// Request of an operator, for the leader. Only voters may send it, except for a node that leaves.
+    /// Administrative request to the leader. Only voters may send it, except that any node may request its own removal.
     Manage(ManagementRequest),
     NodeReport,
-    /// Request for the addresses at which the node finds others.
+    /// Requests the addresses that the receiver knows for other nodes.
     NodeAddresses,
-    /// Request of a host without a certificate that has a join token.
+    /// Join request from a host without a certificate, with a proof that the host has a join token.
     ProveJoin {
         applicant: Box<Applicant>,
         proof: JoinProof,
     },
-    /// Question for the other node's daemon, see [`observer`](crate::observer).
+    /// Diagnostic query for the receiver's daemon; see [`observer`](crate::observer).
     Observe(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
-/// First level at which a joining host proves that it has the token. Earlier versions sent the secret.
+/// First protocol level at which a joining host sends a proof of the token. Earlier versions send the secret itself.
 pub const PROVED_JOINS: u8 = 8;
 
-/// First level at which nodes answer each other's questions about their switches.
+/// First protocol level that supports diagnostic queries between nodes.
 pub const OBSERVATIONS: u8 = 10;
 
 impl Leveled for Request {
@@ -224,7 +225,7 @@ impl Leveled for Request {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeReport {
-    /// Its clock, in milliseconds since the Unix epoch.
+    /// Current time on the reporting node, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     pub problems: Vec<Problem>,
 }
@@ -232,11 +233,11 @@ pub struct NodeReport {
 vswitch_proto::record!(unleveled NodeReport { at_ms, problems });
 
 impl NodeReport {
-    /// Enforces the limits for reports of other nodes.
+    /// Truncates a report to the limits on the number and length of problems.
     pub fn bounded(mut self) -> NodeReport {
         self.problems.truncate(PROBLEMS_MAX);
         for problem in &mut self.problems {
-            // The message is one line without control characters, which a terminal might interpret.
+            // Remove newlines and other control characters, which a terminal might interpret.
             let printable = problem.message.chars().filter(|c| !c.is_control());
             problem.message = printable.take(PROBLEM_CHARS_MAX).collect();
         }
@@ -244,7 +245,7 @@ impl NodeReport {
     }
 }
 
-/// Request to join that contains the secret of the token, as versions up to level 7 send it.
+/// Legacy join request that contains the token's secret. Versions up to protocol level 7 send it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Join {
     pub request: RequestId,
@@ -256,10 +257,10 @@ pub struct Join {
 
 vswitch_proto::record!(unleveled Join { request, role, secret, public_key, info });
 
-/// Host that asks to become a node.
+/// Host that requests to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applicant {
-    /// Id of the request. Repeating it results in the same node.
+    /// ID of the join request. Retrying with the same ID yields the same node.
     pub request: RequestId,
     pub role: Role,
     pub public_key: PublicKey,
@@ -269,8 +270,8 @@ pub struct Applicant {
 vswitch_proto::record!(unleveled Applicant { request, role, public_key, info });
 
 impl Applicant {
-    /// Id of the proposal that adds the node. It also depends on the key and the role. Otherwise a host could get the
-    /// certificate of another host's node by repeating that host's request.
+    /// Returns the ID of the proposal that adds the node. The ID is derived from the request ID, the key and the role. Otherwise,
+    /// a host could obtain a certificate for another host's node by replaying that host's request ID.
     pub fn proposal(&self) -> RequestId {
         let Applicant { request, role, public_key, info: _ } = self;
         let digest = identity::digest(&encode(&("vswitch join", request, role, public_key)));
@@ -282,7 +283,7 @@ impl Applicant {
 pub enum ManagementRequest {
     Promote(NodeId),
     Demote(NodeId),
-    /// Removes a node, with `force` even if it is reachable.
+    /// Removes a node. With `force`, the node is removed even if it is reachable.
     Remove {
         node: NodeId,
         force: bool,
@@ -298,30 +299,29 @@ pub enum ManagementRequest {
     RotateAuthority {
         stamp: RequestStamp,
     },
-    /// Ends the trust in certificates of the former authority.
+    /// Stops trusting certificates from the previous CA.
     DropAuthority,
-    /// Raises the level of the cluster to the latest one that all nodes can read.
+    /// Raises the cluster's protocol level to the newest level that all nodes support.
     RaiseLevel,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RotationStatus {
     pub generation: u64,
-    /// SHA-256 of the new certificate.
+    /// SHA-256 digest of the new CA certificate.
     pub digest: [u8; 32],
-    /// Nodes without a certificate of the new authority.
+    /// Nodes that do not yet have a certificate from the new CA.
     pub waiting: Vec<NodeId>,
     pub former_is_trusted: bool,
 }
 
 vswitch_proto::record!(unleveled RotationStatus { generation, digest, waiting, former_is_trusted });
 
-/// Identity of a request, which is the same for each attempt.
+/// Identifier of a request, which stays the same across retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestStamp {
     pub request: RequestId,
-    /// Number of requests in the state when it was first made, see
-    /// [`asked_at`](vswitch_proto::command::SharedCommand::asked_at).
+    /// The cluster state's request count at the first attempt; see [`asked_at`](vswitch_proto::command::SharedCommand::asked_at).
     pub at: u64,
 }
 
@@ -331,7 +331,7 @@ pub enum Response {
     Proposed(Result<SharedApplied, Rejected>),
     Renewed {
         issued: Issued,
-        /// Certificate of the authority that signed.
+        /// Certificate of the CA that signed the renewed certificate.
         authority: Vec<u8>,
     },
     Authority(AuthorityKey),
@@ -343,22 +343,22 @@ pub enum Response {
     Token(String),
     Rotated(RotationStatus),
     Done,
-    /// Another node leads, or none.
+    /// The responding node is not the leader. `leader` identifies the leader, if one is known.
     NotLeader {
         leader: Option<(NodeId, SocketAddr)>,
     },
-    /// The change may still take effect.
+    /// The result is unknown. The change may still take effect.
     Unsettled,
     Busy,
     Denied(Denied),
     NodeReport(NodeReport),
     NodeAddresses(Vec<(NodeId, SocketAddr)>),
-    /// Answer to [`Request::ProveJoin`], with a proof that it comes from a voter.
+    /// Response to [`Request::ProveJoin`], with a proof that it comes from a voter.
     Admitted {
         joined: Box<Joined>,
         proof: JoinProof,
     },
-    /// Answer to [`Request::Observe`]; empty if the daemon has none.
+    /// Response to [`Request::Observe`]. It is empty if the daemon could not handle the query.
     Observed(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
@@ -392,11 +392,11 @@ pub struct Joined {
     pub recoveries: u32,
     pub node: NodeId,
     pub issued: Issued,
-    /// Certificates as in [`Identity`](crate::identity::Identity).
+    /// CA certificate. This field, `cross` and `trusted` have the same meaning as in [`Identity`](crate::identity::Identity).
     pub authority: Vec<u8>,
     pub cross: Vec<u8>,
     pub trusted: Vec<Vec<u8>>,
-    /// Addresses of the cluster until its state has arrived.
+    /// Node addresses for the joining node to use until it receives the cluster state.
     pub nodes: Vec<(NodeId, SocketAddr)>,
 }
 
@@ -418,14 +418,14 @@ pub struct NodeProgress {
     pub node: NodeId,
     pub voter: bool,
     pub matched: u64,
-    /// Time since the node's last message; `None` if there was none since the leader was elected.
+    /// Time since the node's last message, or `None` if it has sent none since the leader was elected.
     pub silent_ms: Option<u64>,
     pub is_reachable: bool,
 }
 
 vswitch_proto::record!(unleveled NodeProgress { node, voter, matched, silent_ms, is_reachable });
 
-/// Why a request was refused permanently.
+/// Reason why a request was denied. The request is not retried automatically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Denied {
     #[error(
@@ -477,7 +477,7 @@ pub fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).expect("plain data into memory can always be encoded")
 }
 
-/// Decodes a message. Returns `None` if it is damaged or not part of this protocol.
+/// Decodes a message. Returns `None` if the message is malformed or does not belong to this protocol.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Some(value),

@@ -1,10 +1,10 @@
-//! Clocks that are outside the time of certificates.
+//! Tests of clocks that are outside a certificate's validity period.
 
 use std::sync::atomic::AtomicI64;
 
 use super::*;
 
-/// Two voters, the second of which has a clock of its own: the days that it is ahead.
+/// Creates two voters, and returns them with the number of days by which each clock is ahead.
 async fn pair() -> (Vec<Host>, [Arc<AtomicI64>; 2]) {
     let ahead = [Arc::new(AtomicI64::new(0)), Arc::new(AtomicI64::new(0))];
     let mut hosts = Vec::new();
@@ -21,7 +21,7 @@ async fn pair() -> (Vec<Host>, [Arc<AtomicI64>; 2]) {
     let founded = hosts[0].init().await.unwrap();
     hosts[1].join(&join(&hosts[0], &founded.token)).await.unwrap();
     voters(&hosts, 2).await;
-    // A voter renews its own certificate with it.
+    // A voter needs the CA key to renew its own certificate.
     eventually("the key", async || hosts[1].config.dir.join("authority").exists()).await;
     (hosts, ahead)
 }
@@ -39,7 +39,7 @@ async fn a_clock_that_is_off(days: i64) {
         eventually("the clock to be named", async || {
             let problems = problems(host).await;
             let is_told = |part: &str| problems.iter().any(|line| line.contains(part));
-            // Both clocks can be read from what is said: what this host's says, and what the certificate bears.
+            // The problem messages show both this host's time and the certificate's validity period.
             is_told("is not reached because of a clock")
                 && is_told("the clock of this host says 20")
                 && is_told("no quorum")
@@ -47,7 +47,7 @@ async fn a_clock_that_is_off(days: i64) {
         })
         .await;
     }
-    // Nothing but the clock has to be set.
+    // Correcting the clock is enough to recover.
     ahead[1].store(0, Ordering::Relaxed);
     eventually("the quorum", async || hosts[1].network("n1").await.is_ok()).await;
     eventually("good health", async || problems(&hosts[0]).await.is_empty()).await;

@@ -1,10 +1,10 @@
-//! Data directories of voters that were copied, or put back.
+//! Tests of voters whose data directories were copied or restored from a backup.
 
 use std::path::Path;
 
 use super::*;
 
-/// Copies the files of a directory, as a backup does, while they are written.
+/// Copies the files of a directory while they are in use, as a backup would.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
@@ -36,7 +36,7 @@ async fn original_is_refused_while_its_copy_runs() {
     let follower = (leader(&hosts).await + 1) % 3;
     hosts[follower].stop().await;
     let original = hosts[follower].config.clone();
-    // Started where the node was: it is the node, as after a move to another machine.
+    // A copy that replaces the original is accepted as the node, as after a move to another machine.
     let moved = copied(&hosts[follower]).await;
     moved.network("moved").await.unwrap();
     hosts[follower].handle = Some(ClusterHandle::start(original).await.unwrap());
@@ -46,7 +46,7 @@ async fn original_is_refused_while_its_copy_runs() {
     moved.network("still").await.unwrap();
 }
 
-/// The directory was copied after the last start of the node. `tests/suites/copied_nodes.rs` has one from before it.
+/// The directory is copied after the node's last start. `tests/suites/copied_nodes.rs` tests a copy made before the last start.
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_without_acknowledged_entries_is_refused() {
     let mut hosts = cluster(3).await;
@@ -74,7 +74,7 @@ async fn backup_without_acknowledged_entries_is_refused() {
     .await;
     let is_muted = async || hosts[follower].member().unwrap().view().status.is_muted;
     eventually("the node to fall silent", is_muted).await;
-    // The others are a quorum, and the advice helps.
+    // The other nodes still form a quorum, and the suggested remedy works.
     let other = (follower + 1) % 3;
     hosts[other].network("after").await.unwrap();
     hosts[other].remove(&name, true).await.unwrap();

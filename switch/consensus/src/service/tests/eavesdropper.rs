@@ -1,4 +1,4 @@
-//! A learner that answers joining hosts: nothing that they send lets it join in another role.
+//! Tests that a learner cannot use the requests of joining hosts to join in another role.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,14 +15,14 @@ use crate::transport::wire::{
     decode, encode,
 };
 
-/// Host that has the directory of a learner and answers joining hosts.
+/// Host that uses a learner's data directory to respond to joining hosts.
 struct Eavesdropper {
     credentials: Credentials,
     listener: TcpListener,
     address: SocketAddr,
 }
 
-/// Words of a host that joins, and their connection.
+/// Request received from a joining host, with its connection.
 struct ReceivedJoin {
     request: Option<Request>,
     bytes: Vec<u8>,
@@ -38,7 +38,7 @@ impl Eavesdropper {
         Eavesdropper { credentials, listener, address }
     }
 
-    /// Welcomes the next host, as a version that reads these levels, and listens.
+    /// Accepts the next joining host while claiming to support `levels`, and reads its request.
     async fn listen(&self, levels: Levels) -> ReceivedJoin {
         let (tcp, _) = self.listener.accept().await.unwrap();
         let mut stream = TlsAcceptor::from(self.credentials.server.clone()).accept(tcp).await.unwrap();
@@ -67,7 +67,7 @@ async fn say(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), bytes: &[u8]) {
     frame::flush(stream).await.unwrap();
 }
 
-/// Asks a node by hand, as a host without a certificate.
+/// Sends a raw request to a node, acting as a host without a certificate.
 async fn ask(host: &Host, token: &Token, request: impl FnOnce(&Channel) -> Request) -> Response {
     let config = Arc::new(tls::joiner(token.authority, &host.config.clock).unwrap());
     let tcp = TcpStream::connect(host.address()).await.unwrap();
@@ -113,7 +113,7 @@ async fn learner_that_answers_a_joining_voter_does_not_become_one() {
         let Some(Request::ProveJoin { applicant, proof }) = told.request.clone() else {
             panic!("{:?}", told.request)
         };
-        // Passed on at once, as it is, and for the learner's own key.
+        // Relay the request immediately, both unmodified and with the learner's own key.
         for public_key in [applicant.public_key, own_key] {
             let applicant = Box::new(Applicant { public_key, ..Applicant::clone(&applicant) });
             let answer = ask(&hosts[0], &voters_token, |_| Request::ProveJoin { applicant, proof }).await;
@@ -126,7 +126,7 @@ async fn learner_that_answers_a_joining_voter_does_not_become_one() {
     let (joined, applicant) = tokio::join!(fresh.join(&request), attack);
     let node = joined.unwrap().node;
 
-    // The learner knows the learners' token, and which request made the other one a node.
+    // The learner knows the learner token and the ID of the request that added the other node.
     let named = |name: &str, public_key: PublicKey| {
         let address = address();
         let info =
@@ -173,7 +173,7 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
     assert!(refused.contains("would have to be told the join token"), "{refused}");
     assert_eq!(told.request, None);
 
-    // Into a cluster of its own making, in which it would lead.
+    // The learner tries to admit the host to a cluster that the learner created and would lead.
     let attack = async {
         let told = trap.listen(Levels::new(OLDEST, NEWEST)).await;
         let identity = &trap.credentials.identity;

@@ -1,4 +1,4 @@
-//! A learner's certificate, used by hand: nothing that it sends may change what the others agree on.
+//! Tests that forged messages sent with a learner's certificate cannot change the state of the other nodes.
 
 use tokio::net::TcpListener;
 use vswitch_proto::peer::{Body, Entry, MemberChange, Members, MembershipChange, Message, Payload, Snapshot};
@@ -10,7 +10,7 @@ use crate::transport::tests::Echo;
 use crate::transport::tls::Credentials;
 use crate::transport::{self, Transport};
 
-/// Host that has the directory of a node and sends messages in its name.
+/// Host that uses a node's data directory to send messages as that node.
 struct Impostor {
     node: NodeId,
     transport: Transport<Echo>,
@@ -40,7 +40,7 @@ impl Impostor {
     }
 }
 
-/// Everything that a leader or a candidate sends.
+/// Returns every kind of message that a leader or a candidate sends.
 fn claims(index: u64, log_term: u64, term: u64, own: NodeId) -> Vec<Body> {
     let change = MembershipChange(vec![MemberChange::AddVoter(own)]);
     let entries = vec![Entry { term, index: index + 1, payload: Payload::Membership(change) }];
@@ -81,7 +81,7 @@ async fn messages_with_a_learners_certificate_change_nothing() {
     for round in 1..=10 {
         for host in &hosts {
             let status = host.member().unwrap().view().status;
-            // A term that rises with every message, by one and by much.
+            // Raise the term with every message, in both small and large steps.
             for (step, body) in
                 claims(status.last, status.term, status.term + round, impostor.node).into_iter().enumerate()
             {
@@ -94,7 +94,7 @@ async fn messages_with_a_learners_certificate_change_nothing() {
     for host in &hosts {
         let view = host.member().unwrap().view();
         assert_eq!(view.status.members.voters.len(), 3, "{:?}", view.status.members);
-        // An answer of a learner may end a leadership once in a while, see `role`.
+        // A learner's response may occasionally force the leader to step down; see `message_check`.
         assert!(view.status.term <= before.term + 3 + 16, "{} after {}", view.status.term, before.term);
     }
     eventually("each node to report the learner", async || {

@@ -1,4 +1,4 @@
-//! Nodes that come back under other names and addresses.
+//! Tests of nodes that restart with different names and addresses.
 
 use super::super::discovery::ADDRESSES_FILE;
 use super::*;
@@ -26,7 +26,7 @@ async fn wait_until_found(hosts: &[Host], round: usize) {
     .await;
 }
 
-/// Until a restart of any of them forgets nothing.
+/// Waits until every node has saved the current addresses to disk.
 async fn wait_until_written_down(hosts: &[Host]) {
     let is_known = |host: &Host| {
         let kept: Vec<(NodeId, SocketAddr)> =
@@ -36,12 +36,12 @@ async fn wait_until_written_down(hosts: &[Host]) {
     eventually("the addresses to be written down", async || hosts.iter().all(is_known)).await;
 }
 
-/// Nodes begin each round with the addresses that they wrote down in the one before.
+/// Nodes begin each round with the addresses that they saved in the previous round.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_moved_nodes_find_each_other_through_the_third() {
     let mut hosts = cluster(3).await;
     for round in 0..3 {
-        // Each of them stays where it is once.
+        // Each node keeps its address in exactly one round.
         for at in [(round + 1) % 3, (round + 2) % 3] {
             move_away(&mut hosts[at]).await;
         }
@@ -61,7 +61,7 @@ fn name_of(node: NodeId, seen_by: &Host) -> Option<String> {
 async fn renamed_node_frees_its_former_name() {
     let mut hosts = cluster(2).await;
     let node = hosts[1].node().unwrap();
-    // While it runs, since its host was renamed.
+    // Rename the node while it runs, as happens when its host is renamed.
     hosts[1].rename("laptop".parse().unwrap());
     eventually("the new name", async || name_of(node, &hosts[0]).as_deref() == Some("laptop")).await;
     hosts[1].stop().await;
@@ -73,7 +73,7 @@ async fn renamed_node_frees_its_former_name() {
     let third = Host::new("host2").await;
     third.join(&join(&hosts[0], &token)).await.unwrap();
 
-    // Of a name that is taken, the cluster hears the rest.
+    // If the new name is taken, the cluster still receives the other changes.
     move_away(&mut hosts[1]).await;
     hosts[1].config.name = "host2".parse().unwrap();
     hosts[1].start().await;

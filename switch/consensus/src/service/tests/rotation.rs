@@ -1,4 +1,4 @@
-//! The authority is rotated, and who was not there.
+//! Tests of CA rotation, including nodes that are offline during the rotation.
 
 use super::*;
 
@@ -16,7 +16,7 @@ async fn rotated(hosts: &[Host], generation: u64) {
     }
 }
 
-/// Waits until all but one node have certificates of the new authority.
+/// Waits until every node except `away` has a certificate from the new CA.
 async fn wait_for_the_others(host: &Host, away: NodeId) {
     eventually("the others to have new certificates", async || host.state().behind_authority().eq([away]))
         .await;
@@ -39,7 +39,7 @@ async fn rotation_of_the_authority_interrupts_nothing() {
     hosts.push(fresh);
     voters(&hosts, 4).await;
 
-    // Every voter has the key, so that any leader can sign, also after a restart.
+    // Every voter has the CA key, so any leader can sign certificates, even after a restart.
     for host in &hosts {
         eventually("the key", async || host.member().unwrap().present_authority().is_some()).await;
     }
@@ -53,7 +53,7 @@ async fn rotation_of_the_authority_interrupts_nothing() {
     let rotation = hosts[3].rotate_authority().await.unwrap();
     assert_eq!(rotation.generation, 3);
     rotated(&hosts, 3).await;
-    // None is under way.
+    // No rotation is in progress.
     let finished = hosts[0].drop_former_authority().await.unwrap();
     assert_eq!((finished.generation, finished.former_is_trusted), (3, false));
 }
@@ -87,7 +87,7 @@ async fn node_that_missed_a_rotation_for_too_long_learns_what_to_do() {
     wait_for_the_others(&hosts[0], NodeId(3)).await;
     let finished = hosts[1].drop_former_authority().await.unwrap();
     assert_eq!((finished.waiting.len(), finished.former_is_trusted), (1, false));
-    // A node that still trusts the former authority would let the third one in.
+    // A node that still trusts the previous CA would accept the third node.
     rotated(&hosts[..2], 2).await;
     hosts[1].network("n1").await.unwrap();
 
@@ -96,7 +96,7 @@ async fn node_that_missed_a_rotation_for_too_long_learns_what_to_do() {
     let error = hosts[2].network("n2").await.unwrap_err();
     assert!(matches!(error, ClusterError::Fenced(Refusal::Distrusted)), "{error}");
     assert!(error.to_string().contains("cluster leave --force"), "{error}");
-    // It is still a member. Its name has to be free before it can join again.
+    // The node is still a member. It must be removed to free its name before it can rejoin.
     hosts[0].remove("host3", true).await.unwrap();
     hosts[2].leave(true).await.unwrap();
     let token = hosts[0].token(Role::Voter).await.unwrap().token;
@@ -148,7 +148,7 @@ async fn only_voters_get_keys_and_tokens() {
     let error = learner.propose(grab, RequestId([4; 16])).await.unwrap_err();
     assert!(matches!(error, ClusterError::Denied(Denied::NotAllowed)), "{error}");
 
-    // A voter without a quorum does not know who votes at present: it says nothing, to voters neither.
+    // A voter without a quorum cannot know the current voters, so it gives the CA key to no one, not even to voters.
     let leading = leader(&hosts).await;
     for at in (0..3).filter(|at| *at != leading) {
         hosts[at].stop().await;

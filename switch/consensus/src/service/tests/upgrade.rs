@@ -1,4 +1,4 @@
-//! Nodes of this version in a cluster that is at the level of the former one, since others might go back to it.
+//! Tests of current nodes in a cluster that stays at an older protocol level to allow downgrades.
 
 use vswitch_proto::api::{ProblemArea, Severity};
 use vswitch_proto::stored::NEWEST;
@@ -8,7 +8,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fields_of_a_new_level_are_sent_after_it_was_raised() {
-    // Nodes tell their prefixes from level 8 on.
+    // Nodes report their prefixes starting with protocol level 8.
     let former = 7;
     let mut hosts = vec![Host::new("host1").await];
     let prefixes: Vec<IpNet> = vec!["10.0.0.0/24".parse().unwrap()];
