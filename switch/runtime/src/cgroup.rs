@@ -1,7 +1,7 @@
-//! Limits over all processes of a container, by a control group of version 2.
+//! Resource limits for all processes of a container, enforced with cgroup v2.
 //!
-//! Groups are `vswitch/CONTAINER` below the root of the hierarchy. A container without limits has none. A limit that
-//! cannot be enforced is an error, never ignored.
+//! A container's cgroup is `vswitch/CONTAINER` under the root of the hierarchy. A container without limits has no cgroup. A limit
+//! that cannot be enforced is reported as an error and is never ignored.
 
 use std::fs;
 use std::io;
@@ -13,13 +13,13 @@ use vswitch_proto::id::ContainerId;
 use vswitch_sys::text;
 
 const PARENT: &str = "vswitch";
-/// Period over which processor time is counted, microseconds; the kernel's default.
+/// Period of the CPU quota, in microseconds. This is the kernel's default.
 const PERIOD_US: u64 = 100_000;
 const NANOS_PER_CPU: u64 = 1_000_000_000;
-/// Pause between attempts to remove a group, which succeed a moment after its last process has ended.
+/// Delay between attempts to remove a cgroup. Removal succeeds shortly after the cgroup's last process exits.
 const REMOVAL_POLL: Duration = Duration::from_millis(10);
 const REMOVAL_POLLS_MAX: u32 = 200;
-/// Attempts to create a group: another daemon may remove the parent directory concurrently.
+/// Maximum number of attempts to create a cgroup. Another daemon may remove the parent directory concurrently.
 const CREATION_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum CgroupError {
     Step { step: &'static str, path: PathBuf, source: io::Error },
 }
 
-/// Creates the group of a container, or takes the existing one, and sets its limits. Returns the group's directory.
+/// Creates a container's cgroup, or reuses the existing one, and sets its limits. Returns the cgroup's directory.
 pub fn create(id: &ContainerId, limits: &Limits) -> Result<PathBuf, CgroupError> {
     let root = hierarchy().ok_or(CgroupError::NoHierarchy)?;
     let group = create_below(&root, &id.to_string(), limits);
@@ -85,7 +85,7 @@ fn controllers(limits: &Limits) -> Vec<&'static str> {
     needed.into_iter().filter(|(_, needed)| *needed).map(|(name, _)| name).collect()
 }
 
-/// Enables controllers for the groups below `directory`.
+/// Enables controllers for the child cgroups of `directory`.
 fn delegate(directory: &Path, controllers: &[&'static str]) -> Result<(), CgroupError> {
     let words = |file: &str| fs::read_to_string(directory.join(file)).unwrap_or_default();
     let has = |text: &str, name: &str| text.split_whitespace().any(|word| word == name);
@@ -107,9 +107,9 @@ fn delegate(directory: &Path, controllers: &[&'static str]) -> Result<(), Cgroup
     Ok(())
 }
 
-/// The files of a group with their content; `None` where there is no limit.
+/// Returns each cgroup limit file with the value to write to it, or `None` if that limit is not set.
 fn files(limits: &Limits) -> [(&'static str, Option<String>); 4] {
-    // Docker's default: as much swap as memory.
+    // Allow as much swap as memory, which is Docker's default.
     let memory = limits.memory_bytes.map(|bytes| bytes.to_string());
     let quota = |nano_cpus: u64| nano_cpus.saturating_mul(PERIOD_US) / NANOS_PER_CPU;
     [
@@ -126,11 +126,11 @@ fn write_limits(group: &Path, limits: &Limits) -> Result<(), CgroupError> {
         let known = path.exists();
         let content = match content {
             Some(content) => content,
-            // An existing group may have a limit from before.
+            // Clear any limit left over in an existing cgroup.
             None if known => "max".into(),
             None => continue,
         };
-        // Missing on a kernel without swap.
+        // This file does not exist if the kernel has no swap support.
         if !known && file == "memory.swap.max" {
             continue;
         }
@@ -147,7 +147,7 @@ pub(super) fn enter(group: &Path) -> io::Result<()> {
     fs::write(group.join("cgroup.procs"), "0")
 }
 
-/// Moves the calling process into the group of process `pid`, if that is a container's.
+/// Moves the calling process into the cgroup of process `pid`, if that is a container's cgroup.
 pub(super) fn enter_that_of(pid: i32) -> io::Result<()> {
     let groups = text::read(format!("/proc/{pid}/cgroup"))?;
     let Some(group) = groups.lines().find_map(|line| line.strip_prefix("0::/")) else { return Ok(()) };
@@ -163,7 +163,7 @@ pub fn outside(group: &Path, pids: Vec<i32>) -> Vec<i32> {
     pids.into_iter().filter(|pid| !inside.contains(pid)).collect()
 }
 
-/// Moves running processes into a group. Processes that have ended are skipped.
+/// Moves running processes into a cgroup, skipping any that have exited.
 pub fn adopt(group: &Path, pids: &[i32]) -> io::Result<()> {
     for pid in pids {
         match fs::write(group.join("cgroup.procs"), pid.to_string()) {
@@ -174,7 +174,7 @@ pub fn adopt(group: &Path, pids: &[i32]) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the group of a container, if it has one. Waits up to 2 seconds for its last process to end.
+/// Removes a container's cgroup, if it has one. Waits up to 2 seconds for the cgroup's last process to exit.
 pub fn remove(id: &ContainerId) {
     for _ in 0..REMOVAL_POLLS_MAX {
         if remove_at_once(id) {
@@ -184,7 +184,7 @@ pub fn remove(id: &ContainerId) {
     }
 }
 
-/// Removes the group of a container, if it has one, without waiting. False while the group has processes.
+/// Removes a container's cgroup, if it has one, without waiting. Returns false if the cgroup still contains processes.
 pub fn remove_at_once(id: &ContainerId) -> bool {
     let Some(root) = hierarchy() else { return true };
     let parent = root.join(PARENT);
@@ -192,18 +192,18 @@ pub fn remove_at_once(id: &ContainerId) -> bool {
     if removed.is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY)) {
         return false;
     }
-    // Fails while another container has a group.
+    // Removing the parent fails harmlessly while another container has a cgroup.
     let _ = fs::remove_dir(parent);
     true
 }
 
-/// The mount point of the hierarchy of version 2.
+/// Returns the mount point of the cgroup v2 hierarchy.
 fn hierarchy() -> Option<PathBuf> {
     mount_point(&text::read("/proc/self/mountinfo").ok()?)
 }
 
-/// The writable mount point of a cgroup2 file system in `proc_pid_mountinfo(5)`: the fifth field is the mount point,
-/// the first after the dash the type.
+/// Finds a writable cgroup2 mount point in the text of `proc_pid_mountinfo(5)`. The fifth field of a line is the mount point, and
+/// the first field after the dash is the file system type.
 fn mount_point(mountinfo: &str) -> Option<PathBuf> {
     mountinfo.lines().find_map(|line| {
         let (fields, kind) = line.split_once(" - ")?;

@@ -1,4 +1,4 @@
-//! The files of a container's directory.
+//! Files in a container's directory.
 
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File};
@@ -20,30 +20,31 @@ pub use vswitch_sys::replace::{LEASE_WAIT_MAX as HOSTS_TIMEOUT, Written};
 const PUBLIC: u32 = 0o644;
 const PRIVATE: u32 = 0o600;
 
-/// A longer `resolv.conf` is left as it is.
+/// Size limit for updating a container's `resolv.conf`, in bytes. A larger file is left unchanged.
 const RESOLV_CONF_BYTES_MAX: u64 = 64 << 10;
 
-/// First line of a `resolv.conf` whose second line is kept up to date.
+/// Marker on the first line of a `resolv.conf`. While it is present, vswitch keeps the second line up to date.
 const KEPT: &str = "# The next line follows the container's networks for as long as this one is here.\n";
 
 const NAME_SERVER: &str = "nameserver ";
 
-/// Server that a container asks for names.
+/// Choice of the DNS server that a container uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolverWay {
-    /// The host's name servers, or those that it was given.
+    /// The container uses the host's DNS servers, unless it was configured with its own.
     Host,
     Given,
-    /// A gateway, which asks those that the container was given, or the host's. `None` while it has no network.
+    /// The container uses a gateway, which forwards queries to the container's configured servers or to the host's servers. The
+    /// address is `None` while the container has no network.
     Gateway(Option<IpAddr>),
 }
 
-/// The content of a container's `resolv.conf`. What was not requested is as in `host`, that of the host.
+/// Generates a container's `resolv.conf`. Settings that were not requested are copied from `host`, the host's `resolv.conf`.
 pub fn resolv_conf(host: &str, way: ResolverWay, requested: &Dns) -> String {
     if way == ResolverWay::Host {
         return with_dns(host, requested);
     }
-    // They may be unreachable from the container.
+    // Omit the host's DNS servers, which may be unreachable from the container.
     let is_other = |line: &&str| !line.trim_start().starts_with("nameserver");
     let lines = host.lines().filter(is_other);
     let ResolverWay::Gateway(server) = way else {
@@ -54,8 +55,8 @@ pub fn resolv_conf(host: &str, way: ResolverWay, requested: &Dns) -> String {
     format!("{KEPT}{}{text}", name_server_line(server))
 }
 
-/// A line of the host's `resolv.conf` without the time that it gives each of its servers. The gateway needs it for all of them,
-/// while its client waits.
+/// Removes the `timeout` and `attempts` options from a line of the host's `resolv.conf`. These options apply per server, but the
+/// container has to wait while the gateway tries all servers.
 fn for_gateway(line: &str) -> Option<Cow<'_, str>> {
     let is_for_server = |word: &str| word.starts_with("timeout:") || word.starts_with("attempts:");
     let mut words = line.split_whitespace();
@@ -70,8 +71,8 @@ fn name_server_line(server: Option<IpAddr>) -> String {
     server.map_or_else(String::new, |server| format!("{NAME_SERVER}{server}\n"))
 }
 
-/// Replaces the name server in a container's `resolv.conf`, visible to the running container immediately, unless a user has
-/// changed the file. Waits up to `time_limit` for processes that hold the file open.
+/// Replaces the DNS server in a container's `resolv.conf`, unless a user has changed the file. A running container sees the
+/// change immediately. Waits up to `time_limit` for processes that have the file open.
 pub fn write_name_server(dir: &Path, server: Option<IpAddr>, time_limit: Duration) -> io::Result<()> {
     let bytes = read_resolv_conf(dir)?;
     let is_whole = (bytes.len() as u64) < RESOLV_CONF_BYTES_MAX;
@@ -87,17 +88,16 @@ pub fn write_name_server(dir: &Path, server: Option<IpAddr>, time_limit: Duratio
     Ok(())
 }
 
-/// Reads a container's `resolv.conf`, or the beginning of a very long one.
+/// Reads a container's `resolv.conf`. A very large file is truncated.
 pub fn read_resolv_conf(dir: &Path) -> io::Result<Vec<u8>> {
-    // The container may have written anything to it, and may hold a lease on it.
+    // The container may have written arbitrary data to the file, and may hold a file lease that would block `open`.
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(dir.join("resolv.conf"))?;
     let mut bytes = Vec::new();
     file.take(RESOLV_CONF_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// The content of a `resolv.conf(5)` in which requested settings replace those of the same kind in `base`, as in
-/// Docker.
+/// Returns a `resolv.conf(5)` in which each requested setting replaces the corresponding setting in `base`, as in Docker.
 fn with_dns(base: &str, requested: &Dns) -> String {
     if requested.is_empty() {
         return base.into();
@@ -123,8 +123,8 @@ fn with_dns(base: &str, requested: &Dns) -> String {
     text
 }
 
-/// Creates the container's directory with the files that its shim reads. Repeated before each start: the log is kept,
-/// the exit code of the last run is removed.
+/// Creates the container's directory and the files that its shim reads. This is called before each start. It keeps the log and
+/// removes the exit status of the previous run.
 pub fn prepare(launch: &Launch, hosts: &str, resolv_conf: &str) -> io::Result<()> {
     DirBuilder::new().mode(0o700).recursive(true).create(&launch.dir)?;
     for name in ["exit.json", "shim.json", "shim.sock"] {
@@ -138,18 +138,18 @@ pub fn prepare(launch: &Launch, hosts: &str, resolv_conf: &str) -> io::Result<()
     replace::by_rename(&launch.dir.join("config.json"), &config, PRIVATE)
 }
 
-/// Replaces the content of the hosts file, visible to the running container immediately, see [`replace`]. Waits up to
-/// `time_limit` for processes that hold the file open.
+/// Replaces the content of a container's hosts file; see [`replace`]. A running container sees the change immediately. Waits up
+/// to `time_limit` for processes that have the file open.
 pub fn write_hosts(dir: &Path, content: &str, time_limit: Duration) -> io::Result<Written> {
     replace::in_place(&dir.join("hosts"), content.as_bytes(), time_limit)
 }
 
-/// Removes the directory of a container that does not run. Idempotent: a missing directory is not an error.
+/// Removes the directory of a container that is not running. A missing directory is not an error.
 pub fn remove(dir: &Path) -> io::Result<()> {
     ignore_absent(fs::remove_dir_all(dir))
 }
 
-/// Reads what a container was started with.
+/// Reads the configuration that a container was started with.
 pub fn read_config(dir: &Path) -> io::Result<Launch> {
     Ok(serde_json::from_slice(&fs::read(dir.join("config.json"))?)?)
 }
@@ -158,10 +158,10 @@ pub(super) fn write_exit(dir: &Path, exit: &Exit) -> io::Result<()> {
     replace::by_rename(&dir.join("exit.json"), &serde_json::to_vec(exit)?, PRIVATE)
 }
 
-/// Reads `exit.json`; `None` before the container has ended.
+/// Reads `exit.json`. Returns `None` if the container has not exited.
 ///
 /// # Errors
-/// When the answer is unknown, for example because there is no free descriptor.
+/// Fails if the file cannot be read, for example because no file descriptor is available.
 pub(super) fn read_exit(dir: &Path) -> io::Result<Option<Exit>> {
     read_json(&dir.join("exit.json"))
 }
@@ -170,13 +170,13 @@ pub(super) fn write_status(dir: &Path, status: &Status) -> io::Result<()> {
     replace::by_rename(&dir.join("shim.json"), &serde_json::to_vec(status)?, PRIVATE)
 }
 
-/// Reads `shim.json`; `None` when no shim has written it.
+/// Reads `shim.json`. Returns `None` if no shim has written it.
 pub(super) fn read_status(dir: &Path) -> io::Result<Option<Status>> {
     read_json(&dir.join("shim.json"))
 }
 
-/// Parses a file; `None` when it is absent or has another form. Files are replaced as a whole, so there is no partial
-/// one to wait for.
+/// Parses a JSON file. Returns `None` if the file is missing or has an unexpected format. Files are replaced atomically, so they
+/// are never partially written.
 fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
         Ok(json) => Ok(serde_json::from_slice(&json).ok()),
@@ -185,7 +185,7 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// Creates `shim.err`, the standard error of a shim.
+/// Creates `shim.err`, which receives the shim's standard error.
 pub(super) fn error_file(dir: &Path) -> io::Result<File> {
     File::options().create(true).write(true).truncate(true).mode(PRIVATE).open(dir.join("shim.err"))
 }
@@ -227,7 +227,7 @@ mod tests {
         let none = Dns::default();
         assert_eq!(resolv_conf(host, ResolverWay::Host, &none), host);
         let kept = resolv_conf(host, gateway, &none);
-        // With `ndots:0`, musl would not use the domains at all.
+        // With `ndots:0`, musl would ignore the search domains.
         let rest = "# a comment\nsearch host.example\n";
         assert_eq!(kept, format!("{KEPT}nameserver 10.0.0.1\n{rest}"));
         assert_eq!(resolv_conf(host, ResolverWay::Gateway(None), &none), format!("{KEPT}{rest}"));

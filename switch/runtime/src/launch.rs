@@ -1,4 +1,4 @@
-//! The description of a container that the daemon writes and the shim reads.
+//! Container configuration that the daemon writes and the shim reads.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +11,7 @@ use vswitch_proto::id::ContainerId;
 
 use vswitch_sys::process;
 
-/// Seconds between the stop signal and SIGKILL, for a container without a setting of its own.
+/// Default number of seconds between the stop signal and SIGKILL.
 const STOP_TIMEOUT_S: u32 = 10;
 
 /// Returns the signal that stops a container, and the time it has to exit before it is killed.
@@ -20,39 +20,40 @@ pub fn stop_settings(settings: &Settings) -> (i32, Duration) {
     (settings.stop_signal.unwrap_or(libc::SIGTERM), Duration::from_secs(timeout_s.into()))
 }
 
-/// A container as its shim makes it: the content of `config.json`.
+/// Configuration from which a shim creates a container. It is stored in `config.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
     pub id: ContainerId,
-    /// The container's directory, absolute.
+    /// Absolute path of the container's directory.
     pub dir: PathBuf,
     pub spec: LabSpec,
     pub hostname: String,
-    /// No network namespace of its own.
+    /// Whether the container uses the host's network namespace.
     pub host_network: bool,
-    /// Directories of the host that are empty in the container, and that its own root may not contain: the daemon's
-    /// data directory.
+    /// Host directories to hide from the container, namely the daemon's data directory. They appear empty in the container, and a
+    /// custom root directory must not contain them.
     pub hidden: Vec<PathBuf>,
-    /// The directory of `hosts`, `hostname` and `resolv.conf`: `dir`, or that of the container whose network is shared.
+    /// Directory that contains `hosts`, `hostname` and `resolv.conf`. It equals `dir` unless the container shares another
+    /// container's network, in which case it is that container's directory.
     pub files: PathBuf,
     pub network_of: Option<NetworkOwner>,
-    /// The control group with the container's limits.
+    /// Path of the cgroup that enforces the container's resource limits.
     pub cgroup: Option<PathBuf>,
 }
 
-/// The first process of another container, whose network namespace a container shares.
+/// Init process of another container whose network namespace this container shares.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkOwner {
     pub init_pid: i32,
-    /// Start time, clock ticks since boot; identifies the process together with its pid.
+    /// Start time of the process, in clock ticks since boot. Together with the PID, it identifies the process.
     pub init_start_ticks: u64,
 }
 
 impl NetworkOwner {
-    /// Opens the network namespace.
+    /// Opens the process's network namespace.
     ///
     /// # Errors
-    /// When the process has ended, or its pid belongs to another one.
+    /// Fails if the process has exited or its PID was reused.
     pub(crate) fn open(&self) -> io::Result<File> {
         let namespace = File::open(format!("/proc/{}/ns/net", self.init_pid))?;
         match process::start_ticks(self.init_pid) {

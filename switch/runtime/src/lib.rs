@@ -1,77 +1,78 @@
-//! The lab runner: processes in namespaces of their own, with terminals, logs and exit codes.
+//! The built-in container runtime. It runs processes in their own namespaces and manages their terminals, logs and exit codes.
 //!
 //! # Theory of operation
 //!
-//! Each container has a small process of its own, the *shim* (`vswitch-shim DIR`). It leads its own session and is not a
-//! child of the daemon, so that the daemon may restart or crash while containers run. It holds the container's terminal
-//! or pipes, writes its log, reaps its processes, and serves a socket in the container's directory, which is how the
-//! daemon controls a running container. The shim has one thread and one `poll` loop: a process that forks must not have
-//! more.
+//! Each container is supervised by a small process called the *shim* (`vswitch-shim DIR`). The shim is a session leader and is
+//! not a child of the daemon, so containers keep running when the daemon restarts or crashes. The shim owns the container's
+//! terminal or pipes, writes its log and reaps its processes. It also listens on a socket in the container's directory, through
+//! which the daemon controls the container. Because the shim forks, it has a single thread, which runs a `poll` loop.
 //!
 //! ```text
-//! daemon --create--> shim --fork--> init: new net, mount, uts, ipc and pid namespace, mounts, hostname
+//! daemon --create--> shim --fork--> init: new net, mount, UTS, IPC and PID namespaces; mounts; hostname
 //!        <-------------- "ready" <-------- waits
-//!        TAPs, hosts file
-//!        --start-------------------> init: execs the command as pid 1
-//!        --exec-----> shim --fork--> joins the namespaces of init, execs
-//!                     shim <-------- exits: log, exit.json, answers to waiting clients; then the shim ends
+//!        sets up TAPs and the hosts file
+//!        --start-------------------> init: executes the command as PID 1
+//!        --exec-----> shim --fork--> joins the namespaces of init, executes the command
+//!                     shim <-------- init exits; the shim writes the log and exit.json, notifies clients, exits
 //! ```
 //!
-//! # Where things are
+//! # Source layout
 //!
-//! | question | file |
+//! | Topic | File |
 //! | --- | --- |
-//! | How is a container created? | `client/create.rs`, then `shim/mod.rs` |
-//! | Which `vswitch-shim` is run? | `client/executable.rs` |
-//! | What is left of a container when a daemon starts? | `client/reconnect.rs` |
-//! | What happens when a container's process ends? | `shim/exit.rs` |
-//! | Who receives output, and who can hold it up? | `shim/output.rs` |
-//! | What does a request to a shim do? | `shim/requests.rs` |
-//! | What does a process see of the host? | `container/mounts.rs` |
-//! | What may a process do? | `container/privileges.rs` |
+//! | Creating a container | `client/create.rs`, then `shim/mod.rs` |
+//! | Locating `vswitch-shim` | `client/executable.rs` |
+//! | Reconnecting to containers when the daemon starts | `client/reconnect.rs` |
+//! | Handling the exit of a container's process | `shim/exit.rs` |
+//! | Output delivery and backpressure | `shim/output.rs` |
+//! | Requests to a shim | `shim/requests.rs` |
+//! | Mounts and the view of the host's files | `container/mounts.rs` |
+//! | Users, capabilities and resource limits | `container/privileges.rs` |
 //!
-//! `client` runs in the daemon, `shim` in the shim, `container` in the processes that the shim forks. Only `shim`
-//! imports another of the three, `container`.
+//! `client` runs in the daemon, `shim` runs in the shim, and `container` runs in the processes that the shim forks. The only
+//! dependency among these modules is from `shim` to `container`.
 //!
 //! # Files
 //!
-//! The directory of a container, `DATA/containers/ID`, mode 0700:
+//! Each container has a directory, `DATA/containers/ID`, with mode 0700:
 //!
-//! | file | content | mode |
+//! | File | Content | Mode |
 //! | --- | --- | --- |
-//! | `config.json` | the [`Launch`] | 0600 |
+//! | `config.json` | the [`Launch`] configuration | 0600 |
 //! | `hosts`, `hostname`, `resolv.conf` | bind-mounted into the container's /etc | 0644 |
-//! | `log`, `log.1`, ... | its output, see `log` | 0600 |
-//! | `shim.sock` | requests, see `protocol` | in a 0700 directory |
-//! | `shim.json` | pids and start times of the shim and of init | 0600 |
-//! | `shim.err` | empty, unless the shim itself failed | 0600 |
-//! | `exit.json` | exit code and error: an [`Exit`] | 0600 |
+//! | `log`, `log.1`, ... | the container's output; see `log` | 0600 |
+//! | `shim.sock` | the shim's socket; see `protocol` | protected by the directory |
+//! | `shim.json` | PIDs and start times of the shim and init | 0600 |
+//! | `shim.err` | empty unless the shim itself failed | 0600 |
+//! | `exit.json` | exit code and error, as an [`Exit`] | 0600 |
 //!
 //! # Invariants
 //!
-//! 1. Nothing of a container survives its shim: init dies with it (`PR_SET_PDEATHSIG`), and with init the kernel ends
-//!    every process of the pid namespace; namespaces and mounts go with their last process. A container whose own pid 1
-//!    changes its user id loses that signal; [`Shim::wait`] and [`reconnect`] end it.
-//! 2. `exit.json` is complete before any client learns of the end.
-//! 3. Only the foreground client of a container, and an exec's own client, block a process by not reading. Input and
-//!    output of each are bounded, and a further client that does not read is dropped, see `shim`.
-//! 4. A container counts as ended only when its shim has reported it, or when the kernel reports the shim dead and
-//!    nothing listens on its socket. A failed request proves nothing.
+//! 1. A container never outlives its shim. When the shim dies, `PR_SET_PDEATHSIG` kills init, and the kernel then kills every
+//!    process in the PID namespace. Namespaces and mounts disappear with their last process. If PID 1 changes its user ID, the
+//!    kernel clears the parent-death signal. In that case, [`Shim::wait`] and [`reconnect`] kill it.
+//! 2. `exit.json` is fully written before any client is notified of the exit.
+//! 3. Only a container's foreground client and an exec's own client can block a process by not reading its output. Every client's
+//!    input and output queues are bounded, and any other client that does not read is disconnected; see `shim`.
+//! 4. A container is considered exited only if its shim has reported the exit, or if the shim is dead and nothing is listening on
+//!    its socket. A failed request is not sufficient evidence.
 //!
-//! # A container's view of its host
+//! # What a container sees of the host
 //!
-//! Without a root file system of its own: the files of the host, all read-only, with its own /proc, /sys, /dev, and
-//! empty /tmp and /run (the sockets of the host's services are in /run). With one: that directory, writable unless it
-//! is read-only, with its own /proc, /sys and /dev. In both: its own /etc/hosts, /etc/hostname and /etc/resolv.conf.
-//! Where the kernel refuses a fresh /proc or /sys, as in some nested containers, it sees those of the daemon.
+//! A container without its own root file system sees the host's files read-only, with empty /tmp and /run directories. The empty
+//! /run hides the sockets of the host's services. A container with its own root file system sees only that directory, which is
+//! writable unless the container is configured as read-only.
 //!
-//! This keeps experiments from harming the host by accident. It is not a sandbox: root in a container without a user
-//! namespace can undo it.
+//! Every container has its own /proc, /sys, /dev, /etc/hosts, /etc/hostname and /etc/resolv.conf. If the kernel refuses to mount
+//! a new /proc or /sys, as it does in some nested containers, the container sees the daemon's instead.
+//!
+//! This isolation prevents experiments from damaging the host by accident. It is not a sandbox: without a user namespace, root in
+//! a container can undo it.
 //!
 //! # Running under systemd
 //!
-//! A shim starts in the control group of the daemon, which then moves it to a scope unit of its own. The daemon's unit still needs
-//! `KillMode=process`, for containers that have no scope: without that setting a restart of the unit would end them.
+//! A shim starts in the daemon's cgroup, and the daemon then moves it to its own scope unit. The daemon's unit still needs
+//! `KillMode=process`. Otherwise, restarting the unit would kill any containers that have no scope.
 #![forbid(unsafe_code)]
 
 pub mod cgroup;

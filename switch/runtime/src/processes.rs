@@ -1,4 +1,4 @@
-//! The processes of a container, in the format of `ps -ef`.
+//! Listing of a container's processes, in the format of `ps -ef`.
 
 use std::collections::HashMap;
 use std::fs;
@@ -14,10 +14,10 @@ use vswitch_sys::{process, text};
 
 const TITLES: [&str; 8] = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"];
 const DAY_S: u64 = 86_400;
-/// Maximum length of a command line, characters.
+/// Maximum length of a listed command line, in characters.
 const COMMAND_CHARS_MAX: usize = 4096;
 
-/// The pids of all processes in the pid namespace of `init_pid`, as the daemon's own namespace numbers them, in order.
+/// Returns the sorted PIDs of all processes in the PID namespace of `init_pid`. The PIDs are as seen from the daemon's namespace.
 pub fn pids(init_pid: i32) -> io::Result<Vec<i32>> {
     let wanted = pid_namespace(init_pid)?;
     let entries = fs::read_dir("/proc")?;
@@ -33,7 +33,7 @@ fn pid_namespace(pid: i32) -> io::Result<(u64, u64)> {
     Ok((found.dev(), found.ino()))
 }
 
-/// Lists the processes of a container with the columns of `ps -ef`. Processes that end meanwhile are skipped.
+/// Lists a container's processes with the columns of `ps -ef`. Processes that exit during the listing are skipped.
 pub fn top(init_pid: i32) -> io::Result<Top> {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let uptime = fs::read_to_string("/proc/uptime")?;
@@ -49,7 +49,7 @@ pub fn top(init_pid: i32) -> io::Result<Top> {
     Ok(Top { titles: TITLES.map(Into::into).to_vec(), processes })
 }
 
-/// Times by which the columns of a process are computed.
+/// Clock values needed to compute the time columns of a process.
 struct Clock {
     now_s: u64,
     boot_s: u64,
@@ -64,7 +64,7 @@ fn user_names(passwd: &str) -> HashMap<u32, String> {
         let uid = fields.nth(1)?.parse().ok()?;
         Some((uid, name.to_owned()))
     });
-    // The first line with a number wins.
+    // If several lines have the same UID, the first one wins.
     lines.fold(HashMap::new(), |mut names, (uid, name)| {
         names.entry(uid).or_insert(name);
         names
@@ -75,7 +75,7 @@ fn row(pid: i32, clock: &Clock, names: &HashMap<u32, String>) -> Option<Vec<Stri
     let directory = Path::new("/proc").join(pid.to_string());
     let stat = Stat::parse(&text::read(directory.join("stat")).ok()?)?;
     let status = text::read(directory.join("status")).ok()?;
-    // The effective uid is the second of four.
+    // The effective UID is the second of the four values.
     let uid: u32 =
         status.lines().find_map(|l| l.strip_prefix("Uid:"))?.split_whitespace().nth(1)?.parse().ok()?;
     let command = command_line(&fs::read(directory.join("cmdline")).ok()?, &stat.name);
@@ -103,7 +103,7 @@ fn command_line(raw: &[u8], name: &str) -> String {
     line.chars().map(|c| if c.is_control() { '?' } else { c }).take(COMMAND_CHARS_MAX).collect()
 }
 
-/// The name of a terminal from `tty_nr` of `proc_pid_stat(5)`.
+/// Converts the `tty_nr` field of `proc_pid_stat(5)` to a terminal name.
 fn terminal(number: u32) -> String {
     let major = (number >> 8) & 0xfff;
     let minor = (number & 0xff) | ((number >> 12) & 0xfff00);
@@ -115,15 +115,15 @@ fn terminal(number: u32) -> String {
     }
 }
 
-/// The used fields of `/proc/PID/stat`.
+/// Fields of `/proc/PID/stat` that the listing needs.
 #[derive(Debug, PartialEq, Eq)]
 struct Stat {
     name: String,
     parent: i32,
     terminal: u32,
-    /// User and system time, clock ticks.
+    /// User plus system CPU time, in clock ticks.
     used: u64,
-    /// Start time, clock ticks since boot.
+    /// Start time, in clock ticks since boot.
     started: u64,
 }
 
@@ -147,13 +147,13 @@ impl Stat {
         clock.boot_s + self.started / clock.ticks_per_s
     }
 
-    /// Average processor use since the start, percent, at most 99.
+    /// Returns the average CPU usage since the process started, as a percentage capped at 99.
     fn load(&self, clock: &Clock) -> u64 {
         let lived_s = clock.now_s.saturating_sub(self.started_s(clock)).max(1);
         (self.used * 100 / clock.ticks_per_s / lived_s).min(99)
     }
 
-    /// Start time on the clocks of this host: the time of day, or month and day after 24 hours.
+    /// Formats the start time in the host's time zone: as the time of day, or as month and day if it is at least 24 hours ago.
     fn start(&self, clock: &Clock) -> String {
         let started_s = self.started_s(clock);
         let time =
@@ -163,7 +163,7 @@ impl Stat {
         time.to_zoned(clock.zone.clone()).strftime(form).to_string()
     }
 
-    /// Used processor time, hours, minutes and seconds.
+    /// Formats the consumed CPU time as hours, minutes and seconds.
     fn time(&self, clock: &Clock) -> String {
         let s = self.used / clock.ticks_per_s;
         format!("{:02}:{:02}:{:02}", s / 3600, s % 3600 / 60, s % 60)

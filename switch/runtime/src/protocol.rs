@@ -1,8 +1,8 @@
-//! Messages on a shim's socket, and between a shim and the processes it forks.
+//! Messages on a shim's socket, and messages between a shim and the processes that it forks.
 //!
-//! On the socket a client's first [`Frame`](vswitch_proto::api::stream::Frame) is a `Request`; the shim's first is
-//! an `Answer`. After `attach` and `exec`, stream frames go both ways, the last one being `Exit` or `Error`. Every
-//! other request has a connection of its own.
+//! On the socket, the client's first [`Frame`](vswitch_proto::api::stream::Frame) is a `Request`, and the shim's first frame is
+//! an `Answer`. After `attach` and `exec`, stream frames flow in both directions until the shim sends `Exit` or `Error`. Each
+//! request uses its own connection.
 
 use serde::{Deserialize, Serialize};
 use vswitch_proto::api::{Exec, Exit};
@@ -11,24 +11,25 @@ use vswitch_proto::api::{Exec, Exit};
 #[serde(rename_all = "snake_case")]
 pub(super) enum Request {
     Status,
-    /// Runs the command. Answered once it runs, or has failed to run.
+    /// Starts the container's command. The shim responds once the command is running or has failed to start.
     Start,
     Signal(i32),
     Resize {
         rows: u16,
         columns: u16,
     },
-    /// Answered when the container has ended.
+    /// Waits for the container to exit.
     Wait,
-    /// Delivers output from now on, and takes input. A client that does not read is dropped.
+    /// Streams the container's future output to the client and accepts input. A client that does not read is disconnected.
     Attach,
-    /// `Attach` for the foreground client: output waits for it without a time limit. One at a time; a further one is
-    /// attached as by `Attach`.
+    /// Attaches as the foreground client, for which the container's output blocks without a timeout. If there already is a
+    /// foreground client, this behaves like `Attach`.
     AttachForeground,
-    /// Delivers an empty `Answer` whenever the log has grown; one may stand for several appends.
+    /// Subscribes to log appends. The shim sends an empty `Answer` whenever the log grows, and may combine several appends into
+    /// one notification.
     Follow,
     Exec(Exec),
-    /// `Exec` whose terminal has this size from the beginning.
+    /// Runs a command like `Exec`, with an initial terminal size.
     ExecIn {
         exec: Exec,
         rows: u16,
@@ -38,8 +39,8 @@ pub(super) enum Request {
         exec: u64,
         signal: i32,
     },
-    /// Reports that the client of an exec has gone and will not return, unlike one whose daemon restarts. The process
-    /// group gets SIGHUP, unless the client detached from it.
+    /// Reports that the client of an exec has disconnected permanently, as opposed to being interrupted by a daemon restart. The
+    /// exec's process group receives SIGHUP, unless the client had detached.
     HangUp {
         exec: u64,
     },
@@ -49,38 +50,38 @@ pub(super) enum Request {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Answer {
     Done,
-    /// Answer to `exec`: its number, for `signal_exec` and `hang_up`.
+    /// Response to `exec`, with the exec ID to use in `signal_exec` and `hang_up`.
     Executing(u64),
     Status(Status),
-    /// Answer to `start` when the command could not be run, and to `wait`.
+    /// Exit status of the container. It is the response to `wait`, and to `start` if the command could not be executed.
     Exited(Exit),
     Refused(String),
 }
 
-/// Identity and state of a container's processes; also the content of `shim.json`.
+/// Identity and state of a container's shim and init processes. It is also stored in `shim.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Status {
     pub(super) shim_pid: i32,
-    /// Start time of the shim, clock ticks since boot. 0 if it could not be read.
+    /// Start time of the shim, in clock ticks since boot, or 0 if it could not be read.
     pub(super) shim_start_ticks: u64,
-    /// Version of the requests that the shim knows, such as [`SIZES`].
+    /// Version of the request protocol that the shim supports, such as [`SIZES`].
     pub(super) protocol: u32,
     pub(super) init_pid: i32,
-    /// Start time of init, clock ticks since boot.
+    /// Start time of the init process, in clock ticks since boot.
     pub(super) init_start_ticks: u64,
-    /// Identifier of the host's boot in which all this is true. `None` from older shims.
+    /// Boot ID of the host when this status was recorded. Older shims do not set it.
     #[serde(default)]
     pub(super) boot_id: Option<u128>,
     pub(super) started: bool,
-    /// The shim was asked by a signal to stop the container, as happens when the host shuts down.
+    /// Whether the shim received a signal to stop the container, as happens when the host shuts down.
     #[serde(default)]
     pub(super) stopped_by_host: bool,
 }
 
-/// The first [`Status::protocol`] with `exec_in`, and with requests of more than 64 KiB.
+/// First [`Status::protocol`] version that supports `exec_in` and requests larger than 64 KiB.
 pub(super) const SIZES: u32 = 2;
 
-/// The result of a launch, written by the shim to the standard output that its launcher reads.
+/// Startup report that the shim writes to its standard output for the process that launched it.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Report {
@@ -90,26 +91,27 @@ pub(super) enum Report {
     NoRoot(String),
 }
 
-/// A message from a forked process to the shim, one datagram. The end of the channel means that the program runs.
+/// Message from a forked process to the shim, sent as one packet on their channel. The channel closes when the process executes
+/// its program.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Note {
-    /// A part of the container that is not essential is missing.
+    /// A non-essential part of the container could not be set up.
     Warning(String),
-    /// The namespaces exist. Carries the master of the terminal, when there is one.
+    /// The namespaces are ready. If the process has a terminal, the message carries the master file descriptor.
     Ready,
-    /// The process ends with this.
+    /// Setup failed, and the process exits with this status.
     Failed(Exit),
 }
 
 pub(super) const NOTE_BYTES_MAX: usize = 8 << 10;
 
-/// Message from the shim to init: run the command.
+/// Message with which the shim instructs init to execute the command.
 pub(super) const START: &[u8] = b"start";
 
 /// Exit code when the program does not exist, as in a shell.
 pub(super) const NOT_FOUND: i32 = 127;
-/// Exit code when the program or its surroundings cannot be set up, as in a shell.
+/// Exit code when the program cannot be executed or its environment cannot be set up, as in a shell.
 pub(super) const NOT_EXECUTABLE: i32 = 126;
 /// Exit code of init when the root directory cannot be used.
 pub(super) const NO_ROOT: i32 = 125;

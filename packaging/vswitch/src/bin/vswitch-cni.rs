@@ -1,4 +1,4 @@
-//! `vswitch-cni`, the plugin for runtimes with the Container Network Interface.
+//! `vswitch-cni`, the Container Network Interface (CNI) plugin.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

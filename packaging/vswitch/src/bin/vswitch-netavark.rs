@@ -1,4 +1,4 @@
-//! `vswitch-netavark`, the plugin for Podman. It is installed as `vswitch`, which is the name of its driver.
+//! `vswitch-netavark`, the network plugin for Podman. It is installed as `vswitch`, because that is the name of its driver.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

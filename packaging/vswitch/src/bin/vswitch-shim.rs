@@ -1,7 +1,8 @@
-//! vswitch-shim: holds the terminal, the log and the exit code of one container.
+//! `vswitch-shim`, the process that supervises one container. It owns the container's terminal, writes its log and records its
+//! exit code.
 //!
-//! `vswitch-shim DIRECTORY [DESCRIPTORS]`: the container's directory, and the soft limit on open descriptors that its
-//! processes get. The present limit is used when it is absent.
+//! Usage: `vswitch-shim DIRECTORY [DESCRIPTORS]`. `DIRECTORY` is the container's directory. `DESCRIPTORS` is the soft
+//! `RLIMIT_NOFILE` for the container's processes, and defaults to the current limit.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! `vswitchctl`, the command line of vswitch.
+//! `vswitchctl`, the command-line client for vswitch.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

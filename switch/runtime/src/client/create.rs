@@ -1,4 +1,4 @@
-//! Creating a container: the daemon runs its shim and waits for the report.
+//! Container creation: the daemon spawns the container's shim and waits for its startup report.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::launch::Launch;
 use crate::protocol::{Report, Request};
 use vswitch_sys::limits;
 
-/// Longest report of a starting shim, bytes.
+/// Maximum size of a shim's startup report, in bytes.
 const REPORT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -25,10 +25,10 @@ pub enum LaunchError {
     NoShim(#[from] ShimMissing),
     #[error("cannot run the shim {}: {source}", exe.display())]
     Spawn { exe: PathBuf, source: io::Error },
-    /// The shim's own error.
+    /// The shim reported an error.
     #[error("{line}")]
     Refused { line: String },
-    /// The shim's own error about a root directory that cannot be used.
+    /// The shim reported that the container's root directory cannot be used.
     #[error("{line}")]
     NoRoot { line: String },
     #[error("the shim ended without a report: look at {}", .0.display())]
@@ -37,8 +37,8 @@ pub enum LaunchError {
     Unknown(ShimError),
 }
 
-/// Starts the shim of a [prepared](crate::files::prepare) container. Returns when its init process waits in its
-/// namespaces. When this fails, or its future is dropped, no process, mount or namespace is left.
+/// Starts the shim of a [prepared](crate::files::prepare) container. Returns once the init process has set up its namespaces and
+/// is waiting to be started. If the call fails or its future is dropped, no process, mount or namespace is left behind.
 pub async fn create(launch: &Launch) -> Result<Shim, LaunchError> {
     create_with(find_shim()?, launch).await
 }
@@ -58,7 +58,7 @@ pub async fn create_with(shim: &ShimExecutable, launch: &Launch) -> Result<Shim,
     let mut output = child.stdout.take().expect("it is piped").take(REPORT_BYTES_MAX);
     let mut report = Vec::new();
     output.read_to_end(&mut report).await.map_err(spawned)?;
-    // The spawned process ends as soon as it has forked the shim.
+    // The spawned process exits as soon as it has forked the shim.
     child.wait().await.map_err(spawned)?;
     match serde_json::from_slice(&report) {
         Ok(Report::Ready(status)) => Ok(Shim::new(&launch.dir, status)),

@@ -1,6 +1,7 @@
-//! The `vswitch-shim` that a daemon runs: the one installed with it, opened once.
+//! Lookup of the `vswitch-shim` executable that was installed with the daemon.
 //!
-//! It stays open, so that the daemon and its shims are of one version even after an upgrade has replaced both files.
+//! The file is opened once and kept open. The daemon therefore keeps starting shims of its own version, even after an upgrade has
+//! replaced both executables.
 
 use std::fs::File;
 use std::io;
@@ -10,12 +11,12 @@ use std::sync::OnceLock;
 
 const NAME: &str = "vswitch-shim";
 
-/// The result of the first successful [`find_shim`].
+/// Cached result of the first successful [`find_shim`] call.
 static FOUND: OnceLock<ShimExecutable> = OnceLock::new();
 
 #[derive(Debug)]
 pub struct ShimExecutable {
-    /// Where it was when it was opened.
+    /// Path of the executable at the time it was opened.
     path: PathBuf,
     file: File,
 }
@@ -29,7 +30,7 @@ impl ShimExecutable {
         &self.path
     }
 
-    /// A path that leads a child process to the open file, also when the file was replaced or removed.
+    /// Returns a path through which a child process can execute the open file, even if the file was replaced or deleted.
     pub(super) fn path_for_child(&self) -> String {
         format!("/proc/self/fd/{}", self.file.as_raw_fd())
     }
@@ -48,8 +49,8 @@ pub enum ShimMissing {
     Open { path: PathBuf, source: io::Error },
 }
 
-/// Finds the shim's executable beside the running one, or in `../libexec/vswitch`, and keeps it open for the life of
-/// the process. Later calls return the same one.
+/// Finds the shim executable next to the running executable or in `../libexec/vswitch`, and keeps it open for the lifetime of the
+/// process. Later calls return the same file.
 pub fn find_shim() -> Result<&'static ShimExecutable, ShimMissing> {
     if let Some(found) = FOUND.get() {
         return Ok(found);
@@ -58,8 +59,8 @@ pub fn find_shim() -> Result<&'static ShimExecutable, ShimMissing> {
     Ok(FOUND.get_or_init(|| found))
 }
 
-/// Places to look in. Only the directory of `own` counts: the kernel appends " (deleted)" to the name of an executable
-/// that was replaced.
+/// Returns the candidate paths of the shim. Only the directory of `own` is used, because the kernel appends " (deleted)" to the
+/// name of a replaced executable.
 fn places(own: &Path) -> [PathBuf; 2] {
     let directory = own.parent().unwrap_or(Path::new("/"));
     let prefix = directory.parent().unwrap_or(Path::new("/"));

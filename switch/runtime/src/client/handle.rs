@@ -1,4 +1,4 @@
-//! Control of a running container: start, signals, terminals, commands, and waiting for its end.
+//! Handle for controlling a running container: start, signal, attach, exec and wait.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,12 @@ use crate::launch::NetworkOwner;
 use crate::protocol::{Answer, KILLED, Request, SIZES, Status};
 use vswitch_sys::liveness::{Liveness, ProcessHandle, liveness};
 
-/// First pause after an unanswered `wait` request to a shim that is alive; it doubles up to [`RETRY_MAX`].
+/// Initial delay before retrying a failed `wait` request to a live shim. The delay doubles up to [`RETRY_MAX`].
 const RETRY_FIRST: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
-/// A running container. Each call uses a connection of its own, except [`Shim::wait`], whose callers share one.
+/// Handle to the shim of a running container. Each call opens its own connection, except that all callers of [`Shim::wait`] share
+/// one.
 #[derive(Debug, Clone)]
 pub struct Shim(Arc<Inner>);
 
@@ -30,7 +31,7 @@ pub struct Shim(Arc<Inner>);
 struct Inner {
     dir: PathBuf,
     status: Status,
-    /// Absent on a kernel without pidfds (before Linux 5.3), or when there was no free descriptor.
+    /// Pidfd of the shim. It is `None` if the kernel has no pidfd support (before Linux 5.3) or no file descriptor was available.
     process: Option<ProcessHandle>,
     exit: OnceCell<Exit>,
 }
@@ -41,7 +42,7 @@ impl Shim {
             0 => ProcessHandle::open_any(status.shim_pid),
             ticks => ProcessHandle::open(status.shim_pid, ticks),
         };
-        // Without a handle, `liveness` compares start times.
+        // Without a pidfd, `liveness` falls back to comparing process start times.
         Shim::with(dir, status, opened.ok().flatten())
     }
 
@@ -49,7 +50,8 @@ impl Shim {
         Shim(Arc::new(Inner { dir: dir.into(), status, process, exit: OnceCell::new() }))
     }
 
-    /// Whether the shim's process exists. A dead shim means an ended container; a living one may outlast its container.
+    /// Checks whether the shim process is alive. If the shim is dead, the container has exited. A shim may briefly outlive its
+    /// container.
     pub fn liveness(&self) -> Liveness {
         let Inner { status, process, .. } = &*self.0;
         match process {
@@ -59,33 +61,33 @@ impl Shim {
         }
     }
 
-    /// Pid of the shim in the daemon's pid namespace.
+    /// Returns the PID of the shim in the daemon's PID namespace.
     pub fn pid(&self) -> i32 {
         self.0.status.shim_pid
     }
 
-    /// Pid of the container's first process in the daemon's pid namespace.
+    /// Returns the PID of the container's init process in the daemon's PID namespace.
     pub fn init_pid(&self) -> i32 {
         self.0.status.init_pid
     }
 
-    /// Identity of this container for another one that shares its network.
+    /// Returns the identity that another container needs to join this container's network namespace.
     pub fn network_owner(&self) -> NetworkOwner {
         let Status { init_pid, init_start_ticks, .. } = self.0.status;
         NetworkOwner { init_pid, init_start_ticks }
     }
 
-    /// The container's network namespace.
+    /// Returns the path of the container's network namespace.
     pub fn netns_path(&self) -> PathBuf {
         format!("/proc/{}/ns/net", self.0.status.init_pid).into()
     }
 
-    /// Whether the command had been started when this value was created.
+    /// Returns whether the container's command had already been started when this handle was created.
     pub fn started(&self) -> bool {
         self.0.status.started
     }
 
-    /// Runs the command. Returns when it runs.
+    /// Starts the container's command, and returns once it is running.
     pub async fn start(&self) -> Result<(), ShimError> {
         match self.call(&Request::Start).await? {
             Answer::Done => Ok(()),
@@ -94,14 +96,14 @@ impl Shim {
         }
     }
 
-    /// Sends a signal to the container's init. Before the start, a signal that ends processes by default ends the
-    /// container. SIGKILL ends the container even when its shim does not answer, by killing the shim.
+    /// Sends a signal to the container's init process. Before the container is started, a terminating signal kills it. If the
+    /// shim does not respond, SIGKILL is sent to the shim instead, which also kills the container.
     pub async fn signal(&self, signal: i32) -> Result<(), ShimError> {
         match self.perform(&Request::Signal(signal)).await {
             Err(ShimError::Unanswered(pid))
                 if signal == nix::libc::SIGKILL && self.liveness() == Liveness::Alive =>
             {
-                // Init dies with its shim, and the container with init; `wait` notices.
+                // Killing the shim kills init and thus the container. `wait` detects the exit.
                 kill(Pid::from_raw(pid), Signal::SIGKILL)
                     .map_err(|errno| ShimError::Unreachable(errno.into()))
             }
@@ -109,13 +111,13 @@ impl Shim {
         }
     }
 
-    /// Sets the size of the container's terminal. No effect without a terminal.
+    /// Sets the size of the container's terminal. Does nothing if the container has no terminal.
     pub async fn resize(&self, rows: u16, columns: u16) -> Result<(), ShimError> {
         self.perform(&Request::Resize { rows, columns }).await
     }
 
-    /// Returns the container's exit code once it has ended, immediately if it already has. Callers may wait
-    /// concurrently and repeatedly. Failed requests are retried for as long as the shim exists.
+    /// Waits for the container to exit and returns its exit status. It can be called concurrently, repeatedly and after the exit.
+    /// Failed requests are retried for as long as the shim exists.
     pub async fn wait(&self) -> Exit {
         self.0.exit.get_or_init(|| self.watch_end()).await.clone()
     }
@@ -128,14 +130,15 @@ impl Shim {
                 Ok(Answer::Exited(exit)) => return exit,
                 answered => matches!(answered, Err(ShimError::NotRunning)),
             };
-            // Checked before exit.json is read: a shim that ends in between has written it, and did not crash.
+            // Check liveness before reading exit.json. Otherwise a shim that exits normally between the two steps would appear to
+            // have crashed.
             let is_dead = is_refused && self.liveness() == Liveness::Dead;
             match files::read_exit(dir) {
                 Ok(Some(exit)) => return exit,
                 Ok(None) if is_dead && end_orphan(dir).is_ok() => return self.crashed(),
                 _ => {}
             }
-            // The socket of an ending process is closed a moment before the process is dead.
+            // An exiting process closes its socket shortly before it is reported as dead.
             tokio::time::sleep(pause).await;
             pause = RETRY_MAX.min(pause * 2);
         }
@@ -147,17 +150,19 @@ impl Shim {
         Exit { exit_code: KILLED, error }
     }
 
-    /// Attaches to the container: its output from now on, and its input, as stream frames. The last frame is `Exit` or
-    /// `Error`. Closing the connection detaches. With `foreground` the container's output waits for this client, unless
-    /// there is a foreground client already; any other client is dropped when it does not read.
+    /// Attaches to the container's standard streams. The connection carries input and all future output as stream frames, and
+    /// ends with an `Exit` or `Error` frame. Close the connection to detach.
+    ///
+    /// With `foreground`, the container blocks when this client is slow to read, unless another client is already in the
+    /// foreground. Any other client is disconnected if it does not keep up.
     pub async fn attach(&self, foreground: bool) -> Result<UnixStream, ShimError> {
         let request = if foreground { Request::AttachForeground } else { Request::Attach };
         self.stream(&request).await.map(|(stream, _)| stream)
     }
 
-    /// Runs another command in the container. Returns stream frames as [`Shim::attach`] does, and the number of the
-    /// exec. Closing the connection sends SIGHUP to a command with a terminal; another one continues. `size` is that of
-    /// the terminal, in rows and columns.
+    /// Runs an additional command in the container. Returns the exec ID and a connection that carries stream frames, as for
+    /// [`Shim::attach`]. Closing the connection sends SIGHUP to a command that has a terminal. A command without a terminal keeps
+    /// running. `size` is the terminal size in rows and columns.
     pub async fn exec(
         &self,
         exec: &Exec,
@@ -181,12 +186,12 @@ impl Shim {
         self.perform(&Request::SignalExec { exec, signal }).await
     }
 
-    /// Reports that the client of an exec has gone and will not return.
+    /// Notifies the shim that the client of an exec has disconnected permanently.
     pub async fn hang_up(&self, exec: u64) -> Result<(), ShimError> {
         self.perform(&Request::HangUp { exec }).await
     }
 
-    /// Sends a request whose only regular answer is `Done`.
+    /// Sends a request whose only successful response is `Done`.
     async fn perform(&self, request: &Request) -> Result<(), ShimError> {
         match self.call(request).await? {
             Answer::Done => Ok(()),
@@ -221,15 +226,15 @@ fn unexpected(answer: Answer) -> ShimError {
     }
 }
 
-/// Kills an init that outlived its shim because it changed its user id, see the crate's invariants.
+/// Kills an init process that outlived its shim because it changed its user ID; see the invariants in the crate documentation.
 ///
 /// # Errors
-/// When it is unknown whether there is one.
+/// Fails if it cannot determine whether the init process is still running.
 pub(super) fn end_orphan(dir: &Path) -> io::Result<()> {
     let Some(status) = files::read_status(dir)? else { return Ok(()) };
     match status.init_liveness(dir) {
         Liveness::Alive => {
-            // Fails only when it has ended meanwhile.
+            // `kill` fails only if the process has already exited.
             let _ = kill(Pid::from_raw(status.init_pid), Signal::SIGKILL);
             Ok(())
         }

@@ -1,5 +1,5 @@
-//! The processes that `shim.json` means. The file outlives the host's boot, after which others have their ids, and perhaps
-//! their start times.
+//! Identification of the processes recorded in `shim.json`. The file survives a reboot, after which unrelated processes may have
+//! the same PIDs and even the same start times.
 
 use std::fs;
 use std::io;
@@ -10,15 +10,15 @@ use vswitch_sys::liveness::{Liveness, ProcessHandle, liveness};
 use vswitch_sys::netns::boot_id;
 
 impl Status {
-    /// Opens the shim of the container whose directory is `dir`. `None` if it has ended.
+    /// Opens a pidfd for the shim of the container in `dir`. Returns `None` if the shim has exited.
     ///
     /// # Errors
-    /// If its existence is unknown. `Unsupported` before Linux 5.3.
+    /// Fails if it cannot determine whether the shim exists. The error is `Unsupported` before Linux 5.3.
     pub(super) fn open_shim(&self, dir: &Path) -> io::Result<Option<ProcessHandle>> {
         let Some(process) = ProcessHandle::open(self.shim_pid, self.shim_start_ticks)? else {
             return Ok(None);
         };
-        // Its arguments name the directory.
+        // The shim's command line contains the container's directory.
         Ok(self.is_same(dir, self.shim_pid, "cmdline")?.then_some(process))
     }
 
@@ -26,13 +26,13 @@ impl Status {
         self.checked(dir, (self.shim_pid, self.shim_start_ticks), "cmdline")
     }
 
-    /// Checks the container's first process.
+    /// Checks whether the container's init process is alive.
     pub(super) fn init_liveness(&self, dir: &Path) -> Liveness {
-        // Its names files are mounted from the directory.
+        // The init process has `/etc/hosts` and similar files bind-mounted from the container's directory.
         self.checked(dir, (self.init_pid, self.init_start_ticks), "mountinfo")
     }
 
-    /// Whether the host has restarted since. `false` if that is not known.
+    /// Returns whether the host has rebooted since this status was written. Returns `false` if that is unknown.
     pub(super) fn is_of_earlier_boot(&self) -> bool {
         self.boot_id.is_some_and(|noted| boot_id().is_ok_and(|now| now != noted))
     }
@@ -48,9 +48,9 @@ impl Status {
         }
     }
 
-    /// Whether a process with a known id and start time is the one that was noted: if the host has not restarted since. Older
-    /// shims did not note the boot; then the process is recognized by the container's id in `witness`, a file of its
-    /// directory in `/proc`.
+    /// Returns whether a process with a matching PID and start time is really the recorded process. It is if the host has not
+    /// rebooted since. Older shims did not record the boot ID. For them, this function looks for the container ID in
+    /// `/proc/PID/<witness>`.
     fn is_same(&self, dir: &Path, pid: i32, witness: &str) -> io::Result<bool> {
         if let Some(noted) = self.boot_id {
             return Ok(noted == boot_id()?);
@@ -58,7 +58,7 @@ impl Status {
         let Some(id) = dir.file_name() else { return Ok(false) };
         match fs::read(format!("/proc/{pid}/{witness}")) {
             Ok(text) => Ok(text.windows(id.len()).any(|part| part == id.as_encoded_bytes())),
-            // It has ended meanwhile.
+            // The process has exited in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(false),
             Err(error) => Err(error),

@@ -1,4 +1,4 @@
-//! The log of a container as stream frames, followed while it grows.
+//! Streaming of a container's log as frames, optionally following new output.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,33 +15,33 @@ use super::rpc::{self, ShimError};
 use crate::log::{Entry, Gap, Item, Reader, Stream, rfc3339};
 use crate::protocol::Request;
 
-/// Frames queued for a slow reader; the rest of the log stays on disk.
+/// Maximum number of frames queued for a slow reader. The rest of the log stays on disk.
 const FRAMES_QUEUED_MAX: usize = 2;
-/// Size that a frame counts for besides its text, bytes.
+/// Overhead that is counted for each frame in addition to its text, in bytes.
 const FRAME_BYTES: usize = 64;
-/// Text read in one batch, and the approximate size of a frame, bytes.
+/// Amount of text that is read in one batch, in bytes. This is also the approximate size of a frame.
 const BATCH_BYTES_MAX: usize = 32 << 10;
-/// Concurrent reads of logs, over all clients: on half of the processors, since a reader of many short lines keeps one busy.
+/// Limits concurrent log reads across all clients to half the number of CPUs, because reading many short lines saturates a CPU.
 static READS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(available_parallelism().map_or(1, |processors| processors.get().div_ceil(2)))
 });
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Continue until the container has ended.
+    /// Keep streaming new output until the container exits.
     pub follow: bool,
-    /// Start with this number of lines before the present end.
+    /// Start this many lines before the current end of the log.
     pub tail: Option<usize>,
-    /// Put the time before each line.
+    /// Prefix each line with its timestamp.
     pub timestamps: bool,
-    /// Leave out what was written before this time, in nanoseconds since the Unix epoch.
+    /// Omit output written before this time, in nanoseconds since the Unix epoch.
     pub since_ns: Option<u64>,
-    /// Leave out what was written after this time, and do not follow any longer.
+    /// Omit output written after this time, and stop following once it has passed.
     pub until_ns: Option<u64>,
 }
 
-/// Reads the log of the container in `dir` as `Stdout` and `Stderr` frames; an error is a last `Error` frame. Ends at
-/// the end of the log, with `follow` at the end of the container, and when the receiver is dropped.
+/// Streams the log of the container in `dir` as `Stdout` and `Stderr` frames. An error is sent as a final `Error` frame. The
+/// stream ends at the end of the log, or, with `follow`, when the container exits. Dropping the receiver cancels it.
 pub fn logs(dir: &Path, options: LogOptions) -> mpsc::Receiver<Frame> {
     let (sender, receiver) = mpsc::channel(FRAMES_QUEUED_MAX);
     tokio::spawn(send_all(dir.to_owned(), options, sender));
@@ -49,20 +49,20 @@ pub fn logs(dir: &Path, options: LogOptions) -> mpsc::Receiver<Frame> {
 }
 
 async fn send_all(dir: PathBuf, options: LogOptions, sender: mpsc::Sender<Frame>) {
-    // One whose receiver has gone does not wait for its turn to read: it has files open.
+    // Stop as soon as the receiver is dropped, so that the task does not hold files open while it waits for a read permit.
     let sent = tokio::select! {
         sent = send_entries(&dir, options, &sender) => sent,
         () = sender.closed() => return,
     };
     if let Err(error) = sent {
         let line = format!("cannot read the log in {}: {error}", dir.display());
-        // Fails only when the receiver has gone.
+        // Sending fails only if the receiver was dropped.
         let _ = sender.send(Frame::Error(line.into_bytes())).await;
     }
 }
 
 async fn send_entries(dir: &Path, options: LogOptions, sender: &mpsc::Sender<Frame>) -> io::Result<()> {
-    // Before the first read, so that no append between the two is missed.
+    // Subscribe before the first read, so that no append is missed.
     let mut growth = if options.follow { follow(dir).await.map_err(io::Error::other)? } else { None };
     let opened = dir.to_owned();
     let mut reading = blocking(move || Reading::open(&opened, options)).await?;
@@ -82,7 +82,7 @@ async fn send_entries(dir: &Path, options: LogOptions, sender: &mpsc::Sender<Fra
     }
 }
 
-/// Sends the unread part of the log. `None` when the receiver has gone.
+/// Sends the unread part of the log. Returns `None` if the receiver was dropped.
 async fn send_new(mut reading: Reading, sender: &mpsc::Sender<Frame>) -> io::Result<Option<Reading>> {
     loop {
         let (returned, frames) = blocking(move || {
@@ -102,7 +102,7 @@ async fn send_new(mut reading: Reading, sender: &mpsc::Sender<Frame>) -> io::Res
     }
 }
 
-/// Opens a connection that reports appends to the log; `None` when the container has ended.
+/// Opens a connection on which the shim reports appends to the log. Returns `None` if the container has exited.
 async fn follow(dir: &Path) -> Result<Option<UnixStream>, ShimError> {
     let opened = async {
         let mut stream = rpc::request(dir, &Request::Follow).await?;
@@ -121,9 +121,9 @@ async fn follow(dir: &Path) -> Result<Option<UnixStream>, ShimError> {
     }
 }
 
-/// Waits for a notice of an append; true when the shim has ended, and the log with it, or when it is later than `until_ns`.
+/// Waits until the log grows. Returns true if following should stop, because the shim has exited or `until_ns` has passed.
 async fn wait_for_growth(stream: &mut UnixStream, until_ns: Option<u64>) -> bool {
-    // The number of notices and their boundaries do not matter.
+    // The number of notifications and their frame boundaries do not matter.
     let mut notices = [0; 256];
     let growth = stream.read(&mut notices);
     let notice = match until_ns {
@@ -146,20 +146,20 @@ fn time_at(epoch_ns: u64) -> SystemTime {
 async fn blocking<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     let turn = READS.acquire().await.map_err(io::Error::other)?;
     let read = move || {
-        // Held until the read has ended, also when its result is no longer awaited.
+        // Hold the permit until the read finishes, even if the caller was canceled.
         let _turn = turn;
         read()
     };
     tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?
 }
 
-/// A position in the log, the times that are wanted, and the state of its formatting.
+/// State of a log stream: the read position, the requested time range and the formatting state.
 struct Reading {
     reader: Reader,
     printer: Printer,
     since: Option<String>,
     until: Option<String>,
-    /// A gap before the first entry, until that shows whether wanted output is missing there.
+    /// Gap at the start of the log. It is held back until the first entry shows whether the gap affects the requested time range.
     start: Option<Gap>,
     is_past: bool,
 }
@@ -178,7 +178,7 @@ impl Reading {
         Ok(Reading { reader, printer, since, until, start: None, is_past: false })
     }
 
-    /// Reads the next frames, about [`BATCH_BYTES_MAX`]; none at the present end.
+    /// Reads the next batch of frames, of about [`BATCH_BYTES_MAX`] bytes. The batch is empty at the current end of the log.
     fn batch(&mut self) -> io::Result<Vec<Frame>> {
         let mut frames: Vec<Frame> = Vec::new();
         let mut bytes = 0;
@@ -203,7 +203,7 @@ impl Reading {
         Ok(frames)
     }
 
-    /// Frames of an item, if it is from a time that is wanted: a gap and an entry.
+    /// Converts a log item in the requested time range to at most two frames: a gap notice and an entry.
     fn wanted(&mut self, item: Item) -> [Option<Frame>; 2] {
         let noted = |gap: Gap| Frame::Stderr(note(gap).into_bytes());
         let entry = match item {
@@ -223,7 +223,7 @@ impl Reading {
     }
 }
 
-/// The line that stands for missing output.
+/// Returns the notice that is shown in place of missing output.
 fn note(Gap { missing, at_start }: Gap) -> String {
     let amount = format!("{} lines ({} bytes)", missing.lines, missing.bytes);
     if at_start {
@@ -237,7 +237,7 @@ fn note(Gap { missing, at_start }: Gap) -> String {
 
 struct Printer {
     timestamps: bool,
-    /// Whether the next piece of standard output (standard error) starts a line.
+    /// Whether the next output begins a new line, for standard output and for standard error.
     at_start: [bool; 2],
 }
 
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
     use crate::log::Writer;
 
-    /// Text that is shown of a log with a line for each second from 10 on, of which the first ones are lost.
+    /// Returns the output for a log that has one line per second from second 10 on, and whose earliest lines are lost.
     fn shown(options: LogOptions) -> String {
         let dir = tempfile::tempdir().unwrap();
         let limits = LogLimits { max_bytes: Some(500), max_files: Some(2) };
@@ -294,7 +294,7 @@ mod tests {
         assert!(first.starts_with("gap ") && first.ends_with(" 28 29 "), "{first}");
         assert_eq!(shown(between(second(5), None)), first, "wanted output is missing");
         assert_eq!(shown(between(second(5), second(11))), "gap ");
-        // The last lines are chosen first.
+        // `tail` is applied before the time range.
         let last = LogOptions { tail: Some(3), ..between(None, second(28)) };
         assert_eq!(shown(last), "27 28 ");
         assert_eq!(shown(LogOptions { tail: Some(3), ..between(second(29), None) }), "29 ");

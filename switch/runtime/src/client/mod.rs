@@ -1,4 +1,4 @@
-//! The daemon's side of a shim.
+//! Client that the daemon uses to start and control shims.
 
 pub(crate) mod create;
 pub(crate) mod executable;

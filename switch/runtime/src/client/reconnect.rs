@@ -1,4 +1,4 @@
-//! Finding a container again after a restart of the daemon.
+//! Reconnection to existing containers after the daemon restarts.
 
 use std::io;
 use std::path::Path;
@@ -11,22 +11,22 @@ use crate::protocol::{Answer, Request, Status};
 use vswitch_proto::api::Exit;
 use vswitch_sys::liveness::Liveness;
 
-/// Time limit of the status request.
+/// Timeout for the status request to a shim.
 const RECONNECT_MAX: Duration = Duration::from_secs(2);
 
-/// The remains of a container that an earlier daemon started.
+/// State in which a restarted daemon finds a previously started container.
 #[derive(Debug)]
 pub enum Found {
     Running(Shim),
     Exited(Exit),
-    /// It ended together with its shim, by a crash or a restart of the host.
+    /// The container died together with its shim, in a crash or a host reboot.
     Gone,
-    /// Undecidable for now, with the reason. The container must be left as it is until it is decidable.
+    /// The state cannot be determined right now, for the given reason. The container must be left untouched until it can.
     Unknown(String),
 }
 
-/// Finds the container whose directory is `dir`. A living shim that `shim.json` identifies gets no request, so that a
-/// stopped one delays nothing.
+/// Determines the state of the container in `dir`. If `shim.json` identifies a live shim, no request is sent to it, so a stopped
+/// shim causes no delay.
 pub async fn reconnect(dir: &Path) -> Found {
     let found = match files::read_status(dir) {
         Ok(Some(status)) if status.shim_start_ticks != 0 => find(dir, status),
@@ -36,16 +36,16 @@ pub async fn reconnect(dir: &Path) -> Found {
     match found {
         Ok(Some(found)) => found,
         Ok(None) => find_by_request(dir).await,
-        // A kernel without pidfds, before Linux 5.3.
+        // The kernel has no pidfd support (before Linux 5.3).
         Err(error) if error.kind() == io::ErrorKind::Unsupported => find_by_request(dir).await,
         Err(error) => Found::Unknown(error.to_string()),
     }
 }
 
-/// Looks for the shim's process; `None` when there is none of this boot with this pid and start time.
+/// Looks up the shim process. Returns `None` if no process in the current boot has the recorded PID and start time.
 fn find(dir: &Path, status: Status) -> io::Result<Option<Found>> {
-    // First, since it holds whichever process has the shim's pid by now. After the container's end its shim lives on while clients
-    // still receive output.
+    // Check exit.json first. It is valid even if the shim's PID was reused, and a shim outlives its container while clients are
+    // still receiving output.
     if let Some(exit) = files::read_exit(dir)? {
         return Ok(Some(Found::Exited(exit)));
     }
@@ -53,8 +53,8 @@ fn find(dir: &Path, status: Status) -> io::Result<Option<Found>> {
     Ok(process.map(|process| Found::Running(Shim::with(dir, status, Some(process)))))
 }
 
-/// Sends a status request: for a shim without a `shim.json` or a start time in it, and for one in a pid namespace
-/// below this one, whose pids mean nothing here.
+/// Determines a container's state with a status request. This is needed if `shim.json` is missing or has no start time, or if the
+/// shim runs in a child PID namespace, whose PIDs are meaningless here.
 async fn find_by_request(dir: &Path) -> Found {
     let unknown = |error: &dyn std::fmt::Display| Found::Unknown(error.to_string());
     match call(dir, &Request::Status, 0, Some(RECONNECT_MAX)).await {
@@ -63,7 +63,7 @@ async fn find_by_request(dir: &Path) -> Found {
         Err(ShimError::NotRunning) => report_dead(dir).unwrap_or_else(|error| unknown(&error)),
         Ok(_) => unknown(&ShimError::Protocol),
         Err(error) => match files::read_status(dir) {
-            // The files are trusted while its first process runs.
+            // Trust shim.json as long as the container's init process is running.
             Ok(Some(status)) if status.init_liveness(dir) == Liveness::Alive => {
                 Found::Running(Shim::new(dir, status))
             }
@@ -82,18 +82,19 @@ fn report_dead(dir: &Path) -> io::Result<Found> {
     }
 }
 
-/// Whether the last run of the container whose directory is `dir` was before the host's present boot.
+/// Returns whether the container in `dir` last ran before the host's most recent boot.
 pub fn ran_before_boot(dir: &Path) -> bool {
     files::read_status(dir).is_ok_and(|status| status.is_some_and(|status| status.is_of_earlier_boot()))
 }
 
-/// Whether the last run of the container whose directory is `dir` was stopped by a shutdown of the host.
+/// Returns whether the last run of the container in `dir` was stopped by a host shutdown.
 pub fn was_stopped_at_shutdown(dir: &Path) -> bool {
     let status = files::read_status(dir).ok().flatten();
     status.is_some_and(|status| status.stopped_by_host && status.is_of_earlier_boot())
 }
 
-/// Process id of a shim that runs; `containers` has the directories of the containers. All shims are in one user namespace.
+/// Returns the PID of any running shim. `containers` is the parent of the container directories. All shims share one user
+/// namespace.
 pub fn find_running(containers: &Path) -> Option<i32> {
     let directories = std::fs::read_dir(containers).ok()?.flatten();
     let mut shims = directories.filter_map(|entry| {

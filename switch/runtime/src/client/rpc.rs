@@ -1,7 +1,7 @@
-//! Requests to a shim over its socket.
+//! Requests to a shim over its Unix socket.
 //!
-//! Only two failures mean that no shim serves the container: the socket does not exist, or nothing listens on it. All
-//! others (no free descriptor, a full backlog, a late answer) prove nothing about the container.
+//! Only two errors prove that no shim is serving the container: the socket does not exist, or nothing is listening on it. Other
+//! errors, such as file descriptor exhaustion, a full backlog or a timeout, say nothing about the container's state.
 
 use std::fs::File;
 use std::io;
@@ -18,22 +18,22 @@ use vswitch_proto::api::stream::{Decoder, Frame, PAYLOAD_BYTES_MAX, REQUEST_BYTE
 use crate::protocol::{Answer, Request};
 use vswitch_sys::process::is_stopped;
 
-/// Time limit for an answer. A shim answers everything but `wait` immediately, so a late one is stopped, or the host is
-/// very busy or stuck.
+/// Timeout for a shim's response. A shim responds immediately to everything except `wait`, so a timeout means that the shim is
+/// stopped or the host is overloaded or hung.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(30);
-/// Time after which a shim that is stopped, as by SIGSTOP, is no longer waited for.
+/// Shorter response timeout for a shim that is in the stopped state, for example after SIGSTOP.
 const STOPPED_MAX: Duration = Duration::from_secs(5);
-/// Pause between attempts to connect while the socket's backlog is full.
+/// Delay between connection attempts while the socket's backlog is full.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ShimError {
     #[error("the container does not run")]
     NotRunning,
-    /// The command could not be run; the container ends with this.
+    /// The command could not be executed. The container exits with this status.
     #[error("{}", .0.error)]
     NotStarted(Exit),
-    /// The shim's own error.
+    /// The shim reported an error.
     #[error("{line}")]
     Refused { line: String },
     #[error(
@@ -48,7 +48,7 @@ pub enum ShimError {
     Unreachable(io::Error),
 }
 
-/// Sends one request and returns its answer. `limit` is the time limit, none when absent; `shim_pid` is for the error.
+/// Sends one request and returns the response. `limit` is an optional timeout. `shim_pid` identifies the shim if it times out.
 pub(super) async fn call(
     dir: &Path,
     request: &Request,
@@ -65,7 +65,7 @@ pub(super) async fn call(
     }
 }
 
-/// Limits the time of a request; [`ShimError::Unanswered`] after it, or sooner if the shim is stopped.
+/// Applies a timeout to a request. Fails with [`ShimError::Unanswered`] after `limit`, or earlier if the shim process is stopped.
 pub(super) async fn within<T>(
     limit: Duration,
     shim_pid: i32,
@@ -95,7 +95,7 @@ pub(super) async fn request(dir: &Path, request: &Request) -> Result<UnixStream,
     Ok(stream)
 }
 
-/// Reads the answer and no byte beyond it: stream frames may follow.
+/// Reads the response without consuming any stream frames that follow it.
 pub(super) async fn answer(stream: &mut UnixStream) -> Result<Answer, ShimError> {
     match first_frame(stream).await? {
         Frame::Answer(json) => serde_json::from_slice(&json).map_err(|_| ShimError::Protocol),
@@ -104,7 +104,7 @@ pub(super) async fn answer(stream: &mut UnixStream) -> Result<Answer, ShimError>
     }
 }
 
-/// Reads one frame and no byte beyond it.
+/// Reads exactly one frame, without reading ahead.
 pub(super) async fn first_frame(stream: &mut UnixStream) -> Result<Frame, ShimError> {
     let mut head = [0; 5];
     stream.read_exact(&mut head).await.map_err(|_| ShimError::NotRunning)?;
@@ -121,8 +121,8 @@ pub(super) async fn first_frame(stream: &mut UnixStream) -> Result<Frame, ShimEr
     decoder.next_frame().ok().flatten().ok_or(ShimError::Protocol)
 }
 
-/// Connects to the shim's socket through the descriptor of its directory: the path itself may be longer than the 107
-/// bytes of a socket address.
+/// Connects to the shim's socket through a file descriptor for its directory, because the full path may exceed the 107-byte limit
+/// of a Unix socket address.
 async fn connect(dir: &Path) -> Result<UnixStream, ShimError> {
     let directory = File::open(dir).map_err(failed)?;
     let path = format!("/proc/self/fd/{}/shim.sock", directory.as_raw_fd());

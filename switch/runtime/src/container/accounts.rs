@@ -1,14 +1,14 @@
-//! Users and groups from the container's own `/etc/passwd` (`passwd(5)`) and `/etc/group` (`group(5)`).
+//! Lookup of users and groups in the container's `/etc/passwd` (`passwd(5)`) and `/etc/group` (`group(5)`).
 
 use std::fs;
 use std::path::Path;
 
-/// Highest numeric id, as in Docker.
+/// Maximum numeric user or group ID, as in Docker.
 const ID_MAX: u32 = i32::MAX as u32;
-/// Maximum size of either file, bytes; a larger one counts as empty.
+/// Maximum size of `/etc/passwd` and `/etc/group`, in bytes. A larger file is treated as empty.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The identity that a process runs with.
+/// User, groups and home directory that a process runs with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Account {
     pub(super) uid: u32,
@@ -27,12 +27,12 @@ pub(super) enum AccountError {
     Range(String),
 }
 
-/// Resolves `user` (`NAME|UID[:GROUP|GID]`) in the present root, and adds further groups.
+/// Resolves `user` (`NAME|UID[:GROUP|GID]`) under the current root directory, and adds the supplementary groups in `further`.
 pub(super) fn find(user: Option<&str>, further: &[String]) -> Result<Account, AccountError> {
     resolve(user.unwrap_or("0"), further, &read("/etc/passwd"), &read("/etc/group"))
 }
 
-/// The text of a file; empty when it is missing, too large or not a regular file.
+/// Reads a file as text. Returns an empty string if the file is missing, too large or not a regular file.
 fn read(path: &str) -> String {
     let path = Path::new(path);
     match fs::metadata(path) {
@@ -104,7 +104,7 @@ fn group_id(wanted: &str, group: &str) -> Result<u32, AccountError> {
     found.map(|(_, gid, _)| gid).or(number).ok_or_else(|| AccountError::NoGroup(wanted.into()))
 }
 
-/// Parses a numeric id; `None` when `text` is a name.
+/// Parses a numeric ID. Returns `None` if `text` is a name.
 fn numeric(text: &str) -> Result<Option<u32>, AccountError> {
     if !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Ok(None);

@@ -1,7 +1,7 @@
-//! Setup of a forked process before it runs its program: the container's init, and processes that join it by exec.
+//! Setup that a forked process performs before `execve`. It applies to the container's init process and to exec processes.
 //!
-//! It has one descriptor besides its standard ones, the channel to the shim. It reports by [`Note`]s, and closes the
-//! channel by running its program. When the shim dies, the channel ends, and the process with it.
+//! Apart from its standard streams, the process has one file descriptor: the channel to the shim. It reports its progress with
+//! [`Note`]s, and a successful `execve` closes the channel. If the shim dies, the channel closes and the process exits.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -23,20 +23,21 @@ use crate::launch::Launch;
 use crate::protocol::{NO_ROOT, NOT_EXECUTABLE, NOTE_BYTES_MAX, Note, START};
 use vswitch_sys::{process, pty};
 
-/// The namespaces that an exec joins. It is created in the pid namespace.
+/// Namespaces that an exec process joins with `setns`. The process is already forked into the container's PID namespace.
 const JOINED: [&str; 4] = ["net", "uts", "ipc", "mnt"];
 
-/// Maximum length of an error or warning, characters.
+/// Maximum length of an error or warning, in characters.
 const LINE_CHARS_MAX: usize = 1000;
 
-/// Becomes pid 1 of a container. `stdio` are pipes or /dev/null; a terminal replaces them.
+/// Sets up the calling process as PID 1 of a container and executes its program. `stdio` are pipes or /dev/null, and are replaced
+/// if the container has a terminal.
 pub(crate) fn run_init(launch: &Launch, stdio: [OwnedFd; 3], channel: OwnedFd) -> ! {
     let program = Program::of_container(&launch.spec, &launch.hostname);
     run(stdio, channel, |channel| {
         if let Some(group) = &launch.cgroup {
             cgroup::enter(group).map_err(cannot("enter the control group"))?;
         }
-        // The shim's own umask would close new mount points to all users but root.
+        // With the shim's umask, new mount points would be accessible only to root.
         umask(Mode::from_bits_truncate(0o022));
         make_namespaces(launch).map_err(cannot("make the namespaces"))?;
         let mut warn = |line: String| report(channel, &Note::Warning(one_short_line(&line)), None);
@@ -54,7 +55,7 @@ pub(crate) fn run_init(launch: &Launch, stdio: [OwnedFd; 3], channel: OwnedFd) -
     })
 }
 
-/// Becomes a further process in the container whose init is `init_pid`. `size` is that of its terminal, in rows and columns.
+/// Joins the container whose init process is `init_pid` and executes `program`. `size` is the terminal size in rows and columns.
 pub(crate) fn run_exec(
     program: Program,
     size: Option<(u16, u16)>,
@@ -70,7 +71,7 @@ pub(crate) fn run_exec(
     })
 }
 
-/// The common part of init and exec. `body` returns only on an error.
+/// Performs the setup that is common to init and exec processes, then calls `body`, which returns only on error.
 fn run(
     stdio: [OwnedFd; 3],
     channel: OwnedFd,
@@ -105,13 +106,13 @@ fn make_namespaces(launch: &Launch) -> io::Result<()> {
 
 fn join(init_pid: i32) -> io::Result<()> {
     let directory = Path::new("/proc").join(init_pid.to_string()).join("ns");
-    // All are opened first: joining the mount namespace replaces /proc.
+    // Open all namespace files first, because joining the mount namespace replaces /proc.
     let namespaces =
         JOINED.iter().map(|name| File::open(directory.join(name))).collect::<io::Result<Vec<_>>>()?;
     namespaces.into_iter().try_for_each(|namespace| Ok(setns(namespace, CloneFlags::empty())?))
 }
 
-/// Opens a terminal in the container's own /dev/pts and sends its master to the shim. `size` is in rows and columns.
+/// Opens a pseudoterminal in the container's /dev/pts and sends the master to the shim. `size` is in rows and columns.
 fn open_terminal(
     program: &Program,
     size: Option<(u16, u16)>,
@@ -133,7 +134,7 @@ fn wait_for_start(channel: &OwnedFd) {
     let mut word = [0; START.len()];
     match process::receive_message(channel, &mut word) {
         Ok((length, _)) if word[..length] == *START => {}
-        // The shim has ended, or abandoned this container.
+        // The shim has exited or has abandoned this container.
         _ => process::exit_now(NOT_EXECUTABLE),
     }
 }
@@ -149,15 +150,15 @@ fn become_program(program: Program, terminal: Option<OwnedFd>) -> Exit {
     }
 }
 
-/// Sends a note to the shim. Errors are ignored: without its shim this process ends anyway.
+/// Sends a note to the shim. Errors are ignored, because this process exits anyway if the shim has died.
 fn report(channel: &OwnedFd, note: &Note, fd: Option<&OwnedFd>) {
     let message = serde_json::to_vec(note).expect("a note is plain data");
     debug_assert!(message.len() <= NOTE_BYTES_MAX, "notes hold one short line");
     let _ = process::send_message(channel, &message, fd);
 }
 
-/// Replaces control characters, which a command's name may contain, and limits the length, so that the line fits a
-/// [`Note`] even when JSON escapes every character.
+/// Replaces control characters, which may come from a command name, and truncates the text. The result fits in a [`Note`] even if
+/// JSON escapes every character.
 fn one_short_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).take(LINE_CHARS_MAX).collect()
 }

@@ -1,4 +1,4 @@
-//! The inside of a container: what a process that the shim has forked does before it runs its program.
+//! Container setup: the code that runs in a process between the shim's `fork` and the `execve` of its program.
 
 mod accounts;
 pub(crate) mod init;

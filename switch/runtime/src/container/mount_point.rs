@@ -1,4 +1,4 @@
-//! Mount points inside a container's root.
+//! Creation of mount points inside a container's root file system.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -9,8 +9,8 @@ pub(super) fn make_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() { Ok(()) } else { fs::create_dir_all(path) }
 }
 
-/// Creates the file `path`, unless it exists. The target of a dangling symbolic link is created, with its directories:
-/// the host's /etc/resolv.conf may point into /run, which is empty in a container.
+/// Creates the file `path` if it does not exist. If `path` is a dangling symbolic link, creates the target and its parent
+/// directories. For example, the host's /etc/resolv.conf may point into /run, which is empty in a container.
 pub(super) fn make_file(path: &Path) -> io::Result<()> {
     if path.exists() {
         return Ok(());

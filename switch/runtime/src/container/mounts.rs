@@ -1,8 +1,9 @@
-//! The mount namespace of a container.
+//! Setup of a container's mount namespace.
 //!
-//! Runs in init, alone in its new namespaces. All mounts of the host are taken first ([`Sources`]), then the root is
-//! made read-only or replaced, then everything is attached; so no step needs a file that an earlier one has hidden. A
-//! missing part that is not essential is reported to `warn`; any other is an error.
+//! This code runs in the init process, which is the only process in its new namespaces. It first clones all required host mounts
+//! as detached mounts ([`Sources`]). It then makes the root read-only or replaces it, and finally attaches the mounts. With this
+//! order, no step needs a file that an earlier step has hidden. The failure of a non-essential step is passed to `warn`. Any
+//! other failure is an error.
 
 use std::ffi::CStr;
 use std::fs::{self, Permissions};
@@ -20,7 +21,7 @@ use vswitch_sys::mount::{self, Tree};
 
 const DEVICES: [&str; 7] = ["null", "zero", "full", "random", "urandom", "tty", "net/tun"];
 const OWN_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
-/// Entries of /proc that would change the host itself, as in Docker.
+/// Entries in /proc that can modify the host. They are mounted read-only, as in Docker.
 const PROC_READ_ONLY: [&str; 5] = ["bus", "fs", "irq", "sys", "sysrq-trigger"];
 
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +37,7 @@ pub(super) enum MountError {
 }
 
 impl MountError {
-    /// Whether the root directory itself cannot be used.
+    /// Returns whether the error means that the root directory itself is unusable.
     pub(super) fn is_root(&self) -> bool {
         matches!(self, MountError::NotADirectory(_) | MountError::ShowsData(_))
     }
@@ -52,7 +53,7 @@ impl<T, E: Into<io::Error>> MountStep<T> for Result<T, E> {
     }
 }
 
-/// Mounts from before the root was replaced.
+/// Detached mounts that are prepared before the root is replaced.
 struct Sources {
     own_files: Vec<(&'static str, Tree)>,
     devices: Vec<(&'static str, Tree)>,
@@ -61,7 +62,8 @@ struct Sources {
     hidden: Vec<PathBuf>,
 }
 
-/// A new file system for the container's namespaces, or, where the kernel refuses one, the error and the daemon's.
+/// A new proc or sysfs instance for the container's namespaces. If the kernel refuses to create one, this holds the error and a
+/// clone of the daemon's mount instead.
 enum Fresh {
     Own(Tree),
     Daemons(io::Error, io::Result<Tree>),
@@ -73,7 +75,7 @@ impl Fresh {
     }
 }
 
-/// Builds the container's file tree. The current directory must be the container's.
+/// Sets up the container's mounts. The working directory must be the container's directory.
 pub(super) fn build(launch: &Launch, warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
     mount::make_all_private().step("make the mounts private")?;
     let sources = take_sources(launch)?;
@@ -93,7 +95,8 @@ pub(super) fn build(launch: &Launch, warn: &mut dyn FnMut(String)) -> Result<(),
     Ok(())
 }
 
-/// Makes the root read-only. The host's root already is, except for two directories. Volumes are not affected.
+/// Makes the container's root file system read-only, except for volumes. Without a rootfs, only /tmp and /run need to change,
+/// because the host's files are already read-only.
 fn close_root(has_rootfs: bool) -> Result<(), MountError> {
     let points = if has_rootfs { &["/"][..] } else { &["/tmp", "/run"] };
     let mut closed = points.iter().map(|point| mount::make_read_only(Path::new(point)));
@@ -104,7 +107,7 @@ fn take_sources(launch: &Launch) -> Result<Sources, MountError> {
     let own_files = OWN_FILES.iter().map(|name| Ok((*name, Tree::of(&launch.files.join(name))?)));
     Ok(Sources {
         own_files: own_files.collect::<io::Result<_>>().step("take the container's own files")?,
-        // Devices that the host lacks are skipped.
+        // Skip devices that do not exist on the host.
         devices: DEVICES
             .iter()
             .filter_map(|name| Some((*name, Tree::of(&Path::new("/dev").join(name)).ok()?)))
@@ -119,7 +122,7 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
     if !root.is_dir() {
         return Err(MountError::NotADirectory(root.into()));
     }
-    // Before the first change in it.
+    // Check for overlap before modifying anything in the root directory.
     if root_check::overlaps(root, hidden).step("look where the root directory lies")? {
         return Err(MountError::ShowsData(root.into()));
     }
@@ -140,13 +143,13 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
 fn hide(directories: &[PathBuf], warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
     let private = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let places = root_check::all_appearances(directories).step("look where the daemon's data is visible")?;
-    // Without overlayfs, the host's own files appear in the container once the host has replaced them.
+    // If overlayfs is unavailable, the container sees the host's version of a file in /etc once the host replaces that file.
     let _ = cover_etc();
     mount::mount_new("tmpfs", Path::new("/tmp"), private, "mode=1777").step("mount /tmp")?;
     if let Err(error) = mount::mount_new("tmpfs", Path::new("/run"), private, "mode=755") {
         warn(format!("the host's /run stays visible: {error}"));
     }
-    // What lies below /tmp or /run is hidden already and no longer exists.
+    // Paths under /tmp or /run are already hidden by the new tmpfs mounts.
     for place in places.iter().filter(|path| path.exists()) {
         let flags = private | MsFlags::MS_NOEXEC | MsFlags::MS_RDONLY;
         let hidden = match place.is_dir() {
@@ -158,12 +161,13 @@ fn hide(directories: &[PathBuf], warn: &mut dyn FnMut(String)) -> Result<(), Mou
     Ok(())
 }
 
-/// Covers /etc by a read-only overlay of itself, with the container's own files where the host has none, as before its network is
-/// configured. A file that is mounted on another one is unmounted as soon as the other one is replaced in any mount namespace, and
-/// many programs replace /etc/resolv.conf. Files of the overlay are never replaced.
+/// Mounts a read-only overlay of /etc over /etc, to keep the container's bind mounts there in place. The kernel detaches a bind
+/// mount when the file under it is replaced in any mount namespace, and many programs replace /etc/resolv.conf. Files in the
+/// overlay are never replaced. The overlay also provides mount points for files that the host lacks, for example before its
+/// network is configured.
 fn cover_etc() -> io::Result<()> {
     let private = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    // The lowest directory, which no process sees afterwards.
+    // Use a temporary tmpfs as the lowest overlay layer. It is unmounted again below.
     let place = Path::new("/tmp");
     mount::mount_new("tmpfs", place, private, "mode=755,size=4k")?;
     let made = OWN_FILES.iter().try_for_each(|name| make_file(&place.join(name)));
@@ -179,7 +183,7 @@ fn populate(sources: Sources, launch: &Launch, warn: &mut dyn FnMut(String)) -> 
     mount_sys(sources.sys, warn)?;
     mount_dev(sources.devices, launch.spec.settings.shm_bytes, warn)?;
     if launch.spec.tty {
-        // The container's terminal is the first one of its new /dev/pts.
+        // The container's terminal is the first pseudoterminal in its new /dev/pts.
         symlink("pts/0", "/dev/console").step("make the links of /dev")?;
     }
     for (name, tree) in sources.own_files {
@@ -200,7 +204,7 @@ fn mount_proc(source: Fresh, host_network: bool, warn: &mut dyn FnMut(String)) -
             return tree.and_then(|tree| tree.attach_read_only(proc)).step("mount /proc");
         }
     }
-    // The settings of the container's own network stay writable.
+    // Keep the sysctls of the container's own network namespace writable.
     let network = (!host_network).then(|| Tree::of(Path::new("/proc/sys/net")));
     for name in PROC_READ_ONLY {
         let path = proc.join(name);
@@ -217,7 +221,7 @@ fn mount_proc(source: Fresh, host_network: bool, warn: &mut dyn FnMut(String)) -
     Ok(())
 }
 
-/// Mounts /sys; a new one shows the interfaces of the container's network namespace.
+/// Mounts /sys. A new sysfs instance shows the interfaces of the container's network namespace.
 fn mount_sys(source: Fresh, warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
     let sys = Path::new("/sys");
     match source {
@@ -248,7 +252,7 @@ fn mount_dev(
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     let options = "newinstance,ptmxmode=0666,mode=0620";
     let pts = dev.join("pts");
-    // Group 5 is tty. It may have no mapping in a user namespace.
+    // GID 5 is the tty group, which may be unmapped in a user namespace.
     mount::mount_new("devpts", &pts, flags, &format!("{options},gid=5"))
         .or_else(|_| mount::mount_new("devpts", &pts, flags, options))
         .step("mount /dev/pts")?;
@@ -256,7 +260,7 @@ fn mount_dev(
     let size = shm_bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
     mount::mount_new("tmpfs", &shm, flags | MsFlags::MS_NODEV, &format!("mode=1777{size}"))
         .step("mount /dev/shm")?;
-    // A kernel may lack POSIX message queues.
+    // Ignore failure, because the kernel may not support POSIX message queues.
     let _ = mount::mount_new("mqueue", &dev.join("mqueue"), flags | MsFlags::MS_NODEV, "");
     for (link, target) in [
         ("ptmx", "pts/ptmx"),

@@ -1,7 +1,7 @@
-//! The privileges of a container's processes: account, capabilities and resource limits.
+//! Privileges of a container's processes: user and groups, capabilities and resource limits.
 //!
-//! By default a process has every capability that the daemon has; `--cap-drop` and `--cap-add` change that set as in
-//! Docker, whose default set is smaller.
+//! By default, a process has every capability that the daemon has, which is more than Docker's default set. `--cap-drop` and
+//! `--cap-add` modify the set as they do in Docker.
 
 use std::io;
 
@@ -32,15 +32,15 @@ const RESOURCES: [(&str, Resource); 15] = [
     ("stack", Resource::RLIMIT_STACK),
 ];
 
-/// The stored form of a capability's name: upper case, without `CAP_`. `None` when there is no such capability.
+/// Normalizes a capability name to its stored form: uppercase, without `CAP_`. Returns `None` for an unknown capability.
 pub fn capability_name(text: &str) -> Option<String> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
     (name == "ALL" || process::capability(name).is_some()).then(|| name.to_owned())
 }
 
-/// Whether this process can pass a capability on to a container, which requires it to be in its bounding set. `name` is in the
-/// stored form. `ALL` stands for all those that it can pass on.
+/// Returns whether this process can grant a capability to a container, which requires the capability to be in its bounding set.
+/// `name` must be normalized. `ALL` means all capabilities that this process can grant.
 pub fn can_grant(name: &str) -> bool {
     let status = text::read("/proc/self/status").unwrap_or_default();
     let bounding_set =
@@ -57,7 +57,7 @@ pub(super) struct Privileges {
     pub(super) user: Option<String>,
     groups: Vec<String>,
     ulimits: Vec<Ulimit>,
-    /// The kept capabilities, one bit each.
+    /// Bit mask of the capabilities to keep.
     capabilities: u64,
     no_new_privileges: bool,
 }
@@ -73,7 +73,7 @@ impl Privileges {
         }
     }
 
-    /// Gives this process the privileges, irreversibly. Returns its new account. The error is one line.
+    /// Irreversibly applies the privileges to the calling process. Returns the new account, or a one-line error message.
     pub(super) fn assume(&self) -> Result<Account, String> {
         let account =
             accounts::find(self.user.as_deref(), &self.groups).map_err(|error| error.to_string())?;
@@ -99,7 +99,7 @@ impl Privileges {
     }
 }
 
-/// The kept capabilities, computed as in Docker but from the full set.
+/// Computes the mask of capabilities to keep. It follows Docker's rules, but starts from the full set.
 fn capabilities(add: &[String], drop: &[String]) -> u64 {
     let has_all = |names: &[String]| names.iter().any(|name| name == "ALL");
     let mask = |names: &[String]| {
@@ -129,7 +129,7 @@ fn set_limit(limit: &Ulimit) -> io::Result<()> {
     let Some((_, resource)) = RESOURCES.iter().find(|(name, _)| *name == limit.name) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    // -1 becomes the largest unsigned number, which means unlimited.
+    // The cast turns -1 into `RLIM_INFINITY`.
     Ok(setrlimit(*resource, limit.soft as u64, limit.hard as u64)?)
 }
 
@@ -143,13 +143,14 @@ fn become_account(account: &Account) -> io::Result<()> {
     setgroups(&groups)?;
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)?;
-    // A change of the user id clears both: the death signal from the shim, and the user's ownership of /proc/PID.
+    // Changing the user ID clears the parent-death signal and the dumpable flag, so restore both. The dumpable flag lets the user
+    // own /proc/PID.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     prctl::set_dumpable(true)?;
     Ok(())
 }
 
-/// Gives the pipes and terminals among the standard streams to the user, so that programs can reopen /dev/stdout.
+/// Changes the owner of the standard streams that are pipes or terminals to `uid`, so that programs can reopen /dev/stdout.
 fn own_standard_streams(uid: Uid) {
     use nix::sys::stat::{SFlag, fstat};
     for stream in [&io::stdin() as &dyn std::os::fd::AsFd, &io::stdout(), &io::stderr()] {
@@ -157,7 +158,7 @@ fn own_standard_streams(uid: Uid) {
         let kind = SFlag::from_bits_truncate(found.st_mode) & SFlag::S_IFMT;
         let is_terminal = kind == SFlag::S_IFCHR && nix::unistd::isatty(stream.as_fd()) == Ok(true);
         if kind == SFlag::S_IFIFO || is_terminal {
-            // Fails for a uid without a mapping in this user namespace; the stream stays usable.
+            // This fails if the UID is not mapped in this user namespace, but the stream remains usable.
             let _ = fchown(stream.as_fd(), Some(uid), None);
         }
     }

@@ -1,4 +1,4 @@
-//! The program of a container or exec, from the request to `execve`.
+//! Preparation and `execve` of the program for a container or an exec.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -16,10 +16,10 @@ use vswitch_sys::{limits, process};
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Remedy when the command of a new container does not exist, which may be an image's name.
+/// Hint that is shown when a new container's command does not exist, because the user may have passed an image name.
 const NO_IMAGE: &str = "run has no image: its first word is a program of this host, or of --rootfs";
 
-/// Variables in order, each name once.
+/// Environment variables in insertion order, without duplicate names.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Environment {
     variables: Vec<(String, String)>,
@@ -49,16 +49,16 @@ pub(crate) struct Program {
     workdir: String,
     pub(super) tty: bool,
     privileges: Privileges,
-    /// HOME was requested; otherwise it is the account's home directory.
+    /// Whether HOME was set explicitly. Otherwise it is set to the account's home directory.
     has_home: bool,
-    /// Pid 1 is a [`reaper`], and the program its child.
+    /// Whether a [`reaper`] runs as PID 1, with the program as its child.
     init: bool,
-    /// Remedy when it does not exist.
+    /// Hint to show if the program does not exist.
     remedy: &'static str,
 }
 
 impl Program {
-    /// The container's own program, `sh` by default.
+    /// Returns the container's main program, which defaults to `sh`.
     pub(crate) fn of_container(spec: &LabSpec, hostname: &str) -> Program {
         let words: Vec<String> = spec.words().cloned().collect();
         let arguments = if words.is_empty() { vec!["sh".into()] } else { words };
@@ -82,7 +82,7 @@ impl Program {
         program
     }
 
-    /// A further program in a container. Environment and working directory default to the container's.
+    /// Returns the program for an exec. Its environment and working directory default to the container's.
     pub(crate) fn of_exec(exec: &Exec, spec: &LabSpec, hostname: &str) -> Program {
         let mut program = Program::of_container(spec, hostname);
         program.arguments.clone_from(&exec.command);
@@ -108,9 +108,10 @@ impl Program {
         }
     }
 
-    /// Assumes the program's account and privileges and replaces this process by it. Returns only on an error.
+    /// Applies the program's user and privileges, then executes the program. Returns only on error.
     pub(super) fn run(mut self) -> Exit {
-        // Before the requested limits are set. Programs also work with the shim's limit, so a failure is harmless.
+        // Restore `RLIMIT_NOFILE` before the requested ulimits are applied. A failure is harmless, because programs also work
+        // with the shim's limit.
         let _ = limits::restore_descriptors();
         match self.privileges.assume() {
             Ok(account) if self.privileges.user.is_some() && !self.has_home => {

@@ -1,7 +1,7 @@
-//! Pid 1 of a container with `--init`: starts the program as its child, forwards signals to it, reaps orphans, and
-//! ends with the child's exit code.
+//! PID 1 of a container that runs with `--init`. It starts the program as its child, forwards signals to it, reaps orphaned
+//! processes, and exits with the child's exit code.
 //!
-//! It is a fork of the shim, since the root file system may contain no such program.
+//! The reaper is a fork of the shim, because the root file system may not contain an init program.
 
 use std::io;
 
@@ -9,8 +9,8 @@ use nix::unistd::{Pid, setpgid, tcsetpgrp};
 
 use vswitch_sys::process;
 
-/// Forks the program's process and returns in it alone, with all signals blocked. With a terminal, that process is in its
-/// foreground, so that keys reach the program and not pid 1.
+/// Forks the process that will run the program. Returns only in the child, with all signals blocked. If there is a terminal, the
+/// child becomes its foreground process group, so that keyboard signals reach the program rather than PID 1.
 pub(super) fn fork_program(has_terminal: bool) -> io::Result<()> {
     process::fork_supervised()?;
     let itself = Pid::from_raw(0);

@@ -1,6 +1,7 @@
-//! Where the daemon's own data is visible, and whether a root directory or a volume exposes it.
+//! Checks that a container's root directory and volumes do not expose the daemon's data.
 //!
-//! Directories are compared by their positions in file systems, which symbolic links and bind mounts do not change.
+//! Directories are compared by device and by path within their file system, so symbolic links and bind mounts cannot bypass the
+//! checks.
 
 use std::fs;
 use std::io;
@@ -9,21 +10,21 @@ use std::path::{Path, PathBuf};
 
 use vswitch_sys::mount::{Mounted, mounted};
 
-/// Whether `root`, or a mount below it, is equal to, inside of, or around one of the `hidden` directories. Directories
-/// that do not exist are ignored.
+/// Returns whether `root`, or a mount under it, equals, contains or is inside one of the `hidden` directories. Directories that
+/// do not exist are ignored.
 pub(super) fn overlaps(root: &Path, hidden: &[PathBuf]) -> io::Result<bool> {
     let root = fs::canonicalize(root)?;
     Ok(all_appearances(hidden)?.iter().any(|place| place.starts_with(&root) || root.starts_with(place)))
 }
 
-/// Whether `source` is equal to, or inside of, one of the `hidden` directories. A volume around one is allowed: it was
-/// asked for as a whole.
+/// Returns whether `source` equals or is inside one of the `hidden` directories. A volume that contains a hidden directory is
+/// allowed, because the user explicitly requested the entire tree.
 pub(super) fn lies_in(source: &Path, hidden: &[PathBuf]) -> io::Result<bool> {
     let source = fs::canonicalize(source)?;
     Ok(all_appearances(hidden)?.iter().any(|place| source.starts_with(place)))
 }
 
-/// Lists all paths under which the `hidden` directories and their parts are visible. Directories that do not exist are ignored.
+/// Lists every path at which a `hidden` directory, or a part of it, is visible. Directories that do not exist are ignored.
 pub(super) fn all_appearances(hidden: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     let mounts = mounted()?;
     let mut all = Vec::new();
@@ -36,7 +37,7 @@ pub(super) fn all_appearances(hidden: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     Ok(all)
 }
 
-/// The directory itself, and each further place where it, a part of it, or a mount inside of it is mounted.
+/// Returns `directory` and every other path at which it, a part of it, or one of its submounts is mounted.
 fn appearances(directory: &Path, mounts: &[Mounted]) -> Vec<PathBuf> {
     let inside =
         mounts.iter().map(|mount| mount.point.as_path()).filter(|point| point.starts_with(directory));
@@ -49,7 +50,7 @@ fn appearances(directory: &Path, mounts: &[Mounted]) -> Vec<PathBuf> {
                 Err(_) if mount.root.starts_with(&place) => (mount.point.clone(), mount.root.clone()),
                 Err(_) => continue,
             };
-            // Another mount may cover it.
+            // Another mount may hide this path.
             let is_visible = place_of(&point, mounts) == Some((device, shown));
             if is_visible && !found.iter().any(|known| point.starts_with(known)) {
                 found.push(point);
@@ -59,9 +60,9 @@ fn appearances(directory: &Path, mounts: &[Mounted]) -> Vec<PathBuf> {
     found
 }
 
-/// The device and the position in its file system of a path.
+/// Returns the device that contains `path`, and the corresponding path within that device's file system.
 fn place_of<'a>(path: &Path, mounts: &'a [Mounted]) -> Option<(&'a str, PathBuf)> {
-    // The last of several mounts at one point is the visible one.
+    // If several mounts share a mount point, the last one is visible.
     let mount = mounts
         .iter()
         .filter(|mount| path.starts_with(&mount.point))

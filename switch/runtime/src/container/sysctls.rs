@@ -1,10 +1,10 @@
-//! Settings of the kernel that belong to a container's own network namespace.
+//! Sysctls of a container's network namespace.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Checks that `name` is a setting that a container has for itself. The error is one line.
+/// Checks that `name` is a sysctl that can be set per container. Returns a one-line error message if it is not.
 pub fn check(name: &str) -> Result<(), String> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-' | b'/');
     if !name.starts_with("net.") {
@@ -19,7 +19,7 @@ pub fn check(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The file of a setting. Dots and slashes are exchanged, as in `sysctl(8)`.
+/// Returns the file of a sysctl under /proc/sys. Dots and slashes in the name are swapped, as in `sysctl(8)`.
 fn path(name: &str) -> PathBuf {
     let turned = name.chars().map(|c| match c {
         '.' => '/',
@@ -29,16 +29,17 @@ fn path(name: &str) -> PathBuf {
     Path::new("/proc/sys").join(turned.collect::<String>())
 }
 
-/// Lets every user of a new network namespace bind any port and send pings, as in Docker. Where /proc/sys is read-only, the
-/// kernel's defaults remain.
+/// Allows all users in a new network namespace to bind any port and to use ping sockets, as Docker does. If /proc/sys is
+/// read-only, the kernel's defaults remain.
 pub(super) fn apply_defaults() {
     let _ = fs::write(path("net.ipv4.ip_unprivileged_port_start"), "0");
-    // In a user namespace, the kernel only accepts groups that are mapped.
+    // In a user namespace, the kernel accepts only mapped group IDs.
     let ranges = ["0 2147483647", "0 65535", "0 0"];
     let _ = ranges.iter().find(|range| fs::write(path("net.ipv4.ping_group_range"), range).is_ok());
 }
 
-/// Writes settings. To be called in the container's namespaces, with its /proc mounted. The error is one line.
+/// Sets sysctls. It must be called in the container's namespaces, after its /proc is mounted. Returns a one-line error message on
+/// failure.
 pub(super) fn apply(sysctls: &BTreeMap<String, String>) -> Result<(), String> {
     for (name, value) in sysctls {
         fs::write(path(name), value)

@@ -1,4 +1,4 @@
-//! Volumes: requested mounts of the host's files, and of empty file systems.
+//! Container volumes: bind mounts from the host, and tmpfs mounts.
 
 use std::ffi::OsString;
 use std::fs;
@@ -14,7 +14,7 @@ use super::mount_point::{make_directory, make_file};
 use super::root_check;
 use vswitch_sys::mount::{self, Tree};
 
-/// Mount options that become flags: the name, the flag, and whether the option sets or clears it.
+/// Mount options that map to mount flags. Each entry has the option name, the flag, and whether the option sets or clears it.
 const FLAGS: [(&str, MsFlags, bool); 12] = [
     ("ro", MsFlags::MS_RDONLY, true),
     ("rw", MsFlags::MS_RDONLY, false),
@@ -30,10 +30,10 @@ const FLAGS: [(&str, MsFlags, bool); 12] = [
     ("diratime", MsFlags::MS_NODIRATIME, false),
 ];
 
-/// Options of the tmpfs itself; each has a value.
+/// Options that are specific to tmpfs. Each requires a value.
 const TMPFS_OPTIONS: [&str; 7] = ["size", "mode", "uid", "gid", "nr_inodes", "nr_blocks", "mpol"];
 
-/// Parses the options of a tmpfs into the flags and data of `mount(2)`. The error is the unknown option.
+/// Parses tmpfs options into the flags and data arguments of `mount(2)`. On error, returns the unrecognized option.
 pub fn tmpfs_options(options: &str) -> Result<(MsFlags, String), String> {
     let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     let mut data: Vec<&str> = Vec::new();
@@ -67,7 +67,7 @@ pub(super) enum VolumeError {
     Mount { target: String, source: io::Error },
 }
 
-/// A volume before the container's root exists.
+/// A volume that is prepared but not yet mounted in the container.
 enum Pending {
     Bind { bind: Bind, tree: Tree, is_dir: bool },
     Tmpfs(TmpfsMount),
@@ -82,17 +82,17 @@ impl Pending {
     }
 }
 
-/// Volumes in the order in which they are mounted: outer directories first.
+/// A container's volumes in mount order, with parent directories first.
 pub(super) struct Volumes(Vec<Pending>);
 
 impl Volumes {
-    /// Opens the sources, while the host's files are visible. None may lie in a `hidden` directory.
+    /// Opens the volume sources while the host's files are still visible. Fails if a source is inside a `hidden` directory.
     pub(super) fn take(settings: &Settings, hidden: &[PathBuf]) -> Result<Volumes, VolumeError> {
         let mut pending = Vec::new();
         for bind in &settings.binds {
             let cannot = |source| VolumeError::Take { path: bind.source.clone(), source };
             let source = &path_in(&bind.source);
-            // Before a directory is made in it.
+            // Check the nearest existing ancestor before creating any directory in it.
             let existing = source.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
             if root_check::lies_in(existing, hidden).map_err(cannot)? {
                 return Err(VolumeError::ShowsData(bind.source.clone()));
@@ -109,7 +109,7 @@ impl Volumes {
         Ok(Volumes(pending))
     }
 
-    /// Mounts the volumes. The root must be the container's.
+    /// Mounts the volumes. The process must already have switched to the container's root.
     pub(super) fn attach(self) -> Result<(), VolumeError> {
         for volume in self.0 {
             let target = volume.target().to_owned();
@@ -128,7 +128,7 @@ impl Volumes {
     }
 }
 
-/// Path that a text of a request or of the state stands for.
+/// Decodes a path from the string form that is used in requests and in the stored state.
 pub fn path_in(text: &str) -> PathBuf {
     OsString::from_vec(to_bytes(text)).into()
 }

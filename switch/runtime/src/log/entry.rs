@@ -1,15 +1,16 @@
-//! The format of a log file.
+//! Format of a container's log files.
 //!
-//! One JSON object per line, as in Docker's json-file driver:
-//! `{"time":"2026-01-02T03:04:05.123456789Z","stream":"stdout","log":"hello\n"}`. An entry is the result of one read,
-//! split after each newline; a prompt without a newline is an entry as soon as it is printed. Bytes that are not UTF-8
-//! are preserved: such an entry has `"encoding":"latin1"`, and each character of `log` stands for the byte of its
-//! number. The first line of a file is `{"file":N,"lines":L,"bytes":B}`: its number, counted from 0, and the amount of
-//! output in all files before it, from which a reader computes how much is missing.
+//! Each line is a JSON object, as in Docker's json-file driver:
+//! `{"time":"2026-01-02T03:04:05.123456789Z","stream":"stdout","log":"hello\n"}`. The data from each read is split into entries
+//! at newlines. A prompt without a newline is therefore logged as soon as it is printed. Invalid UTF-8 is preserved: such an
+//! entry has `"encoding":"latin1"`, and each character of `log` represents one byte.
 //!
-//! `log` grows to the size in [`LogLimits`](vswitch_proto::command::LogLimits), then it is renamed to `log.1`, that to
-//! `log.2`, and so on; the oldest beyond the number of files is removed. Output that cannot be written, on a full
-//! disk, is counted, and the count is logged by the next successful write.
+//! The first line of each file is a header, `{"file":N,"lines":L,"bytes":B}`. It contains the file's sequence number, starting at
+//! 0, and the total amount of output in all earlier files. Readers use it to calculate how much output is missing.
+//!
+//! When `log` reaches the size in [`LogLimits`](vswitch_proto::command::LogLimits), it is rotated: `log` becomes `log.1`, `log.1`
+//! becomes `log.2`, and so on. Files beyond the configured count are deleted. Output that cannot be written, for example on a
+//! full disk, is counted, and the next successful write logs the count.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +20,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 pub(super) const ENTRY_BYTES_MAX: usize = 16 << 10;
-/// Maximum line of a file, bytes: an entry in which every byte is escaped, and the rest.
+/// Maximum length of a line in a log file, in bytes. It allows for an entry in which every byte is escaped, plus the other
+/// fields.
 pub(super) const LINE_BYTES_MAX: u64 = 8 * ENTRY_BYTES_MAX as u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +31,7 @@ pub(crate) enum Stream {
     Stderr,
 }
 
-/// An entry as it is encoded.
+/// JSON representation of a log entry.
 #[derive(Serialize, Deserialize)]
 struct Line {
     time: String,
@@ -42,7 +44,7 @@ struct Line {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) file: u64,
-    /// Output in all earlier files.
+    /// Total amount of output in all earlier files.
     #[serde(flatten)]
     pub(super) before: Amount,
 }
@@ -59,7 +61,7 @@ impl Amount {
         self.bytes += entry.bytes.len() as u64;
     }
 
-    /// The difference, 0 where `other` is greater.
+    /// Subtracts `other`, saturating at 0.
     pub(super) fn minus(self, other: Amount) -> Amount {
         Amount {
             lines: self.lines.saturating_sub(other.lines),
@@ -70,7 +72,7 @@ impl Amount {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// RFC 3339, UTC, nanoseconds.
+    /// Timestamp in RFC 3339 format, in UTC with nanosecond precision.
     pub(crate) time: String,
     pub(crate) stream: Stream,
     pub(crate) bytes: Vec<u8>,
@@ -81,7 +83,7 @@ impl Entry {
         self.bytes.ends_with(b"\n")
     }
 
-    /// The entry as a line of the file.
+    /// Encodes the entry as a line of the log file.
     pub(super) fn encode(&self) -> Vec<u8> {
         let (encoding, log) = match std::str::from_utf8(&self.bytes) {
             Ok(text) => (None, text.to_owned()),
@@ -93,7 +95,7 @@ impl Entry {
         json
     }
 
-    /// Parses a line of the file; `None` when it is not an entry.
+    /// Parses a line of the log file. Returns `None` if the line is not an entry.
     pub(super) fn decode(json: &[u8]) -> Option<Entry> {
         let line: Line = serde_json::from_slice(json).ok()?;
         let bytes = match line.encoding.as_deref() {
@@ -107,7 +109,7 @@ impl Entry {
     }
 }
 
-/// The path of the `number`th file before the present one; 0 is the present one.
+/// Returns the path of a log file. `number` is 0 for the current file, and higher for older files.
 pub(super) fn path_of(dir: &Path, number: u32) -> PathBuf {
     if number == 0 { dir.join("log") } else { dir.join(format!("log.{number}")) }
 }
@@ -119,8 +121,8 @@ pub(super) fn open_existing(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// A time as in Docker's logs: UTC, nanoseconds. One before 1970 is written as 1970, as from a host without a clock. Times are in
-/// the order of their texts.
+/// Formats a time as in Docker's logs, in UTC with nanosecond precision. The strings sort chronologically. A time before 1970,
+/// which a host without a clock may report, is clamped to 1970.
 pub(crate) fn rfc3339(time: SystemTime) -> String {
     humantime::format_rfc3339_nanos(time.max(UNIX_EPOCH)).to_string()
 }

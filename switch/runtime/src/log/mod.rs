@@ -1,4 +1,4 @@
-//! The log of a container: its output, on disk. The format is described in [`entry`].
+//! On-disk log of a container's output. The format is described in [`entry`].
 
 mod entry;
 mod reader;
@@ -20,7 +20,7 @@ mod tests {
     use super::entry::Amount;
     use super::*;
 
-    /// Reads to the present end: the text, and the gaps.
+    /// Reads to the current end of the log, and returns the text and the gaps.
     fn read(reader: &mut Reader) -> (Vec<u8>, Vec<Gap>) {
         let (mut text, mut gaps) = (Vec::new(), Vec::new());
         while let Some(item) = reader.next_item().unwrap() {
@@ -92,7 +92,7 @@ mod tests {
             });
             assert_eq!(read, want, "{lines:?}");
         }
-        // What comes later is not left out.
+        // Output that is written later is still returned.
         let mut reader = Reader::open_tail(dir.path(), 0).unwrap();
         assert_eq!(text(&mut reader), "");
         writer.append(Stream::Stdout, b"!\nfour\n", UNIX_EPOCH);
@@ -114,7 +114,7 @@ mod tests {
                     seen.push_str(&text(&mut reader));
                 }
                 if n == 50 {
-                    // The container ends and is started again.
+                    // Simulate a restart of the container.
                     writer = Writer::open(dir.path(), limits(1000, files)).unwrap();
                 }
             }
@@ -123,13 +123,13 @@ mod tests {
             let names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap()).collect();
             assert_eq!(names.len(), files as usize, "{names:?}");
             assert!(names.iter().all(|name| name.metadata().unwrap().len() <= 1000));
-            // A new reader has the newest entries only, and knows how much came before.
+            // A new reader gets only the newest entries, plus the size of the missing output.
             let (kept, gaps) = read(&mut Reader::open(dir.path()).unwrap());
             let kept = String::from_utf8(kept).unwrap();
             assert!(written.ends_with(&kept) && !kept.is_empty());
             let missing = written.strip_suffix(&kept).unwrap();
             assert_eq!(gaps, [gap(missing.lines().count() as u64, missing.len() as u64, true)]);
-            // The last lines are all there, so nothing of them is missing.
+            // All requested lines still exist, so no gap is reported.
             let lines = kept.lines().count();
             assert_eq!(text(&mut Reader::open_tail(dir.path(), lines).unwrap()), kept);
             let (more, gaps) = read(&mut Reader::open_tail(dir.path(), lines + 1).unwrap());

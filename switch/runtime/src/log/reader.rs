@@ -1,4 +1,4 @@
-//! Reads the log of a container while it grows and is rotated.
+//! Reader for a container's log. It supports concurrent appends and rotation.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 
 use super::entry::{Amount, Entry, Header, LINE_BYTES_MAX, open_existing, path_of};
 
-/// Maximum number of files of a log, all of which a reader tries to open.
+/// Maximum number of files in a log. A reader tries to open each of them.
 const FILES_MAX: u32 = vswitch_proto::command::LogLimits::FILES_MAX;
 
-/// Attempts to find the next file while files are renamed.
+/// Maximum number of attempts to find the next file during a rotation.
 const SEARCHES_MAX: u32 = 5;
 const HEADER_BYTES_MAX: u64 = 256;
 
-/// Output that was removed before it was read.
+/// Output that was deleted by log rotation before it could be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Gap {
     pub(crate) missing: Amount,
-    /// The gap lies before the first entry of this reader.
+    /// Whether the gap precedes the first entry that this reader returns.
     pub(crate) at_start: bool,
 }
 
@@ -28,20 +28,20 @@ pub(crate) enum Item {
     Gap(Gap),
 }
 
-/// A position in a log, which moves over rotations.
+/// Cursor in a log, which follows the log across rotations.
 #[derive(Debug)]
 pub(crate) struct Reader {
     dir: PathBuf,
     file: Option<BufReader<File>>,
-    /// The start of an incomplete line.
+    /// Bytes read so far of an incomplete line.
     partial: Vec<u8>,
-    /// The header of the present file, with the output up to this position added.
+    /// Header of the current file, with its totals advanced to the read position.
     position: Option<Header>,
-    /// The rest of the output before a tail.
+    /// Output that remains to be skipped before the requested tail begins.
     skipped: Skip,
 }
 
-/// Output still to be skipped: it ends with the last of `entries`, or of `lines` if that comes first.
+/// Amount of output to skip. Skipping stops as soon as either `entries` or `lines` reaches zero.
 #[derive(Debug, Clone, Copy, Default)]
 struct Skip {
     entries: u64,
@@ -55,8 +55,8 @@ impl Reader {
         Ok(Reader::at_start_of(open_oldest(dir)?, dir))
     }
 
-    /// Opens the log in `dir` at the start of the file that has the first entry from `time` on, without a look at what is in the
-    /// files before it.
+    /// Opens the log in `dir` at the start of the file that contains the first entry at or after `time`. Older files are not
+    /// read.
     pub(crate) fn open_since(dir: &Path, time: &str) -> io::Result<Reader> {
         Ok(Reader::at_start_of(open_before(dir, time)?, dir))
     }
@@ -66,10 +66,10 @@ impl Reader {
         Reader { dir: dir.into(), file, partial: Vec::new(), position: None, skipped: Skip::default() }
     }
 
-    /// Opens the log in `dir` at `lines` lines before its present end; a last line without a newline counts as one.
-    /// Reads the whole log once to count them, in constant memory.
+    /// Opens the log in `dir` at `lines` lines before its current end. A final line without a newline counts as a line. To count
+    /// the lines, this function reads the entire log once, in constant memory.
     pub(crate) fn open_tail(dir: &Path, lines: usize) -> io::Result<Reader> {
-        // Opened first, so that it includes every counted entry.
+        // Open the returned reader first, so that it sees every entry that is counted.
         let mut reader = Reader::open(dir)?;
         let mut counting = Reader::open(dir)?;
         let mut skip = Skip::default();
@@ -83,7 +83,7 @@ impl Reader {
         }
         let all = skip.lines + u64::from(open_end);
         skip.lines = all.saturating_sub(lines as u64);
-        // A gap at the start lies before the requested lines.
+        // Suppress a gap at the start of the log if it precedes the requested lines.
         skip.gap = all >= lines as u64;
         if skip.lines == 0 {
             skip.entries = 0;
@@ -92,7 +92,7 @@ impl Reader {
         Ok(reader)
     }
 
-    /// The next entry or gap; `None` at the present end. Lines that are not entries are skipped.
+    /// Returns the next entry or gap, or `None` at the current end of the log. Lines that are not entries are skipped.
     pub(crate) fn next_item(&mut self) -> io::Result<Option<Item>> {
         while let Some(item) = self.next_unskipped()? {
             match &item {
@@ -145,16 +145,16 @@ impl Reader {
         is_gap.then_some(Item::Gap(Gap { missing: header.before.minus(seen.before), at_start }))
     }
 
-    /// Continues at the end of a file; false when it is the newest one.
+    /// Advances to the next file after reaching the end of the current file. Returns false if there is no newer file.
     fn open_next_file(&mut self) -> io::Result<bool> {
         let file = self.file.as_ref().expect("the caller reads it").get_ref();
         let inode = file.metadata()?.ino();
         match fs::metadata(path_of(&self.dir, 0)) {
             Ok(current) if current.ino() != inode => {}
-            // During a rotation there is no newest file.
+            // The current file is still the newest, or `log` is briefly missing during a rotation.
             _ => return Ok(false),
         }
-        // The writer may have appended between the last read and its rotation.
+        // The writer may have appended to this file between the last read and the rotation.
         let at = io::Seek::stream_position(&mut &*file)?;
         if file.metadata()?.len() > at {
             return Ok(true);
@@ -162,7 +162,7 @@ impl Reader {
         let after = self.position.unwrap_or_default().file;
         for attempt in 0..SEARCHES_MAX {
             match next_file(&self.dir, after)? {
-                // A rotation renames the files one by one, so the search may have missed one: it is repeated.
+                // Rotation renames files one at a time, so the search may have missed a file. Search again.
                 Some((number, _)) if number > after + 1 && attempt + 1 < SEARCHES_MAX => {}
                 Some((_, file)) => {
                     self.partial.clear();
@@ -176,7 +176,7 @@ impl Reader {
     }
 }
 
-/// The oldest file with a number above `after`, and its number.
+/// Returns the oldest file whose sequence number is greater than `after`, together with that number.
 fn next_file(dir: &Path, after: u64) -> io::Result<Option<(u64, File)>> {
     let mut next: Option<(u64, File)> = None;
     for place in 0..FILES_MAX {
@@ -189,7 +189,7 @@ fn next_file(dir: &Path, after: u64) -> io::Result<Option<(u64, File)>> {
     Ok(next)
 }
 
-/// The number in the header of a file. Leaves the file at its start.
+/// Reads the sequence number from a file's header, and rewinds the file.
 fn number_of(mut file: &File) -> io::Result<u64> {
     let mut line = Vec::new();
     io::Read::take(BufReader::new(file), HEADER_BYTES_MAX).read_until(b'\n', &mut line)?;
@@ -197,7 +197,7 @@ fn number_of(mut file: &File) -> io::Result<u64> {
     Ok(serde_json::from_slice::<Header>(&line).unwrap_or_default().file)
 }
 
-/// The newest file whose first entry is from before `time`, or else the oldest file.
+/// Opens the newest file whose first entry is older than `time`, or the oldest file if there is no such file.
 fn open_before(dir: &Path, time: &str) -> io::Result<Option<File>> {
     let mut oldest = None;
     for place in 0..FILES_MAX {
@@ -211,7 +211,7 @@ fn open_before(dir: &Path, time: &str) -> io::Result<Option<File>> {
     Ok(oldest)
 }
 
-/// The time of the first entry of a file. Leaves the file at its start.
+/// Reads the timestamp of a file's first entry, and rewinds the file.
 fn first_time(mut file: &File) -> io::Result<Option<String>> {
     let mut reader = BufReader::new(file);
     let mut line = Vec::new();

@@ -1,4 +1,4 @@
-//! Appends to the log of a container, and rotates it.
+//! Writer that appends to a container's log and rotates it.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write as _};
@@ -13,25 +13,25 @@ use super::entry::{
 };
 use vswitch_sys::replace::ignore_absent;
 
-/// Maximum size of one write, bytes, unless a single entry is longer.
+/// Maximum size of one write, in bytes, unless a single entry is larger.
 const BATCH_BYTES_MAX: usize = 64 << 10;
 
-/// The only writer of a container's log.
+/// Writer for a container's log. Each log has only one writer.
 #[derive(Debug)]
 pub(crate) struct Writer {
     dir: PathBuf,
     file: File,
     number: u64,
     length: u64,
-    /// Output in all files of this log, including removed ones.
+    /// Total amount of output in all files of this log, including deleted files.
     written: Amount,
     limits: LogLimits,
-    /// Output lost since the last successful write.
+    /// Number of output bytes lost since the last successful write.
     bytes_lost: u64,
 }
 
 impl Writer {
-    /// Opens the log in `dir` to append to it; creates it when there is none.
+    /// Opens the log in `dir` for appending, and creates it if necessary.
     pub(crate) fn open(dir: &Path, limits: LogLimits) -> io::Result<Writer> {
         let path = path_of(dir, 0);
         let (header, held) = measure(&path)?;
@@ -48,7 +48,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Appends one piece of output. A failed write is counted and reported by the next successful one.
+    /// Appends a chunk of output. If the write fails, the next successful write reports the number of lost bytes.
     pub(crate) fn append(&mut self, stream: Stream, bytes: &[u8], now: SystemTime) {
         let time = rfc3339(now);
         let lines = bytes.split_inclusive(|byte| *byte == b'\n');
@@ -103,7 +103,7 @@ impl Writer {
         for number in (1..self.limits.files_max().get()).rev() {
             ignore_absent(fs::rename(path_of(&self.dir, number - 1), path_of(&self.dir, number)))?;
         }
-        // A single file is replaced, not truncated: a reader recognizes the end of the old one by its inode.
+        // Even a single log file is replaced rather than truncated, because readers detect rotation by a change of inode.
         ignore_absent(fs::remove_file(path_of(&self.dir, 0)))?;
         self.file = open_append(&path_of(&self.dir, 0))?;
         self.number += 1;
@@ -137,7 +137,7 @@ fn open_append(path: &Path) -> io::Result<File> {
     File::options().append(true).create(true).mode(0o600).open(path)
 }
 
-/// The header of a file, and the amount of output in it.
+/// Returns a file's header and the amount of output that the file contains.
 fn measure(path: &Path) -> io::Result<(Header, Amount)> {
     let mut header = Header::default();
     let mut held = Amount::default();

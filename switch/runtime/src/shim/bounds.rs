@@ -1,21 +1,21 @@
-//! Maximum numbers of clients and commands of one container.
+//! Limits on the number of clients and execs per container.
 
-/// Maximum numbers, derived from the limit on open descriptors. Each kind has its own, so that any number of attached
-/// clients leaves room for a signal or a wait.
+/// Limits on clients and execs, derived from the shim's file descriptor limit. Each kind has its own limit, so attached clients
+/// can never lock out a signal or wait request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Bounds {
-    /// Attached clients and followers of the log.
+    /// Maximum number of attached clients and log followers combined.
     pub(super) streams: usize,
-    /// Commands run by exec, with their clients connected.
+    /// Maximum number of execs whose clients are connected.
     pub(super) execs: usize,
-    /// Commands run by exec that continue without their clients.
+    /// Maximum number of execs that keep running after their clients have disconnected.
     pub(super) left_execs: usize,
     pub(super) clients: usize,
 }
 
 impl Bounds {
-    /// The bounds under a limit of open descriptors. An attached client takes one, an exec up to five with its client
-    /// and two without, and the shim itself about 15.
+    /// Derives the limits from a file descriptor limit. An attached client uses one descriptor. An exec uses up to five while its
+    /// client is connected, and two afterward. The shim itself uses about 15.
     pub(super) fn of_descriptors(limit: u64) -> Bounds {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let at_most = |most: usize, share: usize| most.min(limit / share);

@@ -13,34 +13,34 @@ use vswitch_proto::api::stream::{Decoder, Frame, StreamError};
 
 use crate::protocol::Answer;
 
-/// Size of a queue above which a client is full, bytes. It stays full until half of this is sent.
+/// Queue size, in bytes, above which a client counts as full. The client stays full until its queue drops to half this size.
 const QUEUE_BYTES_MAX: usize = 256 << 10;
-/// Size of a queue at which a further client is dropped, bytes. Queues share their content, so this bounds the memory
-/// of all of them together.
+/// Queue size, in bytes, above which a background client is disconnected. Queues share their buffers, so this also limits the
+/// total memory of all queues.
 const BEHIND_BYTES_MAX: usize = 8 << 20;
-/// Time after which a full further client is dropped.
+/// How long a background client's queue may stay full before the client is disconnected.
 const FULL_MAX: Duration = Duration::from_secs(1);
-/// Time for a dropped client to read the reason.
+/// How long a client that is being disconnected has to read the reason.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
-/// Interval of checks while a client has a deadline or is full.
+/// Poll timeout while any client has a deadline or a full queue.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const READ_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// No request received yet.
+    /// The client has not sent a request yet.
     New,
-    /// Waits for the start of the command.
+    /// The client is waiting for the container's command to start.
     Starting,
-    /// Waits for the end of the container.
+    /// The client is waiting for the container to exit.
     Waiting,
-    /// Receives notices of appends to the log.
+    /// The client receives a notification whenever the log grows.
     Following,
-    /// Receives the container's output, which waits for a foreground client without a time limit.
+    /// The client receives the container's output. A slow foreground client blocks the output without a timeout.
     Attached { foreground: bool },
-    /// Receives the output of the task of the same id.
+    /// The client receives the output of the task that has the same ID as the client.
     Exec { stdin: bool },
-    /// Receives the rest of its queue, then it is closed. Its input is discarded.
+    /// The client receives the rest of its queue and is then disconnected. Its input is discarded.
     Closing,
 }
 
@@ -50,10 +50,10 @@ pub(super) struct Client {
     decoder: Decoder,
     queue: VecDeque<Rc<[u8]>>,
     queue_bytes: usize,
-    /// The sent part of the first element of the queue.
+    /// Number of bytes already sent from the first buffer in the queue.
     sent_bytes: usize,
     full_since: Option<Instant>,
-    /// When a closing client is dropped. Absent for one without a time limit.
+    /// Time at which a closing client is disconnected, or `None` if it has no deadline.
     deadline: Option<Instant>,
     input_ended: bool,
 }
@@ -74,7 +74,7 @@ impl Client {
         })
     }
 
-    /// The events to poll for, with input only when `input` is set.
+    /// Returns the file descriptor and the events to poll for. `POLLIN` is included only if `input` is true.
     pub(super) fn interest(&self, input: bool) -> (BorrowedFd<'_>, PollFlags) {
         let mut flags = PollFlags::empty();
         flags.set(PollFlags::POLLIN, input && !self.input_ended);
@@ -95,7 +95,7 @@ impl Client {
         Ok(())
     }
 
-    /// The next complete frame of the received input.
+    /// Returns the next complete frame from the received input.
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, StreamError> {
         self.decoder.next_frame()
     }
@@ -104,11 +104,11 @@ impl Client {
         self.send_bytes(frame.to_bytes().into());
     }
 
-    /// Sends encoded frames, which several clients share. Queues the part that cannot be sent immediately.
+    /// Sends encoded frames from a buffer that several clients may share. Any part that cannot be sent immediately is queued.
     pub(super) fn send_bytes(&mut self, bytes: Rc<[u8]>) {
         self.queue_bytes += bytes.len();
         self.queue.push_back(bytes);
-        // An error is reported again by poll.
+        // If this fails, `poll` reports the error again.
         let _ = self.flush();
     }
 
@@ -117,13 +117,13 @@ impl Client {
         self.send(&Frame::Answer(json));
     }
 
-    /// Sends a last answer and closes the connection.
+    /// Sends a final response and then closes the connection.
     pub(super) fn conclude(&mut self, answer: &Answer) {
         self.answer(answer);
         self.role = Role::Closing;
     }
 
-    /// Sends the exit code, after all output, and closes the connection.
+    /// Sends the exit code after all queued output, and then closes the connection.
     pub(super) fn end(&mut self, exit: &Exit) {
         if !exit.error.is_empty() {
             self.send(&Frame::Stderr(format!("vswitch: {}\n", exit.error).into_bytes()));
@@ -132,7 +132,7 @@ impl Client {
         self.role = Role::Closing;
     }
 
-    /// Drops the client with an error. Its queue is discarded, except for a partly sent frame.
+    /// Disconnects the client with an error. Its queue is discarded, except for a partially sent frame.
     pub(super) fn refuse(&mut self, line: &str) {
         self.queue.truncate(usize::from(self.sent_bytes > 0));
         self.queue_bytes = self.queue.iter().map(|bytes| bytes.len()).sum();
@@ -140,7 +140,7 @@ impl Client {
         self.close_soon(Instant::now());
     }
 
-    /// Closes the connection when the queue is sent, or after [`CLOSE_MAX`].
+    /// Closes the connection once the queue is empty, or after [`CLOSE_MAX`] at the latest.
     pub(super) fn close_soon(&mut self, now: Instant) {
         self.role = Role::Closing;
         self.full_since = None;
@@ -151,7 +151,7 @@ impl Client {
         self.role == Role::Closing && (self.queue.is_empty() || self.deadline.is_some_and(|at| now >= at))
     }
 
-    /// Whether it receives the last output of a process, without a time limit.
+    /// Returns whether the client is draining the final output of a process, without a deadline.
     pub(super) fn is_receiving_the_rest(&self) -> bool {
         self.role == Role::Closing && self.deadline.is_none()
     }
@@ -185,7 +185,7 @@ impl Client {
         self.queue.is_empty()
     }
 
-    /// Updates and returns whether the client is full.
+    /// Recomputes and returns whether the client's queue is full.
     pub(super) fn is_full(&mut self, now: Instant) -> bool {
         if self.queue_bytes > QUEUE_BYTES_MAX && self.role != Role::Closing {
             self.full_since.get_or_insert(now);
@@ -195,17 +195,17 @@ impl Client {
         self.full_since.is_some()
     }
 
-    /// The last result of [`Client::is_full`].
+    /// Returns the most recent result of [`Client::is_full`].
     pub(super) fn is_behind(&self) -> bool {
         self.full_since.is_some()
     }
 
-    /// Whether it counts as a stream, see `Bounds`.
+    /// Returns whether the client counts toward the stream limit in `Bounds`.
     pub(super) fn is_stream(&self) -> bool {
         matches!(self.role, Role::Attached { .. } | Role::Following)
     }
 
-    /// Whether it is a further client that has been full for too long, or is too far behind.
+    /// Returns whether this is a background client whose queue has been full for too long or has grown too large.
     pub(super) fn is_late(&self, now: Instant) -> bool {
         let is_further = self.role == Role::Attached { foreground: false };
         let is_full_for_long = self.full_since.is_some_and(|since| now.duration_since(since) >= FULL_MAX);
@@ -214,10 +214,10 @@ impl Client {
 }
 
 impl Drop for Client {
-    /// Reads the remaining input: closing a connection with unread input would reset it.
+    /// Drains the remaining input, because closing a socket with unread data would reset the connection.
     fn drop(&mut self) {
         let mut buffer = [0; READ_BYTES];
-        // Bounded, for a peer that continues to send.
+        // Limit the number of reads, in case the peer keeps sending.
         for _ in 0..64 {
             match self.stream.read(&mut buffer) {
                 Ok(1..) => {}
@@ -253,7 +253,7 @@ mod tests {
         assert!(!client.is_full(start));
         assert!(!client.is_done(start) && client.is_done(Instant::now() + CLOSE_MAX));
 
-        // It received complete frames, the error last.
+        // The client received only complete frames, with the error as the last one.
         theirs.set_nonblocking(true).unwrap();
         let mut decoder = Decoder::default();
         let mut seen = Vec::new();

@@ -1,4 +1,4 @@
-//! The event loop of a shim: waits for clients, processes and signals, and calls the module that handles each event.
+//! The shim's event loop. It polls clients, processes and signals, and dispatches each event to its handler.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -17,7 +17,7 @@ use super::{exit, is_stop_request, notes, requests};
 use crate::launch::stop_settings;
 use vswitch_sys::process;
 
-/// Pause of accepting connections when there is no free descriptor.
+/// How long to stop accepting connections when no file descriptor is available.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy)]
@@ -34,9 +34,9 @@ pub(super) struct EventLoop {
     signals: SignalFd,
     next_client: u64,
     budget: HoldBudget,
-    /// When to accept connections again, after an error.
+    /// Time at which to resume accepting connections after an error.
     accept_at: Option<Instant>,
-    /// When to kill the container, after it was sent its stop signal.
+    /// Time at which to kill the container if it has not exited after its stop signal.
     kill_at: Option<Instant>,
 }
 
@@ -46,7 +46,7 @@ impl EventLoop {
         EventLoop { shim, listener, signals, next_client: INIT + 1, budget, accept_at: None, kill_at: None }
     }
 
-    /// Serves until the container has ended and its clients have received all output.
+    /// Runs until the container has exited and its clients have received all output.
     pub(super) fn run(mut self) -> io::Result<()> {
         let ended = loop {
             for (source, flags) in self.wait()? {
@@ -54,7 +54,7 @@ impl EventLoop {
                     Source::Listener => self.accept(),
                     Source::Client(id) => self.on_client(id, flags),
                     Source::Task(id, end) => self.on_task(id, end),
-                    // Handled last, since a signal may mean the end.
+                    // Signals are handled last, because they may end the loop.
                     Source::Signals => {}
                 }
             }
@@ -70,7 +70,7 @@ impl EventLoop {
             self.shim.clients.retain(|_, client| !client.is_done(now));
         };
         exit::conclude(&mut self.shim, &ended);
-        // Closed first, so that clients in its backlog are refused.
+        // Close the listener first, so that connections in its backlog are refused.
         drop(self.listener);
         exit::linger(self.shim.clients, &self.signals)
     }
@@ -126,9 +126,9 @@ impl EventLoop {
                     self.next_client += 1;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // A client that closed its connection before it was accepted.
+                // The client closed its connection before it was accepted.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
-                // Most likely there is no free descriptor. New clients stay in the backlog.
+                // Most likely no file descriptor is available. New clients wait in the backlog.
                 Err(_) => {
                     self.accept_at = Some(Instant::now() + ACCEPT_PAUSE);
                     return;
@@ -149,13 +149,13 @@ impl EventLoop {
             let at_end = !flags.contains(PollFlags::POLLIN) || input_ended;
             requests::handle_frames(&mut self.shim, id);
             if input_ended && !is_closed {
-                // The client has shut down its sending side only, and still receives output.
+                // The client has shut down only its sending side, and still receives output.
                 requests::close_input(&mut self.shim, id);
             }
             if !is_usable || (is_closed && at_end) {
                 return self.shim.remove_client(id);
             }
-            // Frames that were sent before the connection was closed are still handled.
+            // If the connection is closed, keep looping to handle the frames that were sent before the close.
             if !is_closed {
                 return;
             }
@@ -175,7 +175,7 @@ impl EventLoop {
         }
     }
 
-    /// Empties the signalfd. SIGCHLD is handled by [`exit::reap`].
+    /// Drains the signalfd and handles stop requests. SIGCHLD is handled by [`exit::reap`].
     fn read_signals(&mut self) -> io::Result<()> {
         while let Some(signal) = self.signals.read_signal()? {
             if is_stop_request(&signal) && self.kill_at.is_none() {
@@ -185,7 +185,8 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Sends the container its stop signal and starts the stop timeout. If its command has not started, it is killed at once.
+    /// Sends the container its stop signal and starts the stop timeout. A container that has not been started is killed
+    /// immediately.
     fn begin_stop(&mut self) {
         let (signal, timeout) = stop_settings(&self.shim.launch.spec.settings);
         let runs = self.shim.init().runs();
@@ -196,7 +197,7 @@ impl EventLoop {
     }
 
     fn signal_init(&self, signal: i32) {
-        // Fails only when init has ended.
+        // This fails only if init has already exited.
         let _ = process::send_signal(Pid::from_raw(self.shim.status.init_pid), signal);
     }
 }

@@ -1,9 +1,9 @@
-//! The end of a process of the container, and the end of the container.
+//! Handling of process exits and of the container's exit.
 //!
-//! 1. [`reap`] collects ended processes. Each one's last output and exit code go to its clients.
-//! 2. With init the container has ended: [`conclude`] removes its control group, writes `exit.json`, and only then
-//!    answers the waiting clients. The daemon is one of them (`Shim::wait`).
-//! 3. [`linger`] keeps the shim alive while clients still receive output.
+//! 1. [`reap`] reaps exited processes, and sends the remaining output and the exit code of each to its clients.
+//! 2. When init exits, the container has exited. [`conclude`] removes its cgroup and writes `exit.json`, and only then notifies
+//!    the waiting clients, which include the daemon (`Shim::wait`).
+//! 3. [`linger`] keeps the shim alive until its clients have received all output.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +23,7 @@ use super::{is_stop_request, notes, output};
 use crate::protocol::{Answer, KILLED};
 use crate::{cgroup, files};
 
-/// Reaps all ended processes. Returns the container's exit code once init has ended.
+/// Reaps all exited processes. Returns the container's exit status if init has exited.
 pub(super) fn reap(shim: &mut Supervisor) -> io::Result<Option<Exit>> {
     let mut ended = None;
     loop {
@@ -44,9 +44,9 @@ pub(super) fn reap(shim: &mut Supervisor) -> io::Result<Option<Exit>> {
     }
 }
 
-/// Delivers the last output of a reaped task, and its exit code.
+/// Delivers the remaining output and the exit code of a reaped task.
 fn end_task(shim: &mut Supervisor, id: u64, exit_code: i32) -> Exit {
-    // The channel may still hold the error of a program that could not be run.
+    // The channel may still contain the error from a program that could not be executed.
     while shim.tasks[&id].has_channel() && notes::take(shim, id) {}
     let mut task = shim.tasks.remove(&id).expect("the caller found it");
     for (stream, bytes) in task.read_rest() {
@@ -54,16 +54,16 @@ fn end_task(shim: &mut Supervisor, id: u64, exit_code: i32) -> Exit {
     }
     let error = task.failure.map(|exit| exit.error).unwrap_or_default();
     let exit = Exit { exit_code, error };
-    // Only an exec has a client of the same id.
+    // Only an exec task has a client with the same ID.
     if let Some(client) = shim.clients.get_mut(&id) {
         client.end(&exit);
     }
     exit
 }
 
-/// Records the end of the container, then reports it to all clients.
+/// Records the container's exit, then reports it to all clients.
 pub(super) fn conclude(shim: &mut Supervisor, exit: &Exit) {
-    // Before any client can start the container again.
+    // Remove the cgroup before any client can restart the container.
     cgroup::remove(&shim.launch.id);
     if !exit.error.is_empty() {
         shim.log_line(&exit.error);
@@ -83,7 +83,7 @@ pub(super) fn conclude(shim: &mut Supervisor, exit: &Exit) {
                     client.close_soon(now);
                 }
             }
-            // Its process was killed with the container.
+            // The exec process was killed along with the container.
             Role::Exec { .. } => client.end(&Exit { exit_code: KILLED, error: String::new() }),
             Role::Following => client.close_soon(now),
             Role::Closing => {}
@@ -95,8 +95,8 @@ pub(super) fn conclude(shim: &mut Supervisor, exit: &Exit) {
     }
 }
 
-/// Sends queued output to the clients, all of which are closing. Returns when each has received it, has gone, or is
-/// late (there is no time limit for the foreground client and those of execs), and on a request to stop.
+/// Flushes queued output to the remaining clients. Returns when every client has received its output, disconnected or timed out,
+/// or when a stop request arrives. The foreground client and exec clients have no timeout.
 pub(super) fn linger(mut clients: BTreeMap<u64, Client>, signals: &SignalFd) -> io::Result<()> {
     loop {
         let now = Instant::now();
@@ -123,11 +123,11 @@ pub(super) fn linger(mut clients: BTreeMap<u64, Client>, signals: &SignalFd) -> 
     }
 }
 
-/// Kills a container whose launch failed, and removes the files that announce it.
+/// Kills a container whose launch failed, and removes its `shim.sock` and `shim.json`.
 pub(super) fn abandon(shim: &Supervisor) {
     shim.tasks.values().for_each(Task::kill);
     for name in ["shim.sock", "shim.json"] {
-        // A file that cannot be removed is removed with the container's directory.
+        // If this fails, the file is removed later with the container's directory.
         let _ = fs::remove_file(name);
     }
 }

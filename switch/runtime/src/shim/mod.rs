@@ -1,26 +1,29 @@
-//! The shim: one small process per container, `vswitch-shim DIR`. This module starts it, `event_loop` runs it.
+//! The shim (`vswitch-shim DIR`), a small process that supervises one container. This module starts the shim, and `event_loop`
+//! runs it.
 //!
 //! # Rules
 //!
-//! 1. The shim has one thread, since it forks. (A process whose children are in another pid namespace cannot create
-//!    threads anyway.)
-//! 2. It blocks only in `poll`. The time of the setup before the loop, and of the work after the end, is bounded.
-//! 3. Output is written to the log first, then sent to the attached clients, each of which has a bounded queue. While
-//!    the queue of the foreground client (`run` without `-d`, an interactive `attach`), or of an exec's own client, is
-//!    full, the output of its process is not read and the process blocks: no output is lost. These clients receive all
-//!    output and the exit code even after the container has ended. Every further client is dropped with an `Error`
-//!    frame when it does not keep up; until then it may block the container for a small share of the time, see
-//!    `output`.
-//! 4. Input is queued until the process reads it. Clients are not read while the queue is full.
-//! 5. A client receives the output from its attachment on; earlier output is not replayed.
-//! 6. With several clients attached, standard input stays open until the container ends. The `StdinClosed` of an only
-//!    client closes it, unless it is a terminal. Detaching has no effect on the container.
-//! 7. Each kind of client has its own maximum number, see `bounds`: streams leave room for a signal or a wait.
-//! 8. The end of an exec's connection hangs up a terminal and has no effect on other processes, since a restart of the
-//!    daemon looks the same. The daemon reports a client that has gone for good by `hang_up`.
+//! 1. The shim is single-threaded, because it forks. A process whose children are in another PID namespace cannot create threads
+//!    anyway.
+//! 2. The shim blocks only in `poll`. The setup before the event loop and the cleanup after it take a bounded time.
+//! 3. Output is written to the log first, and then sent to the attached clients, each of which has a bounded queue.
+//! 4. The *foreground client* (`run` without `-d`, or an interactive `attach`) and an exec's own client never lose output. While
+//!    their queue is full, the shim stops reading and the process blocks. They receive all output and the exit code even after
+//!    the container has exited.
+//! 5. Any other attached client is a *background client*. It is disconnected with an `Error` frame if it does not keep up. Until
+//!    then, it may block the container for a small fraction of the time; see `output`.
+//! 6. Input is queued until the process reads it. The shim stops reading from clients while the input queue is full.
+//! 7. A client receives only the output produced after it attaches. Earlier output is not replayed.
+//! 8. `StdinClosed` closes the container's standard input only if the sender is the only attached client and the input is not a
+//!    terminal. Detaching has no effect on the container.
+//! 9. Each kind of client has its own limit, so streaming clients cannot lock out a signal or wait request; see `bounds`.
+//! 10. When an exec's connection closes, the shim hangs up the exec's terminal. An exec without a terminal is not affected,
+//!     because a daemon restart also closes the connection. The daemon sends `hang_up` when a client has disconnected
+//!     permanently.
 //!
-//! SIGTERM and [`STOP_REQUEST`] stop the container as `vswitchctl stop` does: its first process gets the stop signal, and SIGKILL
-//! after the stop timeout. The shim does this itself because the daemon may be gone when the host shuts down.
+//! SIGTERM and [`STOP_REQUEST`] stop the container in the same way as `vswitchctl stop`: init receives the stop signal, followed
+//! by SIGKILL after the stop timeout. The shim does this itself, because the daemon may already have exited when the host shuts
+//! down.
 
 mod bounds;
 mod client;
@@ -61,8 +64,8 @@ use task::{Forked, Task};
 use vswitch_sys::netns::boot_id;
 use vswitch_sys::{limits, process};
 
-/// Signal that asks a shim to stop its container, for senders that signal a whole control group, as systemd does. Processes
-/// ignore SIGURG by default, so the container sees only its own stop signal.
+/// Signal that requests a shim to stop its container. It is intended for senders that signal an entire cgroup, such as systemd.
+/// Processes ignore SIGURG by default, so the container sees only its configured stop signal.
 pub const STOP_REQUEST: Signal = Signal::SIGURG;
 
 fn is_stop_request(signal: &siginfo) -> bool {
@@ -73,7 +76,7 @@ fn is_stop_request(signal: &siginfo) -> bool {
 enum SetupError {
     #[error("cannot {step}: {source}")]
     Step { step: &'static str, source: io::Error },
-    /// The error that init reports.
+    /// The init process reported an error.
     #[error("{}", .0.error)]
     Init(Exit),
     #[error("the daemon did not wait for the container")]
@@ -92,12 +95,13 @@ impl<T, E: Into<io::Error>> Step<T> for Result<T, E> {
     }
 }
 
-/// Forks the shim of the container in `dir` and returns. In the fork, reports the result of the launch on standard
-/// output, and returns when the container has ended. The process must have a single thread.
+/// Forks the shim for the container in `dir`. The parent returns immediately. The child reports the result of the launch on
+/// standard output, and returns when the container has exited. The calling process must be single-threaded.
 ///
-/// `inherited` is the soft limit on open descriptors for the container's processes; the present one when absent.
+/// `inherited` is the soft `RLIMIT_NOFILE` for the container's processes. It defaults to the current limit.
 pub fn main(dir: &Path, inherited: Option<u64>) -> ExitCode {
-    // The kernel takes the name from the path, which may be a descriptor's. Only for display, so an error is ignored.
+    // The kernel derives the process name from the executable's path, which may be /proc/self/fd/N. The name is cosmetic, so
+    // errors are ignored.
     let _ = prctl::set_name(c"vswitch-shim");
     limits::raise_descriptors(inherited);
     match process::fork() {
@@ -120,7 +124,7 @@ fn supervise(dir: &Path, mut report: File) -> ExitCode {
     };
     let ready = Report::Ready(event_loop.shim.status.clone());
     if write_report(&mut report, &ready).is_err() {
-        // The launcher has gone, and no daemon would look for this container.
+        // The launcher has exited, so no daemon knows about this container.
         exit::abandon(&event_loop.shim);
         return ExitCode::FAILURE;
     }
@@ -140,7 +144,7 @@ fn fail(report: &mut dyn Write, error: &SetupError) -> ExitCode {
         SetupError::Init(exit) if exit.exit_code == NO_ROOT => Report::NoRoot(line),
         _ => Report::Failed(line),
     };
-    // Fails only when the launcher has gone.
+    // This fails only if the launcher has exited.
     let _ = write_report(report, &failed);
     ExitCode::FAILURE
 }
@@ -150,7 +154,7 @@ fn write_report(to: &mut dyn Write, report: &Report) -> io::Result<()> {
     to.flush()
 }
 
-/// Leaves the launcher's session and closes its descriptors. Returns the former standard output.
+/// Starts a new session and closes the file descriptors inherited from the launcher. Returns the original standard output.
 fn detach(dir: &Path) -> Result<File, SetupError> {
     setsid().step("lead a session")?;
     chdir(dir).step("enter the container's directory")?;
@@ -165,7 +169,7 @@ fn detach(dir: &Path) -> Result<File, SetupError> {
     process::only_these(stdio, report).map(File::from).step("close the launcher's files")
 }
 
-/// Creates the container up to the point where init waits for the start. Leaves nothing behind on an error.
+/// Creates the container up to the point where init waits to be started. On error, nothing is left behind.
 fn set_up(dir: &Path, report: &File) -> Result<EventLoop, SetupError> {
     let launch = files::read_config(dir).step("read config.json")?;
     let mut log = log::Writer::open(dir, launch.spec.settings.log).step("open the log")?;
@@ -178,7 +182,7 @@ fn set_up(dir: &Path, report: &File) -> Result<EventLoop, SetupError> {
             Ok(EventLoop::new(Supervisor::new(launch, status, log, init), listener, signals))
         }
         Err(error) => {
-            // A file that cannot be removed is removed with the container's directory.
+            // If this fails, the file is removed later with the container's directory.
             let _ = fs::remove_file("shim.sock");
             Err(error)
         }
@@ -213,8 +217,8 @@ fn fork_init(launch: &Launch, log: &mut log::Writer, report: &File) -> Result<(T
     }
 }
 
-/// Waits until init is ready. Init may hang in the file system of its root; the launcher ends the wait by closing its
-/// end of `report`.
+/// Waits until init is ready. Init may hang while accessing its root file system, so the launcher can abort the wait by closing
+/// its end of `report`.
 fn wait_until_ready(task: &mut Task, log: &mut log::Writer, report: &File) -> Result<(), SetupError> {
     loop {
         if !wait_for_note(task, report).step("wait for the container's init process")? {
@@ -233,11 +237,11 @@ fn wait_until_ready(task: &mut Task, log: &mut log::Writer, report: &File) -> Re
     }
 }
 
-/// Waits for a note of init. False when the launcher has closed its end of `report`.
+/// Waits for a note from init. Returns false if the launcher has closed its end of `report`.
 fn wait_for_note(task: &Task, report: &File) -> io::Result<bool> {
     let Some(channel) = task.channel() else { return Ok(true) };
     loop {
-        // POLLERR, which means that the reader has closed the pipe, is always reported.
+        // POLLERR, which indicates that the reader has closed the pipe, is reported even without being requested.
         let mut polled =
             [PollFd::new(channel, PollFlags::POLLIN), PollFd::new(report.as_fd(), PollFlags::empty())];
         match poll(&mut polled, PollTimeout::NONE) {

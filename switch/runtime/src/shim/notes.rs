@@ -1,4 +1,4 @@
-//! Reports of a forked process until its program runs.
+//! Handling of the status messages that a forked process sends before it executes its program.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use super::client::Role;
 use super::supervisor::{INIT, Supervisor};
 use crate::protocol::{Answer, Note};
 
-/// Handles the next [`Note`] of a task. False when there is none at present, or there will be no more.
+/// Handles the next [`Note`] from a task. Returns false if no note is available or the channel is closed.
 pub(super) fn take(shim: &mut Supervisor, id: u64) -> bool {
     let Some(task) = shim.tasks.get_mut(&id) else { return false };
     match task.next_note() {
@@ -28,7 +28,7 @@ pub(super) fn take(shim: &mut Supervisor, id: u64) -> bool {
     true
 }
 
-/// Answers the clients that wait for the start: init runs the command, or has failed to.
+/// Responds to the clients that are waiting for the start, once init has executed the command or failed to do so.
 fn on_started(shim: &mut Supervisor) {
     let failure = shim.tasks[&INIT].failure.clone();
     if failure.is_none() {

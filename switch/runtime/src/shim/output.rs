@@ -1,8 +1,9 @@
-//! Delivery of a process's output: to the log, then to each client; and which slow clients may block the process.
+//! Delivery of process output to the log and to clients, with backpressure from slow clients.
 //!
-//! Each client has a bounded queue. A full queue of the foreground client, or of an exec's own client, blocks the
-//! process: its output is not read until there is room. The other attached clients, called *further* clients, share a
-//! [`HoldBudget`] of time for which they may block the container together; one that stays full is dropped.
+//! Each client has a bounded queue. When the queue of the foreground client or of an exec's own client is full, the shim stops
+//! reading the process's output, which blocks the process. All other attached clients are *background* clients (*further* in
+//! identifiers). They share a [`HoldBudget`], which limits the total time for which they may block the container. A background
+//! client whose queue stays full is disconnected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,15 +15,15 @@ use super::client::{Client, Role};
 use super::supervisor::{INIT, Supervisor};
 use crate::log::Stream;
 
-/// Maximum of a [`HoldBudget`].
+/// Maximum time that a [`HoldBudget`] can accumulate.
 const BUDGET_MAX: Duration = Duration::from_secs(3);
-/// Least budget with which blocking begins, since it may last for a whole poll interval.
+/// Minimum budget required to start blocking, because blocking may last for an entire poll interval.
 const BUDGET_MIN: Duration = Duration::from_millis(500);
-/// The budget grows by one part in this many of the time that passes, which bounds the share of the container's time
-/// that clients can take by connecting again and again.
+/// The budget refills at the elapsed time divided by this value. This limits the fraction of time for which clients can block the
+/// container by reconnecting repeatedly.
 const BUDGET_SHARE: u32 = 50;
 
-/// Delivers output of a task to the log (the container's only) and to the task's clients.
+/// Delivers a task's output to its clients. The output of init is also written to the log.
 pub(super) fn deliver(shim: &mut Supervisor, id: u64, stream: Stream, bytes: Vec<u8>) {
     if id == INIT {
         shim.log.append(stream, &bytes, SystemTime::now());
@@ -37,7 +38,7 @@ pub(super) fn deliver(shim: &mut Supervisor, id: u64, stream: Stream, bytes: Vec
         match client.role {
             Role::Attached { .. } if id == INIT => client.send_bytes(Rc::clone(&frame)),
             Role::Exec { .. } if id == *client_id => client.send_bytes(Rc::clone(&frame)),
-            // One queued notice stands for any number of appends.
+            // A single queued notification covers any number of appends.
             Role::Following if id == INIT && client.has_nothing_to_send() => {
                 client.send(&Frame::Answer(Vec::new()));
             }
@@ -46,7 +47,7 @@ pub(super) fn deliver(shim: &mut Supervisor, id: u64, stream: Stream, bytes: Vec
     }
 }
 
-/// The tasks whose output is not read at present because a client's queue is full.
+/// Returns the tasks whose output must not be read right now, because a client's queue is full.
 pub(super) fn held_tasks(
     clients: &mut BTreeMap<u64, Client>,
     budget: &mut HoldBudget,
@@ -65,7 +66,7 @@ pub(super) fn held_tasks(
             _ => {}
         }
     }
-    // The foreground client's time is not charged to the others.
+    // Time for which the foreground client blocks the container is not charged to the background clients.
     let further_is_full = further_is_full && !held.contains(&INIT);
     if budget.holds(now, further_is_full) {
         held.insert(INIT);
@@ -73,7 +74,7 @@ pub(super) fn held_tasks(
     held
 }
 
-/// Drops the further clients that have been full for too long, or are too far behind.
+/// Disconnects background clients whose queues have been full for too long or have grown too large.
 pub(super) fn drop_late_clients(shim: &mut Supervisor, now: Instant) {
     let late = shim.clients.iter().filter(|(_, client)| client.is_late(now)).map(|(id, _)| *id);
     for id in late.collect::<Vec<_>>() {
@@ -81,8 +82,8 @@ pub(super) fn drop_late_clients(shim: &mut Supervisor, now: Instant) {
     }
 }
 
-/// Time for which further clients may block a container's output, shared by all of them. A client that does read keeps
-/// up with bursts while the budget lasts; once it is spent, output continues.
+/// Time budget that all background clients share for blocking a container's output. The budget lets a client that is reading keep
+/// up with bursts. Once the budget is spent, the output is no longer blocked.
 #[derive(Debug)]
 pub(super) struct HoldBudget {
     left: Duration,
@@ -95,8 +96,8 @@ impl HoldBudget {
         HoldBudget { left: BUDGET_MAX, updated: now, is_holding: false }
     }
 
-    /// Accounts for the time since the last call. Returns whether output is blocked until the next call, given that a
-    /// further client is full.
+    /// Updates the budget for the time since the last call, and returns whether to block output until the next call. `is_full` is
+    /// whether any background client's queue is full.
     fn holds(&mut self, now: Instant, is_full: bool) -> bool {
         let passed = now.saturating_duration_since(self.updated);
         self.updated = now;
@@ -117,7 +118,7 @@ mod tests {
 
     const STEP: Duration = Duration::from_millis(100);
 
-    /// The number of `steps` for which output was blocked.
+    /// Returns the number of `steps` during which output was blocked.
     fn held(budget: &mut HoldBudget, now: &mut Instant, steps: u32) -> u32 {
         let mut held = 0;
         for _ in 0..steps {
@@ -133,7 +134,7 @@ mod tests {
         let mut budget = HoldBudget::new(now);
         assert_eq!(held(&mut budget, &mut now, 30), 30);
         let later = held(&mut budget, &mut now, 10_000);
-        // The share, and up to one step more each time that blocking begins.
+        // Expect the refill share, plus up to one extra step each time blocking begins.
         assert!(later > 0 && later <= 10_000 / BUDGET_SHARE * 5 / 4, "{later}");
     }
 

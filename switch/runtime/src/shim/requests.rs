@@ -1,4 +1,4 @@
-//! Frames from a shim's clients: requests, and the input of processes.
+//! Handling of frames from a shim's clients, which carry requests and process input.
 
 use vswitch_proto::api::Exec;
 use vswitch_proto::api::stream::Frame;
@@ -33,7 +33,7 @@ fn on_frame(shim: &mut Supervisor, id: u64, frame: Frame) {
     }) else {
         return match frame {
             Frame::Request(json) if role == Role::New => on_request(shim, id, &json),
-            // Input for a process that has just ended.
+            // Ignore input for a process that has just exited.
             _ if matches!(role, Role::Attached { .. } | Role::Exec { .. }) => {}
             _ => shim.refuse(id, "this frame is not allowed here"),
         };
@@ -47,13 +47,13 @@ fn on_frame(shim: &mut Supervisor, id: u64, frame: Frame) {
             task.detach();
             shim.release_detached(id);
         }
-        // A client of the container itself detaches by closing its connection.
+        // A client that is attached to the container itself detaches by closing its connection.
         Frame::Detach => {}
         _ => shim.refuse(id, "this frame is not allowed here"),
     }
 }
 
-/// Ends the input of a client's process. The container's own input stays open while other clients are attached.
+/// Closes the standard input of a client's process. The container's standard input stays open while other clients are attached.
 pub(super) fn close_input(shim: &mut Supervisor, id: u64) {
     let Some(task) = shim.task_of(id) else { return };
     if task == INIT && shim.attached().count() > 1 {
@@ -78,7 +78,7 @@ fn on_request(shim: &mut Supervisor, id: u64, json: &[u8]) {
         Request::AttachForeground => return attach(shim, id, true),
         Request::Follow => return follow(shim, id),
         Request::Start => return start(shim, id),
-        // Answered by `exit::conclude`.
+        // `exit::conclude` sends the response.
         Request::Wait => return set_role(shim, id, Role::Waiting),
         Request::Status => Answer::Status(shim.status.clone()),
         Request::Signal(number) => signal_init(shim.init(), number),
@@ -107,7 +107,7 @@ fn running_exec(shim: &Supervisor, exec: u64) -> Option<&Task> {
     shim.tasks.get(&exec).filter(|_| exec != INIT)
 }
 
-/// Lets init run the command. Answered by `notes::take` once the command runs.
+/// Instructs init to execute the command. `notes::take` sends the response once the command is running.
 fn start(shim: &mut Supervisor, id: u64) {
     let init = shim.init();
     if init.runs() {
@@ -121,7 +121,7 @@ fn start(shim: &mut Supervisor, id: u64) {
     }
 }
 
-/// Checks the bound on streams; refuses the client when it is reached.
+/// Returns whether another streaming client is allowed. If the limit is reached, disconnects the client with an error.
 fn has_room_for_stream(shim: &mut Supervisor, id: u64) -> bool {
     let streams = shim.clients.values().filter(|client| client.is_stream()).count();
     let bound = shim.bounds.streams;
@@ -150,12 +150,12 @@ fn follow(shim: &mut Supervisor, id: u64) {
     }
     if let Some(client) = shim.clients.get_mut(&id) {
         client.role = Role::Following;
-        // For appends between the client's first read and this request.
+        // Send an initial notification to cover appends between the client's first read and this request.
         client.send(&Frame::Answer(Vec::new()));
     }
 }
 
-/// Runs a command. `size` is that of its terminal, in rows and columns.
+/// Runs an additional command in the container. `size` is the terminal size in rows and columns.
 fn exec(shim: &mut Supervisor, id: u64, request: &Exec, size: Option<(u16, u16)>) {
     let result = check_exec(shim).and_then(|()| {
         let program = Program::of_exec(request, &shim.launch.spec, &shim.launch.hostname);
@@ -179,10 +179,10 @@ fn exec(shim: &mut Supervisor, id: u64, request: &Exec, size: Option<(u16, u16)>
     }
 }
 
-/// Checks that the container runs, and the bounds on execs. The error is one line.
+/// Checks that the container is started and that the exec limits are not reached. Returns a one-line error message otherwise.
 fn check_exec(shim: &Supervisor) -> Result<(), String> {
     let left = shim.tasks.values().filter(|task| task.is_left).count();
-    // Ended execs count while their clients still receive output.
+    // Execs that have exited still count while their clients are receiving output.
     let ended = shim.clients.values().filter(|client| client.is_receiving_the_rest()).count();
     if !shim.status.started {
         return Err("the container has not been started".into());
@@ -196,8 +196,8 @@ fn check_exec(shim: &Supervisor) -> Result<(), String> {
     Ok(())
 }
 
-/// Sends a signal to init. Before the command runs, a signal that ends processes by default kills init, and others are
-/// delivered when it runs: until then, pid 1 ignores everything but SIGKILL.
+/// Sends a signal to init. Until the command is running, PID 1 ignores every signal except SIGKILL. During that time, a
+/// terminating signal is therefore converted to SIGKILL, and other signals are deferred until the command runs.
 fn signal_init(init: &mut Task, number: i32) -> Answer {
     if let Err(refused) = check_signal(number) {
         return refused;
@@ -214,7 +214,7 @@ fn signal_init(init: &mut Task, number: i32) -> Answer {
     }
 }
 
-/// Sends a signal to an exec; `task` is absent when it has ended.
+/// Sends a signal to an exec. `task` is `None` if the exec has exited.
 fn signal_exec(task: Option<&Task>, number: i32) -> Answer {
     if let Err(refused) = check_signal(number) {
         return refused;

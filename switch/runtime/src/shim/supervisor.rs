@@ -1,4 +1,4 @@
-//! State of a shim: its container, the processes it has forked, and its clients.
+//! State of a shim: its container, the processes that it has forked, and its clients.
 
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime};
@@ -12,7 +12,7 @@ use crate::log::{self, Stream};
 use crate::protocol::{Answer, Status};
 use vswitch_sys::limits;
 
-/// The id of the container's init among the tasks. An exec has the id of its client, from 1 on.
+/// Task ID of the container's init process. An exec task uses the ID of its client, and client IDs start at 1.
 pub(super) const INIT: u64 = 0;
 
 pub(super) struct Supervisor {
@@ -40,7 +40,7 @@ impl Supervisor {
         self.tasks.get_mut(&INIT).expect("init exists while requests are served")
     }
 
-    /// The task whose streams a client is connected to.
+    /// Returns the task whose standard streams a client is connected to.
     pub(super) fn task_of(&self, client: u64) -> Option<u64> {
         match self.clients.get(&client)?.role {
             Role::Attached { .. } => Some(INIT),
@@ -49,19 +49,19 @@ impl Supervisor {
         }
     }
 
-    /// The clients attached to the container itself.
+    /// Returns the clients that are attached to the container's init process.
     pub(super) fn attached(&self) -> impl Iterator<Item = &Client> {
         self.clients.values().filter(|client| matches!(client.role, Role::Attached { .. }))
     }
 
-    /// Sends a client its last answer and closes its connection.
+    /// Sends a final response to a client and then closes its connection.
     pub(super) fn conclude_client(&mut self, id: u64, answer: &Answer) {
         if let Some(client) = self.clients.get_mut(&id) {
             client.conclude(answer);
         }
     }
 
-    /// Drops a client with an error of one line.
+    /// Disconnects a client with a one-line error message.
     pub(super) fn refuse(&mut self, id: u64, line: &str) {
         if let Some(client) = self.clients.get_mut(&id) {
             client.refuse(line);
@@ -69,8 +69,8 @@ impl Supervisor {
         self.leave_exec(id);
     }
 
-    /// Closes the connection of a client that has detached from its exec, once the program runs. Until then the client can still
-    /// learn that the program could not be started.
+    /// Closes the connection of a client that has detached from its exec, but only once the program is running. Until then, the
+    /// client stays connected so that it can receive a startup error.
     pub(super) fn release_detached(&mut self, id: u64) {
         let is_due = self.tasks.get(&id).is_some_and(|task| task.is_detached && task.runs());
         if let Some(client) = self.clients.get_mut(&id).filter(|_| is_due) {

@@ -16,11 +16,12 @@ use crate::log::Stream;
 use crate::protocol::{NOTE_BYTES_MAX, Note, START};
 use vswitch_sys::{process, pty};
 
-/// Queued input above which clients are not read, bytes.
+/// Amount of queued input, in bytes, above which the shim stops reading from clients.
 const INPUT_BYTES_MAX: usize = 256 << 10;
-/// Maximum size of one read of output, bytes.
+/// Maximum number of output bytes per read.
 const READ_BYTES: usize = 32 << 10;
-/// Maximum number of reads of output after the end of a process: others may continue to write to it.
+/// Maximum number of output reads after a process exits. The limit is needed because other processes may keep writing to the same
+/// pipe or terminal.
 const LAST_READS_MAX: usize = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,16 +32,16 @@ pub(super) enum End {
 }
 
 enum Input {
-    /// A terminal that is not open yet.
+    /// The input is a terminal that has not been opened yet.
     Pending,
     Open(File),
     Closed,
 }
 
-/// The result of a fork in each of the two processes.
+/// Result of forking a task, which differs between the shim and the child.
 pub(super) enum Forked {
     Shim(Box<Task>),
-    /// The standard descriptors of the child and its end of the channel.
+    /// Returned in the child, with its standard streams and its end of the channel.
     Child {
         stdio: [OwnedFd; 3],
         channel: OwnedFd,
@@ -50,29 +51,29 @@ pub(super) enum Forked {
 pub(super) struct Task {
     pub(super) pid: Pid,
     pub(super) tty: bool,
-    /// The error of a program that could not be run.
+    /// Error reported by the process if its program could not be executed.
     pub(super) failure: Option<Exit>,
-    /// Open until the program runs.
+    /// Channel for notes from the process. It stays open until the program is executed.
     channel: Option<OwnedFd>,
-    /// The message to run the program was sent. Only init waits for one.
+    /// Whether the start message was sent. Only init waits for this message.
     pub(super) is_start_requested: bool,
     input: Input,
     /// Input that the process has not read yet.
     queue: VecDeque<u8>,
     close_when_written: bool,
-    /// The client of this exec has gone.
+    /// Whether the client of this exec has disconnected.
     pub(super) is_left: bool,
-    /// The client has detached, leaving the process running.
+    /// Whether the client has detached and left the process running.
     pub(super) is_detached: bool,
     stdout: Option<File>,
     stderr: Option<File>,
-    /// Size for a terminal that is not open yet.
+    /// Requested terminal size, which is applied when the terminal is opened.
     size: Option<(u16, u16)>,
     pending_signals: BTreeSet<i32>,
 }
 
 impl Task {
-    /// Forks. Returns in both processes.
+    /// Forks a task. Returns in both the shim and the child.
     pub(super) fn fork(tty: bool, stdin: bool) -> io::Result<Forked> {
         let (ours, theirs) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
@@ -115,7 +116,7 @@ impl Task {
         }
     }
 
-    /// The events to poll for, with output only when `output` is set.
+    /// Returns the file descriptors and the events to poll for. The output streams are included only if `output` is true.
     pub(super) fn interest(&self, output: bool) -> Vec<(End, BorrowedFd<'_>, PollFlags)> {
         let mut ends = Vec::new();
         if let Some(channel) = &self.channel {
@@ -132,7 +133,7 @@ impl Task {
         ends
     }
 
-    /// Receives the next note; `None` at the end of the channel, which is then closed.
+    /// Receives the next note. At end of file, closes the channel and returns `None`.
     pub(super) fn next_note(&mut self) -> io::Result<Option<Note>> {
         let Some(channel) = &self.channel else { return Ok(None) };
         let mut buffer = [0; NOTE_BYTES_MAX];
@@ -158,12 +159,12 @@ impl Task {
         Ok(())
     }
 
-    /// Makes [`Task::next_note`] return `WouldBlock` instead of waiting.
+    /// Makes the channel non-blocking, so that [`Task::next_note`] returns `WouldBlock` instead of waiting.
     pub(super) fn do_not_wait_for_notes(&self) -> io::Result<()> {
         self.channel.as_ref().map_or(Ok(()), set_nonblocking)
     }
 
-    /// The channel for notes, until its end.
+    /// Returns the channel for notes, if it is still open.
     pub(super) fn channel(&self) -> Option<BorrowedFd<'_>> {
         self.channel.as_ref().map(AsFd::as_fd)
     }
@@ -176,7 +177,7 @@ impl Task {
         self.channel.is_none() && self.failure.is_none()
     }
 
-    /// Sends init the message to run its program. Idempotent.
+    /// Instructs init to execute its program. Repeated calls have no effect.
     pub(super) fn start(&mut self) -> io::Result<()> {
         if !self.is_start_requested {
             self.channel.as_ref().map_or(Ok(()), |channel| process::send_message(channel, START, None))?;
@@ -185,7 +186,7 @@ impl Task {
         Ok(())
     }
 
-    /// Delivers a signal when the program runs. Equal signals are merged, as the kernel merges pending ones.
+    /// Defers a signal until the program is running. Duplicate signals are merged, as the kernel does for pending signals.
     pub(super) fn signal_when_it_runs(&mut self, number: i32) {
         self.pending_signals.insert(number);
     }
@@ -194,13 +195,13 @@ impl Task {
         let pending = std::mem::take(&mut self.pending_signals);
         if self.runs() {
             for number in pending {
-                // Fails only when the process has ended.
+                // This fails only if the process has already exited.
                 let _ = process::send_signal(self.pid, number);
             }
         }
     }
 
-    /// Adds to the process's input.
+    /// Queues data for the process's standard input.
     pub(super) fn type_in(&mut self, bytes: &[u8]) {
         if !self.close_when_written && !matches!(self.input, Input::Closed) {
             self.queue.extend(bytes);
@@ -208,7 +209,7 @@ impl Task {
         }
     }
 
-    /// Ends the input of a process without a terminal, after the queued part.
+    /// Closes the process's standard input once the queued data is written. Does nothing if the process has a terminal.
     pub(super) fn close_input(&mut self) {
         if !self.tty {
             self.close_when_written = true;
@@ -228,7 +229,7 @@ impl Task {
                 Ok(length) => drop(self.queue.drain(..length)),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // All readers have closed it.
+                // All readers have closed the pipe or terminal.
                 Err(_) => {
                     self.queue.clear();
                     self.close_when_written = true;
@@ -240,7 +241,7 @@ impl Task {
         }
     }
 
-    /// Reads available output once; `None` when there is none. A stream at its end is closed.
+    /// Performs one read from an output stream. Returns `None` if no output is available. Closes the stream at end of file.
     pub(super) fn read_output(&mut self, stream: Stream) -> Option<Vec<u8>> {
         let end = match stream {
             Stream::Stdout => &mut self.stdout,
@@ -251,7 +252,7 @@ impl Task {
             match end.as_mut()?.read(&mut buffer) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
-                // EIO: all processes have closed the terminal.
+                // EIO means that all processes have closed the terminal.
                 Ok(0) | Err(_) => {
                     *end = None;
                     return None;
@@ -264,7 +265,7 @@ impl Task {
         }
     }
 
-    /// Reads the remaining output of an ended process.
+    /// Reads the remaining output of a process that has exited.
     pub(super) fn read_rest(&mut self) -> Vec<(Stream, Vec<u8>)> {
         let mut rest = Vec::new();
         for stream in [Stream::Stdout, Stream::Stderr] {
@@ -274,22 +275,22 @@ impl Task {
         rest
     }
 
-    /// Sets the size of the terminal, now or when it is opened.
+    /// Sets the terminal size. If the terminal is not open yet, the size is applied when it is opened.
     pub(super) fn resize(&mut self, rows: u16, columns: u16) {
         self.size = Some((rows, columns));
         if let (true, Some(master)) = (self.tty, &self.stdout) {
-            // Fails only on a terminal that has hung up.
+            // This fails only if the terminal was hung up.
             let _ = pty::set_size(master, rows, columns);
         }
     }
 
-    /// Marks an exec as left running by its client.
+    /// Marks an exec as detached, so that it keeps running when its client disconnects.
     pub(super) fn detach(&mut self) {
         self.is_detached = true;
     }
 
-    /// Handles the end of an exec's connection. Its terminal hangs up, unless the client detached. Without a terminal
-    /// the process continues, without further input and with its output discarded.
+    /// Handles the disconnection of an exec's client. Unless the client had detached, the exec's terminal is hung up. An exec
+    /// without a terminal keeps running, with its input closed and its output discarded.
     pub(super) fn leave(&mut self) {
         self.is_left = true;
         if self.is_detached {
@@ -303,22 +304,23 @@ impl Task {
         }
     }
 
-    /// Sends SIGHUP, unless the client detached.
+    /// Sends SIGHUP to the exec, unless its client has detached.
     pub(super) fn hang_up(&self) {
         if !self.is_detached {
-            // Fails only when the process has ended.
+            // This fails only if the process has already exited.
             let _ = self.signal(libc::SIGHUP);
         }
     }
 
-    /// Sends a signal to the process group, as a terminal does, or to the process while it does not lead a group yet.
+    /// Sends a signal to the task's process group, as a terminal does. If the process is not yet a group leader, signals only the
+    /// process.
     pub(super) fn signal(&self, number: i32) -> io::Result<()> {
         process::send_signal(Pid::from_raw(-self.pid.as_raw()), number)
             .or_else(|_| process::send_signal(self.pid, number))
     }
 
     pub(super) fn kill(&self) {
-        // Fails only when the process has ended.
+        // This fails only if the process has already exited.
         let _ = process::send_signal(self.pid, libc::SIGKILL);
         let _ = waitpid(self.pid, None);
     }

@@ -1,4 +1,4 @@
-//! Many clients, clients that do not read, and shims that do not answer: none of them ends the container.
+//! Tests that a container survives too many clients, clients that do not read, and an unresponsive shim.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -28,10 +28,10 @@ async fn clients_beyond_the_bound_are_refused_and_the_container_lives() {
     };
     assert!(matches!(&refusal, ShimError::Refused { line } if line.contains("close one")), "{refusal:?}");
     assert!(attached.len() >= 200, "only {} clients had a place", attached.len());
-    // A follower of the log counts as a stream, too, and receives the error.
+    // A log follower also counts as a stream, so it receives the error.
     let mut following = logs(lab.dir(), LogOptions { follow: true, ..LogOptions::default() });
     assert!(matches!(following.recv().await, Some(Frame::Error(line)) if line.ends_with(b"close one")));
-    // Other requests have a bound of their own.
+    // Other requests have their own limit.
     let waiting = tokio::spawn({
         let shim = shim.clone();
         async move { shim.wait().await }
@@ -70,7 +70,7 @@ async fn a_stopped_shim_is_alive_and_is_ended_by_force_only() {
         let shim = shim.clone();
         async move { shim.wait().await }
     });
-    // It is found without a request.
+    // The stopped shim is found without sending it a request.
     let Found::Running(again) = reconnect(lab.dir()).await else { panic!("it is stopped, not gone") };
     assert!(again.started() && again.init_pid() == shim.init_pid());
     let error = shim.signal(libc::SIGTERM).await.unwrap_err();

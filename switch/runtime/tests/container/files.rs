@@ -1,4 +1,4 @@
-//! A container's view of its host's files.
+//! Tests of what a container sees of the host's files.
 
 use std::fs;
 use std::path::Path;
@@ -53,7 +53,7 @@ async fn a_new_hosts_file_is_seen_at_once_and_whole() {
 async fn a_root_directory_is_writable_and_all_there_is() {
     let place = tempfile::Builder::new().prefix("vswitch-root-").tempdir_in("/var/tmp").unwrap();
     let root = busybox_root(place.path());
-    // A symbolic link that points out of the root must not be followed outside of it.
+    // A symbolic link must not be followed out of the root directory.
     fs::create_dir(root.join("etc")).unwrap();
     std::os::unix::fs::symlink("../../../run/names/resolv.conf", root.join("etc/resolv.conf")).unwrap();
     let script = "echo data > /written; ls / | grep -v ^lib; cat /etc/hostname /etc/resolv.conf; ls -d /proc/[0-9]*; \
@@ -89,7 +89,7 @@ async fn the_network_of_the_host_is_the_hosts() {
         let shim = lab.create().await.unwrap();
         let (code, out, err) = finish(&shim).await;
         let namespace = fs::read_link("/proc/self/ns/net").unwrap();
-        // Other tests may add and remove interfaces of the host meanwhile; these stay.
+        // Other tests may add and remove host interfaces concurrently, but these interfaces always exist.
         let (first, names) = out.split_once('\n').unwrap();
         assert_eq!((code, first), (0, namespace.to_str().unwrap()), "{err}");
         assert!(

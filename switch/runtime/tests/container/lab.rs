@@ -1,4 +1,4 @@
-//! A container in a directory of its own, removed when its guard is dropped.
+//! Test fixture that runs a container in a temporary directory, and removes it when the guard is dropped.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,16 +18,16 @@ use vswitch_sys::netns::start_time;
 use vswitch_sys::process::clock_ticks_per_s;
 
 pub(crate) const HOSTS: &str = "127.0.0.1\tlocalhost\n";
-/// Time limit of every wait, so that a failing test ends.
+/// Timeout for every wait, so that a failing test terminates.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Lab {
     pub(crate) launch: Launch,
-    /// After `launch`: removed last.
+    /// Temporary directory. It is declared after `launch` so that it is dropped last.
     pub(crate) temp: tempfile::TempDir,
 }
 
-/// Path of the shim of this build, which is in the directory above that of the tests.
+/// Returns the path of this build's shim, which is in the parent directory of the test executable.
 pub(crate) fn shim_path() -> String {
     let test = std::env::current_exe().unwrap();
     let path = test.ancestors().nth(2).unwrap().join("vswitch-shim");
@@ -39,11 +39,11 @@ pub(crate) fn executable() -> ShimExecutable {
     ShimExecutable::open(Path::new(&shim_path())).unwrap()
 }
 
-/// Writes the files of a container without creating it.
+/// Writes a container's files without creating the container.
 pub(crate) fn prepare(spec: LabSpec) -> Lab {
     assert!(nix::unistd::geteuid().is_root(), "needs root: run `make test` as root");
     let temp = tempfile::Builder::new().prefix("vswitch-container-").tempdir_in("/var/tmp").unwrap();
-    // Longer than a socket's path may be.
+    // Make the path longer than a Unix socket address allows.
     let data = temp.path().join("a-directory-with-quite-a-long-name-for-the-socket-in-it");
     let id = ContainerId([0x5a; 32]);
     let dir = data.join("containers").join(id.to_string());
@@ -98,7 +98,7 @@ impl Lab {
         status["shim_pid"].as_i64()?.try_into().ok()
     }
 
-    /// Shims whose arguments name this directory.
+    /// Returns the PIDs of the shims whose command line contains this container's directory.
     pub(crate) fn shims(&self) -> Vec<i32> {
         let dir = self.dir().to_str().unwrap();
         let mine = |pid: &i32| {
@@ -122,7 +122,7 @@ pub(crate) fn pids() -> impl Iterator<Item = i32> {
     fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
 }
 
-/// The namespaces of a process that it does not share with this one.
+/// Returns the namespaces of a process that differ from this process's namespaces.
 pub(crate) fn own_namespaces(pid: i32) -> BTreeSet<PathBuf> {
     let of = |pid: &str| -> BTreeSet<PathBuf> {
         let names = ["net", "mnt", "uts", "ipc", "pid"];
@@ -131,19 +131,19 @@ pub(crate) fn own_namespaces(pid: i32) -> BTreeSet<PathBuf> {
     &of(&pid.to_string()) - &of("self")
 }
 
-/// The processes in any of these namespaces. Processes that end meanwhile are skipped.
+/// Returns the processes in any of these namespaces, skipping processes that exit during the scan.
 pub(crate) fn members(namespaces: &BTreeSet<PathBuf>) -> Vec<i32> {
     pids().filter(|pid| !own_namespaces(*pid).is_disjoint(namespaces)).collect()
 }
 
-/// Those [members](members) that began before a [time](now_ticks). Once a container has ended, another one may get the
-/// numbers of its namespaces.
+/// Returns the [members](members) that started before the given [time](now_ticks). Later processes are excluded, because a new
+/// container may reuse the namespace inode numbers of an exited container.
 pub(crate) fn left(namespaces: &BTreeSet<PathBuf>, before: u64) -> Vec<i32> {
     let is_old = |pid: &i32| start_time(*pid as u32).is_ok_and(|start| start <= before);
     members(namespaces).into_iter().filter(is_old).collect()
 }
 
-/// Present time in the unit in which the kernel tells the start of a process.
+/// Returns the current time in clock ticks since boot, which is the unit of process start times.
 pub(crate) fn now_ticks() -> u64 {
     let uptime = fs::read_to_string("/proc/uptime").unwrap();
     let uptime_s: f64 = uptime.split(' ').next().unwrap().parse().unwrap();
@@ -162,7 +162,7 @@ pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool)
     }
 }
 
-/// One end of an attached stream.
+/// Client end of an attach or exec stream.
 pub(crate) struct Terminal {
     stream: UnixStream,
     decoder: Decoder,
@@ -175,7 +175,7 @@ impl Terminal {
         Terminal { stream, decoder: Decoder::default(), stdout: Vec::new(), stderr: Vec::new() }
     }
 
-    /// Sends a frame, and reads meanwhile, since a client that does not read is dropped.
+    /// Sends a frame while continuing to read, because a client that does not read is disconnected.
     pub(crate) async fn send(&mut self, frame: Frame) {
         let bytes = frame.to_bytes();
         let (mut incoming, mut outgoing) = self.stream.split();
@@ -194,7 +194,7 @@ impl Terminal {
         self.send(Frame::Stdin(text.into())).await;
     }
 
-    /// The next frame; `None` at the end.
+    /// Returns the next frame, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Frame> {
         loop {
             if let Some(frame) = self.decoder.next_frame().unwrap() {
@@ -236,8 +236,8 @@ impl Terminal {
         }
     }
 
-    /// Reads output until another client that does not read has been dropped: its full queue blocks all output beyond
-    /// the size of the buffers before.
+    /// Reads output until another client that is not reading must have been disconnected. Until then, that client's full queue
+    /// blocks any output beyond the size of the buffers.
     pub(crate) async fn outlast_a_lazy_client(&mut self) {
         while self.stdout.len() < 2_000_000 {
             match self.next().await {
@@ -256,11 +256,11 @@ impl Terminal {
     }
 }
 
-/// Runs a created container to its end. Returns exit code, standard output and standard error.
+/// Runs a created container until it exits. Returns the exit code, standard output and standard error.
 pub(crate) async fn finish(shim: &Shim) -> (i32, String, String) {
-    // In the foreground, since another client is dropped when a busy machine keeps it from reading.
+    // Attach in the foreground, because a background client is disconnected if a busy machine delays its reads.
     let mut terminal = Terminal::new(shim.attach(true).await.unwrap());
-    // An error is reported in the frames, too.
+    // A start error is also reported in the stream.
     let _ = shim.start().await;
     match terminal.end().await {
         Frame::Exit(code) => (code, terminal.out(), terminal.err()),
@@ -283,13 +283,13 @@ pub(crate) async fn exec(shim: &Shim, command: &[&str]) -> (i32, String, String)
     }
 }
 
-/// Creates a root file system that contains busybox only.
+/// Creates a root file system that contains only busybox.
 pub(crate) fn busybox_root(at: &Path) -> PathBuf {
     let root = at.join("root");
     fs::create_dir_all(root.join("bin")).unwrap();
     let busybox = root.join("bin/busybox");
     fs::copy("/bin/busybox", &busybox).expect("busybox is installed");
-    // Its shared libraries, unless it is static.
+    // Copy the shared libraries of busybox, unless it is statically linked.
     let output = Command::new("ldd").arg(&busybox).output().expect("ldd comes with the C library");
     let output = String::from_utf8(output.stdout).unwrap();
     for library in output.split_whitespace().filter(|word| word.starts_with('/')) {

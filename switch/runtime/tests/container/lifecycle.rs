@@ -1,4 +1,4 @@
-//! The life of a container from its creation to its end, regular and not.
+//! Tests of the container lifecycle, from creation to normal or abnormal exit.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -68,10 +68,10 @@ async fn the_program_has_a_clean_start() {
         "echo pid $$; pwd; umask; echo $GREETING $HOME $HOSTNAME; ls /proc/self/fd | wc -w; env | wc -l";
     let spec = LabSpec { env: vec!["GREETING=hi there".into()], ..sh(script) };
     let (code, out, err) = run(spec).await;
-    // The fourth descriptor is that of the listing. dash sets PWD; PATH, HOSTNAME, HOME and GREETING are given.
+    // The fourth file descriptor belongs to `ls`. dash sets PWD, and the runtime sets PATH, HOSTNAME, HOME and GREETING.
     assert_eq!((out.as_str(), err.as_str()), ("pid 1\n/\n0022\nhi there /root box1\n4\n5\n", ""));
     assert_eq!(code, 0);
-    // Without a shell, which blocks signals now and then.
+    // Run without a shell, because a shell occasionally blocks signals.
     let (code, out, _) = run(command(&["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"])).await;
     assert_eq!(out, "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000000\n");
     assert_eq!(code, 0);
@@ -81,7 +81,7 @@ async fn the_program_has_a_clean_start() {
 async fn signals_reach_init() {
     let (_lab, shim) =
         started(sh("trap 'exit 7' USR1; trap 'echo up' EXIT; while :; do sleep 0.02; done")).await;
-    // Pid 1 ignores the signal until the trap is set, some time after the start.
+    // PID 1 ignores the signal until the trap is set, which happens shortly after the start.
     let waiting = tokio::spawn({
         let shim = shim.clone();
         async move { shim.wait().await }
@@ -102,7 +102,7 @@ async fn signals_reach_init() {
     shim.signal(libc::SIGTERM).await.unwrap();
     assert_eq!(shim.wait().await.exit_code, 137);
 
-    // Any other signal is delivered when the program runs; with --init, pid 1 forwards it.
+    // Other signals are delivered once the program runs. With --init, PID 1 forwards them.
     let spec = LabSpec { settings: Settings { init: true, ..Settings::default() }, ..sh("sleep 1000") };
     let (_lab, shim) = create(spec).await;
     shim.signal(libc::SIGUSR1).await.unwrap();
@@ -113,7 +113,7 @@ async fn signals_reach_init() {
 #[tokio::test]
 async fn outlives_its_creator() {
     let lab = prepare(sh("sleep 0.05; exit 5"));
-    // The creator is killed immediately after the creation.
+    // The launcher is killed immediately after it creates the container.
     let status = Command::new("sh")
         .args(["-c", "\"$0\" \"$1\"; kill -9 $$", &shim_path()])
         .arg(lab.dir())
@@ -136,7 +136,7 @@ async fn outlives_its_creator() {
 
 #[tokio::test]
 async fn a_killed_shim_leaves_nothing() {
-    // Mounts of others on this machine are not seen here. Those of the container would be, unless it keeps them to itself.
+    // A new mount namespace hides unrelated mounts on this machine, but would still show any mounts that the container leaks.
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
     let none: Option<&str> = None;
     for kind in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
@@ -162,7 +162,7 @@ async fn a_killed_shim_leaves_nothing() {
 
 #[tokio::test]
 async fn an_init_that_lost_its_death_signal_is_ended_all_the_same() {
-    // A program that changes its user clears the signal as well (prctl(2)), but there may be no other users.
+    // Changing the user ID also clears the parent-death signal (prctl(2)), but no other user may be available here.
     let (lab, shim) = started(command(&["setpriv", "--pdeathsig", "clear", "sleep", "1000"])).await;
     until("it has cleared the signal", || {
         fs::read(format!("/proc/{}/comm", shim.init_pid())).unwrap_or_default() == b"sleep\n"
@@ -240,7 +240,7 @@ async fn no_zombie_stays() {
     assert_eq!(children.trim(), shim.init_pid().to_string());
 }
 
-/// Puts the processes of `bystander` in the place of those that `shim.json` of `lab` names, as after a restart of the host.
+/// Rewrites the `shim.json` of `lab` to refer to the process `bystander`, which simulates PID reuse after a reboot.
 fn reuse_pids(lab: &Lab, bystander: i32, boot_id: serde_json::Value) {
     let path = lab.dir().join("shim.json");
     let mut status: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -259,7 +259,7 @@ async fn a_process_with_the_pids_of_a_container_after_a_reboot_is_left_alone() {
     kill(Pid::from_raw(lab.shim_pid().unwrap()), Signal::SIGKILL).unwrap();
     assert_eq!(shim.wait().await.exit_code, 137);
     let mut bystander = Command::new("sleep").arg("1000").spawn().unwrap();
-    // Older shims noted no boot.
+    // Older shims did not record a boot ID.
     for boot_id in [7.into(), serde_json::Value::Null] {
         reuse_pids(&lab, bystander.id() as i32, boot_id);
         assert!(matches!(reconnect(lab.dir()).await, Found::Gone));

@@ -1,6 +1,6 @@
-//! Containers as real processes: namespaces, terminals, logs, and cleaning up after a crash.
+//! Tests with real containers, covering namespaces, terminals, logs and cleanup after a crash.
 //!
-//! Needs root, and busybox for the root file system.
+//! These tests need root privileges, and busybox for the root file system.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod bounds;

@@ -1,4 +1,4 @@
-//! The lab runner in restricted places: inside a container, and in a user namespace without real root.
+//! Tests of the runtime in restricted environments: inside a container, and in a user namespace without real root.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,7 @@ use crate::lab::{Lab, Terminal, busybox_root, exec, finish, prepare, sh, shim_pa
 use vswitch_proto::api::stream::Frame;
 use vswitch_proto::command::LabSpec;
 
-/// The first process of new namespaces, which launches one shim and must stay.
+/// Init process of the outer namespaces. It launches one shim and must keep running.
 struct Outer(Child);
 
 impl Drop for Outer {
@@ -24,7 +24,7 @@ async fn launch_inside(lab: &Lab, unshare: &[&str]) -> (Outer, Shim) {
     launch_after(lab, unshare, "").await
 }
 
-/// Runs `first` in the namespaces before the launch.
+/// Runs the script `first` in the new namespaces, and then launches the shim.
 async fn launch_after(lab: &Lab, unshare: &[&str], first: &str) -> (Outer, Shim) {
     let script = lab.temp.path().join("outer.sh");
     let launch = "\"$1\" \"$2\" > \"$2/report\"; exec sleep 1000";

@@ -1,4 +1,4 @@
-//! The streams of attach, exec and logs.
+//! Tests of the attach, exec and log streams.
 
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::time::Duration;
@@ -46,7 +46,7 @@ async fn standard_input_ends_when_its_only_client_says_so() {
     one.type_in("still open\n").await;
     other.expect("still open\n").await;
     drop(one);
-    // The shim notices the closed connection after a moment.
+    // The shim takes a moment to notice the closed connection.
     eventually("the remaining one can end the input", async || {
         other.send(Frame::StdinClosed).await;
         tokio::time::timeout(Duration::from_millis(50), shim.wait()).await.is_ok()
@@ -77,7 +77,7 @@ async fn a_late_client_sees_what_is_printed_from_then_on() {
 #[tokio::test]
 async fn a_client_that_does_not_read_stops_nobody() {
     const BYTES: usize = 20_000_000;
-    // There is one foreground client at a time. Another one counts as a further client.
+    // There is only one foreground client at a time. A second one is treated as a background client.
     for foreground in [false, true] {
         let (_lab, shim) = create(sh(&format!("yes {} | head -c {BYTES}", "x".repeat(99)))).await;
         let mut eager = Terminal::new(shim.attach(true).await.unwrap());
@@ -128,7 +128,7 @@ async fn nonsense_on_the_socket_harms_nobody() {
         std::io::Read::read_to_end(&mut stream, &mut answer).unwrap();
         assert!(matches!(answer.first(), Some(6 | 8)), "{nonsense:?}: {answer:?}");
     }
-    // A partial request, and a connection without one.
+    // Open one connection with a partial request and one with no request.
     let mut half = StdUnixStream::connect(&path).unwrap();
     std::io::Write::write_all(&mut half, &request("\"status\"")[..7]).unwrap();
     drop(half);
