@@ -1,6 +1,7 @@
-//! Programs in the kernel that classify frames, and their maps (bpf(2), include/uapi/linux/bpf.h).
+//! eBPF programs and maps (bpf(2), include/uapi/linux/bpf.h).
 //!
-//! Instructions name a map by its position in a list ([`load_map`]); [`Program::load`] puts the descriptors in.
+//! Instructions refer to a map by its index in a list ([`load_map`]). [`Program::load`] replaces each index with the map's file
+//! descriptor.
 #![expect(
     unsafe_code,
     reason = "bpf(2) takes a union of structures with pointers, and no crate has it without a loader"
@@ -20,7 +21,7 @@ pub use record_queue::RecordQueue;
 #[cfg(feature = "testing")]
 pub use run::{TestInput, TestOutput};
 
-/// Numbers of the commands (`enum bpf_cmd`).
+/// Command numbers of bpf(2) (`enum bpf_cmd`).
 mod command {
     pub(super) const MAP_CREATE: i64 = 0;
     pub(super) const MAP_LOOKUP_ELEM: i64 = 1;
@@ -35,40 +36,41 @@ mod command {
     pub(super) const OBJ_GET_INFO_BY_FD: i64 = 15;
 }
 
-/// Place of a program in the kernel (`enum bpf_prog_type`).
+/// Type of an eBPF program, which determines where it can be attached (`enum bpf_prog_type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum ProgramKind {
-    /// Decides which packets a socket receives.
+    /// Socket filter, which decides which packets a socket receives.
     SocketFilter = 1,
-    /// Classifies the frames of an interface.
+    /// Traffic control (tc) classifier, which processes the frames of an interface.
     Classifier = 3,
-    /// Sees the frames that an interface receives before the network stack does.
+    /// XDP program, which processes received frames before the network stack does.
     Xdp = 6,
 }
 
-/// BPF_PSEUDO_MAP_FD, the source register of an instruction that loads a map.
+/// BPF_PSEUDO_MAP_FD: the source register value that marks an instruction as loading a map.
 const MAP_DESCRIPTOR: u8 = 1;
-/// BPF_LD | BPF_DW | BPF_IMM, which loads 64 bits from two instructions.
+/// BPF_LD | BPF_DW | BPF_IMM: the opcode that loads a 64-bit immediate and occupies two instructions.
 const LOAD_64: u8 = 0x18;
 
 const NAME_BYTES: usize = 16;
 const LOG_BYTES: usize = 1 << 18;
-/// Largest number of a program's maps that are looked at.
+/// Maximum number of map IDs that are listed for a program.
 const LISTED_MAX: usize = 64;
 
-/// One instruction (`struct bpf_insn`).
+/// An eBPF instruction (`struct bpf_insn`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Instruction {
     pub code: u8,
-    /// Destination register in the low four bits, source register in the high ones.
+    /// Destination register in the low four bits, and source register in the high four bits.
     pub registers: u8,
     pub offset: i16,
     pub immediate: i32,
 }
 
-/// The two instructions that load the map at this position of the list that [`Program::load`] gets.
+/// Returns the two instructions that load a map into `register`. `position` is the map's index in the list that is passed to
+/// [`Program::load`].
 pub const fn load_map(register: u8, position: i32) -> [Instruction; 2] {
     let registers = register | MAP_DESCRIPTOR << 4;
     [
@@ -77,33 +79,35 @@ pub const fn load_map(register: u8, position: i32) -> [Instruction; 2] {
     ]
 }
 
-/// Position of a map's flags in the number of its kind.
+/// Bit offset of the map flags within a `MapKind` value.
 const FLAGS_AT: u32 = 16;
-/// Marks a kind of map whose entries get memory when they are added (BPF_F_NO_PREALLOC).
+/// Flag for a map that allocates memory for entries on demand (BPF_F_NO_PREALLOC).
 const SPARSE: u32 = 1 << FLAGS_AT;
-/// Marks a kind of map whose memory a process can share (BPF_F_MMAPABLE).
+/// Flag for a map that can be memory-mapped (BPF_F_MMAPABLE).
 const SHARED: u32 = 1 << (FLAGS_AT + 10);
 
-/// The kind of a map (`enum bpf_map_type`).
+/// Type of an eBPF map (`enum bpf_map_type`), combined with its flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum MapKind {
     Hash = 1,
-    /// A hash table that takes memory for the present entries only.
+    /// Hash table that allocates memory only for existing entries.
     SparseHash = 1 | SPARSE,
     Array = 2,
-    /// An array whose values this process reads and writes without a system call. They have a length of whole words.
+    /// Memory-mapped array, which this process reads and writes without system calls. The value size must be a multiple of 8
+    /// bytes.
     SharedArray = 2 | SHARED,
-    /// Programs for tail calls; a value is a program's descriptor. The kernel empties it when its last descriptor is closed.
+    /// Array of programs for tail calls. Each value is a program's file descriptor. The kernel clears the array when its last
+    /// file descriptor is closed.
     ProgramArray = 3,
     PerCpuArray = 6,
     ArrayOfMaps = 12,
-    /// Records for a reader, see [`RecordQueue`]. `entries` is its length in bytes.
+    /// Ring buffer for sending records to userspace; see [`RecordQueue`]. `entries` is its size in bytes.
     Ring = 27,
 }
 
 impl MapKind {
-    /// The kernel's number of the type, and flags.
+    /// Returns the kernel's map type and map flags.
     fn numbers(self) -> (u32, u32) {
         let number = self as u32;
         (number & ((1 << FLAGS_AT) - 1), number >> FLAGS_AT)
@@ -118,18 +122,18 @@ pub struct MapShape {
     pub entries: u32,
 }
 
-/// A map. It exists as long as a descriptor, or a program that uses it.
+/// An eBPF map. The kernel keeps it alive as long as a file descriptor or a program refers to it.
 #[derive(Debug)]
 pub struct Map {
     fd: OwnedFd,
     shape: MapShape,
-    /// Length of the values as the kernel reads and writes them: those of all processors.
+    /// Size of a value in lookups and updates. For a per-CPU map, this covers the values of all CPUs.
     transfer_bytes: usize,
-    /// The values of a [`MapKind::SharedArray`]. `None` if it was made without the flag.
+    /// Memory mapping of a [`MapKind::SharedArray`], or `None` if the map was created without BPF_F_MMAPABLE.
     memory: Option<Mapping>,
 }
 
-/// A loaded program. It exists as long as a descriptor, or an interface that it is attached to.
+/// A loaded eBPF program. The kernel keeps it alive as long as a file descriptor refers to it or it is attached to an interface.
 #[derive(Debug)]
 pub struct Program {
     fd: OwnedFd,
@@ -146,17 +150,18 @@ pub struct LoadError {
 /// Calls bpf(2).
 ///
 /// # Safety
-/// `attributes` must be the structure that the command reads, and its pointers valid for what the command reads and writes.
+/// `attributes` must be the structure that `command` expects. Its pointers must be valid for all reads and writes that the
+/// command performs.
 unsafe fn bpf<A>(command: i64, attributes: &mut A) -> io::Result<i32> {
-    // SAFETY: the kernel reads and writes at most the given size of the structure; the rest is the caller's duty.
+    // SAFETY: the kernel accesses at most the given size of the structure. The caller guarantees the rest.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, &raw mut *attributes, size_of::<A>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
 }
 
-/// Executes a command that opens a descriptor.
+/// Calls bpf(2) with a command that returns a new file descriptor.
 ///
 /// # Safety
-/// As for [`bpf`]; the command must return a new descriptor.
+/// The requirements of [`bpf`] apply, and the command must return a new file descriptor.
 unsafe fn bpf_open<A>(command: i64, attributes: &mut A) -> io::Result<OwnedFd> {
     // SAFETY: the kernel just opened this descriptor for the caller, and nothing else owns it.
     unsafe { bpf(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
@@ -197,14 +202,14 @@ struct Element {
 }
 
 impl Program {
-    /// Opens another descriptor of it.
+    /// Duplicates the program's file descriptor.
     pub fn try_clone(&self) -> io::Result<Program> {
         Ok(Program { fd: self.fd.try_clone()? })
     }
 }
 
 impl Map {
-    /// Creates a map; `inner` is an example of the maps that an [`MapKind::ArrayOfMaps`] holds.
+    /// Creates a map. For a [`MapKind::ArrayOfMaps`], `inner` is the template for its inner maps.
     pub fn create(name: &str, shape: MapShape, inner: Option<&Map>) -> io::Result<Map> {
         let (kind, flags) = shape.kind.numbers();
         let mut attributes = CreateMap {
@@ -217,15 +222,15 @@ impl Map {
             name: name_bytes(name),
             ..CreateMap::default()
         };
-        // SAFETY: `CreateMap` is what the command reads, it has no pointers, and the result is a new descriptor.
+        // SAFETY: the command expects a `CreateMap`, which contains no pointers, and returns a new descriptor.
         let fd = unsafe { bpf_open(command::MAP_CREATE, &mut attributes) }?;
         Map::with_shape(fd, shape)
     }
 
-    /// Opens a map by its id.
+    /// Opens an existing map by its ID.
     ///
     /// # Errors
-    /// `NotFound` if there is none; `InvalidData` if it has another name or shape.
+    /// Returns `NotFound` if the map does not exist, and `InvalidData` if it has a different name or shape.
     pub fn open(id: u32, name: &str, shape: MapShape) -> io::Result<Map> {
         let fd = open_id(command::MAP_GET_FD_BY_ID, id)?;
         let mut info = MapInfo::default();
@@ -251,7 +256,8 @@ impl Map {
         Ok(Map { fd, shape, transfer_bytes, memory: memory.flatten() })
     }
 
-    /// Reads a value; `None` if there is none. Values of several processors follow each other, each at a multiple of 8.
+    /// Looks up a value, and returns `None` if the key does not exist. For a per-CPU map, the result contains the values of all
+    /// CPUs, each padded to a multiple of 8 bytes.
     pub fn look_up(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let mut value = vec![0; self.transfer_bytes];
         match self.read(key, &mut value) {
@@ -261,10 +267,10 @@ impl Map {
         }
     }
 
-    /// Reads a value, as [`Map::look_up`] does, into a place of its length.
+    /// Looks up a value like [`Map::look_up`], but writes it to `value`, which must have exactly the right size.
     ///
     /// # Errors
-    /// ENOENT if there is none.
+    /// Returns ENOENT if the key does not exist.
     pub fn read(&self, key: &[u8], value: &mut [u8]) -> io::Result<()> {
         if value.len() != self.transfer_bytes {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -273,34 +279,35 @@ impl Map {
             return Ok(());
         }
         let mut attributes = self.element(key, value.as_mut_ptr() as u64)?;
-        // SAFETY: `Element` is what the command reads; the key has the map's length, and the value the length that the kernel
-        // writes for this kind of map; both outlive the call.
+        // SAFETY: the command expects an `Element`. The key has the map's key size, and the value has the size that the kernel
+        // writes for this map type. Both outlive the call.
         unsafe { bpf(command::MAP_LOOKUP_ELEM, &mut attributes) }.map(drop)
     }
 
-    /// Adds or replaces a value; for a map with a value per processor `value` has all of them, as [`Map::look_up`].
+    /// Inserts or replaces a value. For a per-CPU map, `value` contains the values of all CPUs, in the layout of
+    /// [`Map::look_up`].
     ///
     /// # Errors
-    /// E2BIG if the map is full.
+    /// Returns E2BIG if the map is full.
     pub fn update(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.write(key, value, 0)
     }
 
-    /// Replaces a part of a value that consists of whole words. In a shared array, programs may change the other words meanwhile. In other
-    /// maps, the whole value is replaced.
+    /// Updates the byte range `part` of a value. The range must consist of whole 8-byte words. In a shared array, the other words
+    /// are not written, so eBPF programs may modify them concurrently. In other maps, the entire value is replaced.
     ///
     /// # Errors
-    /// Those of [`Map::update`].
+    /// Returns the same errors as [`Map::update`].
     pub fn update_part(&self, key: &[u8], value: &[u8], part: std::ops::Range<usize>) -> io::Result<()> {
         let shared = self.shared(key).filter(|_| value.len() == self.transfer_bytes);
         let written = shared.and_then(|(memory, start)| memory.write(start + part.start, value.get(part)?));
         written.map_or_else(|| self.update(key, value), Ok)
     }
 
-    /// Adds a value, as [`Map::update`] does.
+    /// Inserts a value like [`Map::update`], but only if the key does not exist yet.
     ///
     /// # Errors
-    /// EEXIST if there is one.
+    /// Returns EEXIST if the key already exists.
     pub fn insert(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         /// BPF_NOEXIST.
         const ONLY_NEW: u64 = 1;
@@ -315,25 +322,25 @@ impl Map {
             return Ok(());
         }
         let mut attributes = Element { flags, ..self.element(key, value.as_ptr() as u64)? };
-        // SAFETY: as in `read`; the kernel reads the value.
+        // SAFETY: same as in `read`, except that the kernel only reads the value.
         unsafe { bpf(command::MAP_UPDATE_ELEM, &mut attributes) }.map(drop)
     }
 
-    /// Puts a map into an [`MapKind::ArrayOfMaps`], and waits until no program uses what was there before: the kernel ends this
-    /// call after an RCU grace period, so programs that started before it have ended.
+    /// Stores `inner` in a [`MapKind::ArrayOfMaps`], and waits until no program uses the previous inner map. The kernel returns
+    /// from this call only after an RCU grace period, so all program runs that started earlier have finished.
     pub fn hold(&self, key: &[u8], inner: &Map) -> io::Result<()> {
         if self.shape.kind != MapKind::ArrayOfMaps {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let inner = number(inner);
         let mut attributes = self.element(key, &raw const inner as u64)?;
-        // SAFETY: as in `read`; the value is the number of a descriptor.
+        // SAFETY: same as in `read`. The value is a file descriptor.
         unsafe { bpf(command::MAP_UPDATE_ELEM, &mut attributes) }.map(drop)
     }
 
     pub fn delete(&self, key: &[u8]) -> io::Result<bool> {
         let mut attributes = self.element(key, 0)?;
-        // SAFETY: as in `read`; the command reads the key only.
+        // SAFETY: same as in `read`. The command reads only the key.
         match unsafe { bpf(command::MAP_DELETE_ELEM, &mut attributes) } {
             Ok(_) => Ok(true),
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
@@ -341,7 +348,7 @@ impl Map {
         }
     }
 
-    /// Lists the keys of a map that nothing else changes meanwhile.
+    /// Lists the keys of the map. The map must not be modified concurrently.
     pub fn keys(&self) -> io::Result<Vec<Vec<u8>>> {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         while keys.len() < self.shape.entries as usize {
@@ -353,8 +360,8 @@ impl Map {
                 value: next.as_mut_ptr() as u64,
                 ..Element::default()
             };
-            // SAFETY: `Element` is what the command reads; both keys have the map's length and outlive the call, and the first
-            // one may be missing.
+            // SAFETY: the command expects an `Element`. Both keys have the map's key size and outlive the call. The previous key
+            // may be null.
             match unsafe { bpf(command::MAP_GET_NEXT_KEY, &mut attributes) } {
                 Ok(_) => keys.push(next),
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => break,
@@ -364,14 +371,14 @@ impl Map {
         Ok(keys)
     }
 
-    /// The memory of a [`MapKind::SharedArray`], and the position of a value there.
+    /// Returns the memory mapping of a [`MapKind::SharedArray`] and the offset of the value for `key`.
     fn shared(&self, key: &[u8]) -> Option<(&Mapping, usize)> {
         let memory = self.memory.as_ref()?;
         let index = u32::from_ne_bytes(key.try_into().ok()?) as usize;
         Some((memory, index * self.transfer_bytes))
     }
 
-    /// Attributes of a command about one value; checks the key's length.
+    /// Builds the attributes for a command on a single element, and validates the key size.
     fn element(&self, key: &[u8], value: u64) -> io::Result<Element> {
         if key.len() != self.shape.key_bytes as usize {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -386,7 +393,7 @@ impl AsFd for Map {
     }
 }
 
-/// Number of processors that the kernel has values for, present or not.
+/// Returns the number of possible CPUs, which is the number of values in a per-CPU entry.
 fn possible_cpus() -> io::Result<usize> {
     let text = std::fs::read_to_string("/sys/devices/system/cpu/possible")?;
     let last = text.trim().rsplit([',', '-']).next().and_then(|last| last.parse::<usize>().ok());
@@ -409,7 +416,7 @@ struct LoadProgram {
 }
 
 impl Program {
-    /// Loads a classifier. `license` is one that the kernel knows (include/linux/license.h).
+    /// Loads a tc classifier program. `license` must be a license string that the kernel recognizes (include/linux/license.h).
     pub fn load(
         name: &'static str,
         license: &CStr,
@@ -419,7 +426,7 @@ impl Program {
         Program::load_as(ProgramKind::Classifier, name, license, instructions, maps)
     }
 
-    /// Loads a program of any kind, as [`Program::load`] does.
+    /// Loads a program like [`Program::load`], but with the given program type.
     pub fn load_as(
         kind: ProgramKind,
         name: &'static str,
@@ -446,11 +453,11 @@ impl Program {
                 name: name_bytes(name),
                 ..LoadProgram::default()
             };
-            // SAFETY: `LoadProgram` is what the command reads. Instructions, license and log outlive the call, and their
-            // lengths are given or, for the license, marked by a zero. The result is a new descriptor.
+            // SAFETY: the command expects a `LoadProgram` and returns a new descriptor. The instructions, license and log outlive
+            // the call. The license is NUL-terminated, and the other two lengths are passed explicitly.
             unsafe { bpf_open(command::PROG_LOAD, &mut attributes) }
         };
-        // The verifier's log costs time, so it is asked for only to explain an error.
+        // The verifier log slows down loading, so request it only to explain a failure.
         load(&mut []).map(|fd| Program { fd }).map_err(|source| {
             let mut log = vec![0; LOG_BYTES];
             let _ = load(&mut log);
@@ -462,7 +469,7 @@ impl Program {
         open_id(command::PROG_GET_FD_BY_ID, id).map(|fd| Program { fd })
     }
 
-    /// The kernel's number of the program.
+    /// Returns the program ID that the kernel assigned.
     pub fn id(&self) -> io::Result<u32> {
         let mut info = ProgramInfo::default();
         read_info(self.fd.as_fd(), &mut info)?;
@@ -526,11 +533,11 @@ struct ById {
 
 fn open_id(command: i64, id: u32) -> io::Result<OwnedFd> {
     let mut attributes = ById { id, ..ById::default() };
-    // SAFETY: `ById` is what these commands read, it has no pointers, and the result is a new descriptor.
+    // SAFETY: these commands expect a `ById`, which contains no pointers, and return a new descriptor.
     unsafe { bpf_open(command, &mut attributes) }
 }
 
-/// Marks the structures that the kernel fills for a descriptor.
+/// Marker trait for the structures that BPF_OBJ_GET_INFO_BY_FD fills in.
 trait Info {}
 impl Info for MapInfo {}
 impl Info for ProgramInfo {}
@@ -544,12 +551,12 @@ fn read_info<I: Info>(fd: BorrowedFd<'_>, info: &mut I) -> io::Result<()> {
     }
     let mut attributes =
         GetInfo { fd: number(fd), length: size_of::<I>() as u32, info: &raw mut *info as u64 };
-    // SAFETY: `GetInfo` is what the command reads. The kernel writes at most `length` bytes of integers, which is the size of the
-    // structure, and the ids of maps to where `ProgramInfo::info` says.
+    // SAFETY: the command expects a `GetInfo`. The kernel writes at most `length` bytes, which is the size of the integer-only
+    // info structure. It also writes map IDs to the buffer that `ProgramInfo::maps` points to.
     unsafe { bpf(command::OBJ_GET_INFO_BY_FD, &mut attributes) }.map(drop)
 }
 
-/// The reason in the verifier's log: its last line but for statistics.
+/// Extracts the error from a verifier log. The error is the last line that is not a statistic.
 fn reason(log: &[u8]) -> String {
     let text = CStr::from_bytes_until_nul(log).unwrap_or_default().to_string_lossy();
     let is_reason = |line: &&str| !line.starts_with("processed ") && !line.starts_with("verification time");
@@ -560,7 +567,7 @@ fn reason(log: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// Needs root on the machine.
+    /// This test needs root privileges on the host.
     #[test]
     fn in_kernel_an_array_is_taken_over_whether_its_memory_is_shared_or_not() {
         let shape = |kind| MapShape { kind, key_bytes: 4, value_bytes: 16, entries: 3 };
@@ -571,7 +578,7 @@ mod tests {
             read_info(made.as_fd(), &mut info).unwrap();
             let taken = Map::open(info.id, "taken", shape(MapKind::SharedArray)).unwrap();
             assert_eq!(taken.memory.is_some(), kind == MapKind::SharedArray);
-            // It always asks the kernel.
+            // This handle is not memory-mapped, so it always uses system calls.
             let asking = Map::open(info.id, "taken", shape(MapKind::Array)).unwrap();
             for (writer, reader, value) in [(&taken, &asking, [1u8; 16]), (&asking, &taken, [2; 16])] {
                 writer.update(&last, &value).unwrap();

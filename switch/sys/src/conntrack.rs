@@ -1,4 +1,4 @@
-//! This host's connection tracking (nf_conntrack), of a connection that passes it only in part.
+//! Access to the host's connection tracking (nf_conntrack), for connections whose packets partly bypass it.
 
 use std::fs;
 use std::io;
@@ -11,7 +11,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 use crate::ip::octets;
 use crate::netlink::{REQUEST, ask, attribute, encode};
 
-/// Types of messages (include/uapi/linux/netfilter/nfnetlink.h, nfnetlink_conntrack.h): about an entry, and asking for one.
+/// Netlink message types for creating, querying and deleting a conntrack entry (include/uapi/linux/netfilter/nfnetlink.h,
+/// nfnetlink_conntrack.h).
 const ENTRY: u16 = 1 << 8;
 const GET_ENTRY: u16 = ENTRY + 1;
 const DELETE_ENTRY: u16 = ENTRY + 2;
@@ -19,7 +20,8 @@ const ACKNOWLEDGE: u16 = 4;
 /// NLM_F_CREATE
 const CREATE: u16 = 0x400;
 
-/// Attributes of an entry, of a tuple, of its addresses and of its protocol (`CTA_*`). Those of addresses differ for IPv6.
+/// Netlink attribute types (`CTA_*`) for an entry, a tuple, and a tuple's addresses and protocol. IPv4 and IPv6 addresses use
+/// different attribute types.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const STATUS: u16 = 3;
@@ -35,12 +37,13 @@ const NESTED: u16 = 1 << 15;
 
 const TCP: u8 = 6;
 
-/// Length of `struct nfgenmsg`.
+/// Size of `struct nfgenmsg`.
 const FAMILY_BYTES: usize = 4;
 
-/// A way to ask the connection tracking of a network namespace. It answers at once. `None` if the kernel has no such way.
+/// Netlink socket for the conntrack table of a network namespace. Requests do not block. The socket is `None` if the kernel does
+/// not support conntrack over netlink.
 ///
-/// To be asked only if it [is used](is_used): otherwise a question may load that part of the kernel.
+/// Send requests only if conntrack [is in use](is_used). Otherwise a request may cause the kernel to load the conntrack module.
 #[derive(Debug)]
 pub struct Tracking(Option<OwnedFd>);
 
@@ -51,22 +54,22 @@ impl Tracking {
         Tracking(socket_with(family, SocketType::RAW, flags, Some(netlink::NETFILTER)).ok())
     }
 
-    /// Whether packets from `remote` to `host` belong to a connection whose addresses this host translates, such as that of a machine
-    /// behind it, or of another container engine.
+    /// Returns whether packets from `remote` to `host` belong to a connection that this host NATs, for example for a machine
+    /// behind it or for another container engine.
     pub fn is_translated(&mut self, protocol: u8, [host, remote]: [SocketAddr; 2]) -> bool {
         let question = tuple(ORIGINAL, protocol, [remote, host]);
-        // Without an entry, the answer is an error.
+        // The kernel returns an error if there is no entry.
         let answer = self.ask([GET_ENTRY, REQUEST], host.is_ipv4(), &question).unwrap_or_default();
         let original = answer.get(FAMILY_BYTES..).and_then(|entry| attribute(entry, ORIGINAL));
         original.and_then(ends).is_some_and(|ends| ends != [host, remote] && ends != [remote, host])
     }
 
-    /// Marks a TCP connection as established for this time. Conntrack then accepts its packets with any sequence number, as it does after
-    /// a flowtable has offloaded a connection, and NAT gives the addresses to no other connection.
+    /// Marks a TCP connection as established, with `time` as its timeout. Conntrack then accepts the connection's packets with
+    /// any sequence number, as it does after flowtable offload. NAT also does not assign the same tuple to another connection.
     ///
     /// # Errors
-    /// [`NotFound`](io::ErrorKind::NotFound) if there is no entry and none may be created;
-    /// [`AlreadyExists`](io::ErrorKind::AlreadyExists) if another connection has the addresses.
+    /// Returns [`NotFound`](io::ErrorKind::NotFound) if there is no entry and `may_create` is false. Returns
+    /// [`AlreadyExists`](io::ErrorKind::AlreadyExists) if another connection uses the tuple.
     pub fn establish(
         &mut self,
         [client, server]: [SocketAddr; 2],
@@ -76,16 +79,16 @@ impl Tracking {
         self.write([[client, server], [server, client]], time, if may_create { CREATE } else { 0 })
     }
 
-    /// Deletes the entry of a TCP connection.
+    /// Deletes the conntrack entry of a TCP connection.
     ///
     /// # Errors
-    /// [`NotFound`](io::ErrorKind::NotFound) if there is none.
+    /// Returns [`NotFound`](io::ErrorKind::NotFound) if there is no entry.
     pub fn delete(&mut self, ends: [SocketAddr; 2]) -> io::Result<()> {
         self.ask([DELETE_ENTRY, REQUEST | ACKNOWLEDGE], ends[0].is_ipv4(), &tuple(ORIGINAL, TCP, ends))
             .map(drop)
     }
 
-    /// Writes an established entry with the addresses of the original packets and those of the replies.
+    /// Writes an entry in the established state, with the given original and reply tuples.
     fn write(
         &mut self,
         [original, reply]: [[SocketAddr; 2]; 2],
@@ -97,7 +100,7 @@ impl Tracking {
         const ESTABLISHED: u8 = 3;
         /// IP_CT_TCP_FLAG_BE_LIBERAL, as value and mask.
         const LIBERAL: [u8; 2] = [8, 8];
-        // The state, and the flags of both directions (`CTA_PROTOINFO_TCP_*`).
+        // Set the TCP state and the flags for both directions (`CTA_PROTOINFO_TCP_*`).
         let tcp = [encode(1, &[ESTABLISHED]), encode(4, &LIBERAL), encode(5, &LIBERAL)].concat();
         let entry = [
             tuple(ORIGINAL, TCP, original),
@@ -109,38 +112,38 @@ impl Tracking {
         self.ask([ENTRY, REQUEST | ACKNOWLEDGE | flags], original[0].is_ipv4(), &entry.concat()).map(drop)
     }
 
-    /// Sends a message of this kind, with its flags, and returns the answer.
+    /// Sends a request and returns the response. `kind` holds the message type and flags.
     fn ask(&mut self, kind: [u16; 2], is_ipv4: bool, attributes: &[u8]) -> io::Result<Vec<u8>> {
         let socket = self.0.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         let family = if is_ipv4 { libc::AF_INET } else { libc::AF_INET6 };
         let answer = ask(socket, kind, &[&[family as u8, 0, 0, 0][..], attributes].concat());
         if answer.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL)) {
-            // It cannot be asked, and would look for a module each time.
+            // The kernel does not support these requests and would try to load a module each time, so stop sending them.
             self.0 = None;
         }
         answer
     }
 }
 
-/// Whether this host tracks any connections. If its rules translate some, it tracks all, also its own.
+/// Returns whether the host tracks any connections. A host with NAT rules tracks all connections, including its own.
 pub fn is_used() -> bool {
     number("count").is_some_and(|count| count > 0)
 }
 
-/// Whether there is no room for another connection. The host then drops the first packet of each.
+/// Returns whether the conntrack table is full. If it is, the host drops the first packet of every new connection.
 pub fn is_full() -> bool {
-    // Without a limit, the largest number is 0.
+    // A maximum of 0 means unlimited.
     let known = number("count").zip(number("max"));
     known.is_some_and(|(count, max)| max > 0 && count >= max)
 }
 
-/// Reads a number of the connection tracking, if the kernel has that.
+/// Reads the sysctl `nf_conntrack_<name>`. Returns `None` if the kernel does not have it.
 fn number(name: &str) -> Option<u32> {
     let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?;
     text.trim().parse().ok()
 }
 
-/// One direction of a connection: its packets are from the first end to the second one.
+/// Encodes the tuple for one direction of a connection. `ends` holds the source and the destination.
 fn tuple(direction: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
     let kinds = if ends[0].is_ipv4() { IPV4 } else { IPV6 };
     let addresses = [0, 1].map(|at| encode(kinds[at], &octets(ends[at].ip())));
@@ -150,7 +153,7 @@ fn tuple(direction: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
     encode(direction | NESTED, &parts.concat())
 }
 
-/// Both ends of a tuple.
+/// Decodes the source and the destination of a tuple.
 fn ends(tuple: &[u8]) -> Option<[SocketAddr; 2]> {
     let addresses = attribute(tuple, ADDRESSES)?;
     let protocol = attribute(tuple, PROTOCOL)?;
@@ -189,7 +192,7 @@ mod tests {
             assert!(tracking.is_translated(TCP, [host, remote]));
             let refused = tracking.establish([host, remote], TIME, true).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists);
-            // The host's own are not translated, and are renewed.
+            // The host's own connections do not count as NATed, and their entries can be refreshed.
             let own = SocketAddr::new(host.ip(), 40_001);
             let is_missing = |tracking: &mut Tracking| {
                 tracking

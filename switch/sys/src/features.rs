@@ -1,21 +1,21 @@
-//! Optional features of the host.
+//! Detection of optional kernel features on the host.
 
 use std::fs;
 use std::path::Path;
 
-/// Whether this process is in a user namespace other than the initial one (user_namespaces(7)).
+/// Returns whether this process runs in a user namespace other than the initial one (user_namespaces(7)).
 pub fn is_in_user_namespace() -> bool {
     let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     maps_less_than_all(&map)
 }
 
-/// The initial namespace maps all ids to themselves.
+/// Returns whether a UID map differs from that of the initial user namespace, which maps every ID to itself.
 fn maps_less_than_all(map: &str) -> bool {
     let fields: Vec<&str> = map.split_whitespace().collect();
     !fields.is_empty() && fields != ["0", "0", "4294967295"]
 }
 
-/// Major and minor version of the running kernel; zeros if it does not tell.
+/// Returns the major and minor version of the running kernel, or zeros if the version cannot be parsed.
 pub fn kernel_version() -> (u32, u32) {
     version_in(&rustix::system::uname().release().to_string_lossy())
 }
@@ -25,7 +25,7 @@ fn version_in(release: &str) -> (u32, u32) {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
-/// Names of features, each with whether the host has it.
+/// Returns the name of each optional feature and whether the host supports it.
 pub fn of_host() -> [(&'static str, bool); 3] {
     let user_namespaces = fs::read_to_string("/proc/sys/user/max_user_namespaces").unwrap_or_default();
     [

@@ -1,4 +1,4 @@
-//! Sockets for ICMP echo: those that the kernel gives to ordinary users (`ping_group_range`, icmp(7)), or raw ones.
+//! Sockets for ICMP echo: unprivileged ping sockets (`ping_group_range`, icmp(7)), with raw sockets as a fallback.
 #![expect(unsafe_code, reason = "filters of raw sockets are structures")]
 
 use std::io;
@@ -8,17 +8,17 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EchoSocketKind {
-    /// The kernel chooses the identifier of what it sends, and receives only the answers to that.
+    /// Ping socket. The kernel chooses the echo identifier and delivers only replies with that identifier.
     Ping,
-    /// It sends any identifier, and receives all answers of the remote host that it is connected to. Those of IPv4 begin with an
-    /// IP header, and what it sends over IPv4 needs a checksum.
+    /// Raw socket. It can send any echo identifier and receives all replies from the host that it is connected to. With IPv4,
+    /// received packets include the IP header, and the caller must compute the checksum of sent packets.
     Raw,
 }
 
-/// Opens a non-blocking socket for echo requests and their answers.
+/// Opens a non-blocking socket for ICMP echo requests and replies.
 ///
 /// # Errors
-/// That of the raw socket if neither kind is allowed: EPERM without the capability CAP_NET_RAW.
+/// If neither kind of socket is permitted, returns the raw socket's error, which is EPERM without CAP_NET_RAW.
 pub fn open_echo(is_ipv6: bool) -> io::Result<(OwnedFd, EchoSocketKind)> {
     let (family, protocol) = if is_ipv6 {
         (AddressFamily::Inet6, SockProtocol::IcmpV6)
@@ -34,15 +34,15 @@ pub fn open_echo(is_ipv6: bool) -> io::Result<(OwnedFd, EchoSocketKind)> {
     Ok((raw, EchoSocketKind::Raw))
 }
 
-/// Makes a raw socket receive echo replies only. Errors still come to its error queue.
+/// Sets a filter so that a raw socket receives only echo replies. ICMP errors still reach its error queue.
 fn pass_only_answers(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
-    /// ICMP_FILTER of include/uapi/linux/icmp.h.
+    /// ICMP_FILTER from include/uapi/linux/icmp.h.
     const ICMP_FILTER: libc::c_int = 1;
-    /// ICMPV6_FILTER of include/uapi/linux/icmpv6.h.
+    /// ICMPV6_FILTER from include/uapi/linux/icmpv6.h.
     const ICMPV6_FILTER: libc::c_int = 1;
     const ECHO_REPLY: usize = 0;
     const ECHO_REPLY_V6: usize = 129;
-    // Each set bit is a type of message that does not pass.
+    // Each set bit blocks one ICMP type.
     let mut blocked = [u32::MAX; 8];
     let (level, name, passing, bytes) = if is_ipv6 {
         (libc::SOL_ICMPV6, ICMPV6_FILTER, ECHO_REPLY_V6, size_of_val(&blocked))
@@ -50,7 +50,7 @@ fn pass_only_answers(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
         (libc::SOL_RAW, ICMP_FILTER, ECHO_REPLY, size_of::<u32>())
     };
     blocked[passing / 32] &= !(1 << (passing % 32));
-    // SAFETY: the kernel reads `bytes` bytes at the pointer, which is an array of at least that size that outlives the call.
+    // SAFETY: the kernel reads `bytes` bytes from the array, which is at least that large and outlives the call.
     let result = unsafe {
         let fd = socket.as_fd().as_raw_fd();
         libc::setsockopt(fd, level, name, blocked.as_ptr().cast(), bytes as libc::socklen_t)

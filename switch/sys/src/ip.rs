@@ -1,4 +1,4 @@
-//! IP packets as a whole, and the way that this host's packets take (raw(7), rtnetlink(7)).
+//! Raw IP sockets and route lookups (raw(7), rtnetlink(7)).
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -11,51 +11,55 @@ use rustix::net::{
 
 use crate::netlink::{REQUEST, ask, attribute, encode};
 
-/// Send buffer of a [`PacketSender`], bytes. A packet occupies it while it waits for ARP or in a qdisc, so with the default size a few hundred
-/// connections to dead addresses would hold up all others.
+/// Send buffer size of a [`PacketSender`], in bytes. A packet occupies the buffer while it waits for ARP or in a qdisc. With the
+/// default size, a few hundred connections to unreachable addresses would block all others.
 const SEND_BUFFER_BYTES: usize = 32 << 20;
 
-/// Number of the routing table that is used unless a rule selects another.
+/// ID of the main routing table, which is used unless a policy rule selects another table.
 pub const MAIN_TABLE: u32 = 254;
 
-/// Length of `struct rtmsg`.
+/// Size of `struct rtmsg`.
 pub const ROUTE_HEADER_BYTES: usize = 12;
 
-/// Sockets that send packets with their own IP headers. The host's firewall sees them as its own.
+/// Raw sockets for sending packets with caller-supplied IP headers. The host's firewall treats these packets as locally
+/// generated.
 #[derive(Debug)]
 pub struct PacketSender {
     ipv4: OwnedFd,
-    /// `None` if the kernel has no IPv6.
+    /// Raw IPv6 socket, or `None` if the kernel does not support IPv6.
     ipv6: Option<OwnedFd>,
 }
 
 impl PacketSender {
+    /// Opens the raw sockets.
+    ///
     /// # Errors
-    /// EPERM without CAP_NET_RAW.
+    /// Returns EPERM without CAP_NET_RAW.
     pub fn open() -> io::Result<PacketSender> {
         let open = |family| {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let socket = socket_with(family, SocketType::RAW, flags, Some(ipproto::RAW))?;
-            // In a user namespace, the default size has to do.
+            // This fails in a user namespace, where the default size has to suffice.
             let _ = sockopt::set_socket_send_buffer_size_force(&socket, SEND_BUFFER_BYTES);
             io::Result::Ok(socket)
         };
         Ok(PacketSender { ipv4: open(AddressFamily::INET)?, ipv6: open(AddressFamily::INET6).ok() })
     }
 
-    /// Sends a packet. The kernel completes the checksum of an IPv4 header.
+    /// Sends an IP packet. The kernel fills in the IPv4 header checksum.
     ///
     /// # Errors
-    /// Those of sendto(2); EPERM if the host's firewall drops it.
+    /// Returns the errors of sendto(2), including EPERM if the host's firewall drops the packet.
     pub fn send(&self, packet: &[u8], to: IpAddr) -> io::Result<()> {
         sendto(self.socket(to)?, packet, SendFlags::empty(), &SocketAddr::new(to, 0))?;
         Ok(())
     }
 
-    /// Sends a packet by the route for a source address of this host. The kernel ignores the header when it looks for a route.
+    /// Sends an IP packet, using `from` as the source address for the route lookup. This is needed because the kernel ignores the
+    /// packet's own header when it selects a route.
     ///
     /// # Errors
-    /// Those of [`PacketSender::send`]; also if the host does not have the address.
+    /// Returns the same errors as [`PacketSender::send`]. Also fails if `from` is not an address of this host.
     pub fn send_from(&self, packet: &[u8], from: IpAddr, to: IpAddr) -> io::Result<()> {
         let (socket, to) = (self.socket(to)?.as_raw_fd(), SockaddrStorage::from(SocketAddr::new(to, 0)));
         let send = |source| sendmsg(socket, &[IoSlice::new(packet)], &[source], MsgFlags::empty(), Some(&to));
@@ -81,27 +85,27 @@ impl PacketSender {
     }
 }
 
-/// Asks the kernel about routes and policies. It answers at once.
+/// Netlink sockets for querying routes and IPsec policies. Queries do not block.
 #[derive(Debug)]
 pub struct Routes {
     routes: OwnedFd,
-    /// `None` if the kernel has no IPsec.
+    /// XFRM netlink socket, or `None` if the kernel does not support IPsec.
     policies: Option<OwnedFd>,
 }
 
-/// The way of packets.
+/// Result of a route lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
-    /// Index of the interface by which they leave.
+    /// Index of the output interface.
     pub interface: u32,
-    /// Number of the table that has the route.
+    /// ID of the routing table that contains the route.
     pub table: u32,
-    /// Describes what the route has beyond one ordinary next hop, if anything.
+    /// Description of any feature beyond a single plain next hop, such as multipath or encapsulation.
     pub special_feature: Option<&'static str>,
 }
 
 impl Route {
-    /// Decodes a netlink message about a route. `None` unless it is a unicast route.
+    /// Decodes a netlink route message. Returns `None` unless it describes a unicast route.
     pub fn parse(message: &[u8]) -> Option<Route> {
         const UNICAST: u8 = 1;
         const INTERFACE: u16 = 4;
@@ -126,19 +130,22 @@ impl Route {
 }
 
 impl Routes {
+    /// Opens the netlink sockets.
+    ///
     /// # Errors
-    /// Those of socket(2).
+    /// Returns the errors of socket(2).
     pub fn open() -> io::Result<Routes> {
         let open =
             |protocol| socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol);
-        // The first protocol is that of routes.
+        // The default netlink protocol is NETLINK_ROUTE.
         Ok(Routes { routes: open(None)?, policies: open(Some(netlink::XFRM)).ok() })
     }
 
-    /// The way of packets from `from` to `to`. Rules can choose a table by the protocol and the ports, where 0 stands for any.
+    /// Looks up the route for packets from `from` to `to`. Policy rules can select a table by protocol and ports. Port 0 means
+    /// any port.
     ///
     /// # Errors
-    /// ENETUNREACH without a route.
+    /// Returns ENETUNREACH if there is no route.
     pub fn find(&self, protocol: Option<u8>, from: SocketAddr, to: SocketAddr) -> io::Result<Route> {
         const GET_ROUTE: u16 = 26;
         const DESTINATION: u16 = 1;
@@ -146,7 +153,7 @@ impl Routes {
         const PROTOCOL: u16 = 27;
         const SOURCE_PORT: u16 = 28;
         const DESTINATION_PORT: u16 = 29;
-        /// RTM_F_LOOKUP_TABLE and RTM_F_FIB_MATCH: the reply names the real table, and has all next hops of the route.
+        /// RTM_F_LOOKUP_TABLE and RTM_F_FIB_MATCH, which request the actual table ID and all next hops of the route.
         const FLAGS: u32 = 0x1000 | 0x2000;
         let (family, bits) = if to.is_ipv4() { (libc::AF_INET, 32) } else { (libc::AF_INET6, 128) };
         let mut question = vec![family as u8, bits, bits];
@@ -159,22 +166,22 @@ impl Routes {
             question.extend(encode(SOURCE_PORT, &from.port().to_be_bytes()));
             question.extend(encode(DESTINATION_PORT, &to.port().to_be_bytes()));
         } else if to.is_ipv4() {
-            // The kernel would assume UDP.
+            // Without a protocol, the kernel would assume UDP.
             question.extend(encode(PROTOCOL, &[libc::IPPROTO_ICMP as u8]));
         }
         let answer = ask(&self.routes, [GET_ROUTE, REQUEST], &question)?;
         Ok(Route::parse(&answer).ok_or(io::ErrorKind::NetworkUnreachable)?)
     }
 
-    /// Whether this host has IPsec policies, which may apply to any packet.
+    /// Returns whether the host has any IPsec policies, which could apply to any packet.
     pub fn has_policies(&self) -> bool {
         const GET_POLICY_INFO: u16 = 0x25;
         const NUMBERS: u16 = 1;
         let Some(policies) = &self.policies else { return false };
-        // The question and the answer begin with flags.
+        // Both the request and the response begin with a 4-byte flags field.
         let Ok(answer) = ask(policies, [GET_POLICY_INFO, REQUEST], &[0; 4]) else { return false };
         let numbers = attribute(answer.get(4..).unwrap_or_default(), NUMBERS);
-        // The first three are those of packets that come, leave and are forwarded; those of single sockets follow.
+        // The first three counters are for the input, output and forward policies. Per-socket policies follow and are ignored.
         numbers.is_some_and(|numbers| numbers.iter().take(12).any(|byte| *byte != 0))
     }
 }

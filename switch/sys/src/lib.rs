@@ -1,26 +1,38 @@
-//! Linux system calls behind safe functions.
+//! Safe wrappers for Linux system calls.
 //!
-//! 1. [`ring`]: reads and writes in batches, by io_uring; [`udp`]: several datagrams per call; [`tcp`]: received data at any
-//!    position; [`icmp`]: echo; [`ip`]: whole packets, and their way; [`conntrack`]: connections that the host knows;
-//!    [`netlink`]: questions to the kernel; [`tun`]: TAP devices; [`packet`]: all frames of an interface;
-//!    [`ethtool`]: its offloads.
-//! 2. [`netns`]: network namespaces as handles, and work inside one.
-//! 3. [`process`], [`mount`], [`pty`]: the parts of a container.
-//! 4. [`liveness`], [`limits`]: whether a process exists, and how many descriptors this one may open.
-//!    [`peer`]: who is at the other end of a unix socket.
-//! 5. [`replace`]: new content of a file, atomically; [`text`]: that of others' files; [`listeners`]: sockets of the
-//!    service manager; [`features`] of the host.
-//! 6. [`vitals`]: threads and tasks whose failure ends the daemon; [`schedule`]: a thread's time on its processor.
-//! 7. [`bpf`]: programs in the kernel and their maps.
+//! | Module | Purpose |
+//! | --- | --- |
+//! | [`ring`] | batched reads and writes with io_uring |
+//! | [`udp`] | sending and receiving several UDP datagrams per system call |
+//! | [`tcp`] | TCP sockets, including peeking at any offset in the receive queue |
+//! | [`icmp`] | ICMP echo sockets |
+//! | [`ip`] | raw IP sockets and route lookups |
+//! | [`conntrack`] | the host's connection tracking table |
+//! | [`netlink`] | netlink requests and attributes |
+//! | [`tun`] | TAP devices |
+//! | [`packet`] | packet sockets |
+//! | [`ethtool`] | interface offload settings |
+//! | [`netns`] | network namespace handles, and running code inside a namespace |
+//! | [`process`], [`mount`], [`pty`] | building blocks for containers |
+//! | [`liveness`] | checking whether a process is alive |
+//! | [`limits`] | this process's file descriptor limit |
+//! | [`peer`] | identifying the peer of a Unix socket |
+//! | [`replace`] | atomic replacement of a file's content |
+//! | [`text`] | reading text files that may not be valid UTF-8 |
+//! | [`listeners`] | systemd socket activation |
+//! | [`features`] | detection of optional kernel features |
+//! | [`vitals`] | threads and tasks whose failure stops the daemon |
+//! | [`schedule`] | CPU scheduling settings for threads |
+//! | [`bpf`] | eBPF programs and maps |
 //!
 //! # Unsafe code
-//! This is the only crate with `unsafe`: the others forbid it. Here each module that needs it declares so, with the reason;
-//! in all others it is an error.
+//! This is the only crate that contains `unsafe` code. All other crates forbid it. Within this crate, each module that needs
+//! `unsafe` opts in and states the reason.
 //!
-//! # Descriptors
-//! The functions keep I/O safety (`std::io`, section "I/O Safety"). They borrow descriptors for the duration of a call
-//! (`impl AsFd`), take them over (`OwnedFd`), or share their ownership with what outlives the call ([`ring::SharedFd`]). None
-//! keeps a bare number, and none closes a descriptor that something else uses.
+//! # File descriptors
+//! All functions preserve I/O safety (see "I/O Safety" in `std::io`). They borrow a descriptor for the duration of a call (`impl
+//! AsFd`), take ownership of it (`OwnedFd`), or share ownership with an operation that outlives the call ([`ring::SharedFd`]). No
+//! function stores a raw descriptor without owning it, or closes a descriptor that is still in use.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -49,7 +61,7 @@ pub mod tun;
 pub mod udp;
 pub mod vitals;
 
-/// Locks a mutex whose data stays valid if a holder panics.
+/// Locks a mutex and ignores poisoning. Use it only for data that stays valid if a lock holder panics.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

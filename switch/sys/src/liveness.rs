@@ -1,7 +1,7 @@
-//! Whether a process still exists: yes, no, or unknown.
+//! Checks whether a process is alive, dead, or in an unknown state.
 //!
-//! A failed check (no descriptor left, a late response) says nothing about the process. Only the kernel's statement that
-//! there is no such process does. An open pidfd (pidfd_open(2)) can always be checked.
+//! A check that fails, for example because no file descriptor is available, says nothing about the process. A process counts as
+//! dead only if the kernel says so. Checking an already open pidfd (pidfd_open(2)) is always possible.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,12 +16,12 @@ use crate::netns::start_time;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
     Alive,
-    /// The process has ended. This includes zombies.
+    /// The process has exited. This includes zombies.
     Dead,
     Unknown,
 }
 
-/// An open pidfd.
+/// Handle to a process, backed by a pidfd.
 #[derive(Debug)]
 pub struct ProcessHandle(OwnedFd);
 
@@ -32,45 +32,47 @@ impl From<OwnedFd> for ProcessHandle {
 }
 
 impl ProcessHandle {
-    /// Opens the process with this pid that started at `start_ticks` (clock ticks since boot). `None` if it has ended.
+    /// Opens the process that has this PID and started at `start_ticks` (clock ticks since boot). Returns `None` if the process
+    /// has exited.
     ///
     /// # Errors
-    /// If its existence is unknown.
+    /// Fails if it cannot determine whether the process exists.
     pub fn open(pid: i32, start_ticks: u64) -> io::Result<Option<ProcessHandle>> {
         let Some(handle) = ProcessHandle::open_any(pid)? else { return Ok(None) };
-        // Checked after the pidfd was opened: a later reuse of the pid shows in the pidfd.
+        // Check the start time after opening the pidfd. From then on, the pidfd is immune to PID reuse.
         match start_ticks_of(pid)? {
             Some(ticks) if ticks == start_ticks => Ok(Some(handle)),
             _ => Ok(None),
         }
     }
 
-    /// Opens the process that has this pid now. `None` if there is none, or if the number is that of a thread.
+    /// Opens whichever process currently has this PID. Returns `None` if there is no such process or the ID belongs to a thread.
     ///
     /// # Errors
-    /// If its existence is unknown. `Unsupported` before Linux 5.3.
+    /// Fails if it cannot determine whether the process exists. The error is `Unsupported` before Linux 5.3.
     pub fn open_any(pid: i32) -> io::Result<Option<ProcessHandle>> {
         let pid = if pid > 0 { Pid::from_raw(pid) } else { None };
         match pidfd_open(pid.ok_or(io::ErrorKind::InvalidInput)?, PidfdFlags::empty()) {
             Ok(fd) => Ok(Some(ProcessHandle(fd))),
             Err(rustix::io::Errno::SRCH) => Ok(None),
-            // A thread of another process: ENOENT since Linux 6.15, EINVAL before.
+            // The ID belongs to a thread. The error is ENOENT since Linux 6.15, and EINVAL on older kernels.
             Err(rustix::io::Errno::NOENT | rustix::io::Errno::INVAL) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Duplicate of one of its descriptors, by number (pidfd_getfd(2)).
+    /// Duplicates one of the process's file descriptors into this process (pidfd_getfd(2)).
     pub fn duplicate(&self, descriptor: i32) -> io::Result<OwnedFd> {
         Ok(pidfd_getfd(&self.0, descriptor, PidfdGetfdFlags::empty())?)
     }
 
-    /// The pidfd, which is readable when the process has ended.
+    /// Returns the pidfd, which becomes readable when the process exits.
     pub fn into_fd(self) -> OwnedFd {
         self.0
     }
 
-    /// Checks the process. Needs no further descriptor and no memory, so it works on an exhausted host.
+    /// Checks whether the process is alive. This needs no new file descriptor or memory, so it works when the host is out of
+    /// resources.
     pub fn liveness(&self) -> Liveness {
         let mut polled = [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)];
         match poll(&mut polled, PollTimeout::ZERO) {
@@ -81,12 +83,12 @@ impl ProcessHandle {
     }
 }
 
-/// Checks the process with this pid that started at `start_ticks` (clock ticks since boot).
+/// Checks whether the process that has this PID and started at `start_ticks` (clock ticks since boot) is alive.
 pub fn liveness(pid: i32, start_ticks: u64) -> Liveness {
     match ProcessHandle::open(pid, start_ticks) {
         Ok(Some(handle)) => handle.liveness(),
         Ok(None) => Liveness::Dead,
-        // Before Linux 5.3.
+        // Kernels before Linux 5.3 have no pidfds.
         Err(error) if error.kind() == io::ErrorKind::Unsupported => match start_ticks_of(pid) {
             Ok(ticks) if ticks == Some(start_ticks) => Liveness::Alive,
             Ok(_) => Liveness::Dead,
@@ -96,9 +98,9 @@ pub fn liveness(pid: i32, start_ticks: u64) -> Liveness {
     }
 }
 
-/// Start time of a process, clock ticks since boot. `None` if there is no such process.
+/// Returns the start time of a process in clock ticks since boot, or `None` if the process does not exist.
 fn start_ticks_of(pid: i32) -> io::Result<Option<u64>> {
-    // Pids are positive.
+    // A negative number is not a valid PID.
     let Ok(number) = u32::try_from(pid) else { return Ok(None) };
     match start_time(number) {
         Ok(ticks) => Ok(Some(ticks)),
@@ -107,7 +109,7 @@ fn start_ticks_of(pid: i32) -> io::Result<Option<u64>> {
     }
 }
 
-/// Whether an error of a file below `/proc/PID` means that the process has ended.
+/// Returns whether an error from a file under `/proc/PID` means that the process has exited.
 fn is_absence(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(Errno::ESRCH as i32)
 }

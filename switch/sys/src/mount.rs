@@ -1,9 +1,9 @@
-//! Mounts, as a container's init process makes them in its own mount namespace (mount(2), mount_namespaces(7)).
+//! Mount operations that a container's init process performs in its mount namespace (mount(2), mount_namespaces(7)).
 //!
-//! Files of the host that a container needs are first opened as a detached [`Tree`] and attached later. By
-//! then the source may be unreachable (after `pivot_root`) or read-only.
+//! Host files that a container needs are first cloned as a detached [`Tree`] and attached later. By that time, the source may be
+//! read-only, or unreachable because of `pivot_root`.
 //!
-//! Detached trees need Linux 5.2. Before Linux 5.12 mounts are made read-only one by one.
+//! Detached trees require Linux 5.2. Before Linux 5.12, mounts are made read-only one at a time.
 
 use std::ffi::{CStr, CString};
 use std::fs;
@@ -25,17 +25,17 @@ mod table;
 
 pub use table::awaited_mount;
 
-/// A mount that is in no namespace yet. Dropped, it is gone.
+/// A detached mount, which is not yet attached to any mount namespace. Dropping it destroys the mount.
 #[derive(Debug)]
 pub struct Tree(OwnedFd);
 
 impl Tree {
-    /// Copies the mount of one file or directory, without the mounts below it (open_tree(2)).
+    /// Clones the mount of a file or directory, excluding its submounts (open_tree(2)).
     pub fn of(path: &Path) -> io::Result<Tree> {
         Tree::copy(path, OpenTreeFlags::empty())
     }
 
-    /// Copies the mount of a file or directory with all mounts below it (open_tree(2)).
+    /// Clones the mount of a file or directory, including all its submounts (open_tree(2)).
     pub fn of_all(path: &Path) -> io::Result<Tree> {
         Tree::copy(path, OpenTreeFlags::AT_RECURSIVE)
     }
@@ -45,10 +45,10 @@ impl Tree {
         Ok(Tree(open_tree(CWD, path, flags)?))
     }
 
-    /// Creates a file system of `kind`, without set-user-id, devices and programs (fsopen(2), fsmount(2)).
+    /// Creates a detached mount of a new file system of type `kind`, with `nosuid`, `nodev` and `noexec` (fsopen(2), fsmount(2)).
     ///
-    /// In a user namespace the kernel creates a proc or sysfs only while another one is wholly visible, so this comes
-    /// before a change of the root.
+    /// In a user namespace, the kernel allows a new proc or sysfs only while an existing one is fully visible. Call this function
+    /// before changing the root.
     pub fn new(kind: &CStr, read_only: bool) -> io::Result<Tree> {
         let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_create(&context)?;
@@ -59,12 +59,12 @@ impl Tree {
         Ok(Tree(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?))
     }
 
-    /// Mounts it at `target`, which must exist. Symbolic links are followed.
+    /// Attaches the mount at `target`, which must exist. Symbolic links are followed.
     pub fn attach(self, target: &Path) -> io::Result<()> {
         self.attach_at(&fs::canonicalize(target)?)
     }
 
-    /// Mounts it read-only at `target`, which must exist. Symbolic links are followed.
+    /// Attaches the mount read-only at `target`, which must exist. Symbolic links are followed.
     pub fn attach_read_only(self, target: &Path) -> io::Result<()> {
         let target = fs::canonicalize(target)?;
         match attributes::set_tree_read_only(&self.0) {
@@ -98,7 +98,7 @@ pub fn make_all_read_only() -> io::Result<()> {
     }
 }
 
-/// Makes the mount at `point` read-only, and none below it.
+/// Makes the mount at `point` read-only, without affecting its submounts.
 pub fn make_read_only(point: &Path) -> io::Result<()> {
     let path = CString::new(point.as_os_str().as_bytes()).map_err(|_| io::ErrorKind::InvalidInput)?;
     match attributes::set_one_read_only(&path) {
@@ -115,13 +115,13 @@ pub fn enter_root(root: &Path) -> io::Result<()> {
     let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
     mount(Some(root), root, None::<&str>, bind, None::<&str>)?;
     chdir(root)?;
-    // The old root is stacked on the new one, where the current directory finds it.
+    // `pivot_root` stacks the old root on top of the new root, so unmounting "." removes the old root.
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     Ok(chdir("/")?)
 }
 
-/// Remounts each mount at or below `top` read-only, for kernels before Linux 5.12.
+/// Remounts every mount at or under `top` read-only. This is the fallback for kernels before Linux 5.12.
 fn remount_each_read_only(top: &Path) -> io::Result<()> {
     for (point, options) in mount_points(&fs::read("/proc/self/mountinfo")?) {
         if !point.starts_with(top) {
@@ -129,7 +129,7 @@ fn remount_each_read_only(top: &Path) -> io::Result<()> {
         }
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | options;
         match mount(None::<&str>, &point, None::<&str>, flags, None::<&str>) {
-            // Hidden below another mount, so out of reach.
+            // These errors mean that the mount is hidden under another mount and cannot be reached.
             Ok(()) | Err(nix::Error::ENOENT | nix::Error::EINVAL) => {}
             Err(error) => return Err(error.into()),
         }
@@ -137,7 +137,7 @@ fn remount_each_read_only(top: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Mount points, with the flags that a remount must repeat (`proc_pid_mountinfo(5)`).
+/// Parses `proc_pid_mountinfo(5)` into mount points, each with the flags that a remount must preserve.
 fn mount_points(mountinfo: &[u8]) -> Vec<(PathBuf, MsFlags)> {
     let lines = mountinfo.split(|byte| *byte == b'\n');
     lines
@@ -153,12 +153,12 @@ fn mount_points(mountinfo: &[u8]) -> Vec<(PathBuf, MsFlags)> {
         .collect()
 }
 
-/// A mount: a directory of a file system, and where it is visible.
+/// An entry in the mount table, which maps a directory of a file system to a mount point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mounted {
-    /// The file system, as `MAJOR:MINOR`.
+    /// Device number of the file system, as `MAJOR:MINOR`.
     pub device: String,
-    /// The directory inside the file system.
+    /// Directory within the file system that forms the root of the mount.
     pub root: PathBuf,
     pub point: PathBuf,
 }
@@ -195,7 +195,7 @@ fn flag(option: &[u8]) -> MsFlags {
     }
 }
 
-/// Decodes blanks, tabs, newlines and backslashes, which are three octal digits after a backslash.
+/// Decodes the octal escapes, such as `\040`, that mount tables use for spaces, tabs, newlines and backslashes.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;

@@ -1,11 +1,11 @@
-//! Questions to the kernel by netlink(7), with the attributes in them and in its answers.
+//! Netlink requests (netlink(7)), and the encoding and decoding of netlink attributes.
 
 use std::io;
 use std::os::fd::OwnedFd;
 
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 
-/// Length of `struct nlmsghdr`.
+/// Size of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
 const ERROR: u16 = 2;
 pub const REQUEST: u16 = 1;
@@ -20,10 +20,10 @@ fn send_request(socket: &OwnedFd, [kind, flags]: [u16; 2], request: &[u8]) -> io
     Ok(())
 }
 
-/// Requests a list of objects, and returns each message without its netlink header.
+/// Sends a dump request, and returns each response message without its netlink header.
 ///
 /// # Errors
-/// The error that the kernel reports.
+/// Returns the error that the kernel reports.
 pub fn dump(socket: &OwnedFd, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     const DONE: u16 = 3;
     const DUMP: u16 = 0x300;
@@ -47,10 +47,10 @@ pub fn dump(socket: &OwnedFd, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u
     }
 }
 
-/// Sends a question of this kind, with its flags, and returns the answer after its header.
+/// Sends a request and returns the response without its netlink header. `kind` holds the message type and flags.
 ///
 /// # Errors
-/// The error that the kernel reports.
+/// Returns the error that the kernel reports.
 pub fn ask(socket: &OwnedFd, kind: [u16; 2], question: &[u8]) -> io::Result<Vec<u8>> {
     send_request(socket, kind, question)?;
     let mut answer = vec![0; 4096];
@@ -58,14 +58,14 @@ pub fn ask(socket: &OwnedFd, kind: [u16; 2], question: &[u8]) -> io::Result<Vec<
     answer.truncate(length);
     let rest = answer.split_off(HEADER_BYTES.min(length));
     if answer.get(4..6) == Some(&ERROR.to_ne_bytes()) {
-        // An acknowledgement has the code 0.
+        // An error code of 0 is an acknowledgment.
         let code = rest.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
         return if code == 0 { Ok(Vec::new()) } else { Err(io::Error::from_raw_os_error(-code)) };
     }
     Ok(rest)
 }
 
-/// An attribute, with the padding after it.
+/// Encodes a netlink attribute, including its trailing padding.
 pub fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
     let mut bytes = [value.len() as u16 + 4, kind].map(u16::to_ne_bytes).concat();
     bytes.extend(value);
@@ -73,7 +73,7 @@ pub fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Iterates over the kinds and values of attributes.
+/// Iterates over netlink attributes, yielding the type and value of each.
 pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let &[a, b, c, d] = bytes.first_chunk()?;
@@ -84,7 +84,7 @@ pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
-/// The value of the first attribute of this kind.
+/// Returns the value of the first attribute of the given type.
 pub fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(found, _)| *found == kind).map(|(_, value)| value)
 }

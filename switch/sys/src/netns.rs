@@ -1,11 +1,11 @@
 //! Network namespaces (network_namespaces(7)).
 //!
-//! A [`NetNs`] is an open descriptor of a namespace: while it exists, so does the namespace. Work inside a namespace runs on
-//! a thread of its own that ends with the work ([`NetNs::run`]), so no other thread is ever in a foreign namespace. A socket
-//! or TAP descriptor stays in the namespace that it was opened in, wherever it is used afterwards.
+//! A [`NetNs`] holds a file descriptor for a namespace and thereby keeps the namespace alive. [`NetNs::run`] runs code inside a
+//! namespace on a temporary thread, so no other thread ever switches namespaces. A socket or TAP descriptor stays in the
+//! namespace in which it was opened, regardless of where it is used later.
 //!
-//! Process ids are recycled. Together with its [`start_time`] a process id is unique until the host restarts, and with the
-//! [`boot_id`] for ever.
+//! PIDs are reused. A PID combined with its [`start_time`] is unique until the host reboots, and adding the [`boot_id`] makes it
+//! unique across reboots.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -23,24 +23,24 @@ use crate::replace::ignore_absent;
 
 pub(crate) mod nsfs;
 
-/// Identifier of a namespace while it exists (ioctl_ns(2)). Inode numbers are reused afterwards.
+/// Identifier of a namespace (ioctl_ns(2)). It is valid only while the namespace exists, because inode numbers are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NetNsId {
     pub device: u64,
     pub inode: u64,
 }
 
-/// Identifier of a network namespace among all that the host ever had.
+/// Identifier of a network namespace that stays unique over time and across reboots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// Identifier of the host's boot (/proc/sys/kernel/random/boot_id). The other numbers are unique within one boot.
+    /// Boot ID of the host (/proc/sys/kernel/random/boot_id). The other fields are unique only within one boot.
     pub boot_id: u128,
     pub id: NetNsId,
-    /// The kernel's number of the namespace, never reused (SO_NETNS_COOKIE). `None` before Linux 5.14.
+    /// Namespace cookie (SO_NETNS_COOKIE), which the kernel never reuses. It is `None` before Linux 5.14.
     pub cookie: Option<u64>,
 }
 
-/// An open network namespace. Two handles of one namespace are equal.
+/// Handle to a network namespace. Two handles are equal if they refer to the same namespace.
 #[derive(Debug)]
 pub struct NetNs {
     file: File,
@@ -79,7 +79,7 @@ impl NetNs {
     /// Opens a namespace file, such as `/run/netns/NAME` or `/proc/PID/ns/net`.
     pub fn open(path: &Path) -> Result<NetNs, NetNsError> {
         let shown = || path.display().to_string();
-        // The path may be anything. With O_NONBLOCK the open does not wait for the writer of a named pipe.
+        // The path could be any kind of file. O_NONBLOCK keeps `open` from blocking on a named pipe.
         let file = OpenOptions::new()
             .read(true)
             .custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY)
@@ -91,16 +91,16 @@ impl NetNs {
         NetNs::from_file(file).map_err(|source| NetNsError::Open { path: shown(), source })
     }
 
-    /// Wraps an open file that is a network namespace.
+    /// Wraps an open file that refers to a network namespace.
     pub fn from_file(file: File) -> io::Result<NetNs> {
         let meta = file.metadata()?;
         Ok(NetNs { file, id: NetNsId { device: meta.dev(), inode: meta.ino() } })
     }
 
-    /// Creates a namespace without a name. It exists as long as this handle, or any process or device inside it.
+    /// Creates an anonymous network namespace. It exists as long as this handle, or any process or device inside it, exists.
     ///
     /// # Errors
-    /// [`NetNsError::Create`] without CAP_SYS_ADMIN.
+    /// Returns [`NetNsError::Create`] without CAP_SYS_ADMIN.
     pub fn create() -> Result<NetNs, NetNsError> {
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).map_err(|e| NetNsError::Create(e.into()))?;
@@ -109,50 +109,52 @@ impl NetNs {
         .map_err(NetNsError::Create)?
     }
 
-    /// Mounts the namespace on a file, which is created if missing: the namespace exists as long as the mount.
+    /// Bind-mounts the namespace on a file, which is created if necessary. The mount keeps the namespace alive.
     pub fn pin(&self, path: &Path) -> io::Result<()> {
         OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
         let source = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         Ok(mount(Some(source.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
     }
 
-    /// Unmounts a pinned namespace and removes the file. Idempotent: a missing file is not an error.
+    /// Unmounts a pinned namespace and removes the file. A missing file is not an error.
     pub fn unpin(path: &Path) -> io::Result<()> {
         match umount2(path, MntFlags::MNT_DETACH) {
-            // EINVAL: nothing is mounted there.
+            // EINVAL means that nothing is mounted there.
             Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
             Err(error) => return Err(error.into()),
         }
         ignore_absent(std::fs::remove_file(path))
     }
 
-    /// The identifier while the namespace exists.
+    /// Returns the namespace's identifier, which is valid while the namespace exists.
     pub fn id(&self) -> NetNsId {
         self.id
     }
 
-    /// Whether rights in this process's user namespace count there: an ordinary user's do not in the host's own namespace.
+    /// Returns whether this process's capabilities apply in the namespace. For example, the capabilities of a rootless daemon do
+    /// not apply in the host's namespace.
     pub fn is_in_reach(&self) -> bool {
         nsfs::owner(self.as_fd()).is_ok()
     }
 
-    /// Reads the identifier that stays unique after the namespace has ended.
+    /// Returns an identifier that stays unique even after the namespace is destroyed.
     pub fn identity(&self) -> io::Result<Identity> {
         let cookie = self.run(|| nsfs::netns_cookie(UnixDatagram::unbound()?.as_fd()))?;
         let cookie = match cookie {
             Ok(cookie) => Some(cookie),
-            // Before Linux 5.14.
+            // Kernels before Linux 5.14 have no namespace cookies.
             Err(error) if error.raw_os_error() == Some(Errno::ENOPROTOOPT as i32) => None,
             Err(error) => return Err(error),
         };
         Ok(Identity { boot_id: boot_id()?, id: self.id, cookie })
     }
 
-    /// Runs `f` inside the namespace, on a thread of its own, and waits for it. Blocks: async code calls it through
+    /// Runs `f` inside the namespace on a temporary thread, and waits for it to finish. This call blocks, so async code must use
     /// `spawn_blocking`.
     pub fn run<T: Send>(&self, f: impl FnOnce() -> T + Send) -> io::Result<T> {
         on_thread(|| {
-            // An ordinary user may not enter the host's, where the thread is already.
+            // Skip `setns` if the thread is already in the namespace, because an unprivileged user may not enter the host's
+            // namespace.
             if NetNs::current().is_ok_and(|here| here == *self) {
                 return Ok(f());
             }
@@ -175,28 +177,28 @@ impl AsFd for NetNs {
     }
 }
 
-/// Identifier of the host's current boot. Process ids, start times and numbers of namespaces begin anew with each.
+/// Returns the host's boot ID. PIDs, start times and namespace identifiers are unique only within one boot.
 pub fn boot_id() -> io::Result<u128> {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let digits = text.trim().replace('-', "");
     u128::from_str_radix(&digits, 16).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Start time of a process, clock ticks since boot (field 22 of `proc_pid_stat(5)`). The error is `NotFound` if there is no such
-/// process.
+/// Returns the start time of a process in clock ticks since boot (field 22 of `proc_pid_stat(5)`). Fails with `NotFound` if the
+/// process does not exist.
 pub fn start_time(pid: u32) -> io::Result<u64> {
     start_time_in(Path::new(&format!("/proc/{pid}")))
 }
 
-/// Start time of the process whose directory in a `/proc` is `dir`, clock ticks since boot.
+/// Returns the start time of a process in clock ticks since boot. `dir` is the process's directory in any procfs mount.
 pub fn start_time_in(dir: &Path) -> io::Result<u64> {
     let stat = std::fs::read(dir.join("stat"))?;
     parse_start_time(&stat)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "/proc/PID/stat has no field 22"))
 }
 
-/// Reads field 22. The second field is a command in parentheses that may contain spaces and parentheses, so counting begins
-/// after the last one.
+/// Parses field 22 of `/proc/PID/stat`. The second field is the command name in parentheses, which may itself contain spaces and
+/// parentheses. Fields are therefore counted from the last closing parenthesis.
 fn parse_start_time(stat: &[u8]) -> Option<u64> {
     let behind_command = stat.iter().rposition(|&byte| byte == b')')? + 1;
     let rest = std::str::from_utf8(&stat[behind_command..]).ok()?;

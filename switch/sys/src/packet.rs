@@ -1,4 +1,4 @@
-//! Sockets that see all frames of an interface (packet(7)).
+//! Packet sockets, which capture and send raw frames on an interface (packet(7)).
 #![expect(unsafe_code, reason = "addresses and options of packet sockets are structures")]
 
 use std::io::{self, IoSliceMut};
@@ -14,51 +14,52 @@ use nix::sys::time::TimeSpec;
 
 use crate::netns::NetNs;
 
-/// Length of the virtio-net header before each frame (`struct virtio_net_hdr`).
+/// Size of the virtio-net header that precedes each frame (`struct virtio_net_hdr`).
 pub const VNET_BYTES: usize = 10;
 
-/// PACKET_STATISTICS, PACKET_AUXDATA and PACKET_VNET_HDR of include/uapi/linux/if_packet.h.
+/// PACKET_STATISTICS, PACKET_AUXDATA and PACKET_VNET_HDR from include/uapi/linux/if_packet.h.
 const STATISTICS: libc::c_int = 6;
 const AUXILIARY_DATA: libc::c_int = 8;
 const VNET_HEADER: libc::c_int = 15;
 
-/// Length of `struct tpacket_auxdata` there.
+/// Size of `struct tpacket_auxdata` (include/uapi/linux/if_packet.h).
 const AUXILIARY_BYTES: usize = 20;
 
-/// TP_STATUS_VLAN_VALID there.
+/// TP_STATUS_VLAN_VALID from include/uapi/linux/if_packet.h.
 const HAS_VLAN_TAG: u32 = 1 << 4;
 
-/// A socket that gets a copy of each frame which an interface sends or receives. Its namespace exists as long as the socket.
+/// Packet socket that receives a copy of every frame that an interface sends or receives. It keeps its network namespace alive.
 #[derive(Debug)]
 pub struct PacketSocket(OwnedFd);
 
-/// A frame as it was received.
+/// Metadata of a frame that a packet socket received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceivedFrame {
-    /// Length of the frame with its virtio-net header, which may be more than there was room for.
+    /// Original length of the frame, including its virtio-net header. It exceeds the buffer size if the frame was truncated.
     pub bytes: usize,
-    /// Time since the Unix epoch.
+    /// Time at which the frame was captured, since the Unix epoch.
     pub at: Duration,
-    /// Whether the interface's own side has sent it.
+    /// Whether the interface transmitted the frame, as opposed to receiving it.
     pub is_outgoing: bool,
-    /// VLAN tag as it would be on a wire, after the MAC addresses, if the kernel keeps it beside the frame.
+    /// VLAN tag in wire format, if the kernel stores the tag outside the frame. On the wire, the tag follows the MAC addresses.
     pub vlan_tag: Option<[u8; 4]>,
 }
 
 impl PacketSocket {
-    /// Opens a non-blocking socket for the interface with this index in a namespace. The receive buffer has the wanted size if this process
-    /// may choose it, else the largest one that any process may have.
+    /// Opens a non-blocking packet socket on the interface with this index in `ns`. The receive buffer size is `buffer_bytes`,
+    /// capped at the system maximum unless this process is privileged.
     ///
     /// # Errors
-    /// EPERM without CAP_NET_RAW in the namespace, ENODEV without such an interface.
+    /// Returns EPERM without CAP_NET_RAW in the namespace, and ENODEV if the interface does not exist.
     pub fn open(ns: &NetNs, interface: u32, buffer_bytes: usize) -> io::Result<PacketSocket> {
         PacketSocket::open_for(ns, interface, libc::ETH_P_ALL as u16, buffer_bytes)
     }
 
-    /// As [`PacketSocket::open`], for received frames of one Ethernet type only. They are seen before the host's firewall.
+    /// Opens a socket like [`PacketSocket::open`], but only for incoming frames with one EtherType. The socket sees the frames
+    /// before the host's firewall does.
     ///
     /// # Errors
-    /// As those of [`PacketSocket::open`].
+    /// Returns the same errors as [`PacketSocket::open`].
     pub fn open_for(
         ns: &NetNs,
         interface: u32,
@@ -66,7 +67,7 @@ impl PacketSocket {
         buffer_bytes: usize,
     ) -> io::Result<PacketSocket> {
         ns.run(|| {
-            // Without a protocol it receives nothing before it is bound.
+            // With protocol 0, the socket receives nothing until it is bound.
             let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
             let fd = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
             setsockopt(&fd, sockopt::RcvBufForce, &buffer_bytes)
@@ -79,10 +80,10 @@ impl PacketSocket {
         })?
     }
 
-    /// Receives the next frame into `buffer`, after its virtio-net header.
+    /// Receives the next frame into `buffer`, preceded by its virtio-net header.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if there is none, ENETDOWN once the interface is down or gone.
+    /// Returns [`io::ErrorKind::WouldBlock`] if no frame is available, and ENETDOWN if the interface went down or was removed.
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<ReceivedFrame> {
         let mut room = [IoSliceMut::new(buffer)];
         let mut control = cmsg_space!(TimeSpec, [u8; AUXILIARY_BYTES]);
@@ -103,21 +104,21 @@ impl PacketSocket {
         Ok(ReceivedFrame { bytes: received.bytes, at, is_outgoing, vlan_tag })
     }
 
-    /// Sends a frame, after its virtio-net header.
+    /// Sends a frame. `raw` must begin with a virtio-net header.
     ///
     /// # Errors
-    /// ENETDOWN if the interface is down.
+    /// Returns ENETDOWN if the interface is down.
     pub fn send(&self, raw: &[u8]) -> io::Result<()> {
         nix::sys::socket::send(self.0.as_raw_fd(), raw, MsgFlags::empty())?;
         Ok(())
     }
 
-    /// Number of frames that did not fit the receive buffer since the last call.
+    /// Returns the number of frames dropped since the last call because the receive buffer was full.
     pub fn take_losses(&self) -> u32 {
-        // struct tpacket_stats: all frames, and those that were dropped.
+        // `struct tpacket_stats` holds the total number of frames and the number of dropped frames.
         let mut statistics = [0u32; 2];
         let mut length = size_of_val(&statistics) as libc::socklen_t;
-        // SAFETY: the kernel writes at most `length` bytes, which the array has, and both pointers live as long as the call.
+        // SAFETY: the kernel writes at most `length` bytes, which is the size of the array. Both variables outlive the call.
         let result = unsafe {
             libc::getsockopt(
                 self.0.as_raw_fd(),
@@ -143,10 +144,10 @@ impl AsRawFd for PacketSocket {
     }
 }
 
-/// Reads the tag from a `struct tpacket_auxdata`.
+/// Extracts the VLAN tag from a `struct tpacket_auxdata`.
 fn vlan_tag_of(data: &[u8]) -> Option<[u8; 4]> {
     let (status, rest) = data.split_first_chunk()?;
-    // After three lengths and offsets, in the order of this machine.
+    // The tag fields are in native byte order and follow 12 bytes of lengths and offsets.
     let [control @ .., protocol_1, protocol_2] = *rest.get(12..)?.first_chunk::<4>()?;
     let in_wire_order = |bytes| u16::from_ne_bytes(bytes).to_be_bytes();
     let [[a, b], [c, d]] = [[protocol_1, protocol_2], control].map(in_wire_order);
@@ -155,14 +156,14 @@ fn vlan_tag_of(data: &[u8]) -> Option<[u8; 4]> {
 
 fn set(fd: &OwnedFd, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
     let length = size_of_val(&value) as libc::socklen_t;
-    // SAFETY: the kernel reads `length` bytes at the pointer, which is a C int that lives as long as the call.
+    // SAFETY: the kernel reads `length` bytes from `value`, which is a C int that outlives the call.
     let result = unsafe {
         libc::setsockopt(fd.as_raw_fd(), libc::SOL_PACKET, option, (&raw const value).cast(), length)
     };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Has the socket receive the frames of an interface, all of them or those of one Ethernet type.
+/// Binds the socket to an interface, for either all frames or the frames with one EtherType.
 fn bind(fd: &OwnedFd, interface: u32, ethertype: u16) -> io::Result<()> {
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
@@ -174,7 +175,7 @@ fn bind(fd: &OwnedFd, interface: u32, ethertype: u16) -> io::Result<()> {
         sll_addr: [0; 8],
     };
     let length = size_of_val(&address) as libc::socklen_t;
-    // SAFETY: the pointer is to a `sockaddr_ll` of this length, which lives as long as the call.
+    // SAFETY: the pointer refers to a `sockaddr_ll` of this length, which outlives the call.
     let result = unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

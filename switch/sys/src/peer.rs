@@ -1,8 +1,7 @@
-//! The process at the other end of a unix socket, as it was when it connected (`SO_PEERCRED`, unix(7)), and the pid namespaces that
-//! it is in (pid_namespaces(7)).
+//! Identification of a Unix socket's peer process (`SO_PEERCRED`, unix(7)) by its PID namespaces (pid_namespaces(7)).
 //!
-//! A process cannot leave its pid namespace, nor can its descendants. So the namespace tells where a process belongs, whatever
-//! else it has changed about itself.
+//! Neither a process nor its descendants can leave their PID namespace. The namespace therefore shows which container a process
+//! belongs to, regardless of anything else that the process has changed about itself.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -15,7 +14,7 @@ use nix::sys::socket::{getsockopt, sockopt};
 use crate::liveness::{Liveness, ProcessHandle};
 use crate::netns::nsfs;
 
-/// Identifier of a pid namespace while it exists.
+/// Identifier of a PID namespace, valid while the namespace exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PidNsId {
     device: u64,
@@ -23,7 +22,7 @@ pub struct PidNsId {
 }
 
 impl PidNsId {
-    /// Reads the identifier of the pid namespace that a process is in.
+    /// Returns the identifier of a process's PID namespace.
     pub fn of(pid: i32) -> io::Result<PidNsId> {
         fs::metadata(format!("/proc/{pid}/ns/pid")).map(|found| PidNsId::from(&found))
     }
@@ -35,25 +34,25 @@ impl From<&Metadata> for PidNsId {
     }
 }
 
-/// Lists the pid namespaces below the caller's that the process at the other end of `socket` is in, the innermost first. There are none
-/// for a process beside or around the caller.
+/// Lists the PID namespaces that contain the peer of `socket` and are nested inside the caller's namespace, innermost first. The
+/// list is empty if the peer is in the caller's namespace or outside it.
 ///
 /// # Errors
-/// When it cannot be told, as after the end of that process, whose pid another one may have.
+/// Fails if the namespaces cannot be determined, for example because the peer has exited and its PID may have been reused.
 pub fn inner_namespaces(socket: impl AsFd) -> io::Result<Vec<PidNsId>> {
     let pid = getsockopt(&socket, sockopt::PeerCredentials)?.pid();
     if pid == 0 {
-        // It has none in the caller's namespace.
+        // The peer has no PID in the caller's namespace.
         return Ok(Vec::new());
     }
     let handle = match getsockopt(&socket, sockopt::PeerPidfd) {
         Ok(handle) => Some(ProcessHandle::from(handle)),
-        // Before Linux 6.5.
+        // Kernels before Linux 6.5 have no SO_PEERPIDFD.
         Err(Errno::ENOPROTOOPT) => None,
         Err(error) => return Err(error.into()),
     };
     let found = inner_namespaces_of(pid)?;
-    // Checked afterwards: until now the pid was this process's.
+    // If the peer is still alive now, its PID cannot have been reused during the lookup.
     match handle.map(|handle| handle.liveness()) {
         Some(Liveness::Dead | Liveness::Unknown) => Err(Errno::ESRCH.into()),
         Some(Liveness::Alive) | None => Ok(found),
@@ -61,7 +60,7 @@ pub fn inner_namespaces(socket: impl AsFd) -> io::Result<Vec<PidNsId>> {
 }
 
 fn inner_namespaces_of(pid: i32) -> io::Result<Vec<PidNsId>> {
-    // A daemon without root may not look further at the processes of others, which are beside it.
+    // Check this first, because a rootless daemon may not open the namespaces of other users' processes in its own PID namespace.
     if !is_inner(pid)? {
         return Ok(Vec::new());
     }
@@ -78,7 +77,8 @@ fn inner_namespaces_of(pid: i32) -> io::Result<Vec<PidNsId>> {
     }
 }
 
-/// Whether a process has a pid in a namespace below that of `/proc`, by the line `NSpid` of `proc_pid_status(5)`.
+/// Returns whether a process is in a PID namespace nested inside the namespace of `/proc`, according to the `NSpid` line of
+/// `proc_pid_status(5)`.
 fn is_inner(pid: i32) -> io::Result<bool> {
     let status = fs::read(format!("/proc/{pid}/status"))?;
     let mut lines = status.split(|byte| *byte == b'\n');

@@ -1,4 +1,4 @@
-//! Processes: forking, running programs, signals, privileges, and the identity of a process beyond its pid.
+//! Process management: fork, exec, signals, privileges, and identifying a process despite PID reuse.
 
 use std::ffi::CString;
 use std::fs;
@@ -32,10 +32,11 @@ pub fn terminal_as_stdio(terminal: &OwnedFd) -> io::Result<()> {
     Ok(dup2_stderr(terminal)?)
 }
 
-/// Replaces this process by `program`, which is looked up in `path` if it has no slash (execve(2)). Returns only after an
-/// error.
+/// Replaces this process with `program` (execve(2)). If `program` contains no slash, it is searched for in `path`. Returns only
+/// on error.
 ///
-/// As in a shell, a file that may not be executed does not end the search: EACCES is returned if no other one is found.
+/// As in a shell, the search continues past a file that is not executable. The error is EACCES if no executable match is found
+/// after such a file.
 pub fn exec(program: &[u8], arguments: &[CString], environment: &[CString], path: &[u8]) -> nix::Error {
     if program.contains(&b'/') {
         return exec_file(program.into(), arguments, environment);
@@ -60,43 +61,43 @@ fn exec_file(file: Vec<u8>, arguments: &[CString], environment: &[CString]) -> n
     }
 }
 
-/// Start time of a process, clock ticks since boot (field 22 of `proc_pid_stat(5)`), which together with the pid identifies
-/// it. `None` if there is no such process.
+/// Returns the start time of a process in clock ticks since boot (field 22 of `proc_pid_stat(5)`), or `None` if the process does
+/// not exist. The start time and the PID together identify a process.
 pub fn start_ticks(pid: i32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 
-/// Session id of a process (field 6 of `proc_pid_stat(5)`). `None` if there is no such process.
+/// Returns the session ID of a process (field 6 of `proc_pid_stat(5)`), or `None` if the process does not exist.
 pub fn session(pid: i32) -> Option<i32> {
     stat_field(pid, 6)?.parse().ok()
 }
 
-/// Whether a process is stopped, by a signal or by a tracer (field 3 of `proc_pid_stat(5)`).
+/// Returns whether a process is stopped by a signal or a tracer (field 3 of `proc_pid_stat(5)`).
 pub fn is_stopped(pid: i32) -> bool {
     stat_field(pid, 3).is_some_and(|state| ["T", "t"].contains(&state.as_str()))
 }
 
-/// A field of `proc_pid_stat(5)`, by its number there, from 3 on.
+/// Returns field `number` of `proc_pid_stat(5)`. `number` must be at least 3.
 fn stat_field(pid: i32, number: usize) -> Option<String> {
     let stat = text::read(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may hold anything; the third field is the first after it.
+    // The command name in parentheses may contain any character. Field 3 is the first field after it.
     let (_, fields) = stat.rsplit_once(") ")?;
     fields.split(' ').nth(number.checked_sub(3)?).map(str::to_owned)
 }
 
-/// Has the calling thread run mostly when processors are idle (setpriority(2)).
+/// Lowers the calling thread's priority, so that it runs mainly when CPUs are idle (setpriority(2)).
 pub fn lower_priority() -> io::Result<()> {
-    /// A tenth of the usual share.
+    /// Nice value that gives a thread about a tenth of the normal CPU share.
     const NICE: i32 = 10;
-    // On Linux, this concerns the thread only.
+    // On Linux, this affects only the calling thread.
     Ok(rustix::process::setpriority_process(None, NICE)?)
 }
 
-/// Soft limit of this process on open descriptors (`proc_pid_limits(5)`).
+/// Returns this process's soft limit on open file descriptors (`proc_pid_limits(5)`).
 pub fn descriptors_max() -> u64 {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-    // No number means "unlimited".
+    // A non-numeric value means "unlimited".
     line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(u64::MAX)
 }
 

@@ -1,4 +1,4 @@
-//! Pseudo-terminals (pty(7)).
+//! Pseudoterminals (pty(7)).
 
 use std::fs::File;
 use std::io;
@@ -8,8 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-/// Opens a new terminal of the devpts instance at /dev/pts. Returns its master and the terminal itself, both
-/// close-on-exec.
+/// Opens a new pseudoterminal in the devpts instance at /dev/pts. Returns the master and the slave, both close-on-exec.
 pub fn open() -> io::Result<(OwnedFd, OwnedFd)> {
     let mut options = File::options();
     options.read(true).write(true).custom_flags(libc::O_NOCTTY);
@@ -20,10 +19,10 @@ pub fn open() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((master, terminal))
 }
 
-/// Makes a terminal the controlling one of the calling process (TIOCSCTTY, `TIOCSCTTY(2const)`).
+/// Makes `terminal` the controlling terminal of the calling process (`TIOCSCTTY(2const)`).
 ///
 /// # Errors
-/// EPERM unless the process leads a session that has no controlling terminal.
+/// Returns EPERM unless the process is the leader of a session without a controlling terminal.
 pub fn take_control(terminal: impl AsFd) -> io::Result<()> {
     Ok(rustix::process::ioctl_tiocsctty(terminal)?)
 }

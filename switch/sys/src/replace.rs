@@ -1,19 +1,20 @@
-//! Replaces the content of a file: by renaming, or in place if its inode is bind-mounted elsewhere.
+//! Atomic replacement of a file's content, either by renaming or, if the file is bind-mounted elsewhere, in place.
 //!
-//! # In place
+//! # In-place replacement
 //!
-//! A bind mount shows an inode, so a file that was renamed into its place would not appear there. Linux 6.1 cannot exchange
-//! a mount in one step either (`MOVE_MOUNT_BENEATH` is 6.5). And a write to a file is not atomic for readers: ext4 and tmpfs
-//! copy to a reader without a lock against writers.
+//! A bind mount refers to an inode, so renaming a new file over the source does not affect the mount. Linux 6.1 cannot swap a
+//! mount atomically either, because `MOVE_MOUNT_BENEATH` requires Linux 6.5. A plain write is not atomic for readers, because
+//! ext4 and tmpfs do not lock reads against writes.
 //!
-//! A write lease makes the replacement atomic: the kernel grants it only while no other descriptor of the file is open, and
-//! delays every open until the lease ends. A reader that opens, reads and closes therefore sees all of the old content or
-//! all of the new, of any length. (An open with `O_NONBLOCK` fails with `EWOULDBLOCK` instead of waiting some microseconds.)
+//! A write lease makes the replacement atomic. The kernel grants the lease only while no one else has the file open, and blocks
+//! every open until the lease is released. A reader that opens, reads and closes the file therefore sees either the old or the
+//! new content in full, whatever its size. An open with `O_NONBLOCK` fails with `EWOULDBLOCK` instead of blocking for a few
+//! microseconds.
 //!
-//! If a reader keeps the file open for longer than [`LEASE_WAIT_MAX`], or the file system has no leases, the content is
-//! written without one: a single write of the new content, padded with newlines to the old length, then a truncation. No
-//! reader sees an empty or a short file then, but a read during that write can return the head of the new content with the
-//! tail of the old, and a reader of several pages can see some of each. [`Written`] tells which way was taken.
+//! If a reader keeps the file open for longer than [`LEASE_WAIT_MAX`], or the file system does not support leases, the file is
+//! written without a lease. The new content is padded with newlines to the old length and written in a single call, and then the
+//! file is truncated. Readers never see an empty or short file. But a concurrent read, or a read that spans several pages, can
+//! return a mix of old and new content. [`Written`] reports which method was used.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -24,34 +25,35 @@ use std::time::{Duration, Instant};
 
 mod lease;
 
-/// Usual time that a writer waits for readers to close the file: longer than a reader usually waits for a processor on a busy
-/// machine.
+/// Default time that a writer waits for readers to close the file. It exceeds the time that a reader typically waits for a CPU on
+/// a busy machine.
 pub const LEASE_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Minimum number of attempts, even if they take longer than the wait on a busy machine. Readers that open the file again and
-/// again close it in between.
+/// Minimum number of attempts to take the lease, even if they exceed the timeout on a busy machine. A reader that reopens the
+/// file repeatedly leaves gaps in which an attempt succeeds.
 const ATTEMPTS_MIN: usize = 20;
 
-/// Longest old content that is covered while readers have the file open, bytes.
+/// Maximum size, in bytes, to which new content is padded in order to overwrite the old content.
 const PADDING_BYTES_MAX: u64 = 1 << 20;
 
-/// Pause between two attempts to take a lease.
+/// Delay between attempts to take a lease.
 const LEASE_RETRY: Duration = Duration::from_micros(100);
 
-/// Whether readers may have seen a mixture.
+/// Result of an in-place replacement, which indicates whether readers may have seen mixed content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Written {
-    /// Every reader saw all of the old or all of the new content.
+    /// Every reader saw either the old or the new content in full.
     Atomically,
-    /// The file was open elsewhere; a read during the write may have returned parts of both.
+    /// The file was open elsewhere, so a concurrent read may have returned a mix of old and new content.
     UnderReaders,
 }
 
-/// Replaces the content of an existing file and keeps its inode. Waits about `lease_wait_max` for readers, usually
-/// [`LEASE_WAIT_MAX`], and a few milliseconds in any case.
+/// Replaces the content of an existing file without changing its inode. Waits about `lease_wait_max` (usually
+/// [`LEASE_WAIT_MAX`]), but at least a few milliseconds, for readers to close the file.
 ///
 /// # Errors
-/// `WouldBlock` at once if another process has a lease on the file, and those of open(2) and write(2).
+/// Fails immediately with `WouldBlock` if another process holds a lease on the file. Also returns the errors of open(2) and
+/// write(2).
 pub fn in_place(path: &Path, content: &[u8], lease_wait_max: Duration) -> io::Result<Written> {
     let file = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
     let leased = wait_for_lease(&file, lease_wait_max);
@@ -77,7 +79,7 @@ fn wait_for_lease(file: &File, wait_max: Duration) -> bool {
 }
 
 fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
-    // Another program has made it longer than that.
+    // Limit the padding, in case another program has made the file very large.
     let old_length = file.metadata()?.len().min(PADDING_BYTES_MAX) as usize;
     let mut padded = content.to_vec();
     padded.resize(content.len().max(old_length), b'\n');
@@ -85,21 +87,21 @@ fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
     file.set_len(content.len() as u64)
 }
 
-/// Replaces or creates a file with these permissions, atomically and durably: after a crash it has all of the old or all of
-/// the new content.
+/// Atomically creates or replaces a file with the permissions `mode`. After a crash, the file has either the old or the new
+/// content in full.
 pub fn by_rename(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     let new = Path::new(&name);
     let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(new)?;
-    // Independent of the umask.
+    // Set the permissions explicitly, so that the umask does not affect them.
     file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(new, path)
 }
 
-/// Takes the absence of a file, which was to be removed or moved, for a success.
+/// Converts a `NotFound` error into success, for operations that remove or rename a file.
 pub fn ignore_absent(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -116,7 +118,7 @@ mod tests {
     fn readers_see_all_of_the_old_or_all_of_the_new() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("hosts");
-        // Several pages, each line naming its generation: a mixture of two is seen at once.
+        // The content spans several pages, and each line contains its generation, so any mix of two versions is detected.
         let content = |generation: usize| format!("{generation}\n").repeat(3000 + 500 * (generation % 7));
         fs::write(&path, content(0)).unwrap();
         let (reads, done) = (AtomicUsize::new(0), AtomicBool::new(false));
@@ -130,7 +132,7 @@ mod tests {
                     thread::yield_now();
                 }
             });
-            // A busy machine may keep the reader from closing its file for long, and from running at all.
+            // On a busy machine, the reader may take a long time to close the file, or even to be scheduled.
             let patient = Duration::from_secs(60);
             let mut generation = 0;
             let mut outcome = Ok(Written::Atomically);

@@ -1,31 +1,31 @@
-//! io_uring(7) for a worker: multishot reads into provided buffers (IORING_REGISTER_PBUF_RING), writes from those
-//! buffers, and multishot polls.
+//! io_uring(7) wrapper for a worker thread. It supports multishot reads into provided buffers (IORING_REGISTER_PBUF_RING), writes
+//! from those buffers, and multishot polls.
 //!
-//! # Descriptors
-//! A request in the submission queue names its file by number, and the kernel takes a reference to the file when the
-//! request is submitted. Until then the ring shares the ownership of the descriptor ([`SharedFd`]), so the number cannot
-//! become another file's. Ownership is shared once per descriptor, not once per request;
-//! [`Ring::release_descriptors`] gives it up.
+//! # File descriptors
+//! A request in the submission queue refers to its file by descriptor number, and the kernel takes a reference to the file only
+//! when the request is submitted. Until then, the ring shares ownership of the descriptor ([`SharedFd`]), so the number cannot be
+//! reused for another file. The ring holds one reference per descriptor, not per request. [`Ring::release_descriptors`] drops
+//! these references.
 //!
 //! # Buffer ownership
-//! A provided buffer belongs to the kernel, which may write to it at any time, until a read has completed in it. Then it
-//! belongs to a [`Filled`], and stays readable while that exists or a write from it is not completed. `uses` counts these
-//! holders; at 0 the buffer is provided again, or spare. So bytes are never visible while the kernel may change them, and
-//! never change while the kernel reads them.
+//! A provided buffer belongs to the kernel, which may write to it at any time, until a read completes in it. The buffer then
+//! belongs to a [`Filled`], and stays readable while the `Filled` exists or a write from the buffer is in flight. `uses` counts
+//! these references. When the count reaches 0, the buffer is provided to the kernel again or becomes a spare. The bytes are
+//! therefore never visible while the kernel may modify them, and never modified while the kernel reads them.
 //!
 //! # Number of provided buffers
-//! The kernel takes provided buffers in turn, so it writes to all of them, and more than fit the processor's cache would
-//! all be cold. Only `target` buffers are provided, `TARGET_MIN` at first; the others are spare, and the most recently
-//! used one is provided first. A shortage doubles the target ([`Ring::raise_target`]), unless the buffers would then hold
-//! more than the cache; a surplus over the last reads halves it (see `demand`).
+//! The kernel cycles through all provided buffers. If they do not all fit in the CPU cache, every read hits a cold buffer. The
+//! ring therefore provides only `target` buffers, initially `TARGET_MIN`. The rest are spares, and the most recently used spare
+//! is provided first. The target doubles when a read finds no buffer ([`Ring::raise_target`]), unless the buffers would then
+//! exceed the cache. It halves when recent reads needed fewer buffers; see `demand`.
 //!
 //! # Threads
-//! The kernel accepts requests from one thread only (IORING_SETUP_SINGLE_ISSUER): the one that called [`Ring::enable`]. It
-//! completes requests only inside [`Ring::enter`] (IORING_SETUP_DEFER_TASKRUN). The type is `Send`, not `Sync`.
+//! The kernel accepts requests only from the thread that called [`Ring::enable`] (IORING_SETUP_SINGLE_ISSUER). It completes
+//! requests only during [`Ring::enter`] (IORING_SETUP_DEFER_TASKRUN). The type is `Send` but not `Sync`.
 //!
-//! # End
-//! A ring that is dropped cancels its requests before its memory is unmapped. If the kernel refuses, because another
-//! thread drops the ring, the memory stays mapped.
+//! # Dropping a ring
+//! A dropped ring cancels its requests before it unmaps its memory. If the ring is dropped on another thread, the kernel rejects
+//! the cancellation and the memory is leaked.
 #![expect(
     unsafe_code,
     reason = "the kernel reads and writes memory by address, and queues are shared with it"
@@ -53,28 +53,29 @@ mod demand;
 mod memory;
 mod setup;
 
-/// A descriptor with several owners, closed by the last one.
+/// File descriptor with shared ownership. It is closed when the last owner drops it.
 pub type SharedFd = Arc<OwnedFd>;
 
-/// Identifier of the only group of provided buffers.
+/// ID of the ring's only group of provided buffers.
 const GROUP: u16 = 0;
 
-/// Writes without a completion at which further ones bypass the queue, so that reads have room to complete.
+/// Maximum number of writes in flight. Further writes bypass the ring, which leaves space in the completion queue for reads.
 const UNFINISHED_WRITES_MAX: usize = COMPLETIONS as usize / 2;
 
 /// IORING_ENTER_GETEVENTS (include/uapi/linux/io_uring.h).
 const GETEVENTS: u32 = 1;
 
-/// IORING_ENTER_NO_IOWAIT, since Linux 6.15: a worker that waits for frames is idle, not waiting for a disk.
+/// IORING_ENTER_NO_IOWAIT, available since Linux 6.15. It causes a waiting worker to be accounted as idle rather than as iowait.
 const NO_IOWAIT: u32 = 1 << 7;
 
-/// Attempts to cancel all requests of a ring that is dropped. A request that is just running is missed by one attempt.
+/// Maximum number of attempts to cancel all requests when a ring is dropped. A single attempt can miss a request that is
+/// executing.
 const CANCELLATIONS_MAX: usize = 16;
 
-/// Least number of provided buffers, if that many exist: enough for a stream of long frames.
+/// Minimum number of provided buffers, unless the ring has fewer buffers in total. This is enough for a stream of large frames.
 const TARGET_MIN: usize = 4;
 
-/// Kind of a request, in the highest byte of its `user_data`. Below it are 16 bits for a buffer and 32 for the key.
+/// Request types, stored in the top byte of `user_data`. The lower bits hold a 16-bit buffer index and a 32-bit key.
 const READ: u64 = 1 << 56;
 const WRITE: u64 = 2 << 56;
 const POLL: u64 = 3 << 56;
@@ -83,41 +84,41 @@ const KIND: u64 = 0xff << 56;
 
 /// An io_uring instance with its buffers.
 pub struct Ring {
-    // Fields are dropped in this order: the queues before the memory and the descriptors that requests name.
+    // Fields are dropped in declaration order, so the queues are dropped before the memory and descriptors that requests use.
     uring: IoUring,
     memory: SharedMemory,
-    /// Descriptors that requests may name which are not submitted, each at the index that is its number.
+    /// Descriptors that unsubmitted requests may refer to, indexed by descriptor number.
     descriptors: RefCell<Vec<Option<SharedFd>>>,
     enabled: Cell<bool>,
-    /// Number of holders of each buffer: its [`Filled`], and writes from it.
+    /// Reference count of each buffer, which counts its [`Filled`] and the writes in flight from it.
     uses: Box<[Cell<u32>]>,
-    /// Tail of the ring of provided buffers, as last published to the kernel.
+    /// Tail of the provided buffer ring, as last published to the kernel.
     tail: Cell<u16>,
-    /// Number of buffers that are provided and not filled.
+    /// Number of buffers that are provided to the kernel and not yet filled.
     provided: Cell<usize>,
-    /// Buffers without a holder that are not provided; the most recently used one is last.
+    /// Stack of unused buffers that are not provided to the kernel. The most recently used buffer is last.
     spare: RefCell<Vec<u16>>,
-    /// Intended number of provided buffers.
+    /// Target number of provided buffers.
     target: Cell<usize>,
     demand: Cell<Demand>,
     /// Writes that are not in the submission queue yet.
     pending: RefCell<Vec<Pending>>,
-    /// Number of writes without a completion, pending ones included.
+    /// Number of writes that have not completed, including the pending ones.
     unfinished_writes: Cell<usize>,
     breaker: Breaker,
 }
 
-/// A write that waits for its place in the submission queue.
+/// A write that has not been added to the submission queue yet.
 #[derive(Debug, Clone, Copy)]
 struct Pending {
-    /// Kept open by `descriptors`.
+    /// File descriptor to write to, which `descriptors` keeps open.
     fd: RawFd,
     key: u32,
     index: u16,
     bytes: u32,
 }
 
-/// Result of a request. `more`: the request continues and will have further results.
+/// Completion of a request. If `more` is true, the request is still active and will produce more completions.
 #[derive(Debug)]
 pub enum Completion<'a> {
     Read {
@@ -125,26 +126,26 @@ pub enum Completion<'a> {
         result: io::Result<Filled<'a>>,
         more: bool,
     },
-    /// `result`: number of bytes written.
+    /// A write has completed. `result` is the number of bytes written.
     Written {
         key: u32,
         result: io::Result<usize>,
     },
-    /// The descriptor is readable, or the poll has ended.
+    /// The descriptor is readable, or the poll has terminated.
     Polled {
         key: u32,
         more: bool,
     },
-    /// End of a cancellation. The request that it was for reports its own end.
+    /// A cancellation request has completed. The canceled request produces its own completion.
     Cancelled,
 }
 
 impl Ring {
-    /// Creates a ring with `buffers` buffers, a power of two, of `buffer_bytes` bytes each. It accepts requests after
-    /// [`Ring::enable`].
+    /// Creates a ring with `buffers` buffers of `buffer_bytes` bytes each. `buffers` must be a power of two. Call
+    /// [`Ring::enable`] before submitting requests.
     ///
     /// # Errors
-    /// [`Unavailable`] where io_uring, or a feature of it up to Linux 6.8, is missing or forbidden.
+    /// Returns [`Unavailable`] if io_uring is missing, is forbidden, or lacks the features of Linux 6.8.
     pub fn new(buffers: u16, buffer_bytes: u32) -> Result<Ring, Unavailable> {
         let ring = Ring {
             uring: setup::queues()?,
@@ -161,7 +162,8 @@ impl Ring {
             unfinished_writes: Cell::new(0),
             breaker: Breaker::new(),
         };
-        // SAFETY: the memory is aligned to pages, has room for this many entries, and is unmapped after the ring.
+        // SAFETY: the memory is page-aligned, is large enough for this many entries, and is unmapped only after the ring is
+        // dropped.
         unsafe {
             ring.uring.submitter().register_buf_ring_with_flags(
                 ring.memory.entries() as u64,
@@ -174,14 +176,14 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Binds the ring to the calling thread, which is the only one that may use it from now on.
+    /// Enables the ring and binds it to the calling thread. No other thread may use it afterward.
     pub fn enable(&self) -> io::Result<()> {
         self.uring.submitter().register_enable_rings()?;
         self.enabled.set(true);
         Ok(())
     }
 
-    /// Shares the ownership of a descriptor until [`Ring::release_descriptors`]. Returns its number.
+    /// Keeps a descriptor open until [`Ring::release_descriptors`] is called, and returns its number.
     fn hold(&self, descriptor: &SharedFd) -> RawFd {
         let fd = descriptor.as_raw_fd();
         let index = usize::try_from(fd).expect("the number of an open descriptor is not negative");
@@ -189,15 +191,15 @@ impl Ring {
         if descriptors.len() <= index {
             descriptors.resize(index + 1, None);
         }
-        // An entry that is there is this very descriptor: it is open, and no two open ones have the same number.
+        // An existing entry must be this same descriptor, because two open descriptors never have the same number.
         descriptors[index].get_or_insert_with(|| Arc::clone(descriptor));
         fd
     }
 
-    /// Submits all requests and gives up the shared ownership of their descriptors.
+    /// Submits all requests and drops the ring's references to their descriptors.
     ///
     /// # Errors
-    /// Ownership stays shared if the kernel does not accept all requests now: EAGAIN.
+    /// Returns EAGAIN if the kernel does not accept all requests. The references are then kept.
     pub fn release_descriptors(&self) -> io::Result<()> {
         if !self.is_submitted() {
             self.submit()?;
@@ -212,22 +214,22 @@ impl Ring {
     fn provide(&self, index: u16) {
         let tail = self.tail.get();
         let slot = usize::from(tail) & (self.uses.len() - 1);
-        // SAFETY: the slot is one of the entries, and the kernel does not read it before the tail has passed it: there are
-        // as many entries as buffers, and this buffer is in none of them.
+        // SAFETY: the slot is within the buffer ring, and the kernel does not read it until the tail advances past it. The slot
+        // is free, because there is one entry per buffer and this buffer is not in the ring.
         let entry = unsafe { &mut *self.memory.entries().add(slot) };
         entry.set_addr(self.memory.buffer(index) as u64);
         entry.set_len(self.memory.buffer_bytes() as u32);
         entry.set_bid(index);
         let tail = tail.wrapping_add(1);
         self.tail.set(tail);
-        // SAFETY: the first entry is initialised, with zeros, and its tail is aligned memory that is only accessed
-        // atomically, here and by the kernel.
+        // SAFETY: the first entry is zero-initialized. Its tail field is aligned, and both this code and the kernel access it
+        // only atomically.
         let shared = unsafe { AtomicU16::from_ptr(BufRingEntry::tail(self.memory.entries()).cast_mut()) };
         shared.store(tail, Ordering::Release);
         self.provided.set(self.provided.get() + 1);
     }
 
-    /// Removes one holder of a buffer, which is available again without any.
+    /// Decrements a buffer's reference count, and recycles the buffer when the count reaches zero.
     fn release_buffer(&self, index: u16) {
         let uses = &self.uses[usize::from(index)];
         uses.set(uses.get() - 1);
@@ -241,7 +243,7 @@ impl Ring {
         }
     }
 
-    /// Provides spare buffers up to the target.
+    /// Provides spare buffers to the kernel until the target is reached.
     fn provide_target(&self) {
         let mut spare = self.spare.borrow_mut();
         while self.provided.get() < self.target.get()
@@ -251,8 +253,8 @@ impl Ring {
         }
     }
 
-    /// Doubles the number of provided buffers after a read that found none, unless they would hold more than the cache.
-    /// Returns false if all buffers were provided already.
+    /// Doubles the number of provided buffers, unless they would then exceed the CPU cache. Call this after a read found no
+    /// buffer. Returns false if all buffers were already provided.
     pub fn raise_target(&self) -> bool {
         let target = self.target.get();
         let all = self.uses.len();
@@ -262,7 +264,7 @@ impl Ring {
         target < all
     }
 
-    /// Raises the number of provided buffers to `count`, if that many exist.
+    /// Raises the number of provided buffers to `count`, or to the total number of buffers if that is smaller.
     pub fn provide_at_least(&self, count: usize) {
         if count > self.target.get() {
             self.target.set(count.min(self.uses.len()));
@@ -271,7 +273,7 @@ impl Ring {
         self.provide_target();
     }
 
-    /// Counts a read, and lowers the target if the last reads needed fewer buffers or would not fit the cache.
+    /// Records a read. At the end of each window, halves the target if recent reads needed fewer buffers or exceeded the cache.
     fn count_read(&self, bytes: usize) {
         let demand = self.demand.get().with_read(bytes);
         if demand.reads < WINDOW_READS {
@@ -284,8 +286,7 @@ impl Ring {
         self.demand.set(demand.next_window());
     }
 
-    /// Counts the last read as one that was longer by `bytes`: frames that are expensive to pass on should not be read far
-    /// ahead.
+    /// Adds `bytes` to the accounted size of the last read. This limits read-ahead for frames that are expensive to forward.
     pub fn add_read_cost(&self, bytes: usize) {
         self.demand.set(self.demand.get().with_cost(bytes));
     }
@@ -293,27 +294,27 @@ impl Ring {
     /// Starts a multishot read. Each result is a [`Completion::Read`] with this key.
     ///
     /// # Errors
-    /// EAGAIN if the submission queue is full.
+    /// Returns EAGAIN if the submission queue is full.
     pub fn read(&self, source: &SharedFd, key: u32) -> io::Result<()> {
         let request = opcode::ReadMulti::new(Fd(self.hold(source)), 0, GROUP).build();
         self.push(request.user_data(READ | u64::from(key)))
     }
 
-    /// Starts a multishot poll for new input. Each result is a [`Completion::Polled`] with this key.
+    /// Starts a multishot poll for input. Each result is a [`Completion::Polled`] with this key.
     ///
     /// # Errors
-    /// EAGAIN if the submission queue is full.
+    /// Returns EAGAIN if the submission queue is full.
     pub fn poll(&self, source: &SharedFd, key: u32) -> io::Result<()> {
         let request = opcode::PollAdd::new(Fd(self.hold(source)), libc::POLLIN as u32).multi(true).build();
         self.push(request.user_data(POLL | u64::from(key)))
     }
 
-    /// Requests the end of a read, which is a completion of its own, after those of what was already read.
+    /// Cancels a multishot read. The read produces a final completion after the completions for data that was already read.
     pub fn cancel_read(&self, key: u32) -> io::Result<()> {
         self.cancel(READ | u64::from(key))
     }
 
-    /// Requests the end of a poll, which is a completion of its own.
+    /// Cancels a multishot poll. The poll produces a final completion.
     pub fn cancel_poll(&self, key: u32) -> io::Result<()> {
         self.cancel(POLL | u64::from(key))
     }
@@ -323,9 +324,9 @@ impl Ring {
     }
 
     fn push(&self, request: squeue::Entry) -> io::Result<()> {
-        // SAFETY: no other submission queue exists in this thread, which is the only one. The buffer of a write lives until
-        // the write is completed, see `uses` and `Drop`; other requests have no memory. Descriptors are held open, see
-        // `hold`.
+        // SAFETY: only this thread uses the ring, and it holds no other reference to the submission queue. A write's buffer stays
+        // valid until the write completes (see `uses` and `Drop`), and other requests refer to no memory. `hold` keeps the
+        // descriptors open.
         let push = || unsafe { self.uring.submission_shared().push(&request) };
         if push().is_err() {
             ignore_transient(self.uring.submit().map(drop))?;
@@ -334,13 +335,13 @@ impl Ring {
         Ok(())
     }
 
-    /// Moves pending writes to the submission queue, in their order. Those that find no room stay pending.
+    /// Moves pending writes to the submission queue in order. Writes that do not fit stay pending.
     fn submit_pending(&self) -> io::Result<()> {
         let mut pending = self.pending.borrow_mut();
         let mut pushed = 0;
         let result = pending.iter().try_for_each(|&Pending { fd, key, index, bytes }| {
             let request = opcode::Write::new(Fd(fd), self.memory.buffer(index), bytes)
-                // A write that would wait fails instead, so that it is not overtaken by later ones.
+                // Fail a write that would block, so that later writes cannot overtake it.
                 .rw_flags(libc::RWF_NOWAIT)
                 .build();
             self.push(request.user_data(WRITE | u64::from(index) << 32 | u64::from(key)))?;
@@ -351,8 +352,8 @@ impl Ring {
         result
     }
 
-    /// Performs a single pending write with write(2), which costs less than a request, if all earlier writes are
-    /// completed. Returns its key and result, or `None` if there is no such write.
+    /// If the only unfinished write is still pending, performs it with write(2), which is cheaper than an io_uring request.
+    /// Returns the write's key and result, or `None` in any other case.
     pub fn write_single(&self) -> Option<(u32, io::Result<usize>)> {
         if self.unfinished_writes.get() != 1 {
             return None;
@@ -366,19 +367,19 @@ impl Ring {
     }
 
     fn write_now(&self, fd: RawFd, index: u16, bytes: usize) -> io::Result<usize> {
-        // SAFETY: the buffer is not the kernel's until `release_buffer`, and has this many bytes.
+        // SAFETY: the buffer holds this many bytes, and is not returned to the kernel until `release_buffer`.
         let written = unsafe { libc::write(fd, self.memory.buffer(index).cast(), bytes) };
         if written < 0 { Err(io::Error::last_os_error()) } else { Ok(written as usize) }
     }
 
-    /// Whether the kernel has accepted all requests.
+    /// Returns whether the kernel has accepted all requests.
     fn is_submitted(&self) -> bool {
         // SAFETY: see `push`.
         self.pending.borrow().is_empty() && unsafe { self.uring.submission_shared() }.is_empty()
     }
 
-    /// Whether a thread that waits for completions counts as idle. Before Linux 6.15 it counts as waiting for a disk, in
-    /// iowait and in the pressure of I/O.
+    /// Returns whether a thread that waits for completions is accounted as idle. Before Linux 6.15, the wait counts as iowait and
+    /// as I/O pressure (PSI).
     pub fn waits_as_idle(&self) -> bool {
         self.uring.params().is_feature_no_iowait()
     }
@@ -388,14 +389,14 @@ impl Ring {
         self.release_buffer(index);
     }
 
-    /// Cancels all requests. Returns true when none is left.
+    /// Cancels all requests. Returns true if no requests remain.
     fn cancel_all(&self) -> bool {
         if self.breaker.check().is_err() {
             return false;
         }
         match self.uring.submitter().register_sync_cancel(None, CancelBuilder::any()) {
             Ok(()) => {
-                // Lets the kernel finish the cancelled requests. An error shows in the next attempt.
+                // Let the kernel complete the canceled requests. Any error shows up in the next attempt.
                 let _ = self.enter(false);
                 false
             }
@@ -407,26 +408,26 @@ impl Ring {
         self.unfinished_writes.get() > 0
     }
 
-    /// Submits all requests, in their order. Writes complete at once, other requests in [`Ring::enter`].
+    /// Submits all requests in order. Writes complete immediately, and other requests complete in [`Ring::enter`].
     ///
     /// # Errors
-    /// Those of io_uring_enter(2) that do not pass by themselves.
+    /// Returns the non-transient errors of io_uring_enter(2).
     pub fn submit(&self) -> io::Result<()> {
         self.breaker.check()?;
         ignore_transient(self.submit_pending())?;
         ignore_transient(self.uring.submit().map(drop))
     }
 
-    /// Number of buffers that the kernel has to read into.
+    /// Returns the number of buffers that are available to the kernel for reads.
     pub fn provided_buffers(&self) -> usize {
         self.provided.get()
     }
 
-    /// Submits all requests, in their order, and lets the kernel complete them. With `wait`, returns after at least one
-    /// completion, unless a signal or a lack of memory comes first.
+    /// Submits all requests in order and lets the kernel complete them. If `wait` is true, blocks until there is at least one
+    /// completion, a signal arrives, or the kernel runs out of memory.
     ///
     /// # Errors
-    /// Those of io_uring_enter(2) that do not pass by themselves.
+    /// Returns the non-transient errors of io_uring_enter(2).
     pub fn enter(&self, wait: bool) -> io::Result<()> {
         self.breaker.check()?;
         self.demand.set(self.demand.get().next_enter());
@@ -437,14 +438,14 @@ impl Ring {
         let flags =
             if self.uring.params().is_feature_no_iowait() { GETEVENTS | NO_IOWAIT } else { GETEVENTS };
         let submitter = self.uring.submitter();
-        // SAFETY: there is no last argument.
+        // SAFETY: the optional pointer argument is `None`.
         let entered = unsafe { submitter.enter::<libc::sigset_t>(requests, wait.into(), flags, None) };
         ignore_transient(entered.map(drop))
     }
 
-    /// Takes the next completion; `None` until [`Ring::enter`] or [`Ring::submit`] brings more.
+    /// Returns the next completion, or `None` if there are no more until the next [`Ring::enter`] or [`Ring::submit`].
     pub fn next(&self) -> Option<Completion<'_>> {
-        // SAFETY: no other completion queue exists in this thread, which is the only one.
+        // SAFETY: only this thread uses the ring, and it holds no other reference to the completion queue.
         let entry = unsafe { self.uring.completion_shared() }.next()?;
         let user_data = entry.user_data();
         let more = cqueue::more(entry.flags());
@@ -473,7 +474,7 @@ impl Ring {
         Ok(Filled { ring: self, index, bytes: bytes.min(self.memory.buffer_bytes()) })
     }
 
-    /// Returns a function that makes every later call into the kernel fail, from any thread.
+    /// Returns a function that makes all later system calls of this ring fail. The function can be called from any thread.
     #[cfg(feature = "testing")]
     pub fn breaker(&self) -> impl FnOnce() + use<> {
         let breaker = self.breaker.clone();
@@ -481,12 +482,12 @@ impl Ring {
     }
 }
 
-/// EAGAIN, for a request without room in a queue; callers count it like the same error of the kernel.
+/// Returns the EAGAIN error for a full queue. Callers count it in the same way as an EAGAIN from the kernel.
 fn full() -> io::Error {
     io::Error::from_raw_os_error(libc::EAGAIN)
 }
 
-/// Turns errors into success that pass by themselves or once completions were taken.
+/// Treats transient errors as success. These errors clear on their own or once completions are consumed.
 fn ignore_transient(result: io::Result<()>) -> io::Result<()> {
     match result.as_ref().map_err(io::Error::raw_os_error) {
         Err(Some(libc::EAGAIN | libc::EBUSY | libc::EINTR)) => Ok(()),
@@ -510,7 +511,7 @@ impl std::fmt::Debug for Ring {
     }
 }
 
-/// Result of a read, in a buffer that is reused when this is dropped and all writes from it are completed.
+/// Buffer that holds the data of a completed read. It is reused once this value is dropped and all writes from it have completed.
 #[derive(Debug)]
 pub struct Filled<'a> {
     ring: &'a Ring,
@@ -520,15 +521,16 @@ pub struct Filled<'a> {
 
 impl Filled<'_> {
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: the kernel has written this many bytes, and they do not change before `release_buffer`.
+        // SAFETY: the kernel has written this many bytes, and they do not change until `release_buffer`.
         unsafe { slice::from_raw_parts(self.ring.memory.buffer(self.index), self.bytes) }
     }
 
-    /// Requests a write of these bytes to `target`, after all earlier ones. The result is a [`Completion::Written`] with
-    /// this key, or the number of bytes written if too many writes were waiting and this one was done at once.
+    /// Queues a write of these bytes to `target`, ordered after all earlier writes. Normally this returns `None`, and the result
+    /// arrives as a [`Completion::Written`] with this key. If too many writes are in flight, the write is performed synchronously
+    /// and the number of bytes written is returned.
     ///
     /// # Errors
-    /// EAGAIN if the kernel does not accept more requests now, and those of write(2).
+    /// Returns EAGAIN if the kernel does not accept more requests. Also returns the errors of write(2).
     pub fn write(&self, target: &SharedFd, key: u32) -> io::Result<Option<usize>> {
         let ring = self.ring;
         if ring.unfinished_writes.get() >= UNFINISHED_WRITES_MAX {

@@ -1,20 +1,19 @@
-//! The share of a thread in its processor's time.
+//! CPU scheduling settings for the calling thread.
 #![expect(unsafe_code, reason = "no library has sched_setattr(2) with the slice of an ordinary thread")]
 
 use std::io;
 use std::time::Duration;
 
-/// Sets for how long the calling thread runs at a time while others wait for the same processor; the kernel takes 0.1 to 100 ms.
-/// Its share of the time stays as it is, but with a short slice it runs soon after it wakes up (Linux 6.12, "custom slice"; older
-/// kernels ignore it).
+/// Sets the calling thread's scheduler time slice. The kernel accepts 0.1 to 100 ms. A short slice does not change the thread's
+/// CPU share, but lets it run sooner after a wakeup. Custom slices require Linux 6.12, and older kernels ignore the setting.
 ///
 /// # Errors
-/// EPERM in a sandbox that forbids the call.
+/// Returns EPERM in a sandbox that forbids the system call.
 pub fn set_slice(slice: Duration) -> io::Result<()> {
-    // SAFETY: the kernel writes at most `size` bytes of the structure, which are all its own and may have any value.
+    // SAFETY: the structure consists of integers, so any bit pattern is valid.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::sched_attr>() as u32;
-    // SAFETY: as above; 0 stands for the calling thread.
+    // SAFETY: the kernel writes at most `size` bytes, which is the size of the structure. PID 0 means the calling thread.
     let read = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) };
     if read < 0 {
         return Err(io::Error::last_os_error());
@@ -25,23 +24,25 @@ pub fn set_slice(slice: Duration) -> io::Result<()> {
     if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Gives the calling thread a larger share of its processor's time, or a smaller one: each step of niceness is a tenth (nice(2)).
+/// Adds `steps` to the calling thread's nice value (nice(2)). Each step changes its CPU share by about 10%, and negative steps
+/// increase the share.
 ///
 /// # Errors
-/// EPERM without the right to a lower niceness.
+/// Returns EPERM if the thread lacks permission to lower its nice value.
 pub fn add_niceness(steps: i32) -> io::Result<()> {
-    // On Linux, this concerns the thread only.
+    // On Linux, this affects only the calling thread.
     Ok(rustix::process::nice(steps).map(drop)?)
 }
 
-/// Has the calling thread give way at once to all others: the scheduler treats its processor as idle (SCHED_IDLE in sched(7)).
+/// Switches the calling thread to SCHED_IDLE (sched(7)). Any other thread preempts it immediately, and the scheduler treats its
+/// CPU as idle.
 ///
 /// # Errors
-/// EPERM in a sandbox that forbids the call.
+/// Returns EPERM in a sandbox that forbids the system call.
 pub fn use_idle_time() -> io::Result<()> {
-    // `struct sched_param` of the kernel. The function of musl is a stub.
+    // This int is the kernel's `struct sched_param`. The raw system call is needed because musl's wrapper is a stub.
     let priority: libc::c_int = 0;
-    // SAFETY: the kernel reads a C int at the pointer, which outlives the call; 0 stands for the calling thread.
+    // SAFETY: the kernel reads one C int, which outlives the call. PID 0 means the calling thread.
     let set =
         unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority) };
     if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

@@ -1,4 +1,4 @@
-//! TCP sockets whose received data is read at any position before it is removed (tcp(7), SO_PEEK_OFF of socket(7)).
+//! TCP socket operations, including peeking at any offset in the receive queue (tcp(7), SO_PEEK_OFF in socket(7)).
 #![expect(unsafe_code, reason = "these options and flags of recv(2) have no safe wrapper")]
 
 use std::io;
@@ -18,19 +18,19 @@ pub use reserve::{ReservingSocket, cookie, drop_all_packets, path_mtu, set_filte
 mod ports;
 mod reserve;
 
-/// Begins to connect to an address, without waiting for the result. `from`: own address, if it is not the kernel's choice.
+/// Starts a non-blocking connect. `from` is the source address, or `None` to let the kernel choose.
 pub fn connect(to: SocketAddr, from: Option<IpAddr>) -> io::Result<TcpStream> {
     connect_from(to, from.map(|from| SocketAddr::new(from, 0)))
 }
 
-/// `from`: own address, whose port the caller may have chosen.
+/// Starts a non-blocking connect from the local address `from`. If its port is 0, the kernel chooses a port.
 fn connect_from(to: SocketAddr, from: Option<SocketAddr>) -> io::Result<TcpStream> {
     let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
     prepare(&socket)?;
-    // With this option, a port that the caller names is free although a closed connection lingers there. One that the kernel
-    // chooses gets it afterwards, so that it is not such a port.
+    // SO_REUSEADDR allows binding a caller-chosen port that is in TIME-WAIT. If the kernel chooses the port, set the option after
+    // the bind, so that the kernel avoids such ports.
     let names_port = from.is_some_and(|from| from.port() != 0);
     if names_port {
         sockopt::set_socket_reuseaddr(&socket, true)?;
@@ -39,7 +39,7 @@ fn connect_from(to: SocketAddr, from: Option<SocketAddr>) -> io::Result<TcpStrea
         rustix::net::bind(&socket, &from)?;
     }
     if !names_port {
-        // A service can listen on the port of a connection if both sockets have the option (`inet_bind_conflict` in
+        // A service can listen on a connection's local port if both sockets have SO_REUSEADDR (`inet_bind_conflict` in
         // net/ipv4/inet_connection_sock.c).
         sockopt::set_socket_reuseaddr(&socket, true)?;
     }
@@ -49,7 +49,7 @@ fn connect_from(to: SocketAddr, from: Option<SocketAddr>) -> io::Result<TcpStrea
     }
 }
 
-/// Accepts a connection with a socket that never waits. The error is EAGAIN if there is none.
+/// Accepts a connection and returns a non-blocking socket. Fails with EAGAIN if no connection is pending.
 pub fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let (socket, client) = rustix::net::acceptfrom_with(listener, flags)?;
@@ -57,19 +57,18 @@ pub fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
     Ok((socket.into(), client.ok_or(Errno::CONNABORTED)?))
 }
 
-/// Makes a socket send data at once, and deliver urgent data in line.
+/// Sets TCP_NODELAY and SO_OOBINLINE, so that the socket sends data immediately and delivers urgent data inline.
 pub fn prepare(socket: impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_nodelay(&socket, true)?;
     Ok(sockopt::set_socket_oobinline(&socket, true)?)
 }
 
-/// Asks an idle remote end for a sign of life, by one keep-alive probe now. Only if there is never one, the connection breaks,
-/// after hours.
+/// Sends a keepalive probe to an idle peer immediately. The connection fails only if the peer stays silent for hours.
 pub fn probe(socket: impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(&socket, PROBE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(&socket, PROBES_MAX)?;
     sockopt::set_socket_keepalive(&socket, true)?;
-    // This starts the timer anew, from the time of the last packet on (`tcp_sock_set_keepidle_locked` in net/ipv4/tcp.c).
+    // This restarts the keepalive timer relative to the last received packet (`tcp_sock_set_keepidle_locked` in net/ipv4/tcp.c).
     Ok(sockopt::set_tcp_keepidle(&socket, PROBE_IDLE_MIN)?)
 }
 
@@ -77,28 +76,29 @@ pub fn stop_probing(socket: impl AsFd) -> io::Result<()> {
     Ok(sockopt::set_socket_keepalive(socket, false)?)
 }
 
-/// Shortest silence after which the kernel sends a probe.
+/// Minimum idle time after which the kernel sends a keepalive probe.
 pub const PROBE_IDLE_MIN: Duration = Duration::from_secs(1);
 
-/// Time between further probes, and their largest number (`MAX_TCP_KEEPCNT` in include/net/tcp.h).
+/// Interval between keepalive probes. The probe count below is the kernel's maximum (`MAX_TCP_KEEPCNT` in include/net/tcp.h).
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 const PROBES_MAX: u32 = 127;
 
 pub fn is_acknowledged(socket: impl AsFd) -> io::Result<bool> {
     let mut unsent: libc::c_int = 0;
-    // SAFETY: the kernel writes a C int at the pointer, which is one that outlives the call.
+    // SAFETY: the kernel writes one C int to `unsent`, which outlives the call.
     let result = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut unsent) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(unsent == 0) }
 }
 
-/// Time since the last packet of the remote end, to about 10 ms.
+/// Returns the time since the last packet from the peer, with a precision of about 10 ms.
 pub fn silence(socket: impl AsFd) -> io::Result<Duration> {
-    // `struct tcp_info` (include/uapi/linux/tcp.h) begins with eight bytes, and these are its 11th and 12th number after them.
+    // Indices of `tcpi_last_data_recv` and `tcpi_last_ack_recv` in `struct tcp_info` (include/uapi/linux/tcp.h), viewed as an
+    // array of `u32`. The first two words hold single-byte fields.
     const LAST_DATA_RECEIVED: usize = 2 + 11;
     const LAST_ACK_RECEIVED: usize = 2 + 12;
     let mut info = [0u32; LAST_ACK_RECEIVED + 1];
     let mut bytes = size_of_val(&info) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `bytes` bytes at the pointer, which is an array of that size that outlives the call.
+    // SAFETY: the kernel writes at most `bytes` bytes to the array, which has that size and outlives the call.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
@@ -114,12 +114,12 @@ pub fn silence(socket: impl AsFd) -> io::Result<Duration> {
     Ok(Duration::from_millis(info[LAST_DATA_RECEIVED].min(info[LAST_ACK_RECEIVED]).into()))
 }
 
-/// Makes a socket reset its connection when it is closed.
+/// Configures a socket to reset its connection when it is closed.
 pub fn reset_on_close(socket: impl AsFd) -> io::Result<()> {
     Ok(sockopt::set_socket_linger(socket, Some(Duration::ZERO))?)
 }
 
-/// Whether [`peek_from`] works for sockets of IPv4, and of IPv6. Since Linux 6.9 and 6.11.
+/// Returns whether [`peek_from`] is supported for IPv4 sockets (Linux 6.9) and for IPv6 sockets (Linux 6.11).
 pub fn can_peek_from() -> [bool; 2] {
     [AddressFamily::INET, AddressFamily::INET6].map(|family| {
         let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None);
@@ -129,30 +129,30 @@ pub fn can_peek_from() -> [bool; 2] {
 
 static LACKS_OFFSETS: AtomicBool = AtomicBool::new(false);
 
-/// Makes [`can_peek_from`] say what an older kernel does.
+/// Makes [`can_peek_from`] report no support, which simulates an older kernel.
 #[cfg(any(test, feature = "testing"))]
 pub fn lack_offsets() {
     LACKS_OFFSETS.store(true, Ordering::Relaxed);
 }
 
-/// Sets the position in the receive queue at which the next read with MSG_PEEK begins. It moves forward with what is read, and
-/// back with what is removed.
+/// Sets the offset in the receive queue at which the next MSG_PEEK read starts (SO_PEEK_OFF). The offset advances as data is
+/// peeked, and decreases as data is removed from the queue.
 ///
 /// # Errors
-/// EOPNOTSUPP if the kernel does not support it.
+/// Returns EOPNOTSUPP if the kernel does not support SO_PEEK_OFF for the socket.
 pub fn peek_from(socket: impl AsFd, offset: u32) -> io::Result<()> {
     let value = offset.cast_signed();
     let bytes = size_of::<libc::c_int>() as libc::socklen_t;
     let fd = socket.as_fd().as_raw_fd();
-    // SAFETY: the kernel reads `bytes` bytes at the pointer, which is a C int that outlives the call.
+    // SAFETY: the kernel reads `bytes` bytes from `value`, which is a C int that outlives the call.
     let result = unsafe {
         libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, (&raw const value).cast(), bytes)
     };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Reads from the receive queue after `offset` without removing anything, on any kernel: what is before that is copied to
-/// `scratch`, again and again. The error is EAGAIN if there is nothing after `offset`.
+/// Peeks at the receive queue starting at `offset`, without needing SO_PEEK_OFF. The bytes before `offset` are discarded by
+/// repeatedly overwriting `scratch`. Fails with EAGAIN if there is no data after `offset`.
 pub fn peek_behind(
     socket: impl AsFd,
     offset: usize,
@@ -169,35 +169,35 @@ pub fn peek_behind(
         *piece = libc::iovec { iov_base: scratch.as_mut_ptr().cast(), iov_len: bytes };
     }
     pieces[count] = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    // SAFETY: integers and pointers, for which all zeros is a value.
+    // SAFETY: the structure consists of integers and pointers, so all zeros is a valid value.
     let mut header: libc::msghdr = unsafe { mem::zeroed() };
     header.msg_iov = pieces.as_mut_ptr();
     header.msg_iovlen = (count + 1) as _;
     let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
-    // SAFETY: the header's pointer is to `count + 1` pieces of memory that is borrowed for the call. Only the kernel writes to
-    // them, to one after the other, so some may be the same.
+    // SAFETY: the header points to `count + 1` iovecs whose memory is borrowed for the call. The iovecs may overlap, because only
+    // the kernel writes to them, one after another.
     let read = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut header, flags) };
     match usize::try_from(read) {
         Err(_) => Err(io::Error::last_os_error()),
         Ok(read) if read > offset => Ok(read - offset),
-        // The kernel reports the end, or an error, only to a read that begins there.
+        // The kernel reports end of stream or an error only if there is no data before it.
         Ok(_) => Err(io::ErrorKind::WouldBlock.into()),
     }
 }
 
-/// Most pieces of memory for one read.
+/// Maximum number of iovecs per read.
 const PIECES_MAX: usize = 64;
 
-/// Length of the receive queue, bytes, without the end of the stream.
+/// Returns the number of bytes in the receive queue, not counting a FIN.
 pub fn queued(socket: impl AsFd) -> io::Result<usize> {
     Ok(rustix::io::ioctl_fionread(socket)? as usize)
 }
 
-/// Removes bytes from the beginning of the receive queue without reading them, and returns their number. The error is EAGAIN if
-/// there are none.
+/// Discards up to `bytes` bytes from the front of the receive queue without copying them, and returns the number discarded. Fails
+/// with EAGAIN if the queue is empty.
 pub fn discard(socket: impl AsFd, bytes: usize) -> io::Result<usize> {
     let flags = libc::MSG_TRUNC | libc::MSG_DONTWAIT;
-    // SAFETY: with MSG_TRUNC a TCP socket writes nothing at the pointer (tcp(7)).
+    // SAFETY: with MSG_TRUNC, a TCP socket does not write to the buffer (tcp(7)).
     let removed = unsafe { libc::recv(socket.as_fd().as_raw_fd(), ptr::null_mut(), bytes, flags) };
     if removed < 0 { Err(io::Error::last_os_error()) } else { Ok(removed as usize) }
 }
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn a_refused_connection_is_an_error_of_the_socket() {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
-        // At once, or when the answer has come.
+        // The error is reported either immediately or when the reset arrives.
         let refused = connect(free, None).and_then(|mut socket| {
             socket.set_nonblocking(false)?;
             socket.read(&mut [0])

@@ -4,82 +4,83 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
-/// Size of an interface name, bytes, terminating zero included.
+/// Size of an interface name in bytes, including the terminating NUL.
 pub const NAME_BYTES: usize = libc::IFNAMSIZ;
 
-/// TUNGETFEATURES: the `IFF_*` flags that this kernel supports.
+/// Returns the `IFF_*` flags that the kernel supports (TUNGETFEATURES).
 pub fn features(device: impl AsFd) -> io::Result<libc::c_uint> {
     let mut flags: libc::c_uint = 0;
-    // SAFETY: TUNGETFEATURES writes one unsigned int behind the pointer, which outlives the call.
+    // SAFETY: TUNGETFEATURES writes one unsigned int to `flags`, which outlives the call.
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNGETFEATURES, &raw mut flags) })?;
     Ok(flags)
 }
 
-/// TUNSETIFF: attaches the descriptor to the device of this name in the network namespace that the descriptor was opened
-/// in, which is created if missing.
+/// Attaches the descriptor to the named device, creating the device if necessary (TUNSETIFF). The name is looked up in the
+/// network namespace in which the descriptor was opened.
 ///
 /// # Errors
-/// EBUSY if another descriptor is attached to the device, EINVAL if the name belongs to an interface of another kind.
+/// Returns EBUSY if another descriptor is attached to the device, and EINVAL if the name belongs to a different type of
+/// interface.
 pub fn set_iff(device: impl AsFd, name: &[u8; NAME_BYTES], flags: libc::c_int) -> io::Result<()> {
     let flags = libc::c_short::try_from(flags).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
     let mut request = libc::ifreq {
         ifr_name: name.map(|byte| byte as libc::c_char),
         ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: flags },
     };
-    // SAFETY: TUNSETIFF reads and writes one `struct ifreq` behind the pointer, which outlives the call.
+    // SAFETY: TUNSETIFF reads and writes one `struct ifreq`, which outlives the call.
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
 }
 
-/// TUNSETOFFLOAD: the kinds of unfinished frames (`TUN_F_*`) that the device may pass to this process.
+/// Sets the checksum and segmentation offloads (`TUN_F_*`) that this process can handle (TUNSETOFFLOAD).
 ///
 /// # Errors
-/// EINVAL if the kernel does not support one of them.
+/// Returns EINVAL if the kernel does not support one of the offloads.
 pub fn set_offload(device: impl AsFd, mask: libc::c_uint) -> io::Result<()> {
     let mask = libc::c_ulong::from(mask);
     // SAFETY: TUNSETOFFLOAD takes its argument by value.
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETOFFLOAD, mask) })
 }
 
-/// TUNSETCARRIER: whether the interface of the device has a carrier. Since Linux 5.0.
+/// Sets the carrier state of the device's interface (TUNSETCARRIER). Requires Linux 5.0.
 pub fn set_carrier(device: impl AsFd, has_carrier: bool) -> io::Result<()> {
     let has_carrier = libc::c_int::from(has_carrier);
-    // SAFETY: TUNSETCARRIER reads one int behind the pointer, which outlives the call.
+    // SAFETY: TUNSETCARRIER reads one int, which outlives the call.
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETCARRIER, &raw const has_carrier) })
 }
 
-/// TUNSETPERSIST: whether the device outlives its last descriptor.
+/// Sets whether the device persists after its last descriptor is closed (TUNSETPERSIST).
 pub fn set_persist(device: impl AsFd, persistent: bool) -> io::Result<()> {
     let persistent = libc::c_ulong::from(persistent);
     // SAFETY: TUNSETPERSIST takes its argument by value.
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETPERSIST, persistent) })
 }
 
-/// TUNSETVNETHDRSZ: size of the virtio-net header before each frame, bytes.
+/// Sets the size, in bytes, of the virtio-net header that precedes each frame (TUNSETVNETHDRSZ).
 pub fn set_vnet_hdr_bytes(device: impl AsFd, bytes: libc::c_int) -> io::Result<()> {
-    // SAFETY: TUNSETVNETHDRSZ reads one int behind the pointer, which outlives the call.
+    // SAFETY: TUNSETVNETHDRSZ reads one int, which outlives the call.
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETVNETHDRSZ, &raw const bytes) })
 }
 
-/// TUNSETVNETLE: makes the fields of the virtio-net header little-endian on every machine. Without it they have the byte
-/// order of the machine. The setting belongs to the device.
+/// Makes the device use little-endian virtio-net headers instead of native byte order (TUNSETVNETLE). The setting applies to the
+/// device, not to the descriptor.
 ///
 /// # Errors
-/// EINVAL if the kernel does not support it. All since Linux 4.0 do.
+/// Returns EINVAL if the kernel does not support the setting, which was added in Linux 4.0.
 pub fn set_vnet_little_endian(device: impl AsFd) -> io::Result<()> {
     let little_endian: libc::c_int = 1;
-    // SAFETY: TUNSETVNETLE reads one int behind the pointer, which outlives the call.
+    // SAFETY: TUNSETVNETLE reads one int, which outlives the call.
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETVNETLE, &raw const little_endian) })
 }
 
-/// TUNGETVNETLE: whether [`set_vnet_little_endian`] applies to the device.
+/// Returns whether [`set_vnet_little_endian`] is in effect for the device (TUNGETVNETLE).
 pub fn is_vnet_little_endian(device: impl AsFd) -> io::Result<bool> {
     let mut little_endian: libc::c_int = 0;
-    // SAFETY: TUNGETVNETLE writes one int behind the pointer, which outlives the call.
+    // SAFETY: TUNGETVNETLE writes one int to `little_endian`, which outlives the call.
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNGETVNETLE, &raw mut little_endian) })?;
     Ok(little_endian != 0)
 }
 
-/// TUNGETDEVNETNS: opens the network namespace that the device is in. Since Linux 5.2.
+/// Opens the network namespace that contains the device (TUNGETDEVNETNS). Requires Linux 5.2.
 pub fn device_namespace(device: impl AsFd) -> io::Result<OwnedFd> {
     // SAFETY: TUNGETDEVNETNS takes no argument.
     let namespace = unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNGETDEVNETNS) };

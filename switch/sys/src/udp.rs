@@ -1,5 +1,5 @@
-//! UDP with several datagrams per call: gathered and segmented sends, batched and coalesced receipts (udp(7),
-//! sendmmsg(2), recvmmsg(2), cmsg(3)). Nothing here allocates memory.
+//! Batched UDP I/O: vectored and segmented (GSO) sends, and batched and coalesced (GRO) receives. See udp(7), sendmmsg(2),
+//! recvmmsg(2) and cmsg(3). No function in this module allocates memory.
 #![expect(unsafe_code, reason = "safe wrappers allocate a control buffer for each message")]
 
 use std::io::{self, IoSlice};
@@ -22,17 +22,17 @@ pub const MESSAGES_MAX: usize = 64;
 
 pub const RECEIVED_MAX: usize = 16;
 
-/// A received message, which lies at the beginning of its slot.
+/// Metadata of a received message. The message itself is at the start of its buffer slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Received {
     pub source: SocketAddr,
-    /// Address of this host that it was sent to, if that is reported ([`report_local_addresses`]).
+    /// Local address that the message was sent to, if [`report_local_addresses`] is enabled.
     pub local: Option<IpAddr>,
-    /// Length, bytes.
+    /// Length of the message, in bytes.
     pub bytes: usize,
-    /// Length of each datagram but the last, bytes, if the kernel coalesced several (UDP_GRO).
+    /// Size in bytes of each datagram except the last, if the kernel coalesced several datagrams (UDP_GRO).
     pub segment_bytes: Option<usize>,
-    /// Type of service, or traffic class; 0 if it is not reported ([`report_traffic_classes`]).
+    /// IPv4 type of service or IPv6 traffic class. It is 0 unless [`report_traffic_classes`] is enabled.
     pub traffic_class: u8,
 }
 
@@ -57,7 +57,7 @@ union SocketName {
 
 impl SocketName {
     fn zeroed() -> SocketName {
-        // SAFETY: all fields are integers, for which all zeros is a value.
+        // SAFETY: all fields are integers, so all zeros is a valid value.
         unsafe { mem::zeroed() }
     }
 
@@ -88,9 +88,9 @@ impl SocketName {
         (name, bytes as libc::socklen_t)
     }
 
-    /// The address that the kernel wrote; 0.0.0.0 if it wrote none. An IPv4 address that a socket of IPv6 has is one of IPv4.
+    /// Returns the address that the kernel wrote, or 0.0.0.0 if it wrote none. An IPv4-mapped IPv6 address is converted to IPv4.
     fn address(&self) -> SocketAddr {
-        // SAFETY: every field consists of integers, and all of its bytes were initialised, with zeros or by the kernel.
+        // SAFETY: every field consists of integers, and all bytes were initialized, either with zeros or by the kernel.
         unsafe {
             if i32::from(self.family) != libc::AF_INET6 {
                 let ip = Ipv4Addr::from(self.v4.sin_addr.s_addr.to_ne_bytes());
@@ -106,38 +106,38 @@ impl SocketName {
     }
 }
 
-/// A message header without address, data and control messages.
+/// Returns a message header with no address, data or control messages.
 fn no_header() -> libc::msghdr {
-    // SAFETY: integers and pointers, for which all zeros is a value.
+    // SAFETY: the structure consists of integers and pointers, so all zeros is a valid value.
     unsafe { mem::zeroed() }
 }
 
-/// Sets the Don't Fragment bit on what an IPv4 socket sends (IP_MTU_DISCOVER, ip(7)). A datagram that is longer than the
-/// path's MTU fails with EMSGSIZE.
+/// Sets the Don't Fragment bit on all packets from an IPv4 socket (IP_MTU_DISCOVER, ip(7)). Sending a datagram that exceeds the
+/// path MTU then fails with EMSGSIZE.
 pub fn forbid_fragments_v4(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, libc::SOL_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)
 }
 
-/// Makes an IPv6 socket send no fragments (IPV6_MTU_DISCOVER and IPV6_DONTFRAG, ipv6(7)). A datagram that is longer than
-/// the path's MTU fails with EMSGSIZE.
+/// Disables fragmentation on an IPv6 socket (IPV6_MTU_DISCOVER and IPV6_DONTFRAG, ipv6(7)). Sending a datagram that exceeds the
+/// path MTU then fails with EMSGSIZE.
 pub fn forbid_fragments_v6(socket: impl AsFd) -> io::Result<()> {
     set_option(&socket, libc::SOL_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_DO)?;
     set_option(&socket, libc::SOL_IPV6, libc::IPV6_DONTFRAG, 1)
 }
 
-/// Accepts datagrams over IPv6 whose UDP checksum is zero (UDP_NO_CHECK6_RX, RFC 6935).
+/// Configures an IPv6 socket to accept datagrams with a zero UDP checksum (UDP_NO_CHECK6_RX, RFC 6935).
 pub fn accept_zero_checksums_v6(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, libc::SOL_UDP, libc::UDP_NO_CHECK6_RX, 1)
 }
 
-/// Lets the kernel coalesce received datagrams of one flow into one message (UDP_GRO, udp(7)). Since Linux 5.0.
+/// Lets the kernel coalesce received datagrams of the same flow into one message (UDP_GRO, udp(7)). Requires Linux 5.0.
 pub fn coalesce_received(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, libc::SOL_UDP, libc::UDP_GRO, 1)
 }
 
-/// Whether [`send`] can cut a message into datagrams (UDP_SEGMENT, udp(7)). Since Linux 4.18.
+/// Returns whether [`send`] can segment a message into several datagrams (UDP_SEGMENT, udp(7)). This requires Linux 4.18.
 pub fn can_segment(socket: impl AsFd) -> bool {
-    // 0 is the default: no segmentation of messages that do not ask for it.
+    // A segment size of 0 is the default, so this probe does not change the socket.
     set_option(socket, libc::SOL_UDP, libc::UDP_SEGMENT, 0).is_ok()
 }
 
@@ -149,31 +149,30 @@ fn set_option(
 ) -> io::Result<()> {
     let fd = socket.as_fd().as_raw_fd();
     let bytes = size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: the kernel reads `bytes` bytes at the pointer, which is a C int that outlives the call.
+    // SAFETY: the kernel reads `bytes` bytes from `value`, which is a C int that outlives the call.
     let result = unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), bytes) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Memory of a socket's receive buffer (SO_MEMINFO, since Linux 4.12).
+/// Usage statistics of a socket's receive buffer (SO_MEMINFO, available since Linux 4.12).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SocketMemory {
-    /// Memory used by received packets that were not read yet.
+    /// Memory used by received packets that have not been read yet, in bytes.
     pub received_bytes: u32,
-    /// Limit of `received_bytes`.
+    /// Size of the receive buffer, which is the limit for `received_bytes`.
     pub buffer_bytes: u32,
-    /// Number of packets dropped because the buffer was full, since the socket was opened; wraps.
+    /// Number of packets dropped because the buffer was full, since the socket was opened. The counter wraps around.
     pub dropped: u32,
 }
 
 pub fn memory(socket: impl AsFd) -> io::Result<SocketMemory> {
-    // SK_MEMINFO_RMEM_ALLOC, _RCVBUF and _DROPS of include/uapi/linux/sock_diag.h.
+    // SK_MEMINFO_RMEM_ALLOC, SK_MEMINFO_RCVBUF and SK_MEMINFO_DROPS from include/uapi/linux/sock_diag.h.
     const RECEIVED: usize = 0;
     const BUFFER: usize = 1;
     const DROPS: usize = 8;
     let mut values = [0u32; DROPS + 1];
     let mut bytes = size_of_val(&values) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `bytes` bytes at the pointer, which is an array of that size that outlives the
-    // call.
+    // SAFETY: the kernel writes at most `bytes` bytes to the array, which has that size and outlives the call.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
@@ -193,10 +192,11 @@ pub fn memory(socket: impl AsFd) -> io::Result<SocketMemory> {
     })
 }
 
-/// Sends the concatenation of the slices, as one datagram or cut into datagrams of `segment_bytes` bytes.
+/// Sends the concatenated slices as one datagram, or as several datagrams of `segment_bytes` bytes each (GSO).
 ///
 /// # Errors
-/// Those of sendmsg(2), EAGAIN instead of waiting. EIO or EINVAL if the kernel or the device cannot segment.
+/// Returns the errors of sendmsg(2), including EAGAIN if the call would block. Returns EIO or EINVAL if the kernel or the device
+/// does not support segmentation.
 pub fn send(
     socket: impl AsFd,
     to: SocketAddr,
@@ -206,7 +206,7 @@ pub fn send(
     send_as(socket, 0, to, slices, segment_bytes)
 }
 
-/// Sends as [`send`] does, with a type of service or traffic class; 0 for that of the socket.
+/// Sends like [`send`], but with the given IPv4 type of service or IPv6 traffic class. A value of 0 uses the socket's setting.
 pub fn send_as(
     socket: impl AsFd,
     traffic_class: u8,
@@ -224,7 +224,7 @@ pub fn send_as(
     send_with(socket, Some(to), slices, &mut controls)
 }
 
-/// Sends as [`send`] does, from an address of this host.
+/// Sends like [`send`], but with `from` as the source address. `from` must be an address of this host.
 pub fn send_from(
     socket: impl AsFd,
     from: IpAddr,
@@ -240,8 +240,7 @@ pub fn send_from(
     send_with(socket, Some(to), slices, &mut controls)
 }
 
-/// Sends the concatenation of the slices as one datagram to the address that the socket is connected to. The error is EAGAIN
-/// instead of a wait.
+/// Sends the concatenated slices as one datagram on a connected socket. Fails with EAGAIN if the call would block.
 pub fn send_connected(socket: impl AsFd, slices: &[IoSlice<'_>]) -> io::Result<()> {
     send_with(socket, None, slices, &mut Controls::new())
 }
@@ -258,26 +257,26 @@ fn send_with(
         header.msg_name = ptr::from_mut(name).cast();
         header.msg_namelen = *bytes;
     }
-    // An `IoSlice` is an iovec on Unix, as its documentation guarantees.
+    // `IoSlice` is documented to be ABI-compatible with `iovec` on Unix.
     header.msg_iov = slices.as_ptr().cast_mut().cast();
     header.msg_iovlen = slices.len() as _;
     if controls.used() > 0 {
         header.msg_control = controls.room().0;
         header.msg_controllen = controls.used() as _;
     }
-    // SAFETY: the header's pointers are to a name, to iovecs whose bytes are borrowed, and to control messages, with
-    // their lengths; all outlive the call, which only reads them.
+    // SAFETY: the header points to an address, to iovecs over borrowed bytes and to control messages, each with its correct
+    // length. All of them outlive the call, which only reads them.
     let result = unsafe { libc::sendmsg(socket.as_fd().as_raw_fd(), &raw const header, SEND_FLAGS) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 const SEND_FLAGS: libc::c_int = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
 
-/// Sends each item as one datagram, at most [`MESSAGES_MAX`] of them. Returns the number sent, which is smaller after an
-/// error. `traffic_class`: see [`send_as`].
+/// Sends up to [`MESSAGES_MAX`] items, each as one datagram. Returns the number of datagrams sent, which is lower than requested
+/// if an error occurred partway. For `traffic_class`, see [`send_as`].
 ///
 /// # Errors
-/// Those of sendmsg(2) if no datagram was sent, EAGAIN instead of waiting.
+/// Returns the errors of sendmsg(2) if no datagram was sent, including EAGAIN if the call would block.
 pub fn send_each<'a>(
     socket: impl AsFd,
     traffic_class: u8,
@@ -303,16 +302,16 @@ pub fn send_each<'a>(
         message.msg_hdr.msg_iovlen = slices.len() as _;
         count += 1;
     }
-    // SAFETY: the first `count` headers point to one name, to iovecs whose bytes are borrowed, and to one room of control
-    // messages, with their lengths; all outlive the call, which writes nothing but `msg_len`.
+    // SAFETY: the first `count` headers point to a shared address, to iovecs over borrowed bytes and to a shared control buffer,
+    // each with its correct length. All of them outlive the call, which writes only `msg_len`.
     let sent =
         unsafe { libc::sendmmsg(socket.as_fd().as_raw_fd(), messages.as_mut_ptr(), count, SEND_FLAGS as _) };
     if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(sent as usize) }
 }
 
-/// Receives waiting messages, at most [`RECEIVED_MAX`], each into the next slot of `slot_bytes` bytes in `buffer`.
-/// Describes them in `received`, whose length is another limit, and returns their number. A message longer than its slot
-/// is cut. The error is EAGAIN if there is no message.
+/// Receives a batch of messages, each into its own slot of `slot_bytes` bytes in `buffer`. Stores their metadata in `received`
+/// and returns the number of messages. The batch size is limited by [`RECEIVED_MAX`] and by the length of `received`. A message
+/// that is longer than its slot is truncated. Fails with EAGAIN if no message is available.
 pub fn receive(
     socket: impl AsFd,
     buffer: &mut [u8],
@@ -338,8 +337,8 @@ pub fn receive(
         count += 1;
     }
     let flags = libc::MSG_DONTWAIT as _;
-    // SAFETY: each of the first `count` headers points to a name, an iovec over a slot of its own, and a control buffer
-    // of its own, with their lengths; all outlive the call and nothing else borrows them.
+    // SAFETY: each of the first `count` headers points to its own address, buffer slot and control buffer, each with its correct
+    // length. All of them outlive the call, and nothing else borrows them.
     let got = unsafe {
         libc::recvmmsg(socket.as_fd().as_raw_fd(), messages.as_mut_ptr(), count, flags, ptr::null_mut())
     };

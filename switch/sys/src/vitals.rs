@@ -1,8 +1,8 @@
-//! Threads and tasks that the daemon cannot work without: if one of them fails, the daemon exits.
+//! Monitoring of essential threads and tasks. If one of them fails, the daemon exits.
 //!
-//! A panic ends only its own thread or task, and the rest would look healthy while ports, the API or the cluster are
-//! without service. So these threads and tasks run through [`Vitals`], which reports a failure to the daemon. The daemon then
-//! exits with an error, and the service manager restarts it. Containers are not affected.
+//! A panic normally terminates only its own thread or task. The daemon would then appear healthy while its ports, API or cluster
+//! had stopped working. Essential threads and tasks therefore run through [`Vitals`], which reports their failure. The daemon
+//! then exits with an error, and the service manager restarts it. Containers are not affected.
 
 use std::any::Any;
 use std::fmt;
@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-/// Receiver of reports about failures.
+/// Handle for reporting the failure of an essential thread or task.
 #[derive(Clone)]
 pub struct Vitals(Arc<dyn Fn(String) + Send + Sync>);
 
@@ -23,24 +23,24 @@ impl Default for Vitals {
 }
 
 impl Vitals {
-    /// Creates a receiver from a function. It is called in the thread that failed and must not block.
+    /// Creates a handle that passes failures to `report`. The callback runs on the failed thread and must not block.
     pub fn new(report: impl Fn(String) + Send + Sync + 'static) -> Vitals {
         Vitals(Arc::new(report))
     }
 
-    /// Reports a failure, described in one line.
+    /// Reports a failure with a one-line description.
     pub fn report(&self, failure: String) {
         (self.0)(failure);
     }
 
-    /// Runs the body of a thread and reports its panic.
+    /// Runs the body of a thread, and reports a failure if it panics.
     pub fn run(&self, name: &str, body: impl FnOnce()) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(body)) {
             self.report_panic(name, &*panic);
         }
     }
 
-    /// Runs a task and reports its panic. A task that is aborted is not reported.
+    /// Runs a task, and reports a failure if it panics. Aborting the task does not count as a failure.
     pub async fn watch(self, name: &str, task: impl Future<Output = ()>) {
         let mut task = pin!(task);
         // After a panic the task is not polled again.

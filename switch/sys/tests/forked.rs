@@ -1,5 +1,5 @@
-//! Tests what a forked process inherits from its parent. Only a process with one thread may fork, so this
-//! test has no harness.
+//! Tests of what a forked process inherits from its parent. Only a single-threaded process may fork, so these tests do not use
+//! the libtest harness.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::fs::File;
@@ -29,7 +29,7 @@ const TESTS: [(&str, fn()); 6] = [
     ),
 ];
 
-/// Understands as much of libtest's arguments as `cargo test` and `cargo nextest` use.
+/// Runs the tests. It supports the subset of libtest's arguments that `cargo test` and `cargo nextest` use.
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let has = |flag: &str| arguments.iter().any(|argument| argument == flag);
@@ -47,7 +47,7 @@ fn main() {
     }
 }
 
-/// Runs `child` in a process of its own, which exits with its result, 101 after a panic.
+/// Runs `child` in a forked process. The process exits with the return value of `child`, or with 101 if it panics.
 fn in_child(child: impl FnOnce() -> i32) -> Pid {
     match fork().unwrap() {
         Some(pid) => pid,
@@ -79,7 +79,7 @@ fn a_process_holds_only_the_files_that_it_is_given() {
         let mut kept =
             File::from(only_these([null(), null(), null()], kept_write.try_clone().unwrap()).unwrap());
         kept.write_all(b"kept").unwrap();
-        // The owners of other descriptors find an error, and never another file.
+        // Using any other inherited descriptor fails with an error and never accesses a different file.
         assert_eq!(held_read.read(&mut [0; 8]).unwrap_err().raw_os_error(), Some(libc::EBADF));
         assert_eq!((&held_write).write(b"lost").unwrap_err().kind(), io::ErrorKind::BrokenPipe);
         assert_ne!(null().as_raw_fd(), number);
@@ -88,7 +88,7 @@ fn a_process_holds_only_the_files_that_it_is_given() {
         0
     });
     drop((held_write, kept_write));
-    // Ends only when the child has ended or let go of its copies.
+    // This read finishes only when the child has exited or released its copies of the pipe.
     let mut all = Vec::new();
     held_read.read_to_end(&mut all).unwrap();
     assert_eq!(all, b"");
@@ -138,7 +138,7 @@ fn a_supervisor_needs_few_descriptors() {
     assert_eq!(exit_code(supervisor), 9);
 }
 
-/// A shell may have left one behind before it lowered the limit.
+/// Tests a descriptor above the limit, which a shell can leave open when it lowers the limit.
 fn a_descriptor_beyond_the_limit_is_closed() {
     let (read, write) = pipe().unwrap();
     let child = in_child(|| {

@@ -1,11 +1,11 @@
-//! Memory of a map that this process shares with the kernel's programs (mmap(2)).
+//! Memory mapping of an eBPF map, which this process shares with eBPF programs (mmap(2)).
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// Length of a word, at whose multiples values begin.
+/// Size of a word in bytes. Values are aligned to this size.
 const WORD_BYTES: usize = size_of::<u64>();
 
 #[derive(Debug)]
@@ -14,7 +14,7 @@ pub(super) struct Mapping {
     bytes: usize,
 }
 
-// SAFETY: the mapping belongs to this value and the kernel, to which threads do not matter.
+// SAFETY: only this value and the kernel use the mapping, and it is not tied to a thread.
 unsafe impl Send for Mapping {}
 // SAFETY: all methods read and write whole words atomically.
 unsafe impl Sync for Mapping {}
@@ -32,21 +32,21 @@ impl Mapping {
         Ok(Mapping { start, bytes })
     }
 
-    /// The position at its beginning.
+    /// Returns the ring buffer position that is stored in the first word of the mapping.
     pub(super) fn position(&self) -> &AtomicUsize {
-        // SAFETY: a page begins with an aligned word that is read and written atomically by both sides, and lives as long as
-        // `self`.
+        // SAFETY: the first word of a page is aligned, and it lives as long as `self`. Both this process and the kernel access it
+        // atomically.
         unsafe { self.start.cast::<AtomicUsize>().as_ref() }
     }
 
-    /// The words from `offset` on that take `bytes` bytes. `None` if they are not whole, or not inside of the mapping.
+    /// Returns `bytes` bytes at `offset` as atomic words. Returns `None` if the range is unaligned or extends beyond the mapping.
     fn words(&self, offset: usize, bytes: usize) -> Option<&[AtomicU64]> {
         let is_inside = offset.checked_add(bytes).is_some_and(|end| end <= self.bytes);
         if !is_inside || !offset.is_multiple_of(WORD_BYTES) || !bytes.is_multiple_of(WORD_BYTES) {
             return None;
         }
-        // SAFETY: these words are inside of the mapping, which begins at a page and lives as long as `self`. Everything in this process
-        // reads and writes them atomically.
+        // SAFETY: the words are inside the mapping, which is page-aligned and lives as long as `self`. All accesses from this
+        // process are atomic.
         Some(unsafe {
             std::slice::from_raw_parts(
                 self.start.add(offset).cast::<AtomicU64>().as_ptr(),
@@ -55,7 +55,7 @@ impl Mapping {
         })
     }
 
-    /// Reads a value that begins and ends with a word. Programs may change words of it meanwhile.
+    /// Reads a word-aligned value. Each word is read atomically, but eBPF programs may modify the value between words.
     pub(super) fn read(&self, offset: usize, value: &mut [u8]) -> Option<()> {
         let words = self.words(offset, value.len())?;
         for (word, bytes) in words.iter().zip(value.chunks_exact_mut(WORD_BYTES)) {
@@ -64,7 +64,8 @@ impl Mapping {
         Some(())
     }
 
-    /// Writes a value that begins and ends with a word. Programs see all of it that find it by a later change of another map.
+    /// Writes a word-aligned value. An eBPF program sees the complete value if it finds the value through a later update of
+    /// another map.
     pub(super) fn write(&self, offset: usize, value: &[u8]) -> Option<()> {
         let words = self.words(offset, value.len())?;
         for (word, bytes) in words.iter().zip(value.as_chunks().0) {
@@ -76,7 +77,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: it was mapped with this length, and nothing borrows from it.
+        // SAFETY: the memory was mapped with this length, and nothing borrows from it.
         unsafe { libc::munmap(self.start.as_ptr().cast(), self.bytes) };
     }
 }

@@ -1,10 +1,11 @@
-//! Records that programs hand to this process (BPF_MAP_TYPE_RINGBUF, Documentation/bpf/ringbuf.rst).
+//! Ring buffer through which eBPF programs send records to this process (BPF_MAP_TYPE_RINGBUF, Documentation/bpf/ringbuf.rst).
 //!
-//! The kernel writes after the producer's position, and the reader frees what it has read by moving its own one. Both are at the
-//! beginning of a page; the records follow, in a part that is mapped twice in a row, so none is in two pieces.
+//! The kernel appends records at the producer position, and the reader frees them by advancing the consumer position. Each
+//! position is stored at the start of its own page. The data area follows. It is mapped twice in a row, so every record is
+//! contiguous in memory.
 //!
-//! A record that is written at the reader's position wakes the reader, which costs the writer an interrupt. So the reader's position
-//! stays a record behind until the reader finds no further one.
+//! Writing a record at the consumer position wakes the reader, which costs the writer an interrupt. To avoid this, the consumer
+//! position stays one record behind until the reader finds the buffer empty.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -14,35 +15,35 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 use super::mapping::Mapping;
 use super::{Map, MapKind, MapShape};
 
-/// Length of a record's header: its length with two flags, and a number of the kernel.
+/// Size of a record header, which holds the record length, two flags and a field that is private to the kernel.
 const HEADER_BYTES: usize = 8;
 /// BPF_RINGBUF_BUSY_BIT: the record is still being written.
 const IS_BUSY: u32 = 1 << 31;
 /// BPF_RINGBUF_DISCARD_BIT: the record is to be skipped.
 const IS_DISCARDED: u32 = 1 << 30;
 
-/// The only reader of a queue. Its descriptor is readable when there are records.
+/// The single consumer of an eBPF ring buffer. Its file descriptor is readable when records are available.
 #[derive(Debug)]
 pub struct RecordQueue {
     map: Map,
-    /// The page with the reader's position.
+    /// Mapping of the page that holds the consumer position.
     read: Mapping,
-    /// The page with the producer's position, and the records.
+    /// Mapping of the page that holds the producer position, followed by the data area.
     written: Mapping,
     page_bytes: usize,
-    /// Length of the part for records, a power of 2.
+    /// Size of the data area in bytes. It is a power of 2.
     bytes: usize,
-    /// Position of the next record.
+    /// Position of the next record to read.
     next: usize,
 }
 
 impl RecordQueue {
-    /// Makes a queue for records of about `bytes` bytes together.
+    /// Creates a ring buffer with a capacity of at least `bytes` bytes.
     ///
     /// # Errors
-    /// Those of bpf(2) and mmap(2).
+    /// Returns the errors of bpf(2) and mmap(2).
     pub fn create(name: &str, bytes: u32) -> io::Result<RecordQueue> {
-        // SAFETY: this only returns a number.
+        // SAFETY: `sysconf` takes no pointers.
         let page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096);
         let bytes = (bytes as usize).next_power_of_two().max(page_bytes);
         let shape = MapShape { kind: MapKind::Ring, key_bytes: 0, value_bytes: 0, entries: bytes as u32 };
@@ -52,28 +53,28 @@ impl RecordQueue {
         Ok(RecordQueue { map, read, written, page_bytes, bytes, next: 0 })
     }
 
-    /// The map that programs write to.
+    /// Returns the map that eBPF programs write to.
     pub fn map(&self) -> &Map {
         &self.map
     }
 
-    /// Removes the next record, and copies it. There is an event of the descriptor for later ones only when this has returned
-    /// `None`.
+    /// Removes the next record and returns a copy of it. The file descriptor signals new records only after this function has
+    /// returned `None`.
     pub fn take(&mut self) -> Option<Vec<u8>> {
         loop {
             let at = self.next;
             self.read.position().store(at, Ordering::Release);
-            // The kernel looks whether everything was read after it has added a record, and only then wakes the reader. So the
-            // store above must not pass this load.
+            // After adding a record, the kernel wakes the reader only if all earlier records were consumed. The store above must
+            // therefore not be reordered after the load below.
             fence(Ordering::SeqCst);
             if at == self.written.position().load(Ordering::Acquire) {
                 return None;
             }
             let offset = self.page_bytes + (at & (self.bytes - 1));
-            // SAFETY: records begin at multiples of 8, and `offset` is in the first half of the part for records, whose second
-            // half follows.
+            // SAFETY: records are 8-byte aligned, and `offset` is within the first of the two consecutive mappings of the data
+            // area.
             let start = unsafe { self.written.start.add(offset) };
-            // SAFETY: as above; the kernel writes the word atomically.
+            // SAFETY: same as above. The kernel writes the header word atomically.
             let header = unsafe { start.cast::<AtomicU32>().as_ref() }.load(Ordering::Acquire);
             if header & IS_BUSY != 0 {
                 return None;
@@ -81,8 +82,8 @@ impl RecordQueue {
             let length = ((header & !IS_DISCARDED) as usize).min(self.bytes - HEADER_BYTES);
             let record = (header & IS_DISCARDED == 0).then(|| {
                 let mut record = vec![0; length];
-                // SAFETY: the record is complete, and the kernel does not change it before the position has moved. It is at most
-                // as long as the part for records, which is mapped twice.
+                // SAFETY: the record is complete, and the kernel does not modify it until the consumer position advances. It is
+                // no longer than the data area, which is mapped twice.
                 unsafe {
                     ptr::copy_nonoverlapping(start.add(HEADER_BYTES).as_ptr(), record.as_mut_ptr(), length);
                 };

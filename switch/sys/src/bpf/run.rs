@@ -1,17 +1,17 @@
-//! Test runs of programs (BPF_PROG_TEST_RUN).
+//! Test runs of eBPF programs (BPF_PROG_TEST_RUN).
 
 use std::io;
 
 use super::{Program, bpf, command, number};
 
-/// Most bytes that a program adds to a frame.
+/// Maximum number of bytes that a program adds to a frame.
 const ADDED_BYTES_MAX: usize = 128;
 
-/// Position of the mark in [`TestContext`].
+/// Index of the `mark` field in the first array of [`TestContext`].
 const MARK: usize = 2;
 
 impl Program {
-    /// Runs the program on a frame that is not sent (BPF_PROG_TEST_RUN).
+    /// Runs the program on a test frame without transmitting the frame (BPF_PROG_TEST_RUN).
     pub fn run(&self, frame: &[u8], input: TestInput) -> io::Result<TestOutput> {
         let mut context = TestContext {
             interface: input.interface,
@@ -34,8 +34,8 @@ impl Program {
             ..TestRun::default()
         };
         attributes.context_out = &raw mut context as u64;
-        // SAFETY: `TestRun` is what the command reads and writes. The kernel copies the frame and the context before it writes
-        // the context back, and the frame to another place; all have the given lengths and outlive the call.
+        // SAFETY: the command expects a `TestRun`. The kernel copies the frame and the context first. It then overwrites the
+        // context and writes the frame to a separate buffer. All buffers have the given lengths and outlive the call.
         unsafe { bpf(command::PROG_TEST_RUN, &mut attributes) }?;
         changed.truncate(attributes.frame_out_bytes as usize);
         Ok(TestOutput {
@@ -50,26 +50,26 @@ impl Program {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TestInput {
-    /// The interface that the frame comes from, in the calling thread's network namespace.
+    /// Index of the frame's ingress interface, in the calling thread's network namespace.
     pub interface: u32,
-    /// Payload of a segment if the frame stands for several; otherwise 0.
+    /// GSO segment size, or 0 if the frame is not a GSO frame.
     pub gso_size: u32,
-    /// Notes that the program finds (`cb` of `struct __sk_buff`).
+    /// Initial content of the control buffer (`cb` in `struct __sk_buff`).
     pub scratch: [u32; 5],
-    /// The mark that it finds.
+    /// Initial packet mark.
     pub mark: u32,
     pub repeat: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestOutput {
-    /// The program's result (`TC_ACT_*`).
+    /// Return value of the program (`TC_ACT_*`).
     pub result: u32,
-    /// Notes that the program left (`cb` of `struct __sk_buff`).
+    /// Content of the control buffer after the run (`cb` in `struct __sk_buff`).
     pub scratch: [u32; 5],
-    /// The mark that it left.
+    /// Packet mark after the run.
     pub mark: u32,
-    /// The frame as the program left it.
+    /// Frame after the run, including any changes made by the program.
     pub frame: Vec<u8>,
     pub nanoseconds: u32,
 }
@@ -95,7 +95,7 @@ struct TestRun {
     padding: u32,
 }
 
-/// `struct __sk_buff`.
+/// Program context for a test run, with the layout of `struct __sk_buff`.
 #[derive(Default)]
 #[repr(C)]
 struct TestContext {

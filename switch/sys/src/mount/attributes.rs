@@ -1,4 +1,4 @@
-//! mount_setattr(2), since Linux 5.12. Earlier kernels return ENOSYS.
+//! Wrappers for mount_setattr(2), which was added in Linux 5.12. Older kernels return ENOSYS.
 #![expect(unsafe_code, reason = "nix and rustix lack this system call")]
 
 use std::ffi::CStr;
@@ -17,12 +17,12 @@ struct MountAttr {
     userns_fd: u64,
 }
 
-/// Makes the mount at `path` and all mounts below it read-only in one step.
+/// Makes the mount at `path` and all its submounts read-only in one step.
 pub(super) fn set_all_read_only(path: &CStr) -> io::Result<()> {
     set_read_only(libc::AT_FDCWD, path, libc::AT_RECURSIVE)
 }
 
-/// Makes the mount at `path` read-only, and none below it.
+/// Makes the mount at `path` read-only, without affecting its submounts.
 pub(super) fn set_one_read_only(path: &CStr) -> io::Result<()> {
     set_read_only(libc::AT_FDCWD, path, 0)
 }
@@ -34,8 +34,8 @@ pub(super) fn set_tree_read_only(tree: impl AsFd) -> io::Result<()> {
 
 fn set_read_only(at: RawFd, path: &CStr, flags: libc::c_int) -> io::Result<()> {
     let attr = MountAttr { attr_set: MOUNT_ATTR_RDONLY, attr_clr: 0, propagation: 0, userns_fd: 0 };
-    // SAFETY: the path is NUL-terminated, `attr` has the layout and size that are passed, and both outlive the call, which
-    // writes no memory.
+    // SAFETY: the path is NUL-terminated, and `attr` has the expected layout and the given size. Both outlive the call, which
+    // does not write to memory.
     let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,

@@ -1,4 +1,4 @@
-//! Mounts that a boot makes (fstab(5)), some of them later than others.
+//! Detection of file systems that should be mounted at boot (fstab(5)) but are not mounted yet.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 
 use super::{mounted, unescape};
 
-/// Mount point around `path`, or at it, that `/etc/fstab` has mounted at every boot and where nothing is mounted now.
+/// Returns a mount point at or above `path` that `/etc/fstab` mounts at boot but that is not currently mounted.
 pub fn awaited_mount(path: &Path) -> Option<PathBuf> {
     let expected = parse(&fs::read("/etc/fstab").ok()?);
     let mut around = expected.into_iter().filter(|point| path.starts_with(point)).peekable();
-    // Most paths are on the root file system.
+    // Most paths are on the root file system, so avoid reading the mount table for them.
     around.peek()?;
     let present = mounted().ok()?;
     around.find(|point| !present.iter().any(|mount| mount.point == *point))
 }
 
-/// Mount points of a table, without those that are mounted on demand.
+/// Parses the mount points from an fstab, excluding `noauto` entries.
 fn parse(table: &[u8]) -> Vec<PathBuf> {
     let lines = table.split(|byte| *byte == b'\n');
     let point = |line: &[u8]| {
@@ -25,7 +25,7 @@ fn parse(table: &[u8]) -> Vec<PathBuf> {
         let (_, point, _, options) =
             (device?, fields.next()?, fields.next()?, fields.next().unwrap_or_default());
         let is_on_demand = options.split(|byte| *byte == b',').any(|option| option == b"noauto");
-        // Swap space has none.
+        // Swap entries have no mount point.
         let is_mounted = point.starts_with(b"/") && !is_on_demand;
         is_mounted.then(|| PathBuf::from(std::ffi::OsStr::from_bytes(&unescape(point))))
     };

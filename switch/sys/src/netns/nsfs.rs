@@ -4,56 +4,55 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
-/// Number of the socket option (include/uapi/asm-generic/socket.h).
+/// Socket option that returns a network namespace's cookie (include/uapi/asm-generic/socket.h).
 const SO_NETNS_COOKIE: libc::c_int = 71;
 
-/// NS_GET_NSTYPE: the kind of a namespace, as its `CLONE_NEW*` flag.
+/// Returns the type of a namespace as its `CLONE_NEW*` flag (NS_GET_NSTYPE).
 ///
 /// # Errors
-/// ENOTTY if the file is not a namespace.
+/// Returns ENOTTY if the file is not a namespace.
 pub(super) fn namespace_type(file: impl AsFd) -> io::Result<libc::c_int> {
     // SAFETY: NS_GET_NSTYPE takes no argument.
     let kind = unsafe { libc::ioctl(file.as_fd().as_raw_fd(), libc::NS_GET_NSTYPE) };
     if kind < 0 { Err(io::Error::last_os_error()) } else { Ok(kind) }
 }
 
-/// NS_GET_PARENT: the pid or user namespace that a namespace was made in.
+/// Opens the parent of a PID or user namespace (NS_GET_PARENT).
 ///
 /// # Errors
-/// EPERM if that is neither the caller's nor below it.
+/// Returns EPERM if the parent is neither the caller's namespace nor a descendant of it.
 pub(crate) fn parent(file: impl AsFd) -> io::Result<OwnedFd> {
     // SAFETY: NS_GET_PARENT takes no argument.
     let parent = unsafe { libc::ioctl(file.as_fd().as_raw_fd(), libc::NS_GET_PARENT) };
     if parent < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just opened this descriptor for the caller, and nothing else knows it.
+    // SAFETY: the kernel just opened this descriptor for the caller, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(parent) })
 }
 
-/// NS_GET_USERNS: the user namespace that a namespace belongs to.
+/// Opens the user namespace that owns a namespace (NS_GET_USERNS).
 ///
 /// # Errors
-/// EPERM if that is neither the caller's nor below it.
+/// Returns EPERM if the owner is neither the caller's user namespace nor a descendant of it.
 pub(super) fn owner(file: impl AsFd) -> io::Result<OwnedFd> {
     // SAFETY: NS_GET_USERNS takes no argument.
     let owner = unsafe { libc::ioctl(file.as_fd().as_raw_fd(), libc::NS_GET_USERNS) };
     if owner < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just opened this descriptor for the caller, and nothing else knows it.
+    // SAFETY: the kernel just opened this descriptor for the caller, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(owner) })
 }
 
-/// SO_NETNS_COOKIE: the number of the network namespace that a socket is in, unique until the host restarts.
+/// Returns the cookie of a socket's network namespace (SO_NETNS_COOKIE). The cookie is unique until the host reboots.
 ///
 /// # Errors
-/// ENOPROTOOPT before Linux 5.14.
+/// Returns ENOPROTOOPT before Linux 5.14.
 pub(super) fn netns_cookie(socket: impl AsFd) -> io::Result<u64> {
     let mut cookie: u64 = 0;
     let mut length = size_of::<u64>() as libc::socklen_t;
-    // SAFETY: the kernel writes at most `length` bytes, which is the size of the integer behind the pointer; both outlive
-    // the call.
+    // SAFETY: the kernel writes at most `length` bytes, which is the size of `cookie`. Both variables outlive the call.
     let done = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),

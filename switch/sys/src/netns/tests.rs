@@ -41,7 +41,7 @@ fn a_namespace_that_gets_the_numbers_of_one_that_is_gone_is_another_one() {
     let (one, other) = (NetNs::create().expect("needs root"), NetNs::create().expect("needs root"));
     assert_eq!(identity(&one), identity(&one));
     assert_ne!(identity(&one), identity(&other));
-    // An inode number is given again at once, as a rule.
+    // The kernel usually reuses an inode number immediately.
     let mut gone = vec![identity(&one)];
     drop(one);
     for _ in 0..20 {

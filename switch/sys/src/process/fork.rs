@@ -1,4 +1,4 @@
-//! fork(2), and the descriptors of a process that was forked.
+//! fork(2), and cleanup of the file descriptors that a forked process inherits.
 #![expect(unsafe_code, reason = "fork, and descriptors by their number")]
 
 use std::fs;
@@ -11,23 +11,24 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{ForkResult, Pid, dup2_stderr, dup2_stdin, dup2_stdout, pipe2};
 use rustix::io::{FdFlags, fcntl_setfd};
 
-/// The first descriptor after standard input, output and error.
+/// Lowest file descriptor after standard input, output and error.
 const FIRST_OTHER: RawFd = libc::STDERR_FILENO + 1;
 
-/// Forks. Returns the child's pid in the parent and `None` in the child.
+/// Forks the process. Returns the child's PID in the parent, and `None` in the child.
 ///
 /// # Errors
-/// If this process has more than one thread: the child of such a fork may find locks that are held for ever.
+/// Fails if this process has more than one thread, because the child could inherit locks that are never released.
 pub fn fork() -> io::Result<Option<Pid>> {
     require_one_thread()?;
-    // SAFETY: there is one thread, so no other one holds a lock and the child may run any code.
+    // SAFETY: the process is single-threaded, so no other thread holds a lock and the child may run any code.
     match unsafe { nix::unistd::fork() }? {
         ForkResult::Parent { child } => Ok(Some(child)),
         ForkResult::Child => Ok(None),
     }
 }
 
-/// unshare(2) promises this check of CLONE_THREAD, which changes nothing. Unlike a look at /proc it needs no descriptor.
+/// Fails unless the process is single-threaded. unshare(2) with CLONE_THREAD performs this check and has no other effect. Unlike
+/// reading /proc, it needs no file descriptor.
 fn require_one_thread() -> io::Result<()> {
     match unshare(CloneFlags::CLONE_THREAD) {
         Err(Errno::EINVAL) => Err(io::Error::other("fork needs a process with one thread")),
@@ -35,21 +36,21 @@ fn require_one_thread() -> io::Result<()> {
     }
 }
 
-/// Ends the process at once, without destructors and flushes (_exit(2)).
+/// Exits the process immediately, without running destructors or flushing buffers (_exit(2)).
 pub fn exit_now(code: i32) -> ! {
-    // SAFETY: takes its argument by value and does not return.
+    // SAFETY: `_exit` takes no pointers and does not return.
     unsafe { libc::_exit(code) }
 }
 
-/// Makes `stdio` the descriptors 0 to 2, keeps `channel`, close-on-exec, and disconnects all others from their files, so
-/// that the process holds no file of its parent.
+/// Releases every file that was inherited from the parent, except `stdio` and `channel`. `stdio` becomes descriptors 0 to 2, and
+/// `channel` is marked close-on-exec.
 ///
-/// A disconnected descriptor stays open for its owner, as the end of a pipe without a reader: reads fail with EBADF, writes
-/// with EPIPE. Closing it instead would let its number become another file's, which the owner would then use and close.
-/// Disconnected descriptors are close-on-exec.
+/// The other descriptors are not closed. Each is replaced with the close-on-exec write end of a pipe that has no reader, so reads
+/// fail with EBADF and writes with EPIPE. If a descriptor were closed, its number could be reused for another file, which the
+/// original owner would then use and close by mistake.
 ///
 /// # Errors
-/// If the process has more than one thread, or /proc is not mounted.
+/// Fails if the process has more than one thread or /proc is not mounted.
 pub fn only_these(stdio: [OwnedFd; 3], channel: OwnedFd) -> io::Result<OwnedFd> {
     require_one_thread()?;
     if stdio.iter().chain([&channel]).any(|fd| fd.as_raw_fd() < FIRST_OTHER) {
@@ -70,19 +71,19 @@ fn disconnect_all_but(kept: &OwnedFd) -> io::Result<()> {
         if [kept.as_raw_fd(), unread.as_raw_fd()].contains(&fd) {
             continue;
         }
-        // SAFETY: takes its arguments by value and changes nothing.
+        // SAFETY: F_GETFD takes no pointers and changes nothing.
         if unsafe { libc::fcntl(fd, libc::F_GETFD) } < 0 {
-            // It was the listing's own.
+            // This descriptor belonged to the directory listing and is already closed.
             continue;
         }
-        // SAFETY: the number stays open and keeps its owner, as the contract of `only_these` says. There is no other thread
-        // that could close it meanwhile.
+        // SAFETY: the descriptor stays open and keeps its owner, as `only_these` documents. No other thread exists that could
+        // close it concurrently.
         if unsafe { libc::dup3(unread.as_raw_fd(), fd, libc::O_CLOEXEC) } >= 0 {
             continue;
         }
         match Errno::last() {
-            // Its number is beyond the limit on descriptors (RLIMIT_NOFILE), so no other file can get it.
-            // SAFETY: takes its argument by value, and the number stays free.
+            // The descriptor is above RLIMIT_NOFILE, so its number cannot be reused for another file.
+            // SAFETY: `close` takes no pointers, and the number stays unused.
             Errno::EBADF => _ = unsafe { libc::close(fd) },
             error => return Err(error.into()),
         }
@@ -90,25 +91,26 @@ fn disconnect_all_but(kept: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Numbers of the descriptors that are open, but for the standard ones. The last one may be closed by now.
+/// Lists the open file descriptors other than the standard streams. The list includes the descriptor that was used for the
+/// listing, which is closed again.
 fn open_descriptors() -> io::Result<Vec<RawFd>> {
     let entries = fs::read_dir("/proc/self/fd")?;
     let numbers = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     Ok(numbers.filter(|fd| *fd >= FIRST_OTHER).collect())
 }
 
-/// Closes every descriptor but the standard ones.
+/// Closes every file descriptor except the standard streams.
 ///
 /// # Safety
-/// Nothing that owns or borrows another descriptor may be used afterwards, nor dropped.
+/// After this call, no value that owns or borrows one of the closed descriptors may be used or dropped.
 pub(super) unsafe fn close_all_but_stdio() -> io::Result<()> {
-    // SAFETY: the caller promises that these are no longer used.
+    // SAFETY: the caller guarantees that these descriptors are not used again.
     if unsafe { libc::syscall(libc::SYS_close_range, FIRST_OTHER, libc::c_uint::MAX, 0) } == 0 {
         return Ok(());
     }
-    // Before Linux 5.9.
+    // Kernels before Linux 5.9 have no close_range(2).
     for fd in open_descriptors()? {
-        // SAFETY: as above. Closing a number that is not open is an ignored error.
+        // SAFETY: same as above. Closing a descriptor that is not open fails harmlessly.
         unsafe { libc::close(fd) };
     }
     Ok(())

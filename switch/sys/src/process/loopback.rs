@@ -7,10 +7,10 @@ use std::os::fd::AsRawFd;
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-/// Sets the loopback interface of the process's network namespace up.
+/// Brings up the loopback interface in the process's network namespace.
 ///
 /// # Errors
-/// EPERM without CAP_NET_ADMIN.
+/// Returns EPERM without CAP_NET_ADMIN.
 pub fn loopback_up() -> io::Result<()> {
     let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     // SAFETY: all zeros is a valid `ifreq`.
@@ -18,7 +18,7 @@ pub fn loopback_up() -> io::Result<()> {
     request.ifr_name[0] = b'l' as libc::c_char;
     request.ifr_name[1] = b'o' as libc::c_char;
     request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
-    // musl has this constant in another type.
+    // The cast is needed because musl uses a different type for ioctl requests.
     // SAFETY: SIOCSIFFLAGS reads an `ifreq`, which outlives the call.
     if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS as _, &raw const request) } < 0 {
         return Err(io::Error::last_os_error());

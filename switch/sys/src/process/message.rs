@@ -1,4 +1,4 @@
-//! Messages between processes that may carry a descriptor (unix(7), SCM_RIGHTS).
+//! Unix socket messages that can carry a file descriptor (unix(7), SCM_RIGHTS).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -9,7 +9,7 @@ use rustix::net::{
     SendFlags, recvmsg, sendmsg,
 };
 
-/// Sends one datagram, with a duplicate of `fd` if there is one.
+/// Sends one message, and passes `fd` along with it if given.
 pub fn send_message(socket: impl AsFd, message: &[u8], fd: Option<&OwnedFd>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -21,8 +21,8 @@ pub fn send_message(socket: impl AsFd, message: &[u8], fd: Option<&OwnedFd>) -> 
     Ok(())
 }
 
-/// Receives one datagram into `buffer`. Returns its length, 0 at the end of the connection, and the descriptor that came
-/// with it, close-on-exec.
+/// Receives one message into `buffer`. Returns its length, which is 0 at end of file, and any file descriptor that was passed
+/// with it. The descriptor is close-on-exec.
 pub fn receive_message(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);

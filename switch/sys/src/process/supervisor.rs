@@ -1,5 +1,5 @@
-//! Pid 1 of a pid namespace that runs one program: it forwards signals to the program, reaps orphans, and ends as the
-//! program ends (pid_namespaces(7)).
+//! Minimal init process for a PID namespace (pid_namespaces(7)). It runs one program, forwards signals to it, reaps orphaned
+//! processes, and exits when the program exits.
 #![expect(unsafe_code, reason = "closes descriptors whose owners never run again")]
 
 use std::io;
@@ -12,16 +12,16 @@ use nix::unistd::Pid;
 use super::fork::{close_all_but_stdio, exit_now, fork};
 use super::signals::send_signal;
 
-/// Exit code of a supervisor that cannot do its work.
+/// Exit code that indicates a failure of the supervisor itself.
 const FAILED: i32 = 126;
 
-/// Forks, and returns in the child only, where all signals are blocked.
+/// Forks, and returns only in the child, with all signals blocked.
 ///
-/// The calling process becomes the child's supervisor. It keeps no descriptor but the standard ones, forwards every signal
-/// to the child, reaps all children, and exits with the child's exit code, or 128 plus the number of the signal that killed
-/// it.
+/// The calling process becomes the child's supervisor. It closes all file descriptors except the standard streams, forwards
+/// signals to the child, and reaps all children. It exits with the child's exit code, or with 128 plus the signal number if a
+/// signal killed the child.
 pub fn fork_supervised() -> io::Result<()> {
-    // The supervisor reads signals from a descriptor.
+    // Block all signals, because the supervisor receives them through a signalfd.
     SigSet::all().thread_block()?;
     match fork()? {
         Some(child) => supervise(child),
@@ -30,8 +30,8 @@ pub fn fork_supervised() -> io::Result<()> {
 }
 
 fn supervise(child: Pid) -> ! {
-    // SAFETY: this function does not return, the process has no other thread (or `fork` would have failed), and what runs
-    // below uses no descriptor but its own.
+    // SAFETY: this function never returns, and the code below uses only descriptors that it opens itself. The process has no
+    // other threads, or `fork` would have failed.
     let closed = unsafe { close_all_but_stdio() };
     let ended = closed.and_then(|()| forward_until_end(child));
     exit_now(ended.unwrap_or(FAILED))
@@ -48,15 +48,16 @@ fn forward_until_end(child: Pid) -> io::Result<i32> {
             Ok(None) | Err(nix::Error::EINTR) => continue,
             Err(error) => return Err(error.into()),
         };
-        // SIGCHLD announces the end of a child; the others mean that the supervisor itself used the terminal.
+        // Do not forward SIGCHLD, which reports a child's exit, or SIGTTIN and SIGTTOU, which concern the supervisor's own use of
+        // the terminal.
         if ![Signal::SIGCHLD, Signal::SIGTTIN, Signal::SIGTTOU].iter().any(|own| *own as i32 == number) {
-            // Fails if the child has just ended.
+            // This fails only if the child has just exited.
             let _ = send_signal(child, number);
         }
     }
 }
 
-/// Reaps all children that have ended. Returns the exit code of `child` once it has.
+/// Reaps all children that have exited. Returns the exit code of `child` if it is among them.
 fn reap(child: Pid) -> io::Result<Option<i32>> {
     loop {
         match waitpid(None, Some(WaitPidFlag::WNOHANG)) {

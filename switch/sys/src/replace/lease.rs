@@ -5,22 +5,22 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// Number of the command (include/uapi/asm-generic/fcntl.h).
+/// fcntl(2) command that sets the notification signal (include/uapi/asm-generic/fcntl.h).
 const F_SETSIG: libc::c_int = 10;
 
-/// Takes a write lease: no other descriptor of the file is open now, and later opens wait until the lease ends, with
-/// [`release`] or when the file is closed.
+/// Takes a write lease on the file. Any later open blocks until the lease is released, either by [`release`] or by closing the
+/// file.
 ///
 /// # Errors
-/// `WouldBlock` if another descriptor of the file is open.
+/// Returns `WouldBlock` if the file is open elsewhere.
 pub(super) fn take_write(file: &File) -> io::Result<()> {
-    // An open that waits is signalled to the holder, by default with SIGIO, which would end this process. SIGURG is ignored
-    // by default.
+    // The kernel signals the lease holder when an open blocks. The default signal, SIGIO, would terminate this process, whereas
+    // SIGURG is ignored by default.
     control(file, F_SETSIG, libc::SIGURG)?;
     control(file, libc::F_SETLEASE, libc::F_WRLCK)
 }
 
-/// Ends the lease, if there is one.
+/// Releases the lease on the file, if there is one.
 pub(super) fn release(file: &File) -> io::Result<()> {
     control(file, libc::F_SETLEASE, libc::F_UNLCK)
 }

@@ -1,4 +1,4 @@
-//! A switch by which tests make a ring fail. Other builds have none.
+//! Fault injection that lets tests make a ring fail. It does nothing without the `testing` feature.
 
 use std::io;
 
@@ -17,7 +17,7 @@ impl Breaker {
         self.0.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// EBADF after [`Breaker::trip`].
+    /// Returns EBADF if [`Breaker::trip`] was called.
     pub(super) fn check(&self) -> io::Result<()> {
         let has_tripped = self.0.load(std::sync::atomic::Ordering::Relaxed);
         if has_tripped { Err(io::Error::from_raw_os_error(libc::EBADF)) } else { Ok(()) }

@@ -1,9 +1,9 @@
-//! How many buffers reads need: how many they fill at once, and how long or expensive they are.
+//! Estimation of how many provided buffers a ring needs, from the batch size and the size or cost of recent reads.
 
-/// Most bytes that provided buffers should hold of a processor's cache, beyond the least number of buffers.
+/// Maximum amount of CPU cache that provided buffers should occupy, in bytes. The minimum number of buffers is exempt.
 const CACHE_BYTES: usize = 256 << 10;
 
-/// Reads after which the number of provided buffers is reconsidered.
+/// Number of reads after which the number of provided buffers is reevaluated.
 pub(super) const WINDOW_READS: usize = 256;
 
 /// Statistics of the reads in the current window.
@@ -11,9 +11,9 @@ pub(super) const WINDOW_READS: usize = 256;
 pub(super) struct Demand {
     pub(super) reads: usize,
     bytes: usize,
-    /// Reads completed by the current [`Ring::enter`](super::Ring::enter).
+    /// Number of reads completed by the current [`Ring::enter`](super::Ring::enter) call.
     at_once: usize,
-    /// Most reads completed by one [`Ring::enter`](super::Ring::enter).
+    /// Highest number of reads completed by a single [`Ring::enter`](super::Ring::enter) call.
     pub(super) peak: usize,
 }
 
@@ -26,7 +26,7 @@ impl Demand {
         Demand { reads: self.reads + 1, bytes: self.bytes + bytes, at_once, peak }
     }
 
-    /// Counts the last read as one that was longer by `bytes`.
+    /// Adds `bytes` to the accounted size of the last read.
     pub(super) fn with_cost(self, bytes: usize) -> Demand {
         Demand { bytes: self.bytes + bytes, ..self }
     }
@@ -35,12 +35,12 @@ impl Demand {
         Demand { at_once: 0, ..self }
     }
 
-    /// Begins another window, in which the average length of reads is remembered.
+    /// Starts a new window, carrying over the average read size.
     pub(super) fn next_window(self) -> Demand {
         Demand { reads: self.reads / 2, bytes: self.bytes / 2, at_once: self.at_once, peak: 0 }
     }
 
-    /// Whether `buffers` reads of average length exceed [`CACHE_BYTES`].
+    /// Returns whether `buffers` reads of average size would exceed [`CACHE_BYTES`].
     pub(super) fn exceeds_cache(self, buffers: usize) -> bool {
         self.bytes * buffers > CACHE_BYTES * self.reads
     }

@@ -1,4 +1,4 @@
-//! Memory that a ring shares with the kernel: the ring of provided buffers, followed by the buffers.
+//! Memory that a ring shares with the kernel: the provided buffer ring, followed by the buffers.
 #![expect(unsafe_code, reason = "mmap(2), and addresses inside the mapping")]
 
 use std::io;
@@ -6,8 +6,8 @@ use std::ptr::{self, NonNull};
 
 use io_uring::types::BufRingEntry;
 
-/// Size of a cache line. Buffers begin an odd number of lines apart, so that they do not compete for the same sets of the
-/// cache.
+/// Size of a cache line. The buffer stride is an odd number of cache lines, so that buffers do not compete for the same cache
+/// sets.
 const LINE_BYTES: usize = 64;
 
 const PAGE_BYTES: usize = 4096;
@@ -15,20 +15,20 @@ const PAGE_BYTES: usize = 4096;
 pub(super) struct SharedMemory {
     start: NonNull<u8>,
     bytes: usize,
-    /// Size of the ring of provided buffers.
+    /// Size of the provided buffer ring, in bytes.
     entries_bytes: usize,
     buffer_bytes: usize,
-    /// Distance between the beginnings of two buffers.
+    /// Distance between the start addresses of consecutive buffers, in bytes.
     stride_bytes: usize,
-    /// Whether the memory stays mapped for ever, because the kernel may still use it.
+    /// Whether the memory must never be unmapped, because the kernel may still use it.
     pub(super) is_leaked: bool,
 }
 
-// SAFETY: the mapping belongs to this value and the kernel, to which threads do not matter.
+// SAFETY: only this value and the kernel use the mapping, and it is not tied to a thread.
 unsafe impl Send for SharedMemory {}
 
 impl SharedMemory {
-    /// Maps room for this many buffers. Pages that were never written take no memory.
+    /// Maps memory for `buffers` buffers. Pages use no physical memory until they are written.
     pub(super) fn new(buffers: u16, buffer_bytes: usize) -> io::Result<SharedMemory> {
         let entries_bytes = (usize::from(buffers) * size_of::<BufRingEntry>()).next_multiple_of(PAGE_BYTES);
         let lines = buffer_bytes.div_ceil(LINE_BYTES) | 1;
@@ -45,14 +45,13 @@ impl SharedMemory {
         Ok(SharedMemory { start, bytes, entries_bytes, buffer_bytes, stride_bytes, is_leaked: false })
     }
 
-    /// The ring of provided buffers, aligned to a page.
+    /// Returns a page-aligned pointer to the provided buffer ring.
     pub(super) fn entries(&self) -> *mut BufRingEntry {
         self.start.as_ptr().cast()
     }
 
     pub(super) fn buffer(&self, index: u16) -> *mut u8 {
-        // SAFETY: indices come from the kernel, which has them from `Ring::provide`, so they are those of buffers in the
-        // mapping.
+        // SAFETY: the kernel returns only indices that `Ring::provide` gave it, so the buffer is inside the mapping.
         unsafe { self.start.as_ptr().add(self.entries_bytes + usize::from(index) * self.stride_bytes) }
     }
 
@@ -64,7 +63,7 @@ impl SharedMemory {
 impl Drop for SharedMemory {
     fn drop(&mut self) {
         if !self.is_leaked {
-            // SAFETY: it was mapped with this length, and the kernel no longer uses it.
+            // SAFETY: the memory was mapped with this length, and the kernel no longer uses it.
             unsafe { libc::munmap(self.start.as_ptr().cast(), self.bytes) };
         }
     }

@@ -4,13 +4,13 @@ use std::io;
 
 use io_uring::{IoUring, Probe, opcode};
 
-/// Length of the submission queue. More requests are submitted in several parts.
+/// Number of entries in the submission queue. Larger batches are submitted in several steps.
 pub(super) const ENTRIES: u32 = 256;
 
-/// Length of the completion queue. The kernel allocates memory for completions beyond it.
+/// Number of entries in the completion queue. On overflow, the kernel allocates memory for additional completions.
 pub(super) const COMPLETIONS: u32 = 4096;
 
-/// Why a [`Ring`](super::Ring) cannot be made.
+/// Reason why a [`Ring`](super::Ring) cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum Unavailable {
     #[error("this kernel has no io_uring")]
@@ -28,14 +28,14 @@ impl From<io::Error> for Unavailable {
         match error.raw_os_error() {
             Some(libc::ENOSYS) => Unavailable::Absent,
             Some(libc::EPERM | libc::EACCES) => Unavailable::Forbidden,
-            // An unknown flag.
+            // EINVAL means that the kernel does not recognize a flag.
             Some(libc::EINVAL) => Unavailable::TooOld,
             _ => Unavailable::Setup(error),
         }
     }
 }
 
-/// Creates the queues, disabled (IORING_SETUP_R_DISABLED), and checks that the kernel knows all requests that are used.
+/// Creates the queues in the disabled state (IORING_SETUP_R_DISABLED), and checks that the kernel supports all required opcodes.
 pub(super) fn queues() -> Result<IoUring, Unavailable> {
     let uring = IoUring::builder()
         .setup_single_issuer()
@@ -46,7 +46,7 @@ pub(super) fn queues() -> Result<IoUring, Unavailable> {
         .build(ENTRIES)?;
     let mut probe = Probe::new();
     uring.submitter().register_probe(&mut probe)?;
-    // The last one is not used. It came with Linux 6.8, before which multishot reads could stall.
+    // `FixedFdInstall` serves only as a test for Linux 6.8. On older kernels, multishot reads can stall.
     let needed =
         [opcode::ReadMulti::CODE, opcode::Write::CODE, opcode::PollAdd::CODE, opcode::FixedFdInstall::CODE];
     let has_all = needed.iter().all(|&code| probe.is_supported(code));

@@ -15,7 +15,7 @@ fn ring() -> Option<Ring> {
     ring_of(BUFFERS, 64)
 }
 
-/// Returns `None` and prints the reason where there is no io_uring.
+/// Creates a ring. If io_uring is unavailable, prints the reason and returns `None`.
 fn ring_of(buffers: u16, buffer_bytes: u32) -> Option<Ring> {
     match Ring::new(buffers, buffer_bytes) {
         Ok(ring) => {
@@ -29,19 +29,19 @@ fn ring_of(buffers: u16, buffer_bytes: u32) -> Option<Ring> {
     }
 }
 
-/// A pipe that the ring reads from.
+/// Creates a pipe that the ring reads from.
 fn pipe_in() -> (SharedFd, File) {
     let (read, write) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC).unwrap();
     (read.into(), write.into())
 }
 
-/// A pipe that the ring writes to.
+/// Creates a pipe that the ring writes to.
 fn pipe_out() -> (File, SharedFd) {
     let (read, write) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC).unwrap();
     (read.into(), write.into())
 }
 
-/// A pair of sockets, of which the ring reads the first.
+/// Creates a socket pair. The ring reads from the first socket.
 fn sockets() -> (SharedFd, UnixDatagram) {
     let (here, there) = UnixDatagram::pair().unwrap();
     here.set_nonblocking(true).unwrap();
@@ -59,7 +59,7 @@ fn next(ring: &Ring) -> Completion<'_> {
 
 #[test]
 fn a_buffer_is_kept_until_the_last_write_from_it() {
-    // More writes than are submitted at once.
+    // Use more writes than fit in one submission.
     const WRITES: usize = 3 * ENTRIES as usize + 1;
     let Some(ring) = ring() else { return };
     let ((from, mut source), (mut sink, to)) = (pipe_in(), pipe_out());
@@ -99,7 +99,7 @@ fn a_descriptor_stays_open_until_its_requests_are_submitted() {
     let Completion::Read { result: Ok(filled), .. } = next(&ring) else { panic!("it is a read") };
     filled.write(&to, 2).unwrap();
     drop(to);
-    // It would get the number if that were free.
+    // This file would reuse the descriptor number if the number were free.
     let other = File::open("/dev/null").unwrap();
     assert_ne!(other.as_raw_fd(), number);
     ring.release_descriptors().unwrap();
@@ -108,7 +108,7 @@ fn a_descriptor_stays_open_until_its_requests_are_submitted() {
     let mut all = Vec::new();
     sink.read_to_end(&mut all).unwrap();
     assert_eq!(all, b"hello");
-    // The read goes on without the descriptor.
+    // The read continues after the descriptor is closed.
     source.write_all(b"again").unwrap();
     assert!(matches!(next(&ring), Completion::Read { result: Ok(filled), .. } if filled.bytes() == b"again"));
 }
@@ -181,7 +181,7 @@ fn requests_can_be_cancelled() {
             other => panic!("{other:?}"),
         }
     }
-    // A ring with requests can be dropped.
+    // A ring can be dropped while it has active requests.
     ring.read(&from, 1).unwrap();
     ring.enter(false).unwrap();
 }
@@ -193,7 +193,7 @@ fn writes_stay_in_order_whatever_their_number() {
     let (mut sink, to) = pipe_out();
     ring.read(&here, 1).unwrap();
     let mut expected = Vec::new();
-    // Numbers after which a write waits alone, while those before it wait to be submitted, or are too many to wait.
+    // These counts leave a single write pending while earlier writes are unsubmitted, or exceed the limit on writes in flight.
     for count in [1, 2, ENTRIES as usize + 1, 2 * ENTRIES as usize + 1, UNFINISHED_WRITES_MAX + 3] {
         there.send(b"a").unwrap();
         there.send(b"z").unwrap();
@@ -223,14 +223,15 @@ fn writes_stay_in_order_whatever_their_number() {
     assert!(all == expected);
 }
 
-/// Sends `count` messages and reads until a read finds no buffer, which is the second result, or all have arrived.
+/// Sends `count` messages, and reads until all have arrived or a read finds no buffer. The returned flag is true in the second
+/// case.
 fn read_all<'a>(ring: &'a Ring, count: usize, message: &[u8]) -> (Vec<Filled<'a>>, bool) {
     let (here, there) = sockets();
     there.set_nonblocking(true).unwrap();
     ring.read(&here, 1).unwrap();
     let (mut filled, mut has_run_out, mut sent) = (Vec::new(), false, 0);
     while filled.len() < count && !has_run_out {
-        // As many as the socket has room for.
+        // Send as many messages as fit in the socket buffer.
         while sent < count && there.send(message).is_ok() {
             sent += 1;
         }
@@ -251,7 +252,7 @@ fn read_all<'a>(ring: &'a Ring, count: usize, message: &[u8]) -> (Vec<Filled<'a>
     (filled, has_run_out)
 }
 
-/// Checks a ring without filled buffers: each buffer is either provided or spare, and listed once.
+/// Checks that each buffer is either provided or spare, and is listed exactly once. The ring must have no filled buffers.
 fn assert_whole(ring: &Ring) {
     let spare = ring.spare.borrow();
     assert_eq!(ring.provided_buffers() + spare.len(), ring.uses.len());
@@ -275,13 +276,13 @@ fn the_kernel_has_as_many_buffers_as_are_needed() {
         assert_whole(&ring);
     }
     assert_eq!(ring.provided_buffers(), ALL);
-    // One at a time.
+    // Read one message at a time.
     for _ in 0..WINDOW_READS * 3 {
         assert_eq!(read_all(&ring, 1, b"short").0.len(), 1);
     }
     assert_eq!(ring.provided_buffers(), TARGET_MIN);
     assert_whole(&ring);
-    // For so many requests.
+    // Provide enough buffers for nine requests.
     ring.provide_at_least(9);
     assert_eq!(ring.provided_buffers(), 9);
     ring.provide_at_least(ALL * 2);

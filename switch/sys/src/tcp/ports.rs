@@ -1,13 +1,13 @@
-//! Local ports for what containers send to remote addresses.
+//! Selection of source ports for outbound traffic from containers.
 //!
-//! Those above the range from which the kernel chooses come first: no program gets one of them without asking for it, and few
-//! ask. So they are rarely in the way of a service.
+//! The *upper ports*, which lie above the kernel's ephemeral port range, are tried first. A program gets such a port only by
+//! binding it explicitly, which few programs do, so these ports rarely conflict with a service.
 //!
-//! Connections take ports in turn. A kernel that chooses the port itself does not use one again while a closed connection to
-//! the same destination lingers there (TIME-WAIT, RFC 9293 section 3.6), which is for a minute. With thousands of short
-//! connections to one destination, each call looks at thousands of ports, for milliseconds, and at last there is none. A port
-//! that the caller names is used again after a second, if the time stamps of the connections tell them apart (`tcp_twsk_unique`
-//! in net/ipv4/tcp_ipv4.c).
+//! Connections use ports in round-robin order. When the kernel chooses a port itself, it skips ports that have a connection to
+//! the same destination in TIME-WAIT (RFC 9293 section 3.6), which lasts a minute. With thousands of short connections to one
+//! destination, each connect then scans thousands of ports for several milliseconds, and eventually none is left. An explicitly
+//! bound port can be reused after one second, provided that TCP timestamps distinguish the connections (`tcp_twsk_unique` in
+//! net/ipv4/tcp_ipv4.c).
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
@@ -18,40 +18,41 @@ use std::time::{Duration, Instant};
 
 use super::connect_from;
 
-/// Range of ports, unless the kernel has another one (ip-sysctl.rst, `ip_local_port_range`).
+/// Default ephemeral port range, used if the kernel's setting cannot be read (`ip_local_port_range` in ip-sysctl.rst).
 const RANGE: RangeInclusive<u16> = 32_768..=60_999;
 
-/// Ports that are tried for a connection. Others may be in use by another connection to the same destination, or by a service.
+/// Maximum number of ports to try per connection. A port may be in use by a service or by another connection to the same
+/// destination.
 const TRIES: usize = 32;
 
-/// Ports apart from others that are tried first, for a connection and for datagrams. Where most are in use, more would cost
-/// more than the rest of a flow's beginning.
+/// Number of ports above the ephemeral range to try first, for TCP and (below) for UDP. When most of these ports are in use, more
+/// attempts would dominate the cost of setting up a flow.
 const TRIES_UPPER: usize = 2;
 const TRIES_FOR_DATAGRAMS: usize = 3;
 
-/// Time for which a port apart from others is not used for another connection.
+/// Minimum time before a port above the ephemeral range is reused for another connection.
 const ROUND: Duration = Duration::from_secs(2);
 
-/// Fewest ports apart from others that are worth using. With fewer, a port would be easy to guess.
+/// Minimum number of ports above the ephemeral range for those ports to be used. With fewer, a port would be easy to guess.
 const UPPER_MIN: u16 = 1024;
 
-/// The ports of this network namespace that programs may use for connections.
+/// Source port allocator for the calling thread's network namespace.
 #[derive(Debug)]
 pub struct LocalPorts {
     range: RangeInclusive<u16>,
-    /// Ports above that range, if there are enough.
+    /// Ports above the ephemeral range. This range is empty if there are too few of them.
     upper: Range<u16>,
-    /// Start of the present [`ROUND`], and the number of upper ports that connections have taken in it.
+    /// Start of the current [`ROUND`], and the number of upper ports that connections have used during it.
     round: (Instant, u16),
-    /// Ports that are kept for services (ip-sysctl.rst, `ip_local_reserved_ports`).
+    /// Ports that are reserved for services (`ip_local_reserved_ports` in ip-sysctl.rst).
     reserved: Vec<RangeInclusive<u16>>,
-    /// Makes the first port for each destination hard to guess (RFC 6056 section 3.3.3).
+    /// Hash key that makes the first port for each destination hard to guess (RFC 6056 section 3.3.3).
     key: RandomState,
     next: u32,
 }
 
 impl LocalPorts {
-    /// Reads the settings of the calling thread's network namespace. Ports from `end` on are not used.
+    /// Reads the port settings of the calling thread's network namespace. Ports at or above `end` are not used.
     pub fn read(end: u16) -> LocalPorts {
         let read = |name: &str| fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap_or_default();
         let range = read("ip_local_port_range");
@@ -66,10 +67,10 @@ impl LocalPorts {
         LocalPorts { range, upper, round: (Instant::now(), 0), reserved, key: RandomState::new(), next: 0 }
     }
 
-    /// Begins to connect to an address, without waiting for the result. `from`: own address, if it is not the kernel's choice.
+    /// Starts a non-blocking connect from an allocated port. `from` is the source address, or `None` to let the kernel choose.
     ///
     /// # Errors
-    /// Those of connect(2), if they are known at once; EADDRNOTAVAIL also if none of the tried ports is free.
+    /// Returns the immediate errors of connect(2). Also returns EADDRNOTAVAIL if none of the ports that were tried is free.
     pub fn connect(&mut self, to: SocketAddr, from: Option<IpAddr>) -> io::Result<TcpStream> {
         let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         for attempt in 0..TRIES {
@@ -85,13 +86,13 @@ impl LocalPorts {
         Err(ErrorKind::AddrNotAvailable.into())
     }
 
-    /// Whether programs of this namespace may get the port for a connection without asking for it. All others are for services,
-    /// and servers may trust those below 1024.
+    /// Returns whether the kernel may assign `port` as an ephemeral port. All other ports are meant for services, and remote
+    /// servers may trust source ports below 1024.
     pub fn is_for_connections(&self, port: u16) -> bool {
         self.range.contains(&port) && !self.reserved.iter().any(|reserved| reserved.contains(&port))
     }
 
-    /// Ports to try for datagrams, in random order. None if there are too few apart from others.
+    /// Returns random ports above the ephemeral range to try for a UDP flow. Returns no ports if that range is too small.
     pub fn for_datagrams(&mut self) -> impl Iterator<Item = u16> + use<> {
         let tries = if self.upper.is_empty() { 0 } else { TRIES_FOR_DATAGRAMS };
         let mut ports = [0; TRIES_FOR_DATAGRAMS];
@@ -123,7 +124,7 @@ impl LocalPorts {
     }
 }
 
-/// Parses ports and ranges of ports, separated by commas.
+/// Parses a comma-separated list of ports and port ranges.
 fn ranges(text: &str) -> Vec<RangeInclusive<u16>> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -140,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    /// Has a client connect, say something and close first, so that its port lingers.
+    /// Connects, sends data and closes the client side first, which leaves the client's port in TIME-WAIT.
     fn visit(ports: &mut LocalPorts, listener: &TcpListener) -> u16 {
         let mut client = ports.connect(listener.local_addr().unwrap(), None).unwrap();
         let (mut server, from) = listener.accept().unwrap();
@@ -157,7 +158,7 @@ mod tests {
     fn ports_serve_again_at_once() {
         for ip in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
             let listener = TcpListener::bind((ip, 0)).unwrap();
-            // Below the range in which other tests have theirs.
+            // Use ports below the range that other tests use.
             let mut ports = LocalPorts::new(21_000..=21_019, 0, vec![21_003..=21_005]);
             let used: HashSet<u16> = (0..200).map(|_| visit(&mut ports, &listener)).collect();
             assert!(used.len() > 10 && used.iter().all(|port| (21_000..=21_019).contains(port)), "{used:?}");
@@ -187,11 +188,11 @@ mod tests {
         assert!(drawn.len() > 1000, "{} different ones", drawn.len());
         let to = (Ipv4Addr::LOCALHOST, 80).into();
         assert!((61_000..65_000).contains(&ports.choose(to, 0)));
-        // All others follow when these do not serve, and when each was used a moment ago.
+        // Ephemeral ports are used when the upper ports fail or have all been used recently.
         assert!((32_768..61_000).contains(&ports.choose(to, TRIES_UPPER)));
         let late: Vec<u16> = (0..4100).map(|_| ports.choose(to, 0)).collect();
         assert!(ports.round.0.elapsed() >= ROUND || late[4001..].iter().all(|port| *port < 61_000));
-        // Nothing is left above, or too little.
+        // There are no ports above the ephemeral range, or too few.
         let mut none = new(61_500);
         assert_eq!((none.for_datagrams().count(), none.choose(to, 0) < 61_000), (0, true));
     }

@@ -1,7 +1,7 @@
-//! Ends of TCP connections that are reserved in this host, while something else carries their segments.
+//! Reservation of TCP 4-tuples on this host, for connections whose segments bypass the host's sockets.
 //!
-//! A socket in repair mode (TCP_REPAIR) connects without sending anything. From then on no other socket gets its pair of ends, and
-//! ss(8) shows it. It drops what it receives, and does not answer.
+//! A socket in repair mode (TCP_REPAIR) connects without sending anything. Afterward, no other socket can use its 4-tuple, and
+//! the connection appears in ss(8). The socket drops everything that it receives and never responds.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -11,28 +11,28 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use crate::bpf::Program;
 
-/// TCP_SEND_QUEUE, whose first number a socket in repair mode can choose.
+/// TCP_SEND_QUEUE, which selects the send queue so that a socket in repair mode can set its initial sequence number.
 const SENT: i32 = 2;
 
-/// IP_LOCAL_PORT_RANGE, since Linux 6.3: the ports from which connect(2) chooses.
+/// IP_LOCAL_PORT_RANGE, available since Linux 6.3. It restricts the ports from which connect(2) chooses.
 const LOCAL_PORT_RANGE: i32 = 51;
 
-/// A socket that can reserve a connection, and another one after that.
+/// Socket that reserves the 4-tuple of one connection at a time, and can be reused for later connections.
 #[derive(Debug)]
 pub struct ReservingSocket {
     socket: TcpStream,
-    /// See [`cookie`]. It is asked for in advance.
+    /// Socket cookie, read when the socket is opened; see [`cookie`].
     cookie: u64,
-    /// The own end that it keeps for life, if any.
+    /// Local address that the socket is permanently bound to, if any.
     bound: Option<SocketAddr>,
 }
 
 impl ReservingSocket {
-    /// The program decides about packets that come to it, see [`set_filter`]; the socket must get none. A service may listen on the
-    /// own port of the connection, if `is_of_service`.
+    /// Opens a socket in repair mode and attaches `filter`, which must drop all packets; see [`set_filter`]. If `is_of_service`
+    /// is true, the socket can reserve a connection on a port on which a service is listening.
     ///
     /// # Errors
-    /// Those of socket(2); EPERM without CAP_NET_ADMIN.
+    /// Returns the errors of socket(2), and EPERM without CAP_NET_ADMIN.
     pub fn open(is_ipv4: bool, filter: &Program, is_of_service: bool) -> io::Result<ReservingSocket> {
         let family = if is_ipv4 { AddressFamily::INET } else { AddressFamily::INET6 };
         let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
@@ -40,25 +40,25 @@ impl ReservingSocket {
         set_option(&socket, libc::SOL_TCP, libc::TCP_REPAIR_QUEUE, &SENT)?;
         set_filter(&socket, Some(filter))?;
         if !is_of_service {
-            // Several connections may have the same port, and a service may listen on it later. Otherwise a socket in repair mode may
-            // use any port (SK_FORCE_REUSE).
+            // SO_REUSEADDR lets several connections share the port and lets a service listen on it later. Without this call,
+            // repair mode would allow any port, even one with a listener (SK_FORCE_REUSE).
             sockopt::set_socket_reuseaddr(&socket, true)?;
         }
         let cookie = cookie(&socket)?;
         Ok(ReservingSocket { socket: socket.into(), cookie, bound: None })
     }
 
-    /// The socket's number, see [`cookie`].
+    /// Returns the socket's cookie; see [`cookie`].
     pub fn cookie(&self) -> u64 {
         self.cookie
     }
 
-    /// The only own end that further connections can have; `None` if they can have any.
+    /// Returns the local address that all future reservations must use, or `None` if the socket is not bound.
     pub fn bound(&self) -> Option<SocketAddr> {
         self.bound
     }
 
-    /// The socket, to read its own end and its errors.
+    /// Returns the underlying socket, for reading its local address and its errors.
     pub fn stream(&self) -> &TcpStream {
         &self.socket
     }
@@ -66,7 +66,8 @@ impl ReservingSocket {
     /// Reserves the connection from `own` to `to`, and binds the socket to `own`.
     ///
     /// # Errors
-    /// Those of bind(2) and connect(2); EADDRINUSE if a service listens on the port, and the socket is not for that.
+    /// Returns the errors of bind(2) and connect(2). The error is EADDRINUSE if a service is listening on the port and the socket
+    /// was not opened with `is_of_service`.
     pub fn reserve(&mut self, own: SocketAddr, to: SocketAddr) -> io::Result<()> {
         if self.bound != Some(own) {
             rustix::net::bind(&self.socket, &own)?;
@@ -75,14 +76,15 @@ impl ReservingSocket {
         Ok(rustix::net::connect(&self.socket, &to)?)
     }
 
-    /// Reserves a connection to `to` from the address that the kernel chooses, and from a port of `ip_local_port_range`: this one, or
-    /// any for 0. `first` is the number of its first segment: if this host cannot send that, the socket has the error.
+    /// Reserves a connection to `to`, with a source address that the kernel chooses. The source port is `port`, which must be in
+    /// `ip_local_port_range`, or any port in that range if `port` is 0. `first` is the sequence number of the connection's first
+    /// segment, so that an error about that segment is reported on this socket.
     ///
-    /// The socket is bound only where it has to be: before Linux 6.3, for a port that another socket is bound to, and for any port.
-    /// bind(2) prefers odd ports, and so leaves the even ones to the containers whose connect(2) has chosen them.
+    /// The socket is bound only when necessary: before Linux 6.3, if another socket is bound to the port, or if `port` is 0.
+    /// bind(2) prefers odd ports, which leaves the even ports to containers, whose connect(2) prefers them.
     ///
     /// # Errors
-    /// Those of [`ReservingSocket::reserve`]; EADDRNOTAVAIL if the ends are taken.
+    /// Returns the same errors as [`ReservingSocket::reserve`], and EADDRNOTAVAIL if the 4-tuple is in use.
     pub fn reserve_from_port(&mut self, port: u16, to: SocketAddr, first: u32) -> io::Result<()> {
         set_option(&self.socket, libc::SOL_TCP, libc::TCP_QUEUE_SEQ, &first)?;
         let range = u32::from(port) << 16 | u32::from(port);
@@ -94,58 +96,59 @@ impl ReservingSocket {
         self.reserve(SocketAddr::new(any, port), to)
     }
 
-    /// Frees the ends of its connection, without a word to the remote end.
+    /// Releases the reserved 4-tuple without sending anything to the peer.
     ///
     /// # Errors
-    /// Those of connect(2).
+    /// Returns the errors of connect(2).
     pub fn release(&self) -> io::Result<()> {
         Ok(rustix::net::connect_unspec(&self.socket)?)
     }
 
-    /// Forgets the errors of a released connection. The kernel would keep that of an ICMP message for the next one.
+    /// Clears the pending errors of a released connection. Otherwise, the kernel would report an old ICMP error on the next
+    /// connection.
     ///
     /// # Errors
-    /// Those of getsockopt(2).
+    /// Returns the errors of getsockopt(2).
     pub fn forget_errors(&self) -> io::Result<()> {
         while self.socket.take_error()?.is_some() {}
         Ok(())
     }
 }
 
-/// Number of packets that a reserved connection's socket has dropped. They should not have come to it.
+/// Returns the number of packets that a reserving socket has dropped. No packets should reach such a socket.
 ///
 /// # Errors
-/// Those of getsockopt(2).
+/// Returns the errors of getsockopt(2).
 pub fn strays(reserved: impl AsFd) -> io::Result<u32> {
-    /// Position of the number in what SO_MEMINFO returns (SK_MEMINFO_DROPS).
+    /// Index of the drop counter in the result of SO_MEMINFO (SK_MEMINFO_DROPS).
     const DROPS: usize = 8;
     let mut numbers = [0u32; DROPS + 1];
     get_option(reserved, libc::SOL_SOCKET, libc::SO_MEMINFO, &mut numbers)?;
     Ok(numbers[DROPS])
 }
 
-/// Has a program decide which packets a socket takes, in place of an earlier one; `None`: all. Connections that a listening socket
-/// accepts begin with its program.
+/// Attaches an eBPF socket filter, replacing any previous filter. `None` removes the filter. Accepted sockets inherit the filter
+/// of their listener.
 ///
 /// # Errors
-/// Those of setsockopt(2).
+/// Returns the errors of setsockopt(2).
 pub fn set_filter(socket: impl AsFd, program: Option<&Program>) -> io::Result<()> {
     match program {
         Some(program) => {
             set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_BPF, &program.as_fd().as_raw_fd())
         }
         None => match set_option(socket, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0i32) {
-            // There was none.
+            // No filter was attached.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
             done => done,
         },
     }
 }
 
-/// Makes a socket drop every packet until the next call of [`set_filter`].
+/// Attaches a filter that drops every packet, until [`set_filter`] replaces it.
 ///
 /// # Errors
-/// Those of setsockopt(2). Newer kernels refuse it for a TCP socket of an ordinary user with EPERM.
+/// Returns the errors of setsockopt(2). Newer kernels return EPERM for a TCP socket of an unprivileged user.
 pub fn drop_all_packets(socket: impl AsFd) -> io::Result<()> {
     let mut keep_nothing =
         libc::sock_filter { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k: 0 };
@@ -153,10 +156,10 @@ pub fn drop_all_packets(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
 }
 
-/// The kernel's number of a socket, which no other one gets.
+/// Returns a socket's cookie (SO_COOKIE), a unique ID that the kernel never reuses.
 ///
 /// # Errors
-/// Those of getsockopt(2).
+/// Returns the errors of getsockopt(2).
 pub fn cookie(socket: impl AsFd) -> io::Result<u64> {
     let mut halves = [0u32; 2];
     get_option(socket, libc::SOL_SOCKET, libc::SO_COOKIE, &mut halves)?;
@@ -165,12 +168,13 @@ pub fn cookie(socket: impl AsFd) -> io::Result<u64> {
     Ok(u64::from_ne_bytes([a, b, c, d, e, f, g, h]))
 }
 
-/// Length of the longest packet that this host sends from one address to another, bytes.
+/// Returns the path MTU from `own` to `to`, in bytes.
 ///
-/// The socket of a connection does not tell: it keeps the route that it began with, which has no interface once it was replaced.
+/// This uses a temporary socket. A connection's own socket cannot report the MTU, because it caches its original route, which has
+/// no interface once it has been replaced.
 ///
 /// # Errors
-/// Those of connect(2), without a route for example.
+/// Returns the errors of connect(2), for example if there is no route.
 pub fn path_mtu(own: IpAddr, to: SocketAddr) -> io::Result<u32> {
     let (family, level, name) = match to {
         SocketAddr::V4(_) => (AddressFamily::INET, libc::SOL_IP, libc::IP_MTU),
@@ -187,7 +191,7 @@ pub fn path_mtu(own: IpAddr, to: SocketAddr) -> io::Result<u32> {
 fn set_option<T>(socket: impl AsFd, level: i32, name: i32, value: &T) -> io::Result<()> {
     let fd = socket.as_fd().as_raw_fd();
     let bytes = size_of::<T>() as libc::socklen_t;
-    // SAFETY: the kernel reads `bytes` bytes at the pointer, which are a value that outlives the call.
+    // SAFETY: the kernel reads `bytes` bytes from `value`, which has that size and outlives the call.
     let result = unsafe { libc::setsockopt(fd, level, name, (&raw const *value).cast(), bytes) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -195,7 +199,7 @@ fn set_option<T>(socket: impl AsFd, level: i32, name: i32, value: &T) -> io::Res
 fn get_option(socket: impl AsFd, level: i32, name: i32, numbers: &mut [u32]) -> io::Result<()> {
     let mut bytes = size_of_val(numbers) as libc::socklen_t;
     let fd = socket.as_fd().as_raw_fd();
-    // SAFETY: the kernel writes at most `bytes` bytes at the pointer, which is memory of that size that outlives the call.
+    // SAFETY: the kernel writes at most `bytes` bytes to `numbers`, which has that size and outlives the call.
     let result = unsafe { libc::getsockopt(fd, level, name, numbers.as_mut_ptr().cast(), &raw mut bytes) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -213,9 +217,9 @@ mod tests {
 
     const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-    /// Needs root on the machine.
+    /// Opens a reserving socket, which needs root privileges on the host.
     fn open(is_ipv4: bool, is_of_service: bool) -> ReservingSocket {
-        // `r0 = 0`, and the end: no byte of any packet.
+        // The program `r0 = 0; exit` drops every packet.
         let silence = [(0xb7, 0), (0x95, 0)].map(|(code, immediate)| Instruction {
             code,
             immediate,
@@ -260,11 +264,11 @@ mod tests {
         assert_eq!(reserve(to, next, true).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
         assert_ne!(other.cookie(), cookie(&listener).unwrap());
         assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
-        // The loopback interface takes 65,536 bytes, but IPv4 packets are shorter.
+        // The loopback MTU is 65,536 bytes, but an IPv4 packet is at most 65,535 bytes.
         assert_eq!(path_mtu(HERE, to).unwrap(), 65_535);
     }
 
-    /// Runs a test in a network namespace of its own, where all ports are free.
+    /// Runs a test in a new network namespace, where all ports are free.
     fn alone(test: impl FnOnce() + Send) {
         let run = || {
             assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
@@ -293,19 +297,19 @@ mod tests {
                         socket = new();
                     }
                 }
-                // Its last port is taken, and it has all others again.
+                // Another socket takes the previous port, and this socket can use all other ports again.
                 let mut other = new();
                 other.reserve_from_port(50_002, at(80), 7).unwrap();
                 socket.reserve_from_port(0, at(80), 7).unwrap();
                 assert_eq!(ends(&socket).0.port() % 2, 1);
-                // A port that a socket is bound to can be shared, too.
+                // A port can be shared even if a socket is bound to it.
                 let port = ends(&socket).0.port();
                 assert!(new().reserve_from_port(port, at(81), 7).is_ok());
             }
         });
     }
 
-    /// Tells the host that the first segment of a connection cannot reach its destination.
+    /// Sends the host an ICMP destination unreachable error for the first segment of a connection.
     fn report_unreachable((own, to): (SocketAddr, SocketAddr), first: u32) {
         let header = |protocol| [0x45, 0, 0, 0, 0, 0, 0, 0, 64, protocol, 0, 0, 127, 0, 0, 1, 127, 0, 0, 1];
         let ports = [own, to].map(|end| end.port().to_be_bytes());

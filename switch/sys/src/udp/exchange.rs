@@ -1,5 +1,5 @@
-//! Datagrams that a socket exchanges for a container, and the errors that come back: options that follow each packet, and the
-//! socket's error queue (IP_RECVERR, ip(7)). Sockets of UDP and of ICMP are alike in this.
+//! Support for UDP and ICMP sockets that proxy a container's traffic: socket options that mirror the container's packets, and the
+//! socket error queue (IP_RECVERR, ip(7)).
 
 use std::io;
 use std::mem;
@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use super::control::{Controls, FOR_FAILURE};
 use super::{SocketName, no_header, set_option};
 
-/// Makes the kernel keep errors about sent datagrams for [`next_failure`].
+/// Enables the socket's error queue, so that [`next_failure`] can read errors about sent datagrams.
 pub fn keep_failures(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
     if is_ipv6 {
         set_option(socket, libc::SOL_IPV6, libc::IPV6_RECVERR, 1)
@@ -18,7 +18,7 @@ pub fn keep_failures(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
     }
 }
 
-/// Makes [`super::receive`] report the address of this host that a datagram was sent to.
+/// Makes [`super::receive`] report the local address that each datagram was sent to.
 pub fn report_local_addresses(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
     if is_ipv6 {
         set_option(socket, libc::SOL_IPV6, libc::IPV6_RECVPKTINFO, 1)
@@ -27,7 +27,7 @@ pub fn report_local_addresses(socket: impl AsFd, is_ipv6: bool) -> io::Result<()
     }
 }
 
-/// Makes [`super::receive`] report the type of service, or the traffic class, of received packets.
+/// Makes [`super::receive`] report the IPv4 type of service or IPv6 traffic class of each datagram.
 pub fn report_traffic_classes(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
     if is_ipv6 {
         set_option(socket, libc::SOL_IPV6, libc::IPV6_RECVTCLASS, 1)
@@ -36,12 +36,12 @@ pub fn report_traffic_classes(socket: impl AsFd, is_ipv6: bool) -> io::Result<()
     }
 }
 
-/// Makes an IPv6 socket send with flow label 0.
+/// Disables automatic flow labels, so that an IPv6 socket sends packets with flow label 0.
 pub fn disable_flow_labels(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, libc::SOL_IPV6, libc::IPV6_AUTOFLOWLABEL, 0)
 }
 
-/// Sets the time to live, or hop limit, of what a socket sends; 1 to 255.
+/// Sets the IPv4 TTL or IPv6 hop limit of outgoing packets. `hops` must be between 1 and 255.
 pub fn set_hops(socket: impl AsFd, is_ipv6: bool, hops: u8) -> io::Result<()> {
     if is_ipv6 {
         set_option(socket, libc::SOL_IPV6, libc::IPV6_UNICAST_HOPS, hops.into())
@@ -50,8 +50,8 @@ pub fn set_hops(socket: impl AsFd, is_ipv6: bool, hops: u8) -> io::Result<()> {
     }
 }
 
-/// Sets whether a socket may send fragments. If not, a datagram that exceeds the MTU of the path fails with EMSGSIZE, and IPv4
-/// has Don't Fragment.
+/// Sets whether a socket may fragment packets. If it may not, IPv4 packets have the Don't Fragment bit set, and sending a
+/// datagram that exceeds the path MTU fails with EMSGSIZE.
 pub fn set_may_fragment(socket: impl AsFd, is_ipv6: bool, may_fragment: bool) -> io::Result<()> {
     if is_ipv6 {
         let value = if may_fragment { libc::IPV6_PMTUDISC_DONT } else { libc::IPV6_PMTUDISC_DO };
@@ -64,18 +64,19 @@ pub fn set_may_fragment(socket: impl AsFd, is_ipv6: bool, may_fragment: bool) ->
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Failure {
-    /// Receiver of the datagram. Some errors of this host do not have its port.
+    /// Destination of the failed datagram. Some locally generated errors omit the port.
     pub destination: SocketAddr,
     pub errno: i32,
-    /// The ICMP message that reported it; `None` for an error of this host.
+    /// ICMP message that reported the error, or `None` for a locally generated error.
     pub report: Option<IcmpReport>,
-    /// MTU of the path for EMSGSIZE; otherwise depends on the ICMP message.
+    /// The path MTU if the error is EMSGSIZE. Otherwise, the meaning depends on the ICMP message.
     pub info: u32,
-    /// Length of the beginning of the datagram in the buffer: for UDP its payload, for ICMP the whole message.
+    /// Number of bytes of the failed datagram that were copied to the buffer. The copy starts at the payload for UDP, and at the
+    /// ICMP header for ICMP.
     pub bytes: usize,
 }
 
-/// An ICMP message about a datagram.
+/// ICMP error message that was received for a sent datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IcmpReport {
     pub kind: u8,
@@ -83,10 +84,11 @@ pub struct IcmpReport {
     pub reporter: IpAddr,
 }
 
-/// Takes the oldest error from a socket's error queue, and clears the error that the next call on the socket would return.
+/// Removes and returns the oldest error in a socket's error queue. This also clears the pending error that the next call on the
+/// socket would return.
 ///
 /// # Errors
-/// EAGAIN if there is none.
+/// Returns EAGAIN if the error queue is empty.
 pub fn next_failure(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Failure> {
     let mut name = SocketName::zeroed();
     let mut controls = Controls::<FOR_FAILURE>::new();
@@ -99,8 +101,8 @@ pub fn next_failure(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Failure>
     let (room, room_bytes) = controls.room();
     (header.msg_control, header.msg_controllen) = (room, room_bytes as _);
     let flags = libc::MSG_ERRQUEUE | libc::MSG_DONTWAIT;
-    // SAFETY: the header's pointers are to a name, an iovec over the buffer, and room for control messages, with their lengths;
-    // all outlive the call and nothing else borrows them.
+    // SAFETY: the header points to an address, an iovec over the buffer and a control buffer, each with its correct length. All
+    // of them outlive the call, and nothing else borrows them.
     let bytes = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut header, flags) };
     if bytes < 0 {
         return Err(io::Error::last_os_error());
@@ -114,13 +116,13 @@ pub fn next_failure(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Failure>
     Ok(Failure { destination: name.address(), errno, report, info, bytes })
 }
 
-/// Reads a `struct sock_extended_err` (include/uapi/linux/errqueue.h) and the address after it.
+/// Parses a `struct sock_extended_err` (include/uapi/linux/errqueue.h) and the reporter's address that follows it.
 fn read_failure(data: &[u8]) -> Option<(i32, Option<IcmpReport>, u32)> {
     const ERROR_BYTES: usize = size_of::<libc::sock_extended_err>();
     let (error, reporter) = data.split_first_chunk::<ERROR_BYTES>()?;
     let number = |at: usize| u32::from_ne_bytes([error[at], error[at + 1], error[at + 2], error[at + 3]]);
     let family = i32::from(u16::from_ne_bytes(*reporter.first_chunk()?));
-    // `sockaddr_in` has the address after the port, `sockaddr_in6` after the flow information too.
+    // The IP address is at different offsets in `sockaddr_in` and `sockaddr_in6`.
     let reporter: IpAddr = if family == libc::AF_INET6 {
         Ipv6Addr::from(*reporter.get(mem::offset_of!(libc::sockaddr_in6, sin6_addr)..)?.first_chunk::<16>()?)
             .into()
