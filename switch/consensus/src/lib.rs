@@ -9,7 +9,7 @@
 //! state machine remembers each result, including rejections, by request ID. The same log thus produces a byte-identical state on
 //! every node. A request skips the log only if its result is already remembered.
 //!
-//! The same code runs two Raft groups. The local group has this node as its only voter and is driven by [`Replica`]. It stores
+//! This crate runs two Raft groups. The local group has this node as its only voter and is driven by [`Replica`]. It stores
 //! the networks that involve no other node. The shared group spans all hosts of a cluster.
 //!
 //! Modules in reading order:
