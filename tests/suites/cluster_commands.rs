@@ -175,7 +175,7 @@ fn commands_show_the_state_of_the_cluster() {
 
     // Nothing changes once every node has reported its start.
     eventually("the starts of all nodes are known", || {
-        let is_known = |lab: &Lab| lab.log().contains("the cluster knows of this start");
+        let is_known = |lab: &Lab| lab.log().contains("the cluster has recorded this start");
         ensure!(cluster.labs.iter().all(is_known));
         Ok(())
     });
@@ -209,7 +209,7 @@ fn tokens_are_refused_for_what_they_are() {
     let forged = format!("{}{last}", &good[..good.len() - 2]);
     refuses(&forged, 1, &["wrong or was rotated"]);
     let foreign = other.ok(&["cluster", "token", "show", "-q"]);
-    refuses(&foreign, 1, &["no certificate of this cluster"]);
+    refuses(&foreign, 1, &["no certificate from this cluster"]);
     for malformed in ["", "secret", good.trim_end().trim_end_matches(char::is_alphanumeric)] {
         refuses(malformed, 2, &["not a join token"]);
     }
@@ -218,7 +218,7 @@ fn tokens_are_refused_for_what_they_are() {
     // Addresses without a node, and of a node in another cluster.
     std::fs::write(fresh.path(TOKEN), &good).unwrap();
     refused(fresh, &join("10.8.0.1:9"), 1, &["check the address"]);
-    refused(fresh, &join("10.8.0.2"), 1, &["no certificate of this cluster"]);
+    refused(fresh, &join("10.8.0.2"), 1, &["no certificate from this cluster"]);
     assert!(fresh.fails(&join("no-such-host.invalid"), 3).contains("no-such-host.invalid"));
     assert_eq!(fresh.ok(&["cluster", "status"]), "State:    in no cluster\n");
     assert_eq!(nodes(one).unwrap().len(), 1, "no node has joined");
@@ -335,7 +335,7 @@ fn roles_change_and_the_leadership_moves() {
     assert_says(&two.fails(&["cluster", "token", "show"], 1), &["only voters"]);
     assert!(two.fails(&["cluster", "promote", "host1"], 1).contains("only voters"));
     assert_eq!(one.ok_again(&["cluster", "promote", "2"]), "2\n");
-    assert!(one.fails(&["cluster", "promote", "host1"], 4).contains("a voter already"));
+    assert!(one.fails(&["cluster", "promote", "host1"], 4).contains("already a voter"));
     assert!(one.fails(&["cluster", "promote", "9"], 3).contains("no node 9"));
     wait_for_node(three, "host1", |node| node.role == Role::Voter);
     cluster.wait_until_settled();
@@ -346,7 +346,7 @@ fn roles_change_and_the_leadership_moves() {
 fn nodes_are_removed_as_far_as_the_quorum_allows() {
     let mut cluster = Cluster::joined(3);
     let refused = cluster.labs[0].fails(&["node", "rm", "host2"], 4);
-    assert!(refused.contains("can be reached") && refused.contains("cluster leave"), "{refused}");
+    assert!(refused.contains("is still reachable") && refused.contains("cluster leave"), "{refused}");
     cluster.labs[2].kill9();
     wait_for_node(&cluster.labs[0], "host2", |node| node.state == NodeState::Down);
     let list = cluster.labs[0].ok(&["node", "ls", "--format={{.Hostname}} {{.Status}} {{.ManagerStatus}}"]);
@@ -354,7 +354,7 @@ fn nodes_are_removed_as_far_as_the_quorum_allows() {
     eventually("the other node answers, and this one does not", || {
         let health = cluster.labs[0].ctl(&["cluster", "health"]);
         ensure!((health.code, health.stderr.as_str()) == (1, ""), "{health:?}");
-        let problem = "\nProblems:\n  - node host2 does not answer: start it again";
+        let problem = "\nProblems:\n  - node host2 does not answer: restart it";
         ensure!(health.stdout.contains(problem), "{health:?}");
         let hash = cluster.labs[0].ctl(&["cluster", "hash"]);
         ensure!(hash.code == 1 && hash.stderr.contains("not every node answers: host2: "), "{hash:?}");
@@ -523,9 +523,9 @@ fn snapshots_are_saved_looked_at_and_restored() {
             assert_says(&fresh.fails(&["cluster", "snapshot", verb, "/tmp/bad"], 2), &[part]);
         }
     };
-    bad(&bytes[..bytes.len() - 1], "damaged or cut short");
-    bad(&bytes[..20], "damaged or cut short");
-    bad(&[&bytes[..], b"x"].concat(), "damaged or cut short");
+    bad(&bytes[..bytes.len() - 1], "damaged or truncated");
+    bad(&bytes[..20], "damaged or truncated");
+    bad(&[&bytes[..], b"x"].concat(), "damaged or truncated");
     bad(b"", "not a snapshot of a vswitch cluster");
     bad(b"PK\x03\x04 something else", "not a snapshot of a vswitch cluster");
     fresh.sh("truncate -s 65M /tmp/bad");

@@ -154,7 +154,7 @@ fn an_image_is_no_command() {
     let lab = Lab::new();
     for flags in [&["--name=web"][..], &["-d", "--name=web"]] {
         let refused = lab.ctl(&[&["run"], flags, &["ubuntu", "bash"]].concat());
-        assert!(refused.code == 127 && refused.stderr.contains("run has no image"), "{refused:?}");
+        assert!(refused.code == 127 && refused.stderr.contains("run does not take an image"), "{refused:?}");
     }
     assert_eq!(lab.ok(&["ps", "-aq"]), "", "the name is free");
 }

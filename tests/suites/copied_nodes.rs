@@ -101,8 +101,8 @@ fn a_copy_of_a_voter_is_refused_by_everybody_and_named() {
     }
     let present: Vec<usize> = (0..3).filter(|at| *at != copied).collect();
     let others: Vec<&Lab> = present.iter().map(|at| &cluster.labs[*at]).collect();
-    wait_for_log(&others, &["a node is refused", &at]);
-    wait_for_log(&[&copy], &["this node is refused, and takes no part", "same data directory"]);
+    wait_for_log(&others, &["rejected a node", &at]);
+    wait_for_log(&[&copy], &["rejected this node, so it is excluded from consensus", "same data directory"]);
     // The copy cannot create a network; the other hosts can.
     let refused = copy.ctl(&["network", "create", "-d", "overlay", "lost"]);
     assert!(refused.code != 0 && refused.stderr.contains("same data directory"), "{refused:?}");
@@ -152,11 +152,11 @@ fn a_voter_that_was_put_back_from_a_backup_is_refused_and_named() {
     let name = format!("node host{restored} at {}", address(restored));
     let others: Vec<usize> = (0..3).filter(|index| *index != restored).collect();
     for index in &others {
-        wait_for_problem(&cluster.labs[*index], &[&name, "was put back from a backup", "node rm --force"]);
+        wait_for_problem(&cluster.labs[*index], &[&name, "was restored from a backup", "node rm --force"]);
     }
     let labs: Vec<&Lab> = others.iter().map(|index| &cluster.labs[*index]).collect();
-    wait_for_log(&labs, &["a node is refused", "was put back from a backup"]);
-    wait_for_log(&[&cluster.labs[restored]], &["this node is refused, and takes no part"]);
+    wait_for_log(&labs, &["rejected a node", "was restored from a backup"]);
+    wait_for_log(&[&cluster.labs[restored]], &["rejected this node, so it is excluded from consensus"]);
     // The other two are a majority without it.
     create(&cluster.labs[others[0]], &mut names);
     wait_for_all(&labs, &names);
@@ -188,7 +188,7 @@ fn a_copy_at_the_same_address_gets_no_majority() {
     let host = cluster.plug(3);
     let (from, to) = (cluster.labs[copied].path(DATA_DIR), host.path(DATA_DIR));
     assert!(std::process::Command::new("cp").arg("-a").args([&from, &to]).status().unwrap().success());
-    let known = "the cluster knows of this start";
+    let known = "the cluster has recorded this start";
     cluster.labs[copied].start();
     let log = || cluster.labs[copied].log();
     wait_until("the cluster knows of the second start", log, |log| {
@@ -209,7 +209,7 @@ fn a_copy_at_the_same_address_gets_no_majority() {
     let copy = daemon(host, copied, &[]);
     cluster.set_cable(behind, true);
     cluster.labs[behind].sh("ip neigh flush all");
-    wait_for_log(&[&cluster.labs[behind]], &["a node is refused"]);
+    wait_for_log(&[&cluster.labs[behind]], &["rejected a node"]);
     for lab in [&cluster.labs[behind], &copy] {
         let refused = lab.ctl(&["network", "create", "-d", "overlay", "lost"]);
         assert_ne!(refused.code, 0, "{refused:?}");

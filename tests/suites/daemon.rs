@@ -79,11 +79,11 @@ fn where_io_uring_is_forbidden_frames_are_moved_by_epoll() {
     let mut refused = run("--engine=uring");
     assert_eq!(refused.wait(), 1);
     let said = refused.output();
-    assert!(only_line(&said).is_some_and(|line| line.contains("io_uring is forbidden here")), "{said}");
+    assert!(only_line(&said).is_some_and(|line| line.contains("io_uring is forbidden by")), "{said}");
 
     let mut daemon = run("--engine=auto");
     daemon.wait_for("ready");
-    assert!(daemon.output().contains("using the epoll I/O engine: io_uring is forbidden here"));
+    assert!(daemon.output().contains("using the epoll I/O engine: io_uring is forbidden by"));
     for name in ["a", "b"] {
         let output = host.run(&["vswitchctl", "run", "-d", "--name", name, "--", "sleep", "100"]);
         assert_eq!(output.code, 0, "{output:?}");

@@ -136,11 +136,11 @@ fn the_network_between_hosts_is_tried() {
     wait_for(
         one,
         "doctor",
-        &["node host2 does not answer: start it again, or `vswitchctl node rm --force host2`"],
+        &["node host2 does not answer: restart it, or run `vswitchctl node rm --force host2`"],
     );
     let found = one.ctl(&["verify"]);
     three.resume();
-    assert_says(&found.stdout, &["Nodes: host0, host1\n", "node host2 does not answer: start it again"]);
+    assert_says(&found.stdout, &["Nodes: host0, host1\n", "node host2 does not answer: restart it"]);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn a_removed_node_that_still_sends_is_told() {
     three.assert_cannot_reach("gone", &to);
 
     drop(cut_off);
-    wait_for(three, "doctor", &["was removed from the cluster: `vswitchctl cluster leave --force`"]);
+    wait_for(three, "doctor", &["was removed from the cluster: run `vswitchctl cluster leave --force`"]);
 }
 
 #[test]
@@ -511,7 +511,7 @@ fn faults_of_the_cluster_are_told() {
 
     assert_eq!(cluster.labs[1].term(), 0);
     cluster.labs[1].start_with_clock_ahead(24 * 60 * 60);
-    wait_for(&cluster.labs[0], "doctor", &["clock", "host1", "set the "]);
+    wait_for(&cluster.labs[0], "doctor", &["clock", "host1", "correct the "]);
     cluster.labs[1].kill9();
     cluster.labs[1].start();
     cluster.wait_until_settled();
@@ -523,7 +523,7 @@ fn faults_of_the_cluster_are_told() {
     wait_for(
         &cluster.labs[2],
         "doctor",
-        &["was removed from the cluster: `vswitchctl cluster leave --force`"],
+        &["was removed from the cluster: run `vswitchctl cluster leave --force`"],
     );
 
     cluster.labs[1].kill9();

@@ -313,7 +313,7 @@ fn a_corrupt_or_newer_store_is_refused_and_left_alone() {
     set_format(u8::MAX);
     assert_says(&assert_store_refused(&lab, "newer"), &["newer"]);
     set_format(3);
-    assert_says(&assert_store_refused(&lab, "older"), &["earlier"]);
+    assert_says(&assert_store_refused(&lab, "older"), &["the older vswitchd"]);
     set_format(vswitch_proto::stored::NEWEST);
     lab.start();
     assert_eq!(lab.inspect_network("net").name, "net");

@@ -165,7 +165,7 @@ fn volumes_file_systems_in_memory_and_a_read_only_root() {
         shows(&lab, &["-v", "/tmp/data:/srv", "-v", "/tmp/data:/tmp/x/y"], "cat /srv/file /tmp/x/y/file"),
         "host\nhost\n"
     );
-    refused(&lab, &["-v", "/tmp/data:/no/such/point"], "cannot make the mount point /no/such/point");
+    refused(&lab, &["-v", "/tmp/data:/no/such/point"], "cannot create the mount point /no/such/point");
     assert_eq!(lab.sh("ls -d /no 2>/dev/null || true"), "", "nothing is created on the host");
 
     let flags = [root, "--tmpfs", "/cache:size=64k,mode=1777", "--tmpfs=/plain", "--shm-size=1m"];
@@ -199,7 +199,7 @@ fn volumes_file_systems_in_memory_and_a_read_only_root() {
         (&["-v", "/tmp/data:/"], "can't be '/'"),
         (&["-v", "/tmp/data:/a", "--tmpfs=/a"], "duplicate mount point"),
         (&["--tmpfs=/a:huge"], "invalid tmpfs option \"huge\""),
-        (&["--mount", "type=bind,source=/tmp/none,target=/srv"], "cannot take /tmp/none"),
+        (&["--mount", "type=bind,source=/tmp/none,target=/srv"], "cannot bind-mount /tmp/none"),
         (&["-v", &format!("{DATA_DIR}/containers:/srv")], "vswitchd's data directory"),
     ] {
         refused(&lab, flags, said);
@@ -240,7 +240,7 @@ fn capabilities_limits_of_processes_and_sysctls() {
         (&["--ulimit=files=1"], "invalid ulimit type: files"),
         (&["--ulimit=nofile=2:1"], "2 > 1"),
         (&["--ulimit=nofile"], "nofile=1024:2048"),
-        (&["--sysctl=kernel.msgmax=1"], "only those of its network"),
+        (&["--sysctl=kernel.msgmax=1"], "only network sysctls"),
         (&["--sysctl=net.no.such=1"], "cannot set sysctl net.no.such"),
         (&["--net=host", "--sysctl=net.ipv4.ip_forward=1"], "network namespace of the host"),
         (&["--security-opt=seccomp=unconfined"], "only no-new-privileges is supported"),
@@ -434,8 +434,8 @@ fn limits_hold_or_are_refused() {
     assert_eq!(lab.ok(&["run", "--rm", "--pids-limit=-1", "--memory=0", "--", "echo", "free"]), "free\n");
     if !limits_work(&lab) {
         for flag in ["--memory=64m", "--cpus=0.5", "--pids-limit=10"] {
-            refused(&lab, &[flag], "control group");
-            refused(&lab, &[flag], "leave the limit out");
+            refused(&lab, &[flag], "cgroup");
+            refused(&lab, &[flag], "omit the limit");
         }
         lab.run_idle("c", &[]);
         assert_says(&lab.fails(&["update", "--pids-limit=10", "c"], 1), &["cannot limit c"]);

@@ -347,7 +347,10 @@ fn a_root_directory_that_shows_the_data_is_refused() {
     for root in ["/tmp/vswitch", "/tmp/vswitch/inside", "/tmp/link", "/tmp/bound", "/tmp", "/"] {
         let names = lab.sh(&format!("ls {root}"));
         let refused = lab.ctl(&["run", "-d", "--rootfs", root, "--name=c", "--", "true"]);
-        assert!(refused.code != 0 && refused.stderr.contains("would show the data"), "{root}: {refused:?}");
+        assert!(
+            refused.code != 0 && refused.stderr.contains("would expose vswitchd's data"),
+            "{root}: {refused:?}"
+        );
         assert_eq!(lab.sh(&format!("ls {root}")), names);
     }
     // A volume may contain the data directory, as `-v /:/host` does, but not lie in it.

@@ -93,7 +93,7 @@ fn a_cluster_is_upgraded_node_by_node_and_can_go_back_until_it_is_committed() {
     let refused = cluster.labs[2].start_refused();
     let (wrote, reads) = (
         format!("written by vswitchd {NEXT}"),
-        format!("vswitchd {THIS}, which reads levels {OLDEST} to {before}"),
+        format!("vswitchd {THIS}, which supports levels {OLDEST} to {before}"),
     );
     assert!(refused.contains(&wrote) && refused.contains(&reads), "{refused}");
     cluster.labs[2].start_as(true);

@@ -65,18 +65,20 @@ pub enum IdentityError {
     #[error("cannot use {}: {source}: check the path and its permissions", path.display())]
     Io { path: PathBuf, source: std::io::Error },
     #[error(
-        "{} is damaged: restore it from a backup, or move the directory away and join the cluster again",
+        "{} is damaged: restore it from a backup, or move the directory aside and join the cluster again",
         .0.display()
     )]
     Damaged(PathBuf),
     #[error(
-        "{} has version {found}, newer than this version of vswitchd knows: use the one that wrote it",
+        "{} has format version {found}, which this vswitchd cannot read: use the newer vswitchd that wrote the file",
         path.display()
     )]
     Newer { path: PathBuf, found: u8 },
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    #[error("the cluster's answer does not fit its own certificate authority: check which cluster is asked")]
+    #[error(
+        "the join response does not match the cluster's certificate authority: check that you are joining the right cluster"
+    )]
     Foreign,
 }
 

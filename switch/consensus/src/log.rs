@@ -34,26 +34,26 @@ pub enum OpenError {
     Io { path: PathBuf, source: std::io::Error },
     #[error("cannot write the store {}: {source}: free some space or check the disk", path.display())]
     Unwritable { path: PathBuf, source: std::io::Error },
-    #[error("the store {} is in use by another vswitchd: stop that one or give another --data-dir", .0.display())]
+    #[error("the store {} is in use by another vswitchd: stop that daemon or use a different --data-dir", .0.display())]
     Locked(PathBuf),
-    #[error("{} is not a store of vswitch: move it away or give another --data-dir", .0.display())]
+    #[error("{} is not a vswitch store: move it aside or use a different --data-dir", .0.display())]
     Foreign(PathBuf),
-    #[error("the store {} is cut short: restore it from a backup, or move it away to begin anew", .0.display())]
+    #[error("the store {} is truncated: restore it from a backup, or move it aside to start with an empty store", .0.display())]
     Truncated(PathBuf),
-    #[error("the store {} is damaged: restore it from a backup, or move it away to begin anew", .0.display())]
+    #[error("the store {} is damaged: restore it from a backup, or move it aside to start with an empty store", .0.display())]
     Corrupt(PathBuf),
     #[error(
-        "the store {} has level {found}{}, and this is vswitchd {}, which reads {}: use the newer one",
+        "the store {} has protocol level {found}{}, but this is vswitchd {}, which supports {}: use the newer vswitchd",
         path.display(), by(.writer.as_deref()), version(), Levels::own()
     )]
     Newer { path: PathBuf, found: u8, writer: Option<String> },
     #[error(
-        "the store {} has format {found}{}, and this is vswitchd {}, which reads {}: use the earlier one, or move the \
-         store away to begin anew",
+        "the store {} has protocol level {found}{}, but this is vswitchd {}, which supports {}: use the older vswitchd, or \
+         move the store aside to start with an empty store",
         path.display(), by(.writer.as_deref()), version(), Levels::own()
     )]
     Older { path: PathBuf, found: u8, writer: Option<String> },
-    #[error("there is a store at {} already: move it away first", .0.display())]
+    #[error("a store already exists at {}: move it aside first", .0.display())]
     Exists(PathBuf),
 }
 

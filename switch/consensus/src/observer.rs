@@ -15,7 +15,7 @@ pub const OBSERVATION_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unobserved {
     /// The node does not support the query. This does not indicate a fault.
-    #[error("node {} runs an earlier version, which does not know the question, or has just been started", .0.0)]
+    #[error("node {} runs an older version that does not support this query, or has only just started", .0.0)]
     Older(NodeId),
     #[error("{0}")]
     Silent(String),

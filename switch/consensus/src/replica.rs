@@ -38,15 +38,17 @@ pub struct Replica {
 pub enum ProposeError {
     #[error(transparent)]
     Rejected(#[from] Rejected),
-    #[error("a request of {0} bytes is over the limit of {COMMAND_BYTES_MAX}: make it smaller")]
+    #[error(
+        "the request is {0} bytes, which exceeds the limit of {COMMAND_BYTES_MAX} bytes: make it smaller"
+    )]
     TooLarge(usize),
     #[error(transparent)]
     Level(NotProposed),
     #[error("the change was not stored: {0}, then try again")]
     NotStored(#[source] Failure),
-    #[error("the change may or may not be stored: {0}, then look or try again")]
+    #[error("the change may or may not be stored: {0}, then check the result or try again")]
     Uncertain(#[source] Failure),
-    #[error("the change was not stored, the store is out of reach: {0}")]
+    #[error("the change was not stored because the store is unavailable: {0}")]
     Unavailable(#[source] OpenError),
 }
 

@@ -42,9 +42,12 @@ pub trait StateMachine: Clone + Default {
 /// Reason why a command or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
-    #[error("it has level {0}, this vswitchd reads {own}: use the newer one that wrote it", own = Levels::own())]
+    #[error(
+        "the data has protocol level {0}, but this vswitchd supports {own}: use the newer vswitchd that wrote it",
+        own = Levels::own()
+    )]
     Newer(u8),
-    #[error("it is damaged")]
+    #[error("the data is damaged")]
     Damaged,
 }
 

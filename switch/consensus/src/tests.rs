@@ -158,7 +158,7 @@ fn a_cluster_at_an_earlier_level_refuses_later_commands_and_says_what_to_do() {
         let envelope = Envelope { request_id: RequestId([level; 16]), at_ms: 0, command };
         let refused = replica.propose(&envelope).unwrap_err().to_string();
         let expected = format!(
-            "this needs level {level}, and the cluster is at level {}: update every node, then \
+            "this operation needs protocol level {level}, but the cluster is at level {}: upgrade every node, then run \
              `vswitchctl cluster upgrade --commit`",
             level - 1
         );
@@ -369,7 +369,7 @@ fn store_of_another_format_is_refused() {
     assert!(matches!(refused(&path), OpenError::Newer { found: LATER, .. }), "still, not reset");
     let (text, own) = (refused(&path).to_string(), super::version());
     assert!(
-        text.contains(&format!("level {LATER}, written by vswitchd {own}, and this is vswitchd {own}")),
+        text.contains(&format!("level {LATER}, written by vswitchd {own}, but this is vswitchd {own}")),
         "{text}"
     );
     forge(3, &[&first]);

@@ -27,10 +27,11 @@ const SECRET_BYTES: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("this is not a join token: copy it whole from `vswitchctl cluster token show`")]
+    #[error("this is not a join token: copy the entire token from `vswitchctl cluster token show`")]
     Malformed,
     #[error(
-        "the join token has version {0}, this vswitchd knows {VERSION}: run the version that the cluster runs"
+        "the join token has version {0}, but this vswitchd supports version {VERSION}: run the same vswitchd version as the \
+         cluster"
     )]
     Version(u32),
 }

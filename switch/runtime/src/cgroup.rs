@@ -24,14 +24,14 @@ const CREATION_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
-    #[error("limits need a control-group hierarchy of version 2, and none is mounted: leave the limit out")]
+    #[error("resource limits require cgroup v2, which is not mounted: omit the limit")]
     NoHierarchy,
     #[error(
-        "the limit needs the controller {controller} of control groups of version 2, which is not available at {}: \
-         leave the limit out", root.display()
+        "the resource limit requires the cgroup v2 controller {controller}, which is not available at {}: omit the limit",
+        root.display()
     )]
     NoController { controller: &'static str, root: PathBuf },
-    #[error("cannot {step} the control group {}: {source}; leave the limit out", path.display())]
+    #[error("cannot {step} the cgroup {}: {source}; omit the limit", path.display())]
     Step { step: &'static str, path: PathBuf, source: io::Error },
 }
 
@@ -70,7 +70,7 @@ fn create_below(root: &Path, name: &str, limits: &Limits) -> Result<PathBuf, Cgr
 fn make_directory(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(CgroupError::Step { step: "make", path: path.into(), source: error })
+            Err(CgroupError::Step { step: "create", path: path.into(), source: error })
         }
         _ => Ok(()),
     }
@@ -135,7 +135,7 @@ fn write_limits(group: &Path, limits: &Limits) -> Result<(), CgroupError> {
             continue;
         }
         fs::write(&path, content).map_err(|source| CgroupError::Step {
-            step: "set a limit of",
+            step: "set a limit on",
             path,
             source,
         })?;

@@ -58,9 +58,9 @@ impl NetworkOwner {
         let namespace = File::open(format!("/proc/{}/ns/net", self.init_pid))?;
         match process::start_ticks(self.init_pid) {
             Some(ticks) if ticks == self.init_start_ticks => Ok(namespace),
-            _ => {
-                Err(io::Error::other("the container whose network is shared has ended: start that one first"))
-            }
+            _ => Err(io::Error::other(
+                "cannot share the network of a container that has exited: start that container first",
+            )),
         }
     }
 }

@@ -140,7 +140,7 @@ pub struct Program {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the kernel refuses the program {name}: {source} ({reason})")]
+#[error("the kernel rejected the eBPF program {name}: {source} ({reason})")]
 pub struct LoadError {
     pub name: &'static str,
     pub source: io::Error,

@@ -55,9 +55,9 @@ pub enum NetNsError {
     NotNetNs { path: String },
     #[error("there is no process {0}")]
     NoProcess(u32),
-    #[error("it cannot be told which network namespace {path} is: {source}")]
+    #[error("cannot identify the network namespace {path}: {source}")]
     Identify { path: String, source: io::Error },
-    #[error("a network namespace cannot be made: {0}; this needs root, or a user namespace of one's own")]
+    #[error("cannot create a network namespace: {0}; this requires root or a user namespace")]
     Create(io::Error),
 }
 

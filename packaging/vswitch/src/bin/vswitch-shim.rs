@@ -11,7 +11,10 @@ fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     let directory = arguments.next().map(PathBuf::from).filter(|directory| directory.is_absolute());
     let Some(directory) = directory else {
-        eprintln!("vswitch-shim: the container's directory is missing; vswitchd runs this program by itself");
+        eprintln!(
+            "vswitch-shim: missing container directory argument; this program is started by vswitchd and is not meant to be \
+             run directly"
+        );
         return ExitCode::from(2);
     };
     let descriptors = arguments.next().and_then(|number| number.to_str()?.parse().ok());

@@ -31,30 +31,30 @@ const SILENT_TIMEOUTS: u64 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotChanged {
-    #[error("this node does not lead the cluster: ask the leader")]
+    #[error("this node is not the leader: send the request to the leader")]
     NotLeader { leader: Option<NodeId> },
-    #[error("another change of the membership is under way: try again in a moment")]
+    #[error("another membership change is in progress: try again in a moment")]
     InProgress,
     #[error("nothing to change")]
     Nothing,
-    #[error("node {} is named twice", .0.0)]
+    #[error("node {} appears more than once in the membership change", .0.0)]
     NamedTwice(NodeId),
-    #[error("node {} is a member already", .0.0)]
+    #[error("node {} is already a member", .0.0)]
     IsMember(NodeId),
-    #[error("node {} is a voter already", .0.0)]
+    #[error("node {} is already a voter", .0.0)]
     IsVoter(NodeId),
     #[error("node {} is not a member of the cluster", .0.0)]
     NotAMember(NodeId),
     #[error("node {} is not a voter", .0.0)]
     NotAVoter(NodeId),
-    #[error("node {} leads the cluster: transfer the leadership first", .0.0)]
+    #[error("node {} is the leader: transfer leadership first", .0.0)]
     IsLeader(NodeId),
     #[error("the cluster would have more than {VOTERS_MAX} voters: demote one first")]
     TooManyVoters,
-    #[error("the cluster has {MEMBERS_MAX} members already: remove one first")]
+    #[error("the cluster already has the maximum of {MEMBERS_MAX} members: remove one first")]
     TooManyMembers,
     #[error(
-        "the change would break the quorum: {reachable} of {voters} voters could be reached, {} are needed",
+        "the change would break the quorum: {reachable} of {voters} voters would be reachable, but {} are needed",
         .voters / 2 + 1
     )]
     BreaksQuorum { reachable: usize, voters: usize },

@@ -102,23 +102,23 @@ fn name(body: &Body) -> &'static str {
 /// Reason why a Raft message cannot have come from a correctly working node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
-    #[error("its entries do not follow each other")]
+    #[error("the log entries are not consecutive")]
     Gap,
-    #[error("an entry is of a term that its sender does not know")]
+    #[error("a log entry has a higher term than its sender")]
     Future,
-    #[error("entries count as committed that this node does not have")]
+    #[error("the commit index is beyond the end of this node's log")]
     Lacking,
-    #[error("it confirms entries that were never sent")]
+    #[error("the message acknowledges log entries that were never sent")]
     Unsent,
-    #[error("its membership is impossible")]
+    #[error("the snapshot contains an invalid membership")]
     Members,
-    #[error("it has an impossible term")]
+    #[error("the term is invalid")]
     Term,
-    #[error("it comes from nobody, or from this node")]
+    #[error("the sender ID is 0 or this node's own ID")]
     Sender,
-    #[error("a context is missing")]
+    #[error("the ReadIndex context is missing")]
     NoContext,
-    #[error("somebody other than the leader calls an election")]
+    #[error("a node other than the leader sent TimeoutNow")]
     NotTheLeader,
 }
 

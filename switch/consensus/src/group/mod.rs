@@ -407,7 +407,7 @@ impl<M: StateMachine> Group<M> {
 
     fn fail(&mut self, failure: Failure) {
         if self.raft.take().is_some() {
-            tracing::warn!("node {} left its group: {failure}", self.node.0);
+            tracing::warn!("node {} stopped participating in its Raft group: {failure}", self.node.0);
         }
         self.received = None;
         self.outbox.clear();

@@ -46,36 +46,38 @@ impl<O> Output<O> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no leader confirmed the read: the cluster has no quorum at present, try again")]
+#[error("no leader confirmed the read: the cluster currently has no quorum; try again")]
 pub struct ReadLost;
 
 /// Reason why the node stopped participating in the group. The node retries automatically.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    #[error("the log could not be written: {0}: free some space or check the disk")]
+    #[error("cannot write the Raft log: {0}: free some space or check the disk")]
     Write(#[from] std::io::Error),
-    #[error("the log could not be opened again: {0}")]
+    #[error("cannot reopen the Raft log: {0}")]
     Open(#[from] OpenError),
-    #[error("an entry of the log cannot be read: {0}")]
+    #[error("cannot decode a Raft log entry: {0}")]
     Entry(Unreadable),
-    #[error("the protocol contradicted itself, which is a defect of vswitch: please report it")]
+    #[error("internal error in the Raft protocol: this is a bug in vswitch, please report it")]
     Panicked,
 }
 
 /// Reason why [`Group::propose`](super::Group::propose) rejected a command. A rejected command has no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotProposed {
-    #[error("this node does not lead the cluster: ask the leader")]
+    #[error("this node is not the leader: send the request to the leader")]
     NotLeader { leader: Option<NodeId> },
-    #[error("too many changes are under way: try again in a moment")]
+    #[error("too many changes are in progress: try again in a moment")]
     Busy,
-    #[error("a request of {0} bytes is over the limit of {COMMAND_BYTES_MAX}: make it smaller")]
+    #[error(
+        "the request is {0} bytes, which exceeds the limit of {COMMAND_BYTES_MAX} bytes: make it smaller"
+    )]
     TooLarge(usize),
-    #[error("the log of this node is out of reach: check its disk")]
+    #[error("this node's Raft log is unavailable: check its disk")]
     Down,
     /// The command needs a higher protocol level than the cluster has. Nodes with an older version could not decode it.
     #[error(
-        "this needs level {needed}, and the cluster is at level {allowed}: update every node, then \
+        "this operation needs protocol level {needed}, but the cluster is at level {allowed}: upgrade every node, then run \
          `vswitchctl cluster upgrade --commit`"
     )]
     Level { needed: u8, allowed: u8 },
@@ -94,9 +96,9 @@ impl NotProposed {
 /// Reason why [`Group::step`](super::Group::step) dropped a message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Dropped {
-    #[error("the message is for node {}, this is node {}", .to.0, .here.0)]
+    #[error("the message is addressed to node {}, but this is node {}", .to.0, .here.0)]
     Misdirected { to: NodeId, here: NodeId },
-    #[error("node {} sent a message in the name of node {}", .sender.0, .from.0)]
+    #[error("node {} sent a message that claims to be from node {}", .sender.0, .from.0)]
     Forged { sender: NodeId, from: NodeId },
     /// The sender's role does not permit this message type.
     #[error(
@@ -110,13 +112,13 @@ pub enum Dropped {
     #[error("node {}, a learner, is ahead by {terms} terms", .node.0)]
     Ahead { node: NodeId, terms: u64 },
     /// This node is muted because a voter has rejected it.
-    #[error("this node does not take part until the other voters take it again")]
+    #[error("this node is excluded from consensus until the other voters accept it again")]
     Muted,
-    #[error("the message makes no sense: {0}")]
+    #[error("invalid Raft message: {0}")]
     InvalidMessage(#[from] InvalidMessage),
-    #[error("the message holds what cannot be read: {0}")]
+    #[error("cannot decode the content of a Raft message: {0}")]
     Unreadable(#[from] Unreadable),
-    #[error("the log of this node is out of reach")]
+    #[error("this node's Raft log is unavailable")]
     Down,
 }
 

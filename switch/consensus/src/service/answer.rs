@@ -52,7 +52,7 @@ impl Handler for Member {
 
     fn receive(&self, from: Sender, message: Message) {
         if !self.group.offer(Input::Message(from, message)) {
-            tracing::debug!(node = from.node.0, "a message was dropped: the cluster's thread is behind");
+            tracing::debug!(node = from.node.0, "dropped a Raft message: the cluster thread is overloaded");
         }
     }
 
@@ -199,7 +199,7 @@ impl Member {
         let identity = self.identity();
         let state = self.state();
         let authorities = state.authorities().ok_or(Response::Busy)?;
-        tracing::info!(node = node.0, "a node joins");
+        tracing::info!(node = node.0, "a node is joining the cluster");
         let joined = Joined {
             cluster: identity.cluster,
             recoveries: identity.recoveries,

@@ -44,7 +44,7 @@ impl Member {
         if !self.state().is_settled(&stamp.request) {
             let change = self.prepare_rotation().await?;
             match self.group.propose(self.envelope(self.node, stamp, change)).await {
-                Proposed::Applied(Ok(_)) => tracing::info!("the cluster has a new authority"),
+                Proposed::Applied(Ok(_)) => tracing::info!("rotated the cluster's certificate authority"),
                 other => return Err(self.not_proposed(other)),
             }
         }
@@ -58,7 +58,7 @@ impl Member {
         let authority = self.present_authority().ok_or(Response::Denied(Denied::NoAuthority))?;
         let now_ms = (self.config.clock)();
         let cannot = |error| {
-            tracing::error!("cannot make another authority: {error}");
+            tracing::error!("cannot create a new certificate authority: {error}");
             Response::Denied(Denied::Certificate)
         };
         let next = Authority::create(self.identity().cluster, now_ms).map_err(cannot)?;
@@ -136,7 +136,7 @@ impl Member {
         match Authority::of(key).and_then(|next| next.save_as_next(&self.config.dir)) {
             Ok(()) => Response::Done,
             Err(error) => {
-                tracing::error!("cannot keep the key of the next authority: {error}");
+                tracing::error!("cannot save the key of the new certificate authority: {error}");
                 Response::Denied(Denied::Certificate)
             }
         }

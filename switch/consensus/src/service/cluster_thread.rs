@@ -260,7 +260,7 @@ impl ClusterThread {
         match input {
             Input::Message(from, message) => {
                 if let Err(dropped) = self.group.step(from, message) {
-                    tracing::debug!(node = from.node.0, "a message was dropped: {dropped}");
+                    tracing::debug!(node = from.node.0, "dropped a Raft message: {dropped}");
                     self.note_violation(&dropped);
                 }
             }
@@ -300,7 +300,10 @@ impl ClusterThread {
         let violations = Arc::make_mut(&mut self.violations);
         let last = Instant::now();
         let violation = violations.entry(node).or_insert_with(|| {
-            tracing::error!(node = node.0, "refused, and counted from now on: {dropped}");
+            tracing::error!(
+                node = node.0,
+                "rejected a forbidden message (repeats are counted but not logged): {dropped}"
+            );
             Violations { message, count: 0, last }
         });
         *violation = Violations { message, count: violation.count + 1, last };
@@ -338,7 +341,7 @@ impl ClusterThread {
             }
         }
         if let Some(failure) = failure {
-            tracing::error!("the cluster's log on this node: {failure}");
+            tracing::error!("cluster replication failed on this node: {failure}");
             self.failure = Some(failure.to_string().into());
         } else if self.group.role() != RaftRole::Down {
             self.failure = None;

@@ -64,7 +64,7 @@ impl Member {
         }
         match save(&self.config.dir, ADDRESSES_FILE, &found) {
             Ok(()) => *kept = found,
-            Err(error) => tracing::debug!("the addresses of other nodes are not kept: {error}"),
+            Err(error) => tracing::debug!("cannot save the addresses of other nodes: {error}"),
         }
     }
 

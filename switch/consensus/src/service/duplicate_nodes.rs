@@ -40,7 +40,7 @@ impl DuplicateNodes {
     pub(super) fn note(&self, node: NodeId, at: SocketAddr, refusal: &Refusal) {
         let before = lock(&self.0).insert(node, (at, refusal.clone(), Instant::now()));
         if before.is_none_or(|(_, before, _)| before != *refusal) {
-            tracing::error!(node = node.0, %at, "a node is refused: {refusal}");
+            tracing::error!(node = node.0, %at, "rejected a node: {refusal}");
         }
     }
 
@@ -49,15 +49,15 @@ impl DuplicateNodes {
         let recent = refused.iter().filter(|(_, (_, _, last))| last.elapsed() <= SHOWN);
         let message = |(node, (at, refusal, _)): (&NodeId, &(SocketAddr, Refusal, Instant))| match refusal {
             Refusal::Duplicate { at: other, .. } => format!(
-                "node {0} was started twice, from copies of one data directory: the one at {at} is refused, the \
-                 one at {other} was there before; stop the copy, `vswitchctl cluster leave --force` there, then \
-                 join it as a node of its own",
+                "node {0} was started twice, from copies of one data directory: the instance at {at} is rejected because \
+                 the instance at {other} was running first; stop the copy by running `vswitchctl cluster leave --force` on \
+                 it, then join it as a new node",
                 name(*node)
             ),
             _ => format!(
-                "node {0} at {at} is refused: its data directory is a copy or was put back from a backup, and has \
-                 forgotten what the node acknowledged; `vswitchctl node rm --force {0}`, then `vswitchctl cluster \
-                 leave --force` there, and join it again",
+                "node {0} at {at} is rejected: its data directory is a copy or was restored from a backup, and is missing \
+                 changes that the node acknowledged; run `vswitchctl node rm --force {0}`, then run `vswitchctl cluster \
+                 leave --force` on that node and join it again",
                 name(*node)
             ),
         };

@@ -19,21 +19,21 @@ use vswitch_state::Rejected;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    #[error("this node is in no cluster: run `vswitchctl cluster init` or `vswitchctl cluster join`")]
+    #[error("this node is not in a cluster: run `vswitchctl cluster init` or `vswitchctl cluster join`")]
     NotInACluster,
-    #[error("this node is in cluster {0} already: run `vswitchctl cluster leave` first")]
+    #[error("this node is already in cluster {0}: run `vswitchctl cluster leave` first")]
     InACluster(ClusterId),
     #[error("this node listens for no other nodes: start vswitchd with --listen IP:PORT")]
     NotListening,
     #[error(
-        "no quorum: {needed} of {voters} voters have to agree and {}{effect}: see `vswitchctl cluster health`",
+        "no quorum: {needed} of {voters} voters must agree, but {}{effect}: see `vswitchctl cluster health`",
         match leader {
-            Some(node) => format!("node {} does not answer in time", node.0),
-            None => "no leader is in reach".into(),
+            Some(node) => format!("node {} did not respond in time", node.0),
+            None => "no leader is reachable".into(),
         }
     )]
     NoQuorum { voters: usize, needed: usize, leader: Option<NodeId>, effect: Effect },
-    #[error("the cluster refuses this node: {0}")]
+    #[error("the cluster rejected this node: {0}")]
     Fenced(Refusal),
     #[error("{0}")]
     StoreFailed(String),
@@ -44,18 +44,18 @@ pub enum ClusterError {
     #[error(transparent)]
     NotProposed(#[from] NotProposed),
     #[error(
-        "this node has overlay networks of its own: {}: remove them first (docker network rm for what Docker has of \
-         them, then vswitchctl network rm), or join with --discard",
+        "this node already has overlay networks: {}: remove them first (with docker network rm if Docker uses them, then \
+         vswitchctl network rm), or join with --discard",
         list(.0)
     )]
     HasNetworks(Vec<Name>),
     #[error(transparent)]
     Token(#[from] TokenError),
-    #[error("no address to join was given: pass the address of a node of the cluster")]
+    #[error("no join address was given: specify the address of a cluster node")]
     NoAddress,
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("{address} answered, but the cluster has no leader at present: try again in a moment")]
+    #[error("{address} responded, but the cluster currently has no leader: try again in a moment")]
     NobodyLeads { address: SocketAddr },
     #[error(
         "the cluster took this node in and cannot reach it at {0}: check --listen and the firewall, then join again"
@@ -68,24 +68,24 @@ pub enum ClusterError {
     #[error(transparent)]
     Open(#[from] OpenError),
     #[error(
-        "the cluster's log is missing beside its identity in {}: restore it, or move the directory away and join again",
+        "{} contains a node identity but no Raft log: restore the log, or move the directory aside and join again",
         .0.display()
     )]
     LogMissing(std::path::PathBuf),
     #[error(
-        "this node has no key of the cluster's authority, it was not a voter: recover on one that was, or found a new \
-         cluster from a snapshot"
+        "this node does not have the cluster's CA key because it was not a voter: run the recovery on a former voter, or \
+         create a new cluster from a snapshot"
     )]
     NoAuthority,
     #[error("cannot listen on {address}: {source}: check --listen")]
     Listen { address: SocketAddr, source: std::io::Error },
-    #[error("cannot start the thread of the cluster: {0}")]
+    #[error("cannot start the cluster thread: {0}")]
     Thread(std::io::Error),
     #[error(transparent)]
     Snapshot(#[from] SnapshotFileError),
     #[error("there is no node {0}: see `vswitchctl node ls`")]
     NoSuchNode(String),
-    #[error("the cluster answered what was not asked: run the same version on all nodes")]
+    #[error("the cluster sent an unexpected response: run the same version on all nodes")]
     Unexpected,
 }
 
@@ -106,7 +106,7 @@ impl fmt::Display for Effect {
             Effect::None => "",
             Effect::NotDone => "; nothing was changed",
             Effect::Open => {
-                "; the change may still take effect when they do: repeat the command then, and it tells"
+                "; the change may still take effect when the quorum is restored, so repeat the command then to see the result"
             }
         })
     }

@@ -267,8 +267,8 @@ impl ClusterHandle {
         match self.create_cluster(Shared::new(), newest()).await {
             Ok(_) => {
                 tracing::warn!(
-                    "this node was in no cluster and has founded one, for an overlay network: others may join it, see \
-                     vswitchctl cluster init; before it joins another one the network has to go"
+                    "created a single-node cluster for an overlay network: see `vswitchctl cluster init` to let other nodes \
+                     join; to join a different cluster, remove the network first"
                 );
                 Ok(())
             }

@@ -30,7 +30,7 @@ pub(super) async fn run(member: Arc<Member>) {
     loop {
         maintenance.tick().await;
         if !is_known && member.state().node(member.node).is_some_and(|node| node.info.start == member.start) {
-            tracing::info!(start = member.start.count, "the cluster knows of this start");
+            tracing::info!(start = member.start.count, "the cluster has recorded this start of the node");
             is_known = true;
         }
         if Instant::now() < not_before {
@@ -44,7 +44,7 @@ pub(super) async fn run(member: Arc<Member>) {
             member.update_info().await
         };
         if let Err(error) = outcome.await {
-            tracing::warn!("this node cannot keep its place in the cluster in order: {error}");
+            tracing::warn!("periodic cluster maintenance failed on this node: {error}");
             not_before = Instant::now() + MAINTENANCE_RETRY_INTERVAL;
         }
     }
@@ -111,7 +111,7 @@ impl Member {
         let has_dropped_one = before.trusted.iter().any(|certificate| !trusted.contains(certificate));
         self.adopt_identity(Identity { trusted, cross, ..Identity::clone(&before) })?;
         if let Some(transport) = self.transport().filter(|_| has_dropped_one) {
-            tracing::info!("the former authority of the cluster is not trusted any more");
+            tracing::info!("stopped trusting the cluster's previous certificate authority");
             transport.reconnect();
         }
         Ok(())
@@ -147,7 +147,7 @@ impl Member {
         let trusted = authorities.trusted().map(<[u8]>::to_vec).collect();
         let cross = authorities.cross.clone();
         self.adopt_identity(Identity { issued, key, authority, cross, trusted, ..Identity::clone(&before) })?;
-        tracing::info!("the certificate of this node was renewed");
+        tracing::info!("renewed this node's certificate");
         Ok(())
     }
 

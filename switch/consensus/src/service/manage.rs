@@ -59,7 +59,7 @@ impl Member {
         let common = newest().min().unwrap_or(OLDEST);
         let level = if common > state.level() { common } else { newest().max().unwrap_or(OLDEST) };
         self.commit_change(SharedChange::RaiseLevel { level }).await?;
-        tracing::info!(level, "the level of the cluster");
+        tracing::info!(level, "set the cluster's protocol level");
         Ok(Response::Done)
     }
 

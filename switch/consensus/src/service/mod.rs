@@ -238,7 +238,7 @@ impl ClusterHandle {
         match answer {
             Ok(Response::Observed(answer)) if !answer.is_empty() => Ok(answer),
             Ok(Response::Observed(_)) | Err(CallError::Older(_)) => Err(Unobserved::Older(node)),
-            Ok(_) => Err(Unobserved::Silent(format!("node {} cannot answer at present", node.0))),
+            Ok(_) => Err(Unobserved::Silent(format!("node {} cannot respond right now", node.0))),
             Err(error) => Err(Unobserved::Silent(error.to_string())),
         }
     }

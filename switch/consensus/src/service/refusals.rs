@@ -98,17 +98,20 @@ impl Member {
             Refusal::Duplicate { .. } | Refusal::Restored(_) if !self.is_voter(by) => {}
             Refusal::Duplicate { .. } | Refusal::Restored(_) => {
                 if self.refusals.note_muting(by, refusal.clone(), applied) {
-                    tracing::error!(node = by.0, "this node is refused, and takes no part: {refusal}");
+                    tracing::error!(
+                        node = by.0,
+                        "a voter rejected this node, so it is excluded from consensus: {refusal}"
+                    );
                 }
                 _ = self.group.offer(Input::Mute(true));
             }
             Refusal::Removed(_) | Refusal::Superseded | Refusal::Distrusted | Refusal::Level { .. } => {
                 if self.refusals.note(refusal.clone(), applied) {
-                    tracing::warn!(node = by.0, "this node is refused: {refusal}");
+                    tracing::warn!(node = by.0, "a peer rejected this node: {refusal}");
                 }
             }
             Refusal::OtherCluster { .. } | Refusal::NoCertificate | Refusal::Busy => {
-                tracing::warn!(node = by.0, "this node is refused: {refusal}");
+                tracing::warn!(node = by.0, "a peer rejected this node: {refusal}");
             }
         }
     }
@@ -127,7 +130,7 @@ impl Member {
 
     fn unmute(&self, is_over: impl Fn(NodeId, &Refusal, Instant) -> bool) {
         if self.refusals.end_muting(is_over) {
-            tracing::info!("this node is refused no longer, and takes part again");
+            tracing::info!("this node was accepted again and participates in consensus");
             _ = self.group.offer(Input::Mute(false));
         }
     }

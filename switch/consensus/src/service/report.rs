@@ -319,13 +319,13 @@ impl ClusterHandle {
 }
 
 /// Text that follows the node name in the problem message for a node that is unreachable because of a wrong clock.
-pub const CLOCK_IS_WRONG: &str = " is not reached because of a clock";
+pub const CLOCK_IS_WRONG: &str = " is unreachable because of a wrong clock";
 
 /// Text that follows the node name in the problem message for a node that is down.
 pub const IS_SILENT: &str = " does not answer";
 
 fn silent(name: &Name) -> String {
-    format!("node {name}{IS_SILENT}: start it again, or `vswitchctl node rm --force {name}`")
+    format!("node {name}{IS_SILENT}: restart it, or run `vswitchctl node rm --force {name}`")
 }
 
 fn attach_problems(nodes: &mut [Node], reports: &BTreeMap<NodeId, NodeReport>) {
@@ -359,12 +359,12 @@ fn micros(duration: Duration) -> u64 {
 fn with_remedy(error: &ClusterError, is_clock: bool) -> String {
     match error {
         ClusterError::NoQuorum { voters, needed, .. } if is_clock => format!(
-            "no quorum: {needed} of {voters} voters have to agree, and nodes do not accept each other's certificates: \
-             set the clocks, as said below"
+            "no quorum: {needed} of {voters} voters must agree, but nodes reject each other's certificates: correct the \
+             clocks as described below"
         ),
         ClusterError::NoQuorum { voters, needed, .. } => format!(
-            "no quorum: {needed} of {voters} voters have to agree: bring nodes back, or, when they are lost for good, \
-             `vswitchctl cluster recover --force-new-cluster`"
+            "no quorum: {needed} of {voters} voters must agree: bring the missing nodes back online or, if they are \
+             permanently lost, run `vswitchctl cluster recover --force-new-cluster`"
         ),
         other => other.to_string(),
     }
@@ -384,8 +384,8 @@ fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String>
         let behind = view.state.behind_authority().filter_map(|id| view.state.node(id));
         let names: Vec<&str> = behind.map(|node| node.info.name.as_str()).collect();
         problems.push(format!(
-            "the authority of the cluster is being rotated and has to wait for {}: start what is down, or \
-             `vswitchctl cluster ca rotate --finish` and join it again",
+            "the rotation of the cluster's certificate authority is waiting for {}: start the nodes that are down, or run \
+             `vswitchctl cluster ca rotate --finish` and join them again",
             names.join(", ")
         ));
     }
@@ -396,11 +396,11 @@ fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String>
     let expires = member.identity().issued.expires_at_ms;
     if (now_ms..now_ms + EXPIRY_WARNING_MS).contains(&expires) {
         problems.push(
-            "the certificate of this node expires soon: check its clock and its link to the leader".into(),
+            "this node's certificate expires soon: check its clock and its connection to the leader".into(),
         );
     }
     if view.sync_times.median().is_some_and(|median| median > SLOW_SYNC) {
-        problems.push("the disk of this node is slow: changes of the cluster wait for it".into());
+        problems.push("this node's disk is slow, which delays changes to the cluster".into());
     }
     problems
 }
@@ -410,7 +410,7 @@ fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String>
 fn other_versions(own: &str, nodes: &[Node]) -> Vec<String> {
     let warning = |node: &Node| {
         format!(
-            "node {} runs vswitchd {}, and this one {own}: update the older one, see `vswitchctl cluster upgrade`",
+            "node {} runs vswitchd {}, but this node runs {own}: upgrade the older node; see `vswitchctl cluster upgrade`",
             node.name, node.version
         )
     };
@@ -424,8 +424,8 @@ fn upgrade_left(state: &Shared) -> Option<String> {
     let common = state.nodes().map(|node| node.info.levels.newest).min()?;
     (common > level).then(|| {
         format!(
-            "every node reads level {common}, and the cluster is at level {level}: `vswitchctl cluster upgrade --commit` \
-             once no node is to go back to its former version"
+            "every node supports protocol level {common}, but the cluster is at level {level}: run `vswitchctl cluster \
+             upgrade --commit` once you are sure that no node will be downgraded"
         )
     })
 }
@@ -451,8 +451,9 @@ impl Member {
         for (node, violation) in view.violations.iter() {
             if violation.last.elapsed() < VIOLATION_SHOWN && view.state.node(*node).is_some() {
                 messages.push(format!(
-                    "node {0}, a learner, sent {1} messages that only a voter may send, the last an {2}; they were \
-                     refused: somebody may have its certificate; look at that host, or `vswitchctl node rm --force {0}`",
+                    "node {0}, a learner, sent {1} messages that only a voter may send (most recently {2}); they were \
+                     rejected, but its certificate may be compromised: inspect that host, or run `vswitchctl node rm \
+                     --force {0}`",
                     name(*node),
                     violation.count,
                     violation.message
@@ -464,8 +465,8 @@ impl Member {
             messages.into_iter().map(|message| problem(Severity::Error, message)).collect();
         if let Some(other) = self.namesake(&view.state) {
             let message = format!(
-                "this node stays {} in the cluster, since node {} is called {} already: give one of them another \
-                 --node-name or host name",
+                "this node keeps the name {} in the cluster, because node {} is already named {}: change the --node-name or \
+                 hostname of one of them",
                 name(self.node),
                 other.id.0,
                 other.info.name
@@ -503,9 +504,8 @@ impl Member {
         let until = issued.expires_at_ms;
         if !(from..until).contains(&now_ms) {
             problems.push(format!(
-                "the clock of this host says {}, and the certificate of this node is valid from {} until {}: set the \
-                 clock; if it is right, the node gets a new certificate as soon as it reaches the leader, or, as a \
-                 voter, makes one",
+                "this host's clock shows {}, but this node's certificate is valid from {} until {}: correct the clock; if \
+                 the clock is right, the node gets a new certificate once it reaches the leader (a voter issues its own)",
                 utc(now_ms / 1000),
                 utc(from / 1000),
                 utc(until / 1000)
@@ -513,7 +513,7 @@ impl Member {
         }
         for (node, reason) in self.clocks.recent() {
             problems.push(format!(
-                "node {}{CLOCK_IS_WRONG}: {reason}; the clock of this host says {}",
+                "node {}{CLOCK_IS_WRONG}: {reason}; this host's clock shows {}",
                 name(&node),
                 utc(now_ms / 1000)
             ));
@@ -521,8 +521,8 @@ impl Member {
         for (node, reports) in reports {
             if reports.at_ms.abs_diff(now_ms) > SKEW_MS {
                 problems.push(format!(
-                    "the clock of node {} says {}, the one of this host {}: set the one that is wrong, certificates \
-                     bear a difference of a day",
+                    "the clock of node {} shows {}, but this host's clock shows {}: correct the wrong clock; certificates \
+                     tolerate a difference of at most one day",
                     name(node),
                     utc(reports.at_ms / 1000),
                     utc(now_ms / 1000)

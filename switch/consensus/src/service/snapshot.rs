@@ -21,22 +21,27 @@ const VERSION: u8 = 2;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotFileError {
-    #[error("this is not a snapshot of a vswitch cluster: check which file it is")]
+    #[error("this is not a snapshot of a vswitch cluster: check that you specified the right file")]
     Foreign,
-    #[error("the snapshot is a file of format {0}, vswitchd {own} reads {VERSION}: use the version that wrote it", own = version())]
+    #[error(
+        "the snapshot has file format {0}, but vswitchd {own} reads format {VERSION}: use the version that wrote it",
+        own = version()
+    )]
     OtherFormat(u8),
     #[error(
-        "the snapshot has level {level}, written by vswitchd {writer}, and this is vswitchd {own}, which reads {levels}: use \
-         the newer one", own = version(), levels = Levels::own()
+        "the snapshot has protocol level {level}, written by vswitchd {writer}, but this is vswitchd {own}, which supports \
+         {levels}: use the newer vswitchd", own = version(), levels = Levels::own()
     )]
     Newer { level: u8, writer: String },
-    #[error("the snapshot is damaged or cut short: use another one")]
+    #[error("the snapshot is damaged or truncated: use another snapshot")]
     Damaged,
-    #[error("the snapshot is larger than {SNAPSHOT_BYTES_MAX} bytes: check which file it is")]
+    #[error(
+        "the snapshot is larger than {SNAPSHOT_BYTES_MAX} bytes: check that you specified the right file"
+    )]
     TooLarge,
     #[error(transparent)]
     State(#[from] SnapshotError),
-    #[error("the snapshot does not fit this node: {0}")]
+    #[error("the snapshot cannot be restored on this node: {0}")]
     Misfit(#[from] Rejected),
 }
 

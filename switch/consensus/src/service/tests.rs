@@ -313,7 +313,7 @@ async fn token_is_valid_for_one_cluster_and_role_until_rotated() {
     let fresh = Host::new("fresh").await;
     let old = hosts[0].token(Role::Learner).await.unwrap().token;
     let foreign = other[0].token(Role::Voter).await.unwrap().token;
-    refused(&fresh, &join(&hosts[0], &foreign), "no certificate of this cluster").await;
+    refused(&fresh, &join(&hosts[0], &foreign), "no certificate from this cluster").await;
     let forged = Token { role: Role::Voter, ..old.0.parse().unwrap() };
     refused(&fresh, &join(&hosts[0], &JoinToken(forged.reveal())), "wrong or was rotated").await;
 

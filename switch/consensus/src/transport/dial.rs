@@ -34,58 +34,59 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Reason why a connection to another node could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    #[error("cannot connect to {address}: {source}: check the address, and that vswitchd listens there")]
+    #[error("cannot connect to {address}: {source}: check the address and that vswitchd is listening on it")]
     Connect { address: SocketAddr, source: std::io::Error },
     #[error("{0} does not answer: check the address and the firewall")]
     Silent(SocketAddr),
     #[error(
-        "whoever answers at {0} has no certificate of this cluster: check the address, and that the join token is the \
-         present one"
+        "the peer at {0} has no certificate from this cluster: check the address and that the join token is current"
     )]
     Foreign(SocketAddr),
     #[error(
-        "{address} does not accept the certificate of this node: {source}: check the clocks and which cluster it is"
+        "{address} rejected this node's certificate: {source}: check both clocks and that both nodes are in the same cluster"
     )]
     NotAccepted { address: SocketAddr, source: std::io::Error },
     #[error(
-        "the certificate of whoever answers at {address} is {when} by the clock of this host: set the clocks of both \
-         hosts"
+        "the certificate of the peer at {address} is {when} according to this host's clock: correct the clocks of both hosts"
     )]
     OutOfTime { address: SocketAddr, when: OutOfTime },
     #[error(
-        "by the clock of the host at {0} the certificate of this node is expired or not valid yet: set the clocks of \
-         both hosts"
+        "this node's certificate is expired or not valid yet according to the clock of the host at {0}: correct the clocks \
+         of both hosts"
     )]
     FoundOutOfTime(SocketAddr),
     /// The peer has a valid certificate, but does not trust the CA that issued this node's certificate.
-    #[error("{0} does not trust the authority of this node's certificate any more")]
+    #[error("{0} no longer trusts the certificate authority that issued this node's certificate")]
     Distrusted(SocketAddr),
-    #[error("TLS with {address} failed: {source}: check the clocks of both hosts and what listens there")]
+    #[error(
+        "TLS handshake with {address} failed: {source}: check the clocks of both hosts and that vswitchd is listening on \
+         that address"
+    )]
     Tls { address: SocketAddr, source: std::io::Error },
-    #[error("the program that answers at {0} is not vswitchd: check the address")]
+    #[error("the program listening at {0} is not vswitchd: check the address")]
     NotVswitch(SocketAddr),
     #[error(
-        "{address} runs {theirs}, and this is {ours}{}: update the older one",
-        .level.map_or_else(String::new, |level| format!(", in a cluster at level {level}"))
+        "{address} runs {theirs}, but this node runs {ours}{}: upgrade the older node",
+        .level.map_or_else(String::new, |level| format!(", in a cluster at protocol level {level}"))
     )]
     Version { address: SocketAddr, ours: Hello, theirs: Hello, level: Option<u8> },
     #[error(
-        "{address} reads {levels} only, and would have to be told the join token: update vswitchd there first; where \
-         another voter is updated already, `vswitchctl cluster transfer-leader` to it, and join there"
+        "{address} supports only {levels}, so joining there would reveal the join token: upgrade vswitchd on that node \
+         first, or make an upgraded voter the leader with `vswitchctl cluster transfer-leader` and join through that voter"
     )]
     AsksForToken { address: SocketAddr, levels: Levels },
     #[error(
-        "whoever answers at {0} does not have the join token itself, and cannot take a node in: join at the address of a \
-         voter, and look at that host"
+        "the peer at {0} did not prove that it knows the join token, so it cannot admit nodes: inspect that host, and join \
+         through a voter instead"
     )]
     Unproved(SocketAddr),
-    #[error("{address} refuses this node: {refusal}")]
+    #[error("{address} rejected this node: {refusal}")]
     Refused { address: SocketAddr, refusal: Refusal },
-    #[error("whoever answers at {address} is not taken for the node: {refusal}")]
+    #[error("rejected the peer at {address}: {refusal}")]
     Duplicate { address: SocketAddr, refusal: Refusal },
     #[error("the connection with {address} failed: {source}")]
     Broken { address: SocketAddr, source: FrameError },
-    #[error("{0} sends what makes no sense: run the same version on both nodes")]
+    #[error("{0} sent a malformed message: run the same version on both nodes")]
     Malformed(SocketAddr),
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
@@ -107,7 +108,7 @@ impl fmt::Display for OutOfTime {
         };
         f.write_str(what)?;
         match times {
-            Some((now, at)) => write!(f, " (it is {}, and valid {bound} {})", utc(*now), utc(*at)),
+            Some((now, at)) => write!(f, " (current time {}, valid {bound} {})", utc(*now), utc(*at)),
             None => Ok(()),
         }
     }

@@ -25,13 +25,13 @@ pub enum FrameError {
     Io(#[from] std::io::Error),
     #[error("the connection was closed")]
     Closed,
-    #[error("a message of more than {0} bytes was announced")]
+    #[error("the peer announced a message larger than {0} bytes")]
     TooLarge(usize),
-    #[error("an empty chunk was announced as part of a message")]
+    #[error("the peer sent an empty chunk in the middle of a message")]
     Empty,
-    #[error("the other side was silent for too long")]
+    #[error("timed out waiting for data from the peer")]
     Silent,
-    #[error("the other side stopped in the middle of a message")]
+    #[error("the peer stalled in the middle of a message")]
     Stalled,
 }
 

@@ -51,7 +51,7 @@ pub(super) async fn run<S: Handler>(transport: Arc<TransportState<S>>, listener:
             },
             Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
             Err(error) => {
-                tracing::warn!("cannot accept connections of other nodes: {error}");
+                tracing::warn!("cannot accept connections from other nodes: {error}");
                 sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -141,15 +141,15 @@ async fn connection<S: Handler>(
     };
     match outcome {
         Ok(()) => {}
-        Err(ConnectionFailure::Frame(error)) => tracing::debug!(%from, "a connection ended: {error}"),
+        Err(ConnectionFailure::Frame(error)) => tracing::debug!(%from, "incoming connection closed: {error}"),
         Err(ConnectionFailure::Malformed) => {
             transport.counters.malformed.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(%from, "a connection ended: it sent what makes no sense");
+            tracing::debug!(%from, "incoming connection closed: the peer sent a malformed message");
         }
         Err(ConnectionFailure::Refused(reason)) => {
             transport.counters.refused.fetch_add(1, Ordering::Relaxed);
             if transport.log_throttle.is_due(&format!("{} {reason}", from.ip())) {
-                tracing::warn!(%from, "connections are refused: {reason}");
+                tracing::warn!(%from, "rejecting connections from a peer: {reason}");
             }
         }
     }
@@ -179,7 +179,7 @@ async fn introduce<S: Handler>(
     if !theirs.levels.overlap(ours.levels) {
         close(stream).await;
         return Err(ConnectionFailure::Refused(format!(
-            "it runs {theirs}, and this is {ours}: update the older one"
+            "the peer runs {theirs}, but this node runs {ours}: upgrade the older node"
         )));
     }
     let introduction = frame::read(&mut stream, HELLO_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
@@ -271,7 +271,7 @@ async fn joiner_connection<S: Handler>(
         _ => Response::Denied(Denied::NoCertificate),
     };
     if let Response::Denied(denied) = &response {
-        tracing::warn!(%from, "a request to join was refused: {denied}");
+        tracing::warn!(%from, "rejected a join request: {denied}");
         sleep(JOIN_DELAY).await;
     }
     frame::write(&mut stream, &encode(&ServerFrame::Answer { id, response })).await?;

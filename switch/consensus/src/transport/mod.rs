@@ -132,20 +132,20 @@ pub struct Counters {
 /// Reason why [`Transport::call`] returned no response. If the request was sent, the peer may still have executed it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    #[error("node {} is not known here", .0.0)]
+    #[error("this node has no address for node {}", .0.0)]
     Unknown(NodeId),
-    #[error("too much is waiting for node {}: try again in a moment", .0.0)]
+    #[error("too many requests are queued for node {}: try again in a moment", .0.0)]
     Full(NodeId),
     #[error("node {} cannot be reached: {reason}", .node.0)]
     Unreachable { node: NodeId, reason: String },
     /// The connection broke. The peer may have received the request.
     #[error("node {} cannot be reached: the connection broke", .0.0)]
     Broken(NodeId),
-    #[error("node {} did not answer in time", .0.0)]
+    #[error("node {} did not respond in time", .0.0)]
     TimedOut(NodeId),
-    #[error("node {} runs an older version, which does not know the question: update it", .0.0)]
+    #[error("node {} runs an older version that does not support this request: upgrade it", .0.0)]
     Older(NodeId),
-    #[error("the cluster of this node was stopped")]
+    #[error("the cluster service on this node was stopped")]
     Stopped,
 }
 

@@ -68,7 +68,7 @@ pub(super) async fn run<S: Handler>(
                 }
             }
             Err(error) => {
-                tracing::debug!(node = node.0, "no connection: {error}");
+                tracing::debug!(node = node.0, "cannot connect to a node: {error}");
                 let reason = error.to_string();
                 transport.handler.not_connected(node, &error);
                 match error {
@@ -94,10 +94,10 @@ fn note_end<S: Handler>(transport: &TransportState<S>, node: NodeId, end: Connec
             transport.counters.malformed.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(
                 node = node.0,
-                "the node answers what makes no sense: run the same version on both"
+                "a node sent a malformed response: run the same version on both nodes"
             );
         }
-        ConnectionEnd::Broken(error) => tracing::debug!(node = node.0, "the connection ended: {error}"),
+        ConnectionEnd::Broken(error) => tracing::debug!(node = node.0, "outgoing connection closed: {error}"),
         ConnectionEnd::Idle | ConnectionEnd::Renewed | ConnectionEnd::Forgotten => return,
     }
     transport.handler.unreachable(node);
@@ -139,7 +139,8 @@ async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -
             }
         }
     }
-    let nowhere = std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, "its address is not known yet");
+    let nowhere =
+        std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, "the node's address is not known yet");
     Err(last.unwrap_or_else(|| LinkError::Connect { address: transport.advertised, source: nowhere }))
 }
 

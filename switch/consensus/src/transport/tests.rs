@@ -232,7 +232,7 @@ async fn rotated_authority_is_trusted_by_nodes_with_the_former_one() {
         assert!(Instant::now() < deadline, "it is not told why");
     }
     let error = a.transport.call(NodeId(2), digest(1), LONG).await.unwrap_err();
-    assert!(error.to_string().contains("no certificate of this cluster"), "{error}");
+    assert!(error.to_string().contains("no certificate from this cluster"), "{error}");
     assert!(a.echo.refusals.lock().unwrap().is_empty());
 }
 
@@ -242,7 +242,7 @@ async fn node_of_another_authority_is_refused_on_both_sides() {
     let foreign = host(identity(&authority(), 2)).await;
     a.transport.set_addresses(HashMap::from([(NodeId(2), foreign.address)]));
     let error = a.transport.call(NodeId(2), digest(1), LONG).await.unwrap_err();
-    assert!(error.to_string().contains("no certificate of this cluster"), "{error}");
+    assert!(error.to_string().contains("no certificate from this cluster"), "{error}");
 
     // A client that skips verification of the server's certificate is still rejected.
     let mut config = rustls::ClientConfig::clone(&foreign.credentials.client);
@@ -270,7 +270,7 @@ async fn certificate_of_another_node_is_refused() {
     // Node 3 is configured with the address of node 2.
     a.transport.set_addresses(HashMap::from([(NodeId(3), b.address)]));
     let error = a.transport.call(NodeId(3), digest(1), LONG).await.unwrap_err();
-    assert!(error.to_string().contains("no certificate of this cluster"), "{error}");
+    assert!(error.to_string().contains("no certificate from this cluster"), "{error}");
 }
 
 #[tokio::test]

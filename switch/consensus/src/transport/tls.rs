@@ -28,7 +28,7 @@ use crate::join_proof::Channel;
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 #[derive(Debug, thiserror::Error)]
-#[error("the certificates of this node cannot be used: {0}: remove the cluster's directory and join again")]
+#[error("cannot use this node's certificates: {0}: remove the cluster directory and join again")]
 pub struct CredentialsError(#[from] Box<Error>);
 
 /// This node's identity, with the TLS server and client configurations that present it.

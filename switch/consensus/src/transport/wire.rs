@@ -60,7 +60,7 @@ impl Hello {
 
 impl fmt::Display for Hello {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "vswitchd {}, which reads {}", self.version, self.levels)
+        write!(f, "vswitchd {}, which supports {}", self.version, self.levels)
     }
 }
 
@@ -101,38 +101,39 @@ pub enum Verdict {
 pub enum Refusal {
     /// The node was removed from the cluster.
     #[error(
-        "node {} was removed from the cluster: `vswitchctl cluster leave --force` there, then join it again", .0.0
+        "node {} was removed from the cluster: run `vswitchctl cluster leave --force` on that node, then join it again", .0.0
     )]
     Removed(NodeId),
     #[error(
-        "the cluster was recovered without this node: `vswitchctl cluster leave --force` there, then join it again"
+        "the cluster was recovered without this node: run `vswitchctl cluster leave --force` on it, then join it again"
     )]
     Superseded,
     #[error(
-        "the cluster's authority was replaced while this node was away, and its certificate is not trusted any more: \
-         `vswitchctl node rm --force` it on another node, `vswitchctl cluster leave --force` there, then join it again \
-         with a new token"
+        "this node's certificate is no longer trusted, because the cluster's CA was rotated while the node was offline: \
+         remove it with `vswitchctl node rm --force` on another node, run `vswitchctl cluster leave --force` on this node, \
+         then join it again with a new token"
     )]
     Distrusted,
-    #[error("it belongs to cluster {theirs}, this is cluster {ours}")]
+    #[error("the connecting node belongs to cluster {theirs}, not to cluster {ours}")]
     OtherCluster { ours: ClusterId, theirs: ClusterId },
-    #[error("it has no certificate of this cluster: join it first")]
+    #[error("the connecting node has no certificate from this cluster: join it to the cluster first")]
     NoCertificate,
     #[error("too many connections: try again in a moment")]
     Busy,
     #[error(
-        "node {} runs already, at {at}, from the same data directory as this one, of which one is a copy: stop the copy, \
-         `vswitchctl cluster leave --force` there, then join it as a node of its own", .node.0
+        "node {} is already running at {at} with the same data directory, so one of the two instances is a copy: stop the \
+         copy by running `vswitchctl cluster leave --force` on it, then join it as a new node", .node.0
     )]
     Duplicate { node: NodeId, at: SocketAddr },
     #[error(
-        "the data directory of node {} is a copy or was put back from a backup: it has forgotten what the node \
-         acknowledged. `vswitchctl node rm --force` it on another node, `vswitchctl cluster leave --force` there, then \
-         join it again", .0.0
+        "the data directory of node {} is a copy or was restored from a backup, and is missing changes that the node \
+         acknowledged: remove the node with `vswitchctl node rm --force` on another node, run `vswitchctl cluster leave \
+         --force` on the affected node, then join it again", .0.0
     )]
     Restored(NodeId),
     #[error(
-        "it runs {theirs}, and the cluster is at level {level}; here runs vswitchd {ours}: update vswitchd there"
+        "the connecting node runs {theirs}, but the cluster is at protocol level {level} and its peer runs vswitchd {ours}: \
+         upgrade vswitchd on the connecting node"
     )]
     Level { theirs: String, ours: String, level: u8 },
 }
@@ -429,46 +430,48 @@ vswitch_proto::record!(unleveled NodeProgress { node, voter, matched, silent_ms,
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Denied {
     #[error(
-        "the join token is wrong or was rotated: get the present one with `vswitchctl cluster token show`"
+        "the join token is wrong or was rotated: get the current token with `vswitchctl cluster token show`"
     )]
     Token,
     #[error("{0}")]
     Rejected(Rejected),
-    #[error("only voters may do this: run it on a voter, see `vswitchctl cluster members`")]
+    #[error(
+        "only voters may perform this operation: run the command on a voter; see `vswitchctl cluster members`"
+    )]
     VotersOnly,
-    #[error("only a request to join is taken without a certificate")]
+    #[error("a host without a certificate may send only a join request")]
     NoCertificate,
     #[error(
-        "the change would break the quorum: {reachable} of {voters} voters can be reached, {} are needed: bring nodes \
-         back or add some first", .voters / 2 + 1
+        "the change would break the quorum: {reachable} of {voters} voters are reachable, but {} are needed: first bring \
+         nodes back online or add voters", .voters / 2 + 1
     )]
     BreaksQuorum { reachable: u64, voters: u64 },
     #[error("node {} is not a member of the cluster: see `vswitchctl cluster members`", .0.0)]
     NotAMember(NodeId),
     #[error("node {} is not a voter: see `vswitchctl cluster members`", .0.0)]
     NotAVoter(NodeId),
-    #[error("node {} is a voter already", .0.0)]
+    #[error("node {} is already a voter", .0.0)]
     AlreadyVoter(NodeId),
-    #[error("the cluster has as many voters as it can have: demote one first")]
+    #[error("the cluster already has the maximum number of voters: demote one first")]
     TooManyVoters,
     #[error("node {} has not caught up with the cluster yet: try again in a moment", .0.0)]
     NotCaughtUp(NodeId),
-    #[error("node {} still has {leases} endpoints in overlay networks: remove them, or force its removal", .node.0)]
+    #[error("node {} still has {leases} endpoints in overlay networks: remove them, or force the node's removal", .node.0)]
     HasLeases { node: NodeId, leases: u64 },
-    #[error("only the node itself or a voter may ask for this change")]
+    #[error("only the node itself or a voter may request this change")]
     NotAllowed,
-    #[error("a request of this size is over the limit: make it smaller")]
+    #[error("the request exceeds the size limit: make it smaller")]
     TooLarge,
-    #[error("node {} can be reached: run `vswitchctl cluster leave` there, or force its removal", .0.0)]
+    #[error("node {} is still reachable: run `vswitchctl cluster leave` on that node, or force its removal", .0.0)]
     Reachable(NodeId),
-    #[error("no other voter can take over: promote one first")]
+    #[error("no other voter can take over as leader: promote a node first")]
     NoSuccessor,
-    #[error("the key of the cluster's authority is not on this node yet: try again in a moment")]
+    #[error("this node has not received the cluster's CA key yet: try again in a moment")]
     NoAuthority,
-    #[error("the certificate could not be made: see the log of the leader")]
+    #[error("cannot create the certificate: see the leader's log for details")]
     Certificate,
     #[error(
-        "this needs level {needed}, and the cluster is at level {allowed}: see `vswitchctl cluster upgrade`"
+        "this operation needs protocol level {needed}, but the cluster is at level {allowed}: see `vswitchctl cluster upgrade`"
     )]
     Level { needed: u8, allowed: u8 },
 }

@@ -19,7 +19,7 @@ const REPORT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
-    #[error("the container runs already: stop it first")]
+    #[error("the container is already running: stop it first")]
     Running,
     #[error(transparent)]
     NoShim(#[from] ShimMissing),
@@ -31,9 +31,9 @@ pub enum LaunchError {
     /// The shim reported that the container's root directory cannot be used.
     #[error("{line}")]
     NoRoot { line: String },
-    #[error("the shim ended without a report: look at {}", .0.display())]
+    #[error("the container's shim exited without reporting a status: see {}", .0.display())]
     Silent(PathBuf),
-    #[error("cannot tell whether the container runs already: {0}")]
+    #[error("cannot determine whether the container is already running: {0}")]
     Unknown(ShimError),
 }
 

@@ -38,10 +38,10 @@ impl ShimExecutable {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ShimMissing {
-    #[error("cannot tell where vswitchd is installed, and so where {NAME} is: {0}")]
+    #[error("cannot locate {NAME} because the path of vswitchd is unknown: {0}")]
     OwnPath(io::Error),
     #[error(
-        "{NAME} is missing, looked for {} and {}: install it together with vswitchd",
+        "{NAME} was not found at {} or {}: install it together with vswitchd",
         .0[0].display(), .0[1].display()
     )]
     Nowhere([PathBuf; 2]),

@@ -146,7 +146,7 @@ impl Shim {
 
     fn crashed(&self) -> Exit {
         let place = self.0.dir.join("shim.err");
-        let error = format!("the container's shim process died: look at {}", place.display());
+        let error = format!("the container's shim process died: see {}", place.display());
         Exit { exit_code: KILLED, error }
     }
 
@@ -175,8 +175,8 @@ impl Shim {
             _ => Request::Exec(exec),
         };
         if !is_new && encoded(&request).len() > PAYLOAD_BYTES_MAX {
-            let line = "the command and its environment are over 64 KiB, and the container was started by an earlier vswitchd; \
-                        restart it";
+            let line = "the command and its environment exceed 64 KiB, which is the limit for a container started by an \
+                        older vswitchd: restart the container";
             return Err(ShimError::Refused { line: line.into() });
         }
         self.stream(&request).await
@@ -240,7 +240,7 @@ pub(super) fn end_orphan(dir: &Path) -> io::Result<()> {
         }
         Liveness::Dead => Ok(()),
         Liveness::Unknown => {
-            Err(io::Error::other("cannot tell whether the container's first process is alive"))
+            Err(io::Error::other("cannot determine whether the container's init process is alive"))
         }
     }
 }

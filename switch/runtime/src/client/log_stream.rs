@@ -228,7 +228,7 @@ fn note(Gap { missing, at_start }: Gap) -> String {
     let amount = format!("{} lines ({} bytes)", missing.lines, missing.bytes);
     if at_start {
         format!(
-            "vswitch: {amount} before this are not kept: the log is bounded, see --log-opt of vswitchctl run\n"
+            "vswitch: {amount} of earlier output were discarded by log rotation: see the --log-opt flag of vswitchctl run\n"
         )
     } else {
         format!("vswitch: {amount} are missing here: the log grew faster than it was read\n")

@@ -28,7 +28,7 @@ const BACKLOG_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ShimError {
-    #[error("the container does not run")]
+    #[error("the container is not running")]
     NotRunning,
     /// The command could not be executed. The container exits with this status.
     #[error("{}", .0.error)]
@@ -37,11 +37,11 @@ pub enum ShimError {
     #[error("{line}")]
     Refused { line: String },
     #[error(
-        "the container's shim gave an answer that this version does not understand: look at its shim.err"
+        "the container's shim sent a response that this version does not understand: see shim.err in the container's directory"
     )]
     Protocol,
     #[error(
-        "the container's shim does not answer, so it may be stopped; the container may be running: look at process {0} of the host"
+        "the container's shim does not answer and may be suspended; the container may still be running: check host process {0}"
     )]
     Unanswered(i32),
     #[error("cannot connect to the container's shim: {0}")]
@@ -89,7 +89,7 @@ pub(super) async fn request(dir: &Path, request: &Request) -> Result<UnixStream,
     let mut stream = connect(dir).await?;
     let json = encoded(request);
     if json.len() > REQUEST_BYTES_MAX {
-        return Err(ShimError::Refused { line: "the command and its environment are over 2 MiB".into() });
+        return Err(ShimError::Refused { line: "the command and its environment exceed 2 MiB".into() });
     }
     stream.write_all(&Frame::Request(json).to_bytes()).await.map_err(|_| ShimError::NotRunning)?;
     Ok(stream)

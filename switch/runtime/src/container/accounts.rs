@@ -19,11 +19,11 @@ pub(super) struct Account {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AccountError {
-    #[error("unable to find user {0}: it has no line in the container's /etc/passwd")]
+    #[error("unable to find user {0}: no matching entry in the container's /etc/passwd")]
     NoUser(String),
-    #[error("unable to find group {0}: it has no line in the container's /etc/group")]
+    #[error("unable to find group {0}: no matching entry in the container's /etc/group")]
     NoGroup(String),
-    #[error("the id {0} is out of range: ids lie between 0 and {ID_MAX}")]
+    #[error("the ID {0} is out of range: user and group IDs must be between 0 and {ID_MAX}")]
     Range(String),
 }
 

@@ -35,11 +35,11 @@ pub(crate) fn run_init(launch: &Launch, stdio: [OwnedFd; 3], channel: OwnedFd) -
     let program = Program::of_container(&launch.spec, &launch.hostname);
     run(stdio, channel, |channel| {
         if let Some(group) = &launch.cgroup {
-            cgroup::enter(group).map_err(cannot("enter the control group"))?;
+            cgroup::enter(group).map_err(cannot("enter the cgroup"))?;
         }
         // With the shim's umask, new mount points would be accessible only to root.
         umask(Mode::from_bits_truncate(0o022));
-        make_namespaces(launch).map_err(cannot("make the namespaces"))?;
+        make_namespaces(launch).map_err(cannot("create the namespaces"))?;
         let mut warn = |line: String| report(channel, &Note::Warning(one_short_line(&line)), None);
         mounts::build(launch, &mut warn).map_err(|error| Exit {
             exit_code: if error.is_root() { NO_ROOT } else { NOT_EXECUTABLE },
@@ -64,7 +64,7 @@ pub(crate) fn run_exec(
     channel: OwnedFd,
 ) -> ! {
     run(stdio, channel, |channel| {
-        cgroup::enter_that_of(init_pid).map_err(cannot("enter the control group of the container"))?;
+        cgroup::enter_that_of(init_pid).map_err(cannot("enter the container's cgroup"))?;
         join(init_pid).map_err(cannot("join the namespaces of the container"))?;
         let terminal = open_terminal(&program, size, channel)?;
         Err(become_program(program, terminal))
@@ -79,7 +79,8 @@ fn run(
 ) -> ! {
     let Ok(channel) = process::only_these(stdio, channel) else { process::exit_now(NOT_EXECUTABLE) };
     let born = prctl::set_pdeathsig(Signal::SIGKILL).and_then(|()| setsid());
-    let result = born.map_err(io::Error::from).map_err(cannot("lead a session")).and_then(|_| body(&channel));
+    let result =
+        born.map_err(io::Error::from).map_err(cannot("create a session")).and_then(|_| body(&channel));
     let Err(Exit { exit_code, error }) = result;
     report(&channel, &Note::Failed(Exit { exit_code, error: one_short_line(&error) }), None);
     process::exit_now(exit_code)

@@ -26,9 +26,12 @@ const PROC_READ_ONLY: [&str; 5] = ["bus", "fs", "irq", "sys", "sysrq-trigger"];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MountError {
-    #[error("the root directory {} is not a directory: give the path of an unpacked file system", .0.display())]
+    #[error("the root directory {} is not a directory: specify the path of an unpacked file system", .0.display())]
     NotADirectory(PathBuf),
-    #[error("the root directory {} would show the data of vswitchd: give one that neither contains its data directory nor lies in it", .0.display())]
+    #[error(
+        "the root directory {} would expose vswitchd's data: choose a directory that does not overlap the data directory",
+        .0.display()
+    )]
     ShowsData(PathBuf),
     #[error("cannot {step}: {source}")]
     Step { step: &'static str, source: io::Error },
@@ -106,7 +109,9 @@ fn close_root(has_rootfs: bool) -> Result<(), MountError> {
 fn take_sources(launch: &Launch) -> Result<Sources, MountError> {
     let own_files = OWN_FILES.iter().map(|name| Ok((*name, Tree::of(&launch.files.join(name))?)));
     Ok(Sources {
-        own_files: own_files.collect::<io::Result<_>>().step("take the container's own files")?,
+        own_files: own_files
+            .collect::<io::Result<_>>()
+            .step("open the container's hosts, hostname and resolv.conf files")?,
         // Skip devices that do not exist on the host.
         devices: DEVICES
             .iter()
@@ -123,7 +128,7 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
         return Err(MountError::NotADirectory(root.into()));
     }
     // Check for overlap before modifying anything in the root directory.
-    if root_check::overlaps(root, hidden).step("look where the root directory lies")? {
+    if root_check::overlaps(root, hidden).step("check the location of the root directory")? {
         return Err(MountError::ShowsData(root.into()));
     }
     mount::enter_root(root).step("enter the root directory")?;
@@ -132,7 +137,7 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
     {
         match fs::create_dir(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode))) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(error).step("make the directories that the root directory lacks");
+                return Err(error).step("create missing directories in the root directory");
             }
             _ => {}
         }
@@ -142,7 +147,8 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
 
 fn hide(directories: &[PathBuf], warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
     let private = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    let places = root_check::all_appearances(directories).step("look where the daemon's data is visible")?;
+    let places =
+        root_check::all_appearances(directories).step("find the mounts of the daemon's data directory")?;
     // If overlayfs is unavailable, the container sees the host's version of a file in /etc once the host replaces that file.
     let _ = cover_etc();
     mount::mount_new("tmpfs", Path::new("/tmp"), private, "mode=1777").step("mount /tmp")?;
@@ -184,12 +190,12 @@ fn populate(sources: Sources, launch: &Launch, warn: &mut dyn FnMut(String)) -> 
     mount_dev(sources.devices, launch.spec.settings.shm_bytes, warn)?;
     if launch.spec.tty {
         // The container's terminal is the first pseudoterminal in its new /dev/pts.
-        symlink("pts/0", "/dev/console").step("make the links of /dev")?;
+        symlink("pts/0", "/dev/console").step("create the symbolic links in /dev")?;
     }
     for (name, tree) in sources.own_files {
         let path = Path::new("/etc").join(name);
         if let Err(error) = make_file(&path).and_then(|()| tree.attach(&path)) {
-            warn(format!("{} is not the container's own: {error}", path.display()));
+            warn(format!("cannot mount the container's own {}: {error}", path.display()));
         }
     }
     Ok(())
@@ -241,12 +247,12 @@ fn mount_dev(
     let dev = Path::new("/dev");
     mount::mount_new("tmpfs", dev, MsFlags::MS_NOSUID, "mode=755,size=64k").step("mount /dev")?;
     for directory in ["mqueue", "net", "pts", "shm"] {
-        fs::create_dir(dev.join(directory)).step("make the directories of /dev")?;
+        fs::create_dir(dev.join(directory)).step("create the directories in /dev")?;
     }
     for (name, tree) in devices {
         let path = dev.join(name);
         if let Err(error) = make_file(&path).and_then(|()| tree.attach(&path)) {
-            warn(format!("no {}: {error}", path.display()));
+            warn(format!("cannot provide the device {}: {error}", path.display()));
         }
     }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
@@ -269,7 +275,7 @@ fn mount_dev(
         ("stdout", "/proc/self/fd/1"),
         ("stderr", "/proc/self/fd/2"),
     ] {
-        symlink(target, dev.join(link)).step("make the links of /dev")?;
+        symlink(target, dev.join(link)).step("create the symbolic links in /dev")?;
     }
     Ok(())
 }

@@ -78,14 +78,14 @@ impl Privileges {
         let account =
             accounts::find(self.user.as_deref(), &self.groups).map_err(|error| error.to_string())?;
         for limit in &self.ulimits {
-            set_limit(limit).map_err(|error| format!("cannot set the limit {}: {error}", limit.name))?;
+            set_limit(limit).map_err(|error| format!("cannot set the ulimit {}: {error}", limit.name))?;
         }
         if self.capabilities != u64::MAX {
             drop_others(self.capabilities).map_err(|error| format!("cannot drop capabilities: {error}"))?;
         }
         if self.user.is_some() || !self.groups.is_empty() {
             become_account(&account).map_err(|error| {
-                format!("cannot become user {} of group {}: {error}", account.uid, account.gid)
+                format!("cannot switch to user {} and group {}: {error}", account.uid, account.gid)
             })?;
         }
         if self.capabilities != u64::MAX {

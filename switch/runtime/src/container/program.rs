@@ -17,7 +17,8 @@ use vswitch_sys::{limits, process};
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Hint that is shown when a new container's command does not exist, because the user may have passed an image name.
-const NO_IMAGE: &str = "run has no image: its first word is a program of this host, or of --rootfs";
+const NO_IMAGE: &str =
+    "run does not take an image: its first argument is a program on this host or in --rootfs";
 
 /// Environment variables in insertion order, without duplicate names.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -97,7 +98,7 @@ impl Program {
             program.privileges.user = Some(user.into());
         }
         (program.tty, program.init) = (exec.tty, false);
-        program.remedy = "look at its PATH";
+        program.remedy = "check the container's PATH";
         program
     }
 
@@ -123,14 +124,17 @@ impl Program {
         if self.init
             && let Err(error) = reaper::fork_program(self.tty)
         {
-            return failed(NOT_EXECUTABLE, &format!("cannot start the process behind pid 1: {error}"));
+            return failed(
+                NOT_EXECUTABLE,
+                &format!("cannot fork the command from the init process: {error}"),
+            );
         }
         self.execute()
     }
 
     fn execute(&self) -> Exit {
         let Some(name) = self.arguments.first() else {
-            return failed(NOT_FOUND, "no command given: name a program to run");
+            return failed(NOT_FOUND, "no command given: specify a program to run");
         };
         let environment = self.environment.variables.iter().map(|(name, value)| format!("{name}={value}"));
         let (Some(arguments), Some(environment)) =
@@ -154,9 +158,10 @@ impl Program {
             nix::Error::EACCES => {
                 failed(NOT_EXECUTABLE, &format!("{name}: not executable: permission denied"))
             }
-            nix::Error::ENOEXEC => {
-                failed(NOT_EXECUTABLE, &format!("{name}: not executable: no binary and no script with #!"))
-            }
+            nix::Error::ENOEXEC => failed(
+                NOT_EXECUTABLE,
+                &format!("{name}: not executable: neither a binary nor a script that starts with #!"),
+            ),
             error => failed(NOT_EXECUTABLE, &format!("{name}: not executable: {error}")),
         }
     }

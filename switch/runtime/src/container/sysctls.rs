@@ -9,12 +9,12 @@ pub fn check(name: &str) -> Result<(), String> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-' | b'/');
     if !name.starts_with("net.") {
         return Err(format!(
-            "sysctl {name:?} is not one of the container's own: only those of its network are, which begin with net."
+            "sysctl {name:?} cannot be set per container: only network sysctls (net.*) are supported"
         ));
     }
     let has_empty_part = name.split(['.', '/']).any(str::is_empty);
     if !name.bytes().all(allowed) || has_empty_part {
-        return Err(format!("{name:?} is not the name of a sysctl; write it as net.ipv4.ip_forward"));
+        return Err(format!("{name:?} is not a valid sysctl name; use a name such as net.ipv4.ip_forward"));
     }
     Ok(())
 }

@@ -54,12 +54,12 @@ pub fn tmpfs_options(options: &str) -> Result<(MsFlags, String), String> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum VolumeError {
-    #[error("cannot take {path} from the host: {source}")]
+    #[error("cannot bind-mount {path} from the host: {source}")]
     Take { path: String, source: io::Error },
-    #[error("the directory {0} cannot be a volume: it shows vswitchd's own data")]
+    #[error("the directory {0} cannot be a volume: it would expose vswitchd's data")]
     ShowsData(String),
     #[error(
-        "cannot make the mount point {target}: {source}; without --rootfs it is a path that the host has, or one below \
+        "cannot create the mount point {target}: {source}; without --rootfs, the path must exist on the host or be under \
          /tmp or /run"
     )]
     Point { target: String, source: io::Error },

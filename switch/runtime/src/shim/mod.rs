@@ -79,9 +79,9 @@ enum SetupError {
     /// The init process reported an error.
     #[error("{}", .0.error)]
     Init(Exit),
-    #[error("the daemon did not wait for the container")]
+    #[error("the daemon stopped waiting before the container was ready")]
     Abandoned,
-    #[error("the container's init process ended before it was ready")]
+    #[error("the container's init process exited before it was ready")]
     InitEnded,
 }
 
@@ -156,7 +156,7 @@ fn write_report(to: &mut dyn Write, report: &Report) -> io::Result<()> {
 
 /// Starts a new session and closes the file descriptors inherited from the launcher. Returns the original standard output.
 fn detach(dir: &Path) -> Result<File, SetupError> {
-    setsid().step("lead a session")?;
+    setsid().step("create a session")?;
     chdir(dir).step("enter the container's directory")?;
     umask(Mode::from_bits_truncate(0o077));
     let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
@@ -165,8 +165,8 @@ fn detach(dir: &Path) -> Result<File, SetupError> {
         null().step("open /dev/null")?,
         files::error_file(dir).step("open shim.err")?.into(),
     ];
-    let report = io::stdout().as_fd().try_clone_to_owned().step("keep standard output")?;
-    process::only_these(stdio, report).map(File::from).step("close the launcher's files")
+    let report = io::stdout().as_fd().try_clone_to_owned().step("duplicate standard output")?;
+    process::only_these(stdio, report).map(File::from).step("close inherited file descriptors")
 }
 
 /// Creates the container up to the point where init waits to be started. On error, nothing is left behind.
@@ -174,7 +174,7 @@ fn set_up(dir: &Path, report: &File) -> Result<EventLoop, SetupError> {
     let launch = files::read_config(dir).step("read config.json")?;
     let mut log = log::Writer::open(dir, launch.spec.settings.log).step("open the log")?;
     let signals = watch_signals().step("watch for signals")?;
-    unshare(CloneFlags::CLONE_NEWPID).step("make a pid namespace")?;
+    unshare(CloneFlags::CLONE_NEWPID).step("create a PID namespace")?;
     let listener = UnixListener::bind("shim.sock").step("listen on shim.sock")?;
     listener.set_nonblocking(true).step("listen on shim.sock")?;
     match fork_init(&launch, &mut log, report) {

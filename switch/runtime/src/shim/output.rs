@@ -78,7 +78,10 @@ pub(super) fn held_tasks(
 pub(super) fn drop_late_clients(shim: &mut Supervisor, now: Instant) {
     let late = shim.clients.iter().filter(|(_, client)| client.is_late(now)).map(|(id, _)| *id);
     for id in late.collect::<Vec<_>>() {
-        shim.refuse(id, "this client did not read the output for too long and was dropped: see the logs");
+        shim.refuse(
+            id,
+            "this client did not read the output fast enough and was disconnected: see the container's logs",
+        );
     }
 }
 

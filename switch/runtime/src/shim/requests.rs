@@ -35,7 +35,7 @@ fn on_frame(shim: &mut Supervisor, id: u64, frame: Frame) {
             Frame::Request(json) if role == Role::New => on_request(shim, id, &json),
             // Ignore input for a process that has just exited.
             _ if matches!(role, Role::Attached { .. } | Role::Exec { .. }) => {}
-            _ => shim.refuse(id, "this frame is not allowed here"),
+            _ => shim.refuse(id, "unexpected frame on the connection to the shim"),
         };
     };
     match frame {
@@ -49,7 +49,7 @@ fn on_frame(shim: &mut Supervisor, id: u64, frame: Frame) {
         }
         // A client that is attached to the container itself detaches by closing its connection.
         Frame::Detach => {}
-        _ => shim.refuse(id, "this frame is not allowed here"),
+        _ => shim.refuse(id, "unexpected frame on the connection to the shim"),
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) fn close_input(shim: &mut Supervisor, id: u64) {
 fn on_request(shim: &mut Supervisor, id: u64, json: &[u8]) {
     let request = match serde_json::from_slice(json) {
         Ok(request) => request,
-        Err(error) => return shim.refuse(id, &format!("not a request to a shim: {error}")),
+        Err(error) => return shim.refuse(id, &format!("invalid shim request: {error}")),
     };
     let answer = match request {
         Request::Exec(request) => return exec(shim, id, &request, None),
@@ -127,7 +127,7 @@ fn has_room_for_stream(shim: &mut Supervisor, id: u64) -> bool {
     let bound = shim.bounds.streams;
     if streams >= bound {
         let line =
-            format!("{bound} clients are attached to the container or follow its log already: close one");
+            format!("{bound} clients are already attached to the container or following its log: close one");
         shim.refuse(id, &line);
     }
     streams < bound
@@ -188,10 +188,15 @@ fn check_exec(shim: &Supervisor) -> Result<(), String> {
         return Err("the container has not been started".into());
     }
     if shim.tasks.len() - left + ended > shim.bounds.execs {
-        return Err(format!("{} commands run in the container by exec already: end one", shim.bounds.execs));
+        return Err(format!(
+            "{} exec commands are already running in the container: stop one",
+            shim.bounds.execs
+        ));
     }
     if left >= shim.bounds.left_execs {
-        return Err(format!("{left} commands run on in the container whose exec was left: end one"));
+        return Err(format!(
+            "{left} exec commands are still running in the container without a client: stop one"
+        ));
     }
     Ok(())
 }
@@ -220,7 +225,7 @@ fn signal_exec(task: Option<&Task>, number: i32) -> Answer {
         return refused;
     }
     match task.map(|task| task.signal(number)) {
-        None => Answer::Refused("the command has ended".into()),
+        None => Answer::Refused("the command has already exited".into()),
         Some(Ok(())) => Answer::Done,
         Some(Err(error)) => Answer::Refused(format!("cannot send signal {number}: {error}")),
     }
@@ -230,5 +235,5 @@ fn check_signal(number: i32) -> Result<(), Answer> {
     if (1..=64).contains(&number) {
         return Ok(());
     }
-    Err(Answer::Refused(format!("{number} is not a signal: give a number from 1 to 64")))
+    Err(Answer::Refused(format!("{number} is not a valid signal: specify a number from 1 to 64")))
 }

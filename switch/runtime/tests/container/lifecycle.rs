@@ -42,8 +42,8 @@ async fn a_command_that_cannot_be_run_says_why_in_one_line() {
         (
             &["no-such-program"][..],
             127,
-            "no-such-program: no such program in the container; run has no image: its first word is a program of this host, or \
-             of --rootfs",
+            "no-such-program: no such program in the container; run does not take an image: its first argument is a program \
+             on this host or in --rootfs",
         ),
         (&["/etc/hostname"], 126, "/etc/hostname: not executable: permission denied"),
     ] {
@@ -216,7 +216,7 @@ async fn a_launch_that_fails_says_why_and_leaves_nothing() {
     let error = lab.create().await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "the root directory /etc/hosts is not a directory: give the path of an unpacked file system"
+        "the root directory /etc/hosts is not a directory: specify the path of an unpacked file system"
     );
     until("the shim ends", || lab.shims().is_empty()).await;
     assert!(!lab.dir().join("shim.sock").exists());

@@ -31,7 +31,7 @@ pub fn fork() -> io::Result<Option<Pid>> {
 /// reading /proc, it needs no file descriptor.
 fn require_one_thread() -> io::Result<()> {
     match unshare(CloneFlags::CLONE_THREAD) {
-        Err(Errno::EINVAL) => Err(io::Error::other("fork needs a process with one thread")),
+        Err(Errno::EINVAL) => Err(io::Error::other("cannot fork a process that has more than one thread")),
         done => Ok(done?),
     }
 }

@@ -15,9 +15,9 @@ pub(super) const COMPLETIONS: u32 = 4096;
 pub enum Unavailable {
     #[error("this kernel has no io_uring")]
     Absent,
-    #[error("io_uring is forbidden here, by kernel.io_uring_disabled or a seccomp filter")]
+    #[error("io_uring is forbidden by kernel.io_uring_disabled or a seccomp filter")]
     Forbidden,
-    #[error("this kernel's io_uring is too old; Linux 6.8 has what is needed")]
+    #[error("this kernel's io_uring is too old; Linux 6.8 or later is required")]
     TooOld,
     #[error("io_uring cannot be set up: {0}")]
     Setup(io::Error),

@@ -40,8 +40,8 @@ async fn a_clock_that_is_off(days: i64) {
             let problems = problems(host).await;
             let is_told = |part: &str| problems.iter().any(|line| line.contains(part));
             // The problem messages show both this host's time and the certificate's validity period.
-            is_told("is not reached because of a clock")
-                && is_told("the clock of this host says 20")
+            is_told("is unreachable because of a wrong clock")
+                && is_told("this host's clock shows 20")
                 && is_told("no quorum")
                 && !is_told("recover")
         })

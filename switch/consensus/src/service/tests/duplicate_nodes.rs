@@ -41,7 +41,7 @@ async fn original_is_refused_while_its_copy_runs() {
     moved.network("moved").await.unwrap();
     hosts[follower].handle = Some(ClusterHandle::start(original).await.unwrap());
     let name = format!("node host{} ", follower + 1);
-    wait_for_problem(&moved, &[&name, "refused"]).await;
+    wait_for_problem(&moved, &[&name, "is rejected"]).await;
     eventually("the original to know", async || hosts[follower].status(true).await.reason.is_some()).await;
     moved.network("still").await.unwrap();
 }
@@ -62,14 +62,14 @@ async fn backup_without_acknowledged_entries_is_refused() {
     hosts[follower].start().await;
     let name = format!("host{}", follower + 1);
     for host in hosts.iter().filter(|host| host.node() != hosts[follower].node()) {
-        wait_for_problem(host, &[&format!("node {name} "), "was put back from a backup"]).await;
+        wait_for_problem(host, &[&format!("node {name} "), "was restored from a backup"]).await;
     }
     eventually("the node to know", async || {
         hosts[follower]
             .status(true)
             .await
             .reason
-            .is_some_and(|reason| reason.contains("put back from a backup"))
+            .is_some_and(|reason| reason.contains("restored from a backup"))
     })
     .await;
     let is_muted = async || hosts[follower].member().unwrap().view().status.is_muted;

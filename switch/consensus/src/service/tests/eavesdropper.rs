@@ -170,7 +170,7 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
     let former = Levels::new(OLDEST, PROVED_JOINS - 1);
     let (refused, told) = tokio::join!(fresh.join(&request), trap.listen(former));
     let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains("would have to be told the join token"), "{refused}");
+    assert!(refused.contains("would reveal the join token"), "{refused}");
     assert_eq!(told.request, None);
 
     // The learner tries to admit the host to a cluster that the learner created and would lead.
@@ -193,6 +193,6 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
     };
     let (refused, ()) = tokio::join!(fresh.join(&request), attack);
     let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains("does not have the join token itself"), "{refused}");
+    assert!(refused.contains("did not prove that it knows the join token"), "{refused}");
     assert_eq!(fresh.status(true).await.membership, Membership::Alone);
 }

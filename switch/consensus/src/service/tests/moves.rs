@@ -84,6 +84,6 @@ async fn renamed_node_frees_its_former_name() {
     .await;
     assert_eq!(name_of(node, &hosts[0]).as_deref(), Some("desk"));
     let told = hosts[1].faults();
-    let expected = "this node stays desk in the cluster, since node 3 is called host2 already";
+    let expected = "this node keeps the name desk in the cluster, because node 3 is already named host2";
     assert!(told.iter().any(|problem| problem.message.contains(expected)), "{told:?}");
 }

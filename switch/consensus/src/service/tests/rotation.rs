@@ -34,7 +34,7 @@ async fn rotation_of_the_authority_interrupts_nothing() {
     let new = hosts[2].token(Role::Voter).await.unwrap().token;
     assert!(new.0.contains(&rotation.authority), "the token has the digest of the authority");
     let fresh = Host::new("fresh").await;
-    refused(&fresh, &join(&hosts[0], &old), "the join token is the present one").await;
+    refused(&fresh, &join(&hosts[0], &old), "the join token is current").await;
     fresh.join(&join(&hosts[0], &new)).await.unwrap();
     hosts.push(fresh);
     voters(&hosts, 4).await;
