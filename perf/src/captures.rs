@@ -1,7 +1,7 @@
-//! Measures what a capture of everything costs the containers that are captured.
+//! Measures how much a packet capture slows down the captured containers.
 //!
-//! One stream of TCP flows between two containers, with and without a capture of their network, in turn, so that changes of the machine
-//! over time affect both equally.
+//! One TCP stream runs between two containers. Samples with and without a capture alternate, so that drift in the machine's speed
+//! affects both equally.
 
 use std::path::PathBuf;
 use std::thread;
@@ -19,21 +19,21 @@ use crate::stats::Summary;
 
 const NETWORK: &str = "bridge";
 
-/// Kinds of interfaces, each with the daemon's option for it.
+/// Interface types to measure, each with its label and its vswitchd flag.
 const KINDS: [(&str, &str); 2] = [("vswitch", "--ports=veth"), ("vswitch TAP", "--ports=tap")];
 
-/// Pause after a capture has begun or ended.
+/// Delay after a capture starts or stops, before the next sample.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Part of the throughput that is to be left.
+/// Minimum fraction of the throughput that must remain during a capture.
 const GOAL: f64 = 0.5;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Captures {
-    /// Seconds for each sample
+    /// Duration of each sample, in seconds
     #[arg(long, value_name = "S", default_value_t = 2.0)]
     seconds: f64,
-    /// Samples per figure
+    /// Number of samples per result
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeats: u32,
     /// Directory in which the results are stored for `publish`
@@ -41,14 +41,14 @@ pub struct Captures {
     out: PathBuf,
 }
 
-/// Throughputs of a kind of interfaces, Gbit/s.
+/// Throughput samples for one interface type, in Gbit/s.
 #[derive(Debug, Default)]
 struct Throughputs {
     without: Vec<f64>,
     beside: Vec<f64>,
 }
 
-/// Measures and prints the throughput of all kinds of interfaces; returns whether each keeps enough of it.
+/// Measures and prints the throughput of each interface type, and returns whether all of them meet the goal.
 pub fn run(args: &Captures) -> anyhow::Result<bool> {
     let labs = KINDS.map(|(_, option)| Lab::with(Host::new(), &[option]));
     for lab in &labs {
@@ -59,7 +59,7 @@ pub fn run(args: &Captures) -> anyhow::Result<bool> {
     for round in 0..args.repeats {
         for (lab, samples) in labs.iter().zip(&mut samples) {
             let ends = || (Endpoint::new(lab, "a", NETWORK), Endpoint::new(lab, "b", NETWORK));
-            // Neither is always the first.
+            // Alternate which of the two samples is taken first.
             for is_captured in [round % 2 == 0, round % 2 != 0] {
                 let capture = is_captured.then(|| begin(lab));
                 thread::sleep(PAUSE);
@@ -88,23 +88,23 @@ pub fn run(args: &Captures) -> anyhow::Result<bool> {
     Ok(is_enough)
 }
 
-/// Packet sockets in a container.
+/// Counts the packet sockets in container `b`.
 fn packet_sockets(lab: &Lab) -> usize {
     lab.exec_ok("b", &["cat", "/proc/net/packet"]).lines().count()
 }
 
-/// Begins a capture of whole frames of all containers, which is read as fast as it comes.
+/// Starts capturing complete frames from all containers, and discards the output.
 fn begin(lab: &Lab) -> Process {
     let before = packet_sockets(lab);
     let capture = Process::spawn(lab, &["vswitchctl", "capture", NETWORK, "-w", "/dev/null"]);
-    eventually("the capture has begun", || {
+    eventually("the capture has started", || {
         ensure!(packet_sockets(lab) > before, "{}", capture.output());
         Ok(())
     });
     capture
 }
 
-/// Ends a capture, which must have lasted until now.
+/// Stops a capture, and fails if it exited with an error or captured nothing.
 fn end(mut capture: Process) -> anyhow::Result<()> {
     capture.signal("INT");
     let code = capture.wait();

@@ -1,11 +1,10 @@
-//! Measures the distance between processors: the latency of a cache line that moves from one to another.
+//! Measures the latency of moving a cache line between CPUs, to detect unreliable samples.
 //!
-//! A frame passes through the processors of the sender, the switch and the receiver. When a hypervisor moves
-//! virtual processors to cores that share no cache, this latency rises several times, and every switch loses
-//! about half of its throughput, for seconds or minutes. The latency is therefore measured before and after
-//! each sample. A sample that began with the processors near each other and ended with them apart is
-//! repeated, regardless of its value; a sample that began apart, after waiting for them to come closer, is
-//! kept and counted.
+//! A frame passes through the CPUs of the sender, the switch and the receiver. When a hypervisor moves virtual CPUs to cores that
+//! share no cache, the CPUs are *apart*. The latency then rises severalfold, and every switch loses about half of its throughput,
+//! for seconds or minutes. The latency is therefore measured before and after each sample. If the CPUs moved apart during a
+//! sample, the sample is repeated regardless of its value. If they are apart before a sample, the benchmark waits for a limited
+//! time, then takes the sample anyway and counts it.
 //!
 //! On a physical machine the latency hardly changes, and no sample is repeated.
 
@@ -20,40 +19,39 @@ use nix::unistd::Pid;
 use crate::results::{Apart, Samples};
 use crate::stop;
 
-/// Maximum number of neighbouring processor pairs to measure.
+/// Maximum number of neighboring CPU pairs to measure.
 const PAIRS_MAX: usize = 8;
-/// Round trips of the cache line per batch; the fastest batch counts, since other processes may interrupt
-/// some.
+/// Number of cache line round trips per batch. Only the fastest batch is used, because other processes may interrupt a batch.
 const PASSES: u32 = 128;
-/// Duration of one measurement, long enough for an idle processor to reach its full clock speed.
+/// Duration of one measurement, long enough for an idle CPU to reach its full clock speed.
 const LOOK: Duration = Duration::from_millis(20);
 /// Timeout for both threads to be scheduled.
 const TIMEOUT: Duration = Duration::from_millis(200);
-/// Value that ends the exchange.
+/// Sentinel value that tells the replying thread to stop.
 const END: u32 = u32::MAX;
 
-/// Factor over the lowest latency seen from which processors count as apart. Observed values are 13 to 36 ns
-/// when near, and 150 to 190 ns when apart.
+/// CPUs count as apart if their latency exceeds the lowest observed latency by this factor. Typical values are 13 to 36 ns with a
+/// shared cache, and 150 to 190 ns without one.
 const APART: f64 = 4.0;
 /// Maximum number of times that one sample is repeated.
 const RETAKES: usize = 2;
-/// Maximum time that one sample waits while the processors are apart.
+/// Maximum time to wait before one sample for the CPUs to share a cache again.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Maximum time that all samples of a run wait while the processors are apart.
+/// Maximum total time per run to wait for the CPUs to share a cache again.
 const WAITS_MAX: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// Measures the latency between processors in nanoseconds; `None` if it cannot be measured.
+/// Function that measures the latency between CPUs in nanoseconds, or returns `None` if it cannot.
 type Probe = Box<dyn FnMut() -> Option<f64>>;
 
-/// Samples of a run, with the processor latencies measured around them.
+/// Samples of a run, with the inter-CPU latencies measured before and after each.
 pub struct Taking {
     pub samples: Samples,
     probe: Probe,
     nearest_ns: f64,
     farthest_ns: f64,
     retaken: u32,
-    /// Latency for each sample that was kept.
+    /// Inter-CPU latency during each sample that was kept.
     kept_ns: Vec<f64>,
     waited: Duration,
 }
@@ -76,7 +74,7 @@ impl Taking {
         }
     }
 
-    /// Summary of the measured latencies, judged against the lowest of the whole run.
+    /// Summarizes the measured latencies, using the run's lowest latency as the baseline.
     pub fn apart(&self) -> Apart {
         if self.nearest_ns.is_infinite() {
             return Apart::default();
@@ -85,7 +83,7 @@ impl Taking {
         Apart { near_ns: self.nearest_ns, far_ns: self.farthest_ns, retaken: self.retaken, kept }
     }
 
-    /// Takes a sample, and repeats it (at most [`RETAKES`] times) if the processors moved apart meanwhile.
+    /// Takes a sample, and repeats it (at most [`RETAKES`] times) if the CPUs moved apart meanwhile.
     pub fn take(&mut self, mut take: impl FnMut(&mut Samples) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let mut retakes = 0;
         loop {
@@ -96,7 +94,7 @@ impl Taking {
             if !self.is_apart(before) && self.is_apart(after) && retakes < RETAKES {
                 retakes += 1;
                 self.retaken += 1;
-                eprintln!("the hypervisor moved the processors apart; repeating the sample");
+                eprintln!("the hypervisor moved the CPUs to cores that share no cache; repeating the sample");
                 continue;
             }
             self.kept_ns.push(before.max(after));
@@ -105,8 +103,7 @@ impl Taking {
         }
     }
 
-    /// Waits until the processors are near each other or the time limit is reached, and returns the last
-    /// latency.
+    /// Waits until the CPUs share a cache or the time limit is reached, and returns the last latency.
     fn wait(&mut self) -> anyhow::Result<f64> {
         let begin = Instant::now();
         let mut seen = self.look();
@@ -118,7 +115,7 @@ impl Taking {
         Ok(seen)
     }
 
-    /// Measures the latency now; returns 0 (near) if it cannot be measured.
+    /// Measures the current latency. Returns 0, which counts as a shared cache, if the measurement fails.
     fn look(&mut self) -> f64 {
         let Some(ns) = (self.probe)() else { return 0.0 };
         self.nearest_ns = self.nearest_ns.min(ns);
@@ -131,20 +128,20 @@ impl Taking {
     }
 }
 
-/// Processors on which this process may run, at most `PAIRS_MAX + 1`.
+/// CPUs on which this process may run, at most `PAIRS_MAX + 1`.
 fn cpus() -> Vec<usize> {
     let Ok(allowed) = sched_getaffinity(Pid::from_raw(0)) else { return Vec::new() };
     let cpus = (0..CpuSet::count()).filter(|&cpu| allowed.is_set(cpu) == Ok(true));
     cpus.take(PAIRS_MAX + 1).collect()
 }
 
-/// Highest latency among pairs of neighbouring processors, in nanoseconds.
+/// Highest latency among pairs of neighboring CPUs, in nanoseconds.
 fn farthest(cpus: &[usize]) -> Option<f64> {
     let pairs: Option<Vec<f64>> = cpus.windows(2).map(|pair| pass_ns(pair[0], pair[1])).collect();
     pairs?.into_iter().reduce(f64::max)
 }
 
-/// Latency of a cache line from one processor to the other, in nanoseconds.
+/// Latency of a cache line from one CPU to the other, in nanoseconds.
 fn pass_ns(one: usize, other: usize) -> Option<f64> {
     let line = AtomicU32::new(0);
     let deadline = Instant::now() + TIMEOUT;
@@ -164,7 +161,7 @@ fn pass_ns(one: usize, other: usize) -> Option<f64> {
     })
 }
 
-/// Writes odd numbers, each after the previous even reply, and returns the time of the fastest batch.
+/// Writes odd numbers to the cache line, waits for the even reply to each, and returns the duration of the fastest batch.
 fn ask(line: &AtomicU32, deadline: Instant) -> Option<Duration> {
     let end = Instant::now() + LOOK;
     let mut number = 1;
@@ -190,7 +187,7 @@ fn answer(line: &AtomicU32, deadline: Instant) {
     }
 }
 
-/// Waits for a number that satisfies `is_it`; `None` after the timeout.
+/// Spins until the cache line holds a number that satisfies `is_it`. Returns `None` at the deadline.
 fn see(line: &AtomicU32, deadline: Instant, is_it: impl Fn(u32) -> bool) -> Option<u32> {
     let mut spins = 0u32;
     loop {
@@ -206,7 +203,7 @@ fn see(line: &AtomicU32, deadline: Instant, is_it: impl Fn(u32) -> bool) -> Opti
     }
 }
 
-/// Pins the calling thread to one processor.
+/// Pins the calling thread to one CPU.
 fn bind(cpu: usize) -> nix::Result<()> {
     let mut only = CpuSet::new();
     only.set(cpu)?;
@@ -217,8 +214,8 @@ fn bind(cpu: usize) -> nix::Result<()> {
 mod tests {
     use super::*;
 
-    /// Takes one sample with the given latencies (the last one repeats), and returns how many times it was
-    /// taken.
+    /// Takes one sample with the given simulated latencies, and returns the number of attempts. The last latency repeats
+    /// indefinitely.
     fn taken(seen: &'static [f64]) -> (Taking, usize) {
         let mut looks = seen.iter();
         let mut last = seen[0];

@@ -1,8 +1,8 @@
 //! Compares two runs, taking the spread of both into account.
 //!
-//! A difference counts if the spreads of the two runs do not overlap and the medians differ by at least
-//! [`NOTICEABLE`]. With five samples on each side and no real difference, this happens by chance in one
-//! comparison of 126; with three samples, in one of ten. A single sample has no spread and is not judged.
+//! A difference is significant if the spreads of the two runs do not overlap and the medians differ by at least [`NOTICEABLE`].
+//! With five samples per run, the chance of a false positive is 1 in 126. With three samples, it is 1 in 10. A single sample has
+//! no spread and is not evaluated.
 #![deny(clippy::disallowed_methods)]
 
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::report::table::Table;
 use crate::results::{Key, Results};
 use crate::stats::Summary;
 
-/// Smallest relative difference of the medians that counts, regardless of the spreads.
+/// Minimum relative difference between two medians that is reported as a change.
 const NOTICEABLE: f64 = 0.02;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub enum Judgement {
     Better,
     Worse,
     Same,
-    /// One side has only a single sample.
+    /// The runs cannot be compared, because one of them has only a single sample.
     Unjudged,
 }
 
@@ -44,7 +44,7 @@ pub struct Row {
     pub judgement: Judgement,
 }
 
-/// Compares all figures that both runs contain, in the order of the report.
+/// Compares all metrics that both runs contain, in report order.
 pub fn compare(old: &Results, new: &Results) -> Vec<Row> {
     let pairs = new.series.iter().filter_map(|series| {
         let key = series.key;

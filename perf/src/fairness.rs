@@ -1,10 +1,10 @@
 //! Measures how much a container or API client at full load slows down others.
 //!
-//! The round-trip time and throughput of other containers are measured during each attack, and compared with
-//! the same figures while a container sends regular TCP. Real daemons run in simulated machines made of
-//! namespaces, as in the test suites. Attacker and target share one network; the measured containers are in
-//! another. For API clients, calls of another client are measured too, and compared with those during the
-//! load of a client that makes the same calls one at a time and reads every response.
+//! The round-trip time and throughput of other containers are measured during each attack. The baseline is the same measurement
+//! while a container sends ordinary TCP traffic. Real daemons run in simulated machines built from namespaces, as in the test
+//! suites. The attacker and its target share one network, and the measured containers are in another. For API attacks, the
+//! latency of a second client is also measured. The baseline there is a client that sends the same requests one at a time and
+//! reads every response.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::UdpSocket;
@@ -23,7 +23,7 @@ use vswitch_tests::{Cluster, Endpoint, Host, Lab};
 use crate::report::table::Table;
 use crate::stats::quantile;
 
-/// Delay before each measurement, so that permitted bursts are over.
+/// Delay before each measurement, so that the attacker has used up its burst allowance.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 /// Time after which a missing response counts as lost.
@@ -34,7 +34,7 @@ const PAUSE: Duration = Duration::from_micros(200);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Fairness {
-    /// Seconds to measure round trips, and again as long for throughput
+    /// Duration of each round-trip and throughput measurement, in seconds
     #[arg(long, value_name = "S", default_value_t = 3.0)]
     seconds: f64,
     /// Run only attacks whose names contain this; may be repeated [default: all]
@@ -49,7 +49,7 @@ impl Fairness {
     }
 }
 
-/// Service that others received during a load.
+/// Latency and throughput that other containers and clients achieved under a load.
 #[derive(Debug, Clone, Copy)]
 struct Share {
     p50_us: f64,
@@ -57,7 +57,7 @@ struct Share {
     asked: usize,
     lost: usize,
     gbit_s: f64,
-    /// API calls of another client, if they were measured.
+    /// API latency of another client, if it was measured.
     calls: Option<Calls>,
 }
 
@@ -77,7 +77,7 @@ const HEAD: [&str; 11] = [
 ];
 
 impl Share {
-    /// Row of a table, and whether this is within the goals. Ratios are to the service beside a regular load.
+    /// Returns the table row and whether the result meets the goals. Ratios are relative to the `regular` baseline.
     fn row(self, load: &str, regular: Option<Share>) -> ([String; 11], bool) {
         let ratio = |of: Option<f64>, to: Option<f64>| of.zip(to).map(|(of, to)| of / to);
         let call_p99 = |share: Share| share.calls.map(|calls| calls.p99_us);
@@ -106,7 +106,7 @@ impl Share {
     }
 }
 
-/// Measures and prints all attacks; returns whether each stayed within the goals.
+/// Measures and prints the effect of every attack, and returns whether all results meet the goals.
 pub fn run(args: &Fairness) -> anyhow::Result<bool> {
     let lab = Lab::with(Host::new(), &[]);
     create_networks(&lab, &[]);
@@ -124,7 +124,7 @@ pub fn run(args: &Fairness) -> anyhow::Result<bool> {
     let others = (Endpoint::run(one, "b1", "b"), Endpoint::run(two, "b2", "b"));
     for (from, to) in [attackers, others] {
         eventually("both hosts know the containers", || {
-            ensure!(from.lab.ping(from.container, &to.ip(false).to_string()).received == 1, "no answer");
+            ensure!(from.lab.ping(from.container, &to.ip(false).to_string()).received == 1, "no ping reply");
             Ok(())
         });
     }
@@ -171,7 +171,7 @@ fn measure_all(
 
 /// Measures API calls of another client, and traffic between containers, while one API client is at full load.
 fn measure_clients(args: &Fairness, lab: &Lab, others: (Endpoint<'_>, Endpoint<'_>)) -> anyhow::Result<bool> {
-    println!("Traffic and API calls of others during the load of one API client");
+    println!("Container traffic and API latency while one API client is at full load");
     lab.ok(&["run", "-d", "--name", "loud", "--net", "none", "yes"]);
     let mut table = Table::new(HEAD);
     let beside = |kind: &str, threads| -> anyhow::Result<Share> {
@@ -199,7 +199,7 @@ struct Calls {
 }
 
 impl Calls {
-    /// Makes calls one at a time; each must succeed.
+    /// Measures the latency of sequential API calls, and fails if any call fails.
     fn measure(args: &Fairness, lab: &Lab) -> anyhow::Result<Calls> {
         let client = Client::new(lab.socket())?;
         let mut times = Vec::new();
@@ -207,7 +207,7 @@ impl Calls {
         while begin.elapsed() < Duration::from_secs_f64(args.seconds) {
             let asked = Instant::now();
             let call = Call::get(&["networks"]);
-            client.fetch::<Vec<Network>>(call).context("a call of another client failed")?;
+            client.fetch::<Vec<Network>>(call).context("an API call from the measured client failed")?;
             times.push(asked.elapsed().as_secs_f64() * 1e6);
             thread::sleep(PAUSE);
         }
@@ -232,7 +232,7 @@ fn measure(args: &Fairness, others: (Endpoint<'_>, Endpoint<'_>)) -> anyhow::Res
     })
 }
 
-/// Round-trip times in microseconds, and the number of requests without a response.
+/// Returns the round-trip times in microseconds, and the number of requests that got no response.
 fn round_trips(
     (from, to): (Endpoint<'_>, Endpoint<'_>),
     duration: Duration,
@@ -290,12 +290,12 @@ fn ask(client: &UdpSocket, duration: Duration) -> anyhow::Result<(Vec<f64>, usiz
     Ok((round_trips, lost))
 }
 
-/// Throughput of one TCP stream in Gbit/s.
+/// Measures the throughput of one TCP stream in Gbit/s.
 pub fn stream((from, to): (Endpoint<'_>, Endpoint<'_>), duration: Duration) -> anyhow::Result<f64> {
     let (mut sender, mut receiver) = from.connect(to, to.ip(false));
     receiver.set_read_timeout(Some(duration))?;
     thread::scope(|scope| {
-        // The sender ends when the receiver closes the connection.
+        // The sender stops when the receiver closes the connection.
         scope.spawn(move || while sender.write(&[7; 1 << 16]).is_ok() {});
         let mut buffer = vec![0; 1 << 18];
         let mut received = 0;

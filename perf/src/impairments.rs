@@ -1,8 +1,9 @@
-//! Measures how exact impairments are, beside those of `wirefilter` from VDE, and what 100 impaired links do to each other.
+//! Measures the accuracy of link impairment, compared with VDE's `wirefilter`, and the latency of 100 impaired links at once.
 //!
-//! Two network namespaces are joined by a wire of vswitch, and two others by `wirefilter` between two of VDE's switches. Everything that
-//! is asked of one end is measured on both, in turns, in each round. Delays are measured by pings that have the machine to themselves,
-//! and the round trip without an impairment is taken off. That of vswitch is through its workers, as with an impairment.
+//! A vswitch wire connects two network namespaces. Two other namespaces are connected through two VDE switches with `wirefilter`
+//! between them. In each round, every setting is measured on both links in turn. Delay is measured with pings on an otherwise
+//! idle machine, minus the round-trip time without impairment. For vswitch, that baseline uses the slow path, as impaired traffic
+//! does.
 
 use std::net::UdpSocket;
 use std::path::PathBuf;
@@ -20,10 +21,10 @@ use crate::stats::{Summary, quantile};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Impairments {
-    /// Rounds, in each of which everything is measured once
+    /// Number of rounds; each round takes every measurement once
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Number of links that are impaired at the same time
+    /// Number of links to impair at the same time
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(2..=250))]
     links: u32,
     /// Directory in which the results are stored for `publish`
@@ -31,7 +32,7 @@ pub struct Impairments {
     out: PathBuf,
 }
 
-/// Something that is asked of a link.
+/// An impairment setting to apply to a link.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Asked {
     DelayMs(u32),
@@ -39,13 +40,13 @@ enum Asked {
     LossPercent(u32),
 }
 
-/// Largest difference between the delay that is asked of vswitch and the median of what it achieves.
+/// Maximum allowed difference between the configured delay and the median measured delay.
 const DELAY_TOLERANCE_MS: f64 = 0.2;
 
-/// Largest difference between the rate that is asked and the median, as a part of the former.
+/// Maximum allowed difference between the configured rate and the median measured rate, as a fraction of the configured rate.
 const RATE_TOLERANCE: f64 = 0.02;
 
-/// Longest time that the start of a lab takes for each node: fifty are there in a minute.
+/// Maximum time that `lab up` may take per node, which equals 50 nodes per minute.
 const NODE_START_MAX: Duration = Duration::from_millis(1200);
 
 const ASKED: [Asked; 8] = [
@@ -68,7 +69,7 @@ impl Asked {
         }
     }
 
-    /// Whether the median of what was achieved is within the tolerance.
+    /// Whether the median of the measured values is within the tolerance.
     fn is_met(self, achieved: &[f64]) -> bool {
         let (asked, tolerance) = match self {
             Asked::DelayMs(ms) => (f64::from(ms), DELAY_TOLERANCE_MS),
@@ -83,11 +84,11 @@ impl Asked {
 struct Link {
     name: &'static str,
     lab: Lab,
-    /// Network namespaces as the machine knows them.
+    /// Paths of the two network namespaces on the simulated machine.
     ends: [String; 2],
 }
 
-/// Two of VDE's switches, each with an interface in a namespace of its own.
+/// Script that starts two VDE switches, each with an interface in its own namespace.
 const MAKE_VDE: &str = "
 mkdir -p /run/netns
 for n in 1 2; do
@@ -98,7 +99,7 @@ for n in 1 2; do
 done
 ";
 
-/// Starts the wire with the settings that come as arguments, and ends the one before.
+/// Script that restarts `wirefilter` with the settings given as arguments.
 const SET_WIREFILTER: &str = "
 if [ -e /run/wire.pid ]; then
     pid=$(cat /run/wire.pid)
@@ -130,7 +131,7 @@ impl Link {
         Link { name: "wirefilter", lab, ends: ["end1", "end2"].map(|name| format!("/run/netns/{name}")) }
     }
 
-    /// Impairs what the first end sends, or stops doing so.
+    /// Impairs the traffic that the first end sends, or removes the impairment if `asked` is `None`.
     fn set(&self, asked: Option<Asked>) -> anyhow::Result<()> {
         if self.name == "wirefilter" {
             let flags = asked.map(|asked| match asked {
@@ -152,21 +153,21 @@ impl Link {
         } else {
             self.lab.ctl(&["impair", "rm", "end1:eth1"]);
         }
-        // Each end learns the other's MAC address. Some of these may be lost.
+        // Send a few pings so that each end learns the other's MAC address. Some may be lost.
         self.round_trips_ms(5, "0.05").map(drop)
     }
 
-    /// Times of pings from the first end to the second.
+    /// Pings the second end from the first, and returns the round-trip times.
     fn round_trips_ms(&self, count: u32, interval: &str) -> anyhow::Result<Vec<f64>> {
         let net = format!("--net={}", self.ends[0]);
         let count = count.to_string();
         let ping = ["nsenter", &net, "busybox", "ping", "-i", interval, "-c", &count, "192.0.2.2"];
         let times = times_ms(&self.lab.run(&ping).stdout);
-        ensure!(!times.is_empty(), "{}: there is no answer", self.name);
+        ensure!(!times.is_empty(), "{}: no ping reply was received", self.name);
         Ok(times)
     }
 
-    /// Sets the link, and measures what it achieves, in the unit of the setting.
+    /// Applies the setting, and returns the measured delay, rate or loss in the setting's unit.
     fn measure(&self, asked: Asked) -> anyhow::Result<f64> {
         match asked {
             Asked::DelayMs(_) => {
@@ -177,14 +178,14 @@ impl Link {
             }
             Asked::RateMbit(mbit) => {
                 self.set(Some(asked))?;
-                // Half as much again as there is room for.
+                // Send at 1.5 times the rate limit.
                 let sent =
                     Sending { bytes: 1400, per_s: f64::from(mbit) * 1.5e6 / (1442.0 * 8.0), seconds: 3.0 };
                 let arrived = self.send(sent)?;
-                let first = arrived.first().context("nothing arrives")?;
+                let first = arrived.first().context("no packets arrived")?;
                 let last = arrived.last();
-                let seconds = last.context("nothing arrives")?.duration_since(*first).as_secs_f64();
-                // Frames have 42 bytes of headers, and the time begins when the first one has arrived.
+                let seconds = last.context("no packets arrived")?.duration_since(*first).as_secs_f64();
+                // Each frame has 42 bytes of headers. The first frame only starts the clock.
                 Ok((arrived.len() - 1) as f64 * 1442.0 * 8.0 / seconds / 1e6)
             }
             Asked::LossPercent(_) => {
@@ -195,7 +196,7 @@ impl Link {
         }
     }
 
-    /// Sends datagrams from the first end to the second, and returns when each has arrived.
+    /// Sends UDP packets from the first end to the second, and returns their arrival times.
     fn send(&self, sending: Sending) -> anyhow::Result<Vec<Instant>> {
         let open = |end: usize| {
             let path: PathBuf = self.lab.path(&self.ends[end]);
@@ -217,15 +218,15 @@ impl Link {
             for n in 0..sending.count() {
                 let due = start + Duration::from_secs_f64(f64::from(n) / sending.per_s);
                 thread::sleep(due.saturating_duration_since(Instant::now()));
-                // A full queue is a loss like others.
+                // A packet that does not fit in the send queue counts as lost.
                 let _ = from.send_to(&data, ("192.0.2.2", 7007));
             }
-            receiver.join().map_err(|_| anyhow::anyhow!("the receiver has failed"))
+            receiver.join().map_err(|_| anyhow::anyhow!("the receiver thread panicked"))
         })
     }
 }
 
-/// Datagrams at regular times.
+/// Parameters of a constant-rate stream of UDP packets.
 #[derive(Debug, Clone, Copy)]
 struct Sending {
     bytes: usize,
@@ -239,7 +240,7 @@ impl Sending {
     }
 }
 
-/// Times in the output of pings.
+/// Parses the round-trip times from the output of `ping`.
 fn times_ms(output: &str) -> Vec<f64> {
     let times = output.split("time=").skip(1).filter_map(|rest| rest.split(' ').next()?.parse().ok());
     times.collect()
@@ -249,17 +250,17 @@ fn median(samples: &[f64]) -> anyhow::Result<f64> {
     Ok(Summary::of(samples).context("there are no samples")?.median)
 }
 
-/// Measures everything, and prints and stores two tables.
+/// Takes all measurements, and prints and saves two tables.
 ///
 /// # Errors
-/// Also when vswitch's delays or rates are not within their tolerance.
+/// Fails if a measurement fails, or if vswitch's delays or rates are out of tolerance.
 pub fn run(args: &Impairments) -> anyhow::Result<()> {
     let mut links = vec![Link::of_vswitch()];
     let has_vde = ["wirefilter", "vde_switch"].iter().all(|name| find_program(name).is_some());
     if has_vde {
         links.push(Link::of_wirefilter());
     } else {
-        eprintln!("wirefilter is skipped: packaging/setup bench installs it, or vde2 of your distribution");
+        eprintln!("skipping wirefilter: run `packaging/setup bench`, or install the vde2 package");
     }
     let mut samples = vec![vec![Vec::new(); links.len()]; ASKED.len()];
     for round in 0..args.rounds as usize {
@@ -287,11 +288,11 @@ pub fn run(args: &Impairments) -> anyhow::Result<()> {
     let of_vswitch = ASKED.iter().zip(samples.iter().map(|of_links| &of_links[0]));
     let missed = of_vswitch.filter(|(asked, achieved)| !asked.is_met(achieved));
     let missed: Vec<String> = missed.map(|(asked, _)| asked.title()).collect();
-    ensure!(missed.is_empty(), "vswitch is not exact enough: {}", missed.join(", "));
+    ensure!(missed.is_empty(), "vswitch is out of tolerance for these settings: {}", missed.join(", "));
     Ok(())
 }
 
-/// Pings over all links of a ring at the same time, without and with 10 ms of delay on each.
+/// Pings over all links of a ring topology at once, first without delay and then with 10 ms of delay per link.
 fn many(count: u32) -> anyhow::Result<Table> {
     let lab = Lab::new();
     let node = |n: u32| {
@@ -309,7 +310,7 @@ fn many(count: u32) -> anyhow::Result<Table> {
     lab.ok(&["lab", "up", "/tmp/ring.clab.yml"]);
     let took = start.elapsed();
     eprintln!("{count} nodes with {count} links are up after {:.1} s", took.as_secs_f64());
-    ensure!(took <= NODE_START_MAX * count, "lab up is not fast enough");
+    ensure!(took <= NODE_START_MAX * count, "lab up exceeded its time limit");
     let name = |n: u32| format!("clab-ring-n{n}");
     let namespaces: Vec<String> = (0..count).map(|n| lab.inspect(&name(n)).state.pid.to_string()).collect();
     let script = format!(

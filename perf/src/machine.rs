@@ -1,4 +1,4 @@
-//! Reads processor, memory and interface statistics from `/proc`.
+//! Reads CPU, memory and interface statistics from `/proc`.
 
 use std::fs;
 use std::path::Path;
@@ -10,12 +10,12 @@ use nix::unistd::{SysconfVar, sysconf};
 
 use crate::results::{Apart, Machine};
 
-/// Processor time of the whole machine since boot, in seconds summed over all cores.
+/// CPU time of the whole machine since boot, in seconds summed over all cores.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct CpuTime {
     pub busy_s: f64,
     pub idle_s: f64,
-    /// Time during which the hypervisor ran other machines.
+    /// Steal time, during which the hypervisor ran other virtual machines.
     pub stolen_s: f64,
 }
 
@@ -53,7 +53,7 @@ fn parse_stat(text: &str, ticks_per_s: f64) -> anyhow::Result<CpuTime> {
         text.lines().find(|line| line.starts_with("cpu ")).context("/proc/stat has no line for all cores")?;
     let fields: Result<Vec<u64>, _> = line.split_whitespace().skip(1).map(str::parse).collect();
     let [user, nice, system, idle, iowait, irq, softirq, steal, ..] = fields?[..] else {
-        bail!("/proc/stat has fewer columns than Linux 2.6.11");
+        bail!("/proc/stat has too few columns");
     };
     let seconds = |ticks: u64| ticks as f64 / ticks_per_s;
     Ok(CpuTime {
@@ -69,7 +69,7 @@ fn ticks_per_s() -> anyhow::Result<f64> {
     Ok(ticks as f64)
 }
 
-/// Processor time of a process, in seconds summed over all of its threads.
+/// CPU time of a process, in seconds summed over all of its threads.
 pub fn process_cpu_s(pid: u32) -> anyhow::Result<f64> {
     parse_process_stat(&read(format!("/proc/{pid}/stat"))?, ticks_per_s()?)
 }
@@ -77,10 +77,10 @@ pub fn process_cpu_s(pid: u32) -> anyhow::Result<f64> {
 /// Parses fields 14 and 15 of `/proc/PID/stat`, counted from the end of the command name, which may contain
 /// spaces.
 fn parse_process_stat(text: &str, ticks_per_s: f64) -> anyhow::Result<f64> {
-    let (_, rest) = text.rsplit_once(") ").context("/proc/PID/stat names no command")?;
+    let (_, rest) = text.rsplit_once(") ").context("/proc/PID/stat has no command name")?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
     let ticks = |at: usize| -> anyhow::Result<u64> {
-        Ok(fields.get(at).context("/proc/PID/stat is short")?.parse()?)
+        Ok(fields.get(at).context("/proc/PID/stat has too few fields")?.parse()?)
     };
     Ok((ticks(11)? + ticks(12)?) as f64 / ticks_per_s)
 }
@@ -90,7 +90,7 @@ pub fn process_rss_kib(pid: u32) -> anyhow::Result<u64> {
     kib_field(&read(format!("/proc/{pid}/status"))?, "VmRSS:")
 }
 
-/// Memory in use that is neither private to processes nor reclaimable, in KiB; mostly the kernel's own.
+/// Returns the memory in use that is neither process-private nor reclaimable, in KiB. This is mostly kernel memory.
 pub fn kernel_memory_kib() -> anyhow::Result<f64> {
     let meminfo = read("/proc/meminfo")?;
     let field = |name| Ok::<f64, anyhow::Error>(kib_field(&meminfo, name)? as f64);
@@ -104,14 +104,14 @@ fn kib_field(text: &str, name: &str) -> anyhow::Result<u64> {
     Ok(value.with_context(|| format!("no {name} line"))?.parse()?)
 }
 
-/// Counters of an interface. A frame that stands for several datagrams (UDP_SEGMENT) is one frame.
+/// Receive counters of an interface. A GSO frame with several UDP packets (UDP_SEGMENT) counts as one frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Received {
     pub bytes: u64,
     pub frames: u64,
 }
 
-/// Counters of `interface`, in the network namespace of the calling thread.
+/// Reads the receive counters of `interface` in the calling thread's network namespace.
 pub fn received(interface: &str) -> anyhow::Result<Received> {
     parse_net_dev(&read("/proc/thread-self/net/dev")?, interface)
 }
@@ -124,7 +124,7 @@ fn parse_net_dev(text: &str, interface: &str) -> anyhow::Result<Received> {
     Ok(Received { bytes: next()?, frames: next()? })
 }
 
-/// Describes the machine, and measures for `look_for` how busy it is.
+/// Describes the machine, including its CPU load over the period `look_for`.
 pub fn describe(look_for: Duration) -> anyhow::Result<Machine> {
     let before = CpuTime::now()?;
     thread::sleep(look_for);
@@ -134,7 +134,7 @@ pub fn describe(look_for: Duration) -> anyhow::Result<Machine> {
     let release = read("/etc/os-release").unwrap_or_default();
     let pretty = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     Ok(Machine {
-        cpu: model.map_or("unknown processor", |(_, name)| name.trim()).to_owned(),
+        cpu: model.map_or("unknown CPU", |(_, name)| name.trim()).to_owned(),
         cores: thread::available_parallelism()?.get(),
         memory_mib: kib_field(&read("/proc/meminfo")?, "MemTotal:")? / 1024,
         kernel: kernel_release()?,

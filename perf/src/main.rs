@@ -1,19 +1,22 @@
 //! `vswitch-perf`: measures vswitch and compares it with other virtual switches.
 //!
-//! | module | purpose |
+//! A *peer* is a switch or gateway under test, including vswitch itself. A *station* is a network namespace that sends or
+//! receives the test traffic.
+//!
+//! | Module | Purpose |
 //! | --- | --- |
-//! | [`run`] | a complete benchmark run |
-//! | [`cluster`] | benchmarks of the replicated control plane |
-//! | [`captures`] | the cost of a capture for the containers in it |
-//! | [`fairness`] | the effect of a container at full load on others |
-//! | [`impairments`] | what delays, rates and losses are asked for and achieved |
-//! | [`mod@compare`] | comparison of two runs |
-//! | [`peers`] | the switches, each set up in its own namespaces |
-//! | [`measure`] | the measurements taken on each switch |
-//! | [`probe`] | traffic generators and the bare forwarder, run inside the namespaces |
-//! | [`lab`] | namespaces and processes that end with the rig |
-//! | [`machine`] | processor, memory and interface statistics from `/proc` |
-//! | [`metric`], [`results`], [`record`], [`stats`] | metrics, samples and their summary |
+//! | [`run`] | A complete benchmark run |
+//! | [`cluster`] | Benchmarks of the replicated control plane |
+//! | [`captures`] | The effect of a packet capture on throughput |
+//! | [`fairness`] | The effect of a container at full load on others |
+//! | [`impairments`] | The accuracy of configured delay, rate and loss |
+//! | [`mod@compare`] | Comparison of two runs |
+//! | [`peers`] | The switches, each set up in its own namespaces |
+//! | [`measure`] | The measurements taken on each switch |
+//! | [`probe`] | Traffic generators and the bare forwarder, run inside the namespaces |
+//! | [`lab`] | Namespaces and processes that cannot outlive the benchmark |
+//! | [`machine`] | CPU, memory and interface statistics from `/proc` |
+//! | [`metric`], [`results`], [`record`], [`stats`] | Metrics, samples and their summary |
 //! | [`report`] | Markdown, charts and HTML |
 #![forbid(unsafe_code)]
 
@@ -62,14 +65,14 @@ enum Command {
         before: PathBuf,
         /// Later results.json, or its directory
         after: PathBuf,
-        /// Exit with status 1 if any figure is worse
+        /// Exit with status 1 if any result is worse
         #[arg(long)]
         strict: bool,
     },
-    /// Put the tables and charts of a run into a document, at its marks
+    /// Update the marked tables and the charts in a Markdown document with a run's results
     #[command(after_help = "Example: vswitch-perf publish bench-out docs/performance.md")]
     Publish {
-        /// Directory of the run
+        /// Output directory of the run
         results: PathBuf,
         document: PathBuf,
     },
@@ -79,10 +82,10 @@ enum Command {
     /// Measure how much a container at full load slows down others, for each kind of attack (needs root)
     #[command(after_help = "Example: vswitch-perf fairness --only segments,broadcast")]
     Fairness(fairness::Fairness),
-    /// Measure throughput between containers beside a capture of everything (needs root)
+    /// Measure how much a packet capture reduces throughput between containers (needs root)
     #[command(after_help = "Example: vswitch-perf captures --repeats 5")]
     Captures(captures::Captures),
-    /// Measure how exact delays, rates and losses are, beside VDE's wirefilter (needs root)
+    /// Measure the accuracy of delay, rate and loss, compared with VDE's wirefilter (needs root)
     #[command(after_help = "Example: vswitch-perf impairments --rounds 3")]
     Impairments(impairments::Impairments),
     #[command(hide = true)]
@@ -153,7 +156,7 @@ fn compare(before: &Path, after: &Path, strict: bool) -> anyhow::Result<bool> {
         eprintln!("warning: the two runs come from different machines or kernels");
     }
     let rows = compare::compare(&before, &after);
-    anyhow::ensure!(!rows.is_empty(), "the two runs have no figures in common");
+    anyhow::ensure!(!rows.is_empty(), "the two runs have no metrics in common");
     print!("{}", compare::table(&rows).to_terminal());
     let count = |judgement| rows.iter().filter(|row| row.judgement == judgement).count();
     let better = count(compare::Judgement::Better);

@@ -9,7 +9,7 @@ pub enum Better {
     Lower,
 }
 
-/// Title, unit and direction of a metric.
+/// Title and unit of a metric, and whether higher or lower values are better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Spec {
     pub title: &'static str,
@@ -19,9 +19,9 @@ pub struct Spec {
     pub axis: Option<&'static str>,
 }
 
-/// Metric, in the order of the report.
+/// A measured quantity. The variants are in report order.
 ///
-/// Result files contain these names in snake case: renaming one breaks `compare` with older files.
+/// Result files contain these names in snake case, so renaming one breaks `compare` with older files.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, clap::ValueEnum,
 )]
@@ -70,7 +70,7 @@ pub enum Metric {
     Datagrams,
     Names,
     FlowMemory,
-    // The cluster, which has files of its own.
+    // Cluster metrics, which are stored in cluster.json.
     Sync,
     LeaderMedian,
     LeaderP99,

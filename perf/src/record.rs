@@ -1,4 +1,4 @@
-//! Results of a run that still goes on. They are on the disk after each step.
+//! Collects the results of a run in progress, and saves them to disk after each step.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -11,10 +11,10 @@ use crate::stop::Stopped;
 /// Time over which the load of the machine is measured before the run.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Load in percent above which the results are unreliable, and a warning is printed.
+/// Background CPU load, in percent, above which a warning about unreliable results is printed.
 const BUSY_PERCENT_MAX: f64 = 10.0;
 
-/// Results up to now.
+/// Results collected so far in the current run.
 pub struct Record {
     pub results: Results,
     pub taking: Taking,
@@ -24,14 +24,14 @@ pub struct Record {
 }
 
 impl Record {
-    /// Begins the results that `file` is to have.
+    /// Starts recording a run whose results will be saved to `file`.
     pub fn begin(suite: Suite, file: PathBuf) -> anyhow::Result<Record> {
         let started = Instant::now();
         let now = SystemTime::now();
         let machine = machine::describe(LOOK)?;
         if machine.busy_before_percent > BUSY_PERCENT_MAX {
             eprintln!(
-                "warning: {:.0}% of this machine is busy with other processes; the results will be unreliable",
+                "warning: other processes use {:.0}% of the CPU time; the results will be unreliable",
                 machine.busy_before_percent
             );
         }
@@ -49,7 +49,7 @@ impl Record {
         Ok(Record { results, taking: Taking::new(), started, file, cpu_before: CpuTime::now()? })
     }
 
-    /// Adds the samples taken since the last call, and writes them.
+    /// Updates the results with the latest samples, and writes them to the file.
     pub fn save(&mut self) -> anyhow::Result<()> {
         let results = &mut self.results;
         results.series = self.taking.samples.series();
@@ -62,7 +62,7 @@ impl Record {
     /// Records a failed step as a problem, so that the run continues.
     ///
     /// # Errors
-    /// When a signal stopped the run.
+    /// Fails only if a signal stopped the run.
     pub fn note(&mut self, taken: anyhow::Result<()>, step: &str) -> anyhow::Result<()> {
         match taken {
             Err(error) if error.is::<Stopped>() => return Err(error),

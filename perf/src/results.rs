@@ -35,9 +35,9 @@ pub struct Results {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Suite {
-    /// Most telling measurements, in a few minutes
+    /// The most important measurements, in a few minutes
     Quick,
-    /// Everything that docs/performance.md has, with more samples and sizes
+    /// All measurements in docs/performance.md, with more samples and sizes
     Full,
 }
 
@@ -48,9 +48,9 @@ pub struct Machine {
     pub memory_mib: u64,
     pub kernel: String,
     pub system: String,
-    /// Processor load before the first measurement, in percent of all cores.
+    /// CPU load before the first measurement, in percent of all cores.
     pub busy_before_percent: f64,
-    /// Processor time that the hypervisor gave to other machines during the run, in percent.
+    /// CPU time that the hypervisor gave to other machines during the run, in percent.
     pub stolen_percent: f64,
     /// TCP congestion control algorithm of the machine.
     #[serde(default)]
@@ -66,17 +66,17 @@ impl fmt::Display for Machine {
     }
 }
 
-/// Latency between processors during the run, see [`crate::closeness`].
+/// Inter-CPU latency during the run; see [`crate::closeness`].
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 pub struct Apart {
-    /// Lowest latency of a cache line between two processors, in nanoseconds; 0 if there is only one
-    /// processor.
+    /// Lowest latency of a cache line between two CPUs, in nanoseconds; 0 if there is only one
+    /// CPU.
     pub near_ns: f64,
     /// Highest latency, in nanoseconds.
     pub far_ns: f64,
     /// Number of samples that were repeated.
     pub retaken: u32,
-    /// Number of samples that were kept although the processors were apart.
+    /// Number of samples that were kept although the inter-CPU latency was high.
     pub kept: u32,
 }
 
@@ -93,7 +93,7 @@ pub struct PeerInfo {
 pub struct Key {
     pub metric: Metric,
     pub peer: PeerKind,
-    /// Size at which the metric was measured, if it has an axis.
+    /// Size (number of ports, addresses or hosts) at which the metric was measured, if it depends on one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<u64>,
 }
@@ -145,17 +145,17 @@ impl Results {
         struct Head {
             format: u32,
         }
-        let head: Head = serde_json::from_str(text).context("not a results.json of vswitch-perf")?;
+        let head: Head = serde_json::from_str(text).context("not a vswitch-perf results file")?;
         if head.format != FORMAT {
             bail!(
-                "format {} of results.json is not the format {FORMAT} that this vswitch-perf reads",
+                "the results file has format {}, but this vswitch-perf reads only format {FORMAT}",
                 head.format
             );
         }
-        serde_json::from_str(text).context("a damaged results.json")
+        serde_json::from_str(text).context("the results file is damaged")
     }
 
-    /// Writes the file. A reader finds the former one or this one, whole.
+    /// Writes the results to `file` atomically.
     pub fn save(&self, file: &Path) -> anyhow::Result<()> {
         let dir = file.parent().unwrap_or(Path::new("."));
         let new = file.with_extension("json.new");
@@ -178,12 +178,12 @@ impl Results {
         Summary::of(self.samples(key))
     }
 
-    /// Summary of a metric that has no axis.
+    /// Returns the summary of a metric that does not depend on a size.
     pub fn plain(&self, metric: Metric, peer: PeerKind) -> Option<Summary> {
         self.summary(Key { metric, peer, at: None })
     }
 
-    /// Peers with at least one figure, in the order of the run.
+    /// Returns the peers that have at least one result, in run order.
     pub fn measured_peers(&self) -> Vec<PeerKind> {
         let mut peers: Vec<PeerKind> = self.series.iter().map(|series| series.key.peer).collect();
         peers.sort_unstable();
@@ -205,7 +205,7 @@ impl Results {
 pub mod tests {
     use super::*;
 
-    /// Results with the given series, on a fictitious machine.
+    /// Builds test results with the given series, on a fictitious machine.
     pub fn results(series: &[(Metric, PeerKind, Option<u64>, &[f64])]) -> Results {
         let mut samples = Samples::default();
         for &(metric, peer, at, values) in series {

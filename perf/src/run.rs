@@ -1,10 +1,10 @@
-//! A complete run: measures vswitch alone, then sets up every peer and measures them in rounds.
+//! A complete run: takes the vswitch-only measurements, then sets up every peer and measures them in rounds.
 //!
-//! Results are on the disk after each measurement, so a run that is stopped has lost nothing.
+//! Results are saved after each measurement, so an interrupted run keeps its results.
 //!
-//! All peers stay up during all rounds and are idle while another one is measured. Within a round each measurement is taken on
-//! all peers, and each round starts with a different peer, so that changes of the machine over time (clock speed, temperature,
-//! load from other machines) affect all peers equally.
+//! All peers stay up during all rounds, and are idle while another peer is measured. Each round takes every measurement on all
+//! peers, starting with a different peer each time. Drift in the machine's speed (clock rate, temperature, load from other
+//! machines) therefore affects all peers equally.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -24,21 +24,21 @@ use crate::stop::{self, Stopped};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Run {
-    /// Switches to compare with vswitch, separated by commas [default: those of docs/performance.md]
+    /// Switches to compare with vswitch, separated by commas [default: the switches in docs/performance.md]
     #[arg(long, value_enum, value_delimiter = ',')]
     peers: Vec<PeerKind>,
     #[arg(long, value_enum, default_value = "quick")]
     suite: Suite,
-    /// Samples per figure [default: 3; in the full suite 5]
+    /// Number of samples per result [default: 3, or 5 in the full suite]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeats: Option<u32>,
     /// Take only measurements whose names contain this, for example "address scale"; may be repeated
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
-    /// Minutes after which no further round begins, nor one that would take longer
+    /// Time limit in minutes; a new round starts only if it is expected to finish in time
     #[arg(long, default_value_t = 25, value_name = "N")]
     minutes: u64,
-    /// Algorithm of the containers' TCP, for example cubic or bbr [default: this machine's]
+    /// TCP congestion control algorithm for the containers, such as cubic or bbr [default: the host's]
     #[arg(long, value_name = "NAME")]
     congestion: Option<String>,
     /// Output directory for results.json and report.html
@@ -49,7 +49,7 @@ pub struct Run {
     bin_dir: Option<PathBuf>,
 }
 
-/// Peers that are also measured alone.
+/// Variants of vswitch on which the vswitch-only measurements are taken.
 const ALSO_ALONE: [PeerKind; 2] = [PeerKind::Vswitch, PeerKind::VswitchVeth];
 
 /// Measurements selected by `--suite` and `--only`.
@@ -87,7 +87,7 @@ fn is_named(title: &str, name: &str) -> bool {
     title.to_lowercase().contains(&name.to_lowercase())
 }
 
-/// Runs all measurements and writes the report, also if a signal ends them; returns whether everything could be measured.
+/// Runs all measurements and writes the report, even if interrupted by a signal. Returns whether every measurement succeeded.
 pub fn run(args: &Run) -> anyhow::Result<bool> {
     ensure!(
         geteuid().is_root(),
@@ -119,14 +119,14 @@ fn measure(args: &Run, chosen: &Chosen, setting: &Setting, record: &mut Record) 
 fn bin_dir(args: &Run) -> anyhow::Result<PathBuf> {
     let own = || {
         let path = std::env::current_exe().context("cannot find the directory of vswitch-perf")?;
-        Ok(path.parent().context("vswitch-perf is in no directory")?.to_owned())
+        Ok(path.parent().context("the path of vswitch-perf has no parent directory")?.to_owned())
     };
     // The daemon runs in another directory, so the path must be absolute.
     let dir = args.bin_dir.clone().map_or_else(own, Ok::<PathBuf, anyhow::Error>)?;
     std::path::absolute(&dir).with_context(|| format!("cannot use {}", dir.display()))
 }
 
-/// Peers to measure: the chosen ones, and what they are compared with.
+/// Returns the peers to measure: the selected peers, and the vswitch variants to compare them with.
 fn kinds(args: &Run, chosen: &Chosen) -> Vec<PeerKind> {
     let mut kinds = args.peers.clone();
     if kinds.is_empty() {
@@ -186,7 +186,7 @@ fn repeats(args: &Run, kind: PeerKind, measurement: Measurement) -> u32 {
     };
     match measurement {
         _ if !measurement.concerns(kind) => 0,
-        // Memory that was used once is not given back.
+        // Measure only once, because the daemon reuses this memory instead of returning it to the system.
         Measurement::Passage(Passage::Flows) => 1,
         _ => args.repeats.unwrap_or(by_suite),
     }
@@ -218,7 +218,11 @@ fn rounds(
             record.save()?;
         }
         if round + 1 < last && record.started.elapsed() + begun.elapsed() > time_limit {
-            eprintln!("{} of {last} rounds fit into {} minutes", round + 1, args.minutes);
+            eprintln!(
+                "stopping after {} of {last} rounds to stay within {} minutes",
+                round + 1,
+                args.minutes
+            );
             break;
         }
     }

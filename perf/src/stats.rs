@@ -1,7 +1,7 @@
 //! Median and spread of a small number of samples.
 #![deny(clippy::disallowed_methods)]
 
-/// Minimum number of samples for which the spread is given by the quartiles; below it the full range is used.
+/// Minimum number of samples for which the spread is the interquartile range. With fewer samples, it is the full range.
 const QUARTILES_FROM: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -29,7 +29,7 @@ impl Summary {
         })
     }
 
-    /// Spread of the samples: the full range for few samples, the middle half for many.
+    /// Returns the spread: the full range for few samples, or the interquartile range for many.
     pub fn spread(&self) -> (f64, f64) {
         if self.count < QUARTILES_FROM {
             (self.min, self.max)

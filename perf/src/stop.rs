@@ -1,8 +1,8 @@
-//! Handles Ctrl-C and SIGTERM: the rig notices the signal at its next wait and unwinds, so that everything is
-//! torn down.
+//! Handles Ctrl-C and SIGTERM. The benchmark notices the signal at its next wait and returns an error, so that everything is torn
+//! down.
 //!
-//! The signals are blocked in every thread and received by a dedicated one. Child processes inherit the
-//! signal mask, so they are started through `vswitch-perf inside`, which restores it.
+//! The signals are blocked in every thread and received by a dedicated thread. Child processes inherit the signal mask, so they
+//! are started through `vswitch-perf inside`, which restores it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -30,9 +30,9 @@ fn signals() -> SigSet {
     [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().collect()
 }
 
-/// Starts to handle signals; call it before any other thread is started.
+/// Starts handling signals. Call this before starting any other thread.
 ///
-/// A second signal ends the process immediately; the kernel then ends its children (see [`crate::lab`]).
+/// A second signal makes the process exit immediately, and the kernel then kills its children (see [`crate::lab`]).
 pub fn watch() -> anyhow::Result<()> {
     signals().thread_block()?;
     thread::Builder::new().name("signals".into()).spawn(|| {

@@ -16,7 +16,7 @@ use vswitch_tests::wait::wait_until;
 
 /// Environment variable that marks the processes of this test.
 const MARK: &str = "VSWITCH_RIG_TEST";
-/// Longest wait for processes to end, even on a busy machine.
+/// Timeout for processes to exit, long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
@@ -24,7 +24,7 @@ fn a_missing_peer_is_named_and_a_signal_leaves_only_what_was_measured() {
     let dir = tempfile::tempdir().unwrap();
     let (programs, out) = (dir.path().join("bin"), dir.path().join("out"));
     fs::create_dir(&programs).unwrap();
-    // Only `ip` is available; those of Open vSwitch are missing.
+    // Put only `ip` in the PATH, so that the Open vSwitch programs are missing.
     symlink(find("ip"), programs.join("ip")).unwrap();
     let mark = std::process::id().to_string();
     let mut command = round_trips(dir.path(), "bridge,ovs-tso");
@@ -57,12 +57,12 @@ fn a_killed_run_leaves_no_fast_path() {
     let name = dir.path().file_name().unwrap().to_str().unwrap();
     let mut rig = round_trips(dir.path(), "bridge,vswitch-veth").spawn().unwrap();
     let lines = until_the_second(&mut rig);
-    // In a user namespace there is none.
+    // The fast path is unavailable in a user namespace.
     let is_skipped = lines.iter().any(|line| line.starts_with("vswitch-veth is skipped: "));
     assert_eq!(fast_paths(name).is_empty(), is_skipped, "{lines:#?}");
     rig.kill().unwrap();
     rig.wait().unwrap();
-    wait_until("its namespace has ended", || fast_paths(name), Vec::is_empty);
+    wait_until("the fast-path namespace is removed", || fast_paths(name), Vec::is_empty);
     let files = fs::read_dir("/run").unwrap().map(|entry| entry.unwrap().file_name());
     let left: Vec<_> = files.filter(|file| file.to_string_lossy().contains(name)).collect();
     assert!(left.is_empty(), "{left:?}");
@@ -100,7 +100,7 @@ fn chosen_measurements_are_taken_and_compared() {
     assert!(judged.contains("vswitch") && judged.contains("0 better, 0 worse"), "{judged}");
 }
 
-/// Command that measures round trips of these peers, with its results in `dir`/out and all other files in `dir`/tmp.
+/// Builds a command that measures the round-trip times of these peers. Results go to `dir`/out, and all other files to `dir`/tmp.
 fn round_trips(dir: &Path, peers: &str) -> Command {
     let temporary = dir.join("tmp");
     fs::create_dir(&temporary).unwrap();
@@ -110,24 +110,24 @@ fn round_trips(dir: &Path, peers: &str) -> Command {
     command
 }
 
-/// Results in the directory of a run.
+/// Reads results.json from a run's output directory.
 fn read(out: &Path) -> serde_json::Value {
     serde_json::from_str(&fs::read_to_string(out.join("results.json")).unwrap()).unwrap()
 }
 
-/// Reads the output of the rig until the second peer is measured, and returns its lines.
+/// Reads the benchmark's output until it starts measuring the second peer, and returns the lines read.
 fn until_the_second(rig: &mut Child) -> Vec<String> {
     let mut said = BufReader::new(rig.stderr.take().unwrap()).lines();
     let mut lines = Vec::new();
     while let Some(line) = said.next() {
         lines.push(line.unwrap());
         if lines.iter().filter(|line| line.starts_with("round 1 of 1, ")).count() == 2 {
-            // Keep reading, so that the rig does not block on a full pipe.
+            // Keep reading, so that the benchmark does not block on a full pipe.
             thread::spawn(move || said.for_each(drop));
             return lines;
         }
     }
-    panic!("the rig ended before it measured: {lines:#?}");
+    panic!("the benchmark exited before measuring: {lines:#?}");
 }
 
 fn end(rig: &mut Child) -> ExitStatus {
@@ -136,7 +136,7 @@ fn end(rig: &mut Child) -> ExitStatus {
         if let Some(status) = rig.try_wait().unwrap() {
             return status;
         }
-        assert!(Instant::now() < deadline, "the rig does not end");
+        assert!(Instant::now() < deadline, "the benchmark did not exit");
         thread::sleep(Duration::from_millis(20));
     }
 }
@@ -153,7 +153,7 @@ fn processes(mark: &str) -> Vec<String> {
     marked.map(|process| fs::read_to_string(process.join("cmdline")).unwrap_or_default()).collect()
 }
 
-/// Mounts of fast paths, as seen by any process, whose data directories have this name in their paths.
+/// Returns the fast-path namespace mounts, in any process, whose path contains `name`.
 fn fast_paths(name: &str) -> Vec<String> {
     let processes = fs::read_dir("/proc").unwrap().filter_map(Result::ok);
     let tables = processes.filter_map(|process| fs::read_to_string(process.path().join("mountinfo")).ok());

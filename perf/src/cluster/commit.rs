@@ -14,7 +14,7 @@ use crate::results::{Samples, Suite};
 use crate::stats::quantile;
 
 pub const CLIENTS: usize = 64;
-/// Endpoints created before the measurement, until connections are open and caches are warm.
+/// Number of endpoints created before the measurement, to open connections and warm up caches.
 const WARM_UP: usize = 600;
 const COMMITS: usize = 150;
 const READS: usize = 100;
@@ -58,7 +58,7 @@ fn latency(took: &Took, q: f64) -> f64 {
     at(took.each_us.iter().map(|us| *us as f64 / 1e3).collect(), q)
 }
 
-/// Measures one client that creates endpoints: the median and the 99th percentile.
+/// Measures the median and 99th percentile latency of creating endpoints from one client.
 pub fn one_client(member: &mut Member, into: [Metric; 2], samples: &mut Samples) -> anyhow::Result<()> {
     member.tell(&Order::Reserve { clients: 1, until: Until::Made(COMMITS) })?;
     let took = member.took()?;
@@ -94,7 +94,7 @@ fn moves(members: &mut Members, from: usize, samples: &mut Samples) -> anyhow::R
     Ok(())
 }
 
-/// Measures many clients on all nodes.
+/// Measures throughput, latency and CPU time with concurrent clients on all nodes.
 fn many(members: &mut Members, samples: &mut Samples) -> anyhow::Result<()> {
     let before_s = cpu_s(members)?;
     let took = members.reserve(CLIENTS, Until::Ms(MANY_MS))?;

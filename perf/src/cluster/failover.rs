@@ -22,7 +22,7 @@ pub fn measure(suite: Suite, dir: &Path, samples: &mut Samples) -> anyhow::Resul
     let mut members = Members::start(dir)?;
     members.reserve(3, Until::Made(ENDPOINTS))?;
     for kill in 1..=kills {
-        eprintln!("failover: leader {kill} of {kills} is killed");
+        eprintln!("failover: killing the leader ({kill} of {kills})");
         let leader = members.leader()?;
         let old = members.kill(leader)?;
         // Alternate between the other two nodes, since either may become the leader.

@@ -1,4 +1,4 @@
-//! Process of one cluster member, which executes the [`Order`]s of the rig.
+//! Runs one cluster member in a child process, which executes each [`Order`] from the benchmark.
 
 use std::io::{BufRead as _, Write as _};
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use vswitch_state::shared::{Shared, SharedApplied};
 use super::disk;
 use super::orders::{Answer, Held, Order, Seen, Took, Until};
 
-/// Timeout for changes that must arrive through replication.
+/// Timeout for a change to be replicated to this node.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of endpoints released in one change.
 const RELEASED_AT_ONCE: usize = 1000;
@@ -56,7 +56,7 @@ async fn serve(args: &MemberArgs, mut orders: mpsc::Receiver<String>) -> anyhow:
     let mut worker = Worker { handle: ClusterHandle::start(config).await?, made: Vec::new() };
     say(&Answer::Ready)?;
     while let Some(line) = orders.recv().await {
-        let order = serde_json::from_str(&line).context("cannot parse the order")?;
+        let order = serde_json::from_str(&line).context("cannot parse the command")?;
         let answer = worker.carry_out(order).await;
         say(&answer.unwrap_or_else(|error| Answer::Failed(format!("{error:#}"))))?;
     }
@@ -98,7 +98,7 @@ impl Worker {
             Order::CreateNetwork => self.create_network().await,
             Order::Reserve { clients, until } => self.reserve(clients, until).await,
             Order::GiveUp => {
-                let held = self.made.pop().context("no endpoint was made here")?;
+                let held = self.made.pop().context("this node has created no endpoint")?;
                 self.release(vec![held.endpoint]).await?;
                 Ok(Answer::Lease(held))
             }
@@ -126,7 +126,7 @@ impl Worker {
     }
 
     async fn create_network(&self) -> anyhow::Result<Answer> {
-        let subnet = SUBNET.parse().context("a subnet")?;
+        let subnet = SUBNET.parse().context("invalid subnet")?;
         let pool = PoolRequest { subnet, gateway: None, ip_range: None, aux_addresses: Default::default() };
         let network = CreateNetwork {
             id: NetworkId(rand::random()),
@@ -152,7 +152,7 @@ impl Worker {
         for client in 0..clients {
             let handle = self.handle.clone();
             let count = match until {
-                // The first clients create the remainder.
+                // If the count does not divide evenly, the first clients create one extra endpoint each.
                 Until::Made(count) => count / clients + usize::from(client < count % clients),
                 Until::Ms(_) => usize::MAX,
             };
@@ -184,7 +184,7 @@ impl Worker {
     /// Waits for the benchmark's network, which may have been created on any node.
     async fn network(&self) -> anyhow::Result<NetworkId> {
         self.wait_for(|state| state.networks().next().is_some()).await?;
-        Ok(self.handle.state().networks().next().context("it was just seen")?.id)
+        Ok(self.handle.state().networks().next().context("the benchmark network no longer exists")?.id)
     }
 
     async fn release(&self, endpoints: Vec<EndpointId>) -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! Manages the member processes: starts them, sends orders, and kills them.
+//! Manages the cluster member processes: starts them, sends them commands, and kills them.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::SocketAddr;
@@ -14,15 +14,15 @@ use vswitch_proto::id::NodeId;
 use super::orders::{Answer, Order, Seen, Took, Until};
 use crate::stop;
 
-/// Timeout for a response; the longest order creates all endpoints.
+/// Timeout for a member's response. It must cover the slowest command, which creates all endpoints.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Interval at which a wait checks for signals.
+/// Interval between checks for signals while waiting for a response.
 const LOOK: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(5);
 const NODES: usize = 3;
 const PORT: u16 = 7946;
 
-/// One member process, which ends when this is dropped.
+/// Handle to a cluster member process, which is killed on drop.
 pub struct Member {
     number: usize,
     at: SocketAddr,
@@ -31,7 +31,7 @@ pub struct Member {
     answers: Receiver<String>,
 }
 
-/// Cluster of three voting nodes, and the directory of their data.
+/// A cluster of three voters, and their temporary data directory.
 pub struct Members {
     dir: TempDir,
     members: Vec<Member>,
@@ -45,8 +45,8 @@ impl Member {
         command.args(["--name", &format!("node{number}"), "--listen", &at.to_string()]);
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = spawned.context("cannot start a member")?;
-        let orders = child.stdin.take().context("a member has its stdin")?;
-        let stdout = child.stdout.take().context("a member has its stdout")?;
+        let orders = child.stdin.take().context("the member process has no stdin")?;
+        let stdout = child.stdout.take().context("the member process has no stdout")?;
         let (sender, answers) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -64,7 +64,7 @@ impl Member {
 
     pub fn tell(&mut self, order: &Order) -> anyhow::Result<()> {
         let line = serde_json::to_string(order)? + "\n";
-        self.orders.write_all(line.as_bytes()).with_context(|| format!("node{} ended", self.number))
+        self.orders.write_all(line.as_bytes()).with_context(|| format!("node{} exited", self.number))
     }
 
     pub fn answer(&mut self) -> anyhow::Result<Answer> {
@@ -75,7 +75,7 @@ impl Member {
                 Ok(line) => break line,
                 Err(RecvTimeoutError::Timeout) if Instant::now() < deadline => {}
                 Err(RecvTimeoutError::Timeout) => bail!("node{} did not respond in time", self.number),
-                Err(RecvTimeoutError::Disconnected) => bail!("node{} ended", self.number),
+                Err(RecvTimeoutError::Disconnected) => bail!("node{} exited", self.number),
             }
         };
         match serde_json::from_str(&line)? {
@@ -92,7 +92,7 @@ impl Member {
     pub fn done(&mut self, order: &Order) -> anyhow::Result<()> {
         match self.ask(order)? {
             Answer::Done => Ok(()),
-            other => bail!("node{} answered {other:?} to {order:?}", self.number),
+            other => bail!("node{} replied {other:?} to {order:?}", self.number),
         }
     }
 
@@ -120,14 +120,14 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Both calls fail only if the process has already ended.
+        // Both calls fail only if the process has already exited.
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
 impl Members {
-    /// Starts three nodes, joins them to a cluster in which all vote, and creates a network for endpoints.
+    /// Starts a cluster of three voters, and creates a network for the endpoints.
     pub fn start(dir: &Path) -> anyhow::Result<Members> {
         let dir = tempfile::tempdir_in(dir).context("cannot create a directory for the members")?;
         let [.., high, low] = std::process::id().to_be_bytes();
@@ -145,7 +145,7 @@ impl Members {
         for member in &mut members.members[1..] {
             member.done(&Order::Join { at, token: token.clone() })?;
         }
-        members.until("all to vote", |members| {
+        members.until("all nodes to become voters", |members| {
             Ok(members.members[0].look()?.voters == NODES && members.members[2].look()?.voters == NODES)
         })?;
         members.members[0].done(&Order::CreateNetwork)?;
@@ -180,12 +180,12 @@ impl Members {
     /// Waits until all nodes agree on a leader, and returns its index.
     pub fn leader(&mut self) -> anyhow::Result<usize> {
         let mut leader = None;
-        self.until("one leader", |members| {
+        self.until("all nodes to agree on a leader", |members| {
             let seen: Vec<Seen> = members.each().map(Member::look).collect::<Result<_, _>>()?;
             leader = seen[0].leader.and_then(|leader| seen.iter().position(|seen| seen.node == leader));
             Ok(leader.is_some() && seen.iter().all(|other| other.leader == seen[0].leader))
         })?;
-        leader.context("just found")
+        leader.context("the cluster has no leader")
     }
 
     /// Creates endpoints with clients spread over all nodes, and returns the combined latencies.

@@ -1,15 +1,15 @@
-//! Benchmarks of the replicated control plane, with three members in processes of their own.
+//! Benchmarks of the replicated control plane, with three members in separate processes.
 //!
-//! Each member is another instance of this program (`member`). It runs the cluster's production code, with
-//! TLS over loopback and a log on the disk under `--dir`. Members receive their orders on stdin and end when
-//! it is closed, so that none of them outlives the rig. To simulate a crash, a member is killed with SIGKILL.
+//! Each member is another instance of this program (`member`). It runs the cluster's production code, with TLS over loopback and
+//! a log on the disk under `--dir`. Members read commands from stdin and exit when it is closed, so that none of them outlives
+//! the benchmark. To simulate a crash, a member is killed with SIGKILL.
 //!
-//! | module | measures |
+//! | Module | Measures |
 //! | --- | --- |
-//! | `commit` | creating endpoints with one client and with 64 concurrent ones |
-//! | `failover` | the time without a leader |
-//! | `scale` | the cost of 10,000 endpoints on a node |
-//! | `growth` | the traffic of a cluster of up to 200 hosts, in simulated time |
+//! | `commit` | Creating endpoints with one client and with 64 concurrent clients |
+//! | `failover` | The time without a leader |
+//! | `scale` | The cost of 10,000 endpoints on a node |
+//! | `growth` | The traffic of a cluster of up to 200 hosts, in simulated time |
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ mod scale;
 pub struct Cluster {
     #[arg(long, value_enum, default_value = "quick")]
     suite: Suite,
-    /// Measurements, separated by commas [default: all]
+    /// Measurements to take, separated by commas [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
     /// Output directory for cluster.json
@@ -48,25 +48,24 @@ pub struct Cluster {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Part {
-    /// Commits of one client and of 64 concurrent clients
+    /// Commit latency and throughput, with one client and with 64 concurrent clients
     Commit,
     /// Time until a new leader takes over after the old one was killed
     Failover,
-    /// Cost of 10,000 endpoints
+    /// Memory use, restart time and snapshot size with 10,000 endpoints
     Scale,
-    /// Traffic of up to 200 simulated hosts
+    /// Control traffic in simulated clusters of up to 200 hosts
     Growth,
 }
 
 impl Cluster {
-    /// Measures everything, for a run of all benchmarks.
+    /// Returns the arguments for a quick run of all cluster measurements.
     pub fn quick(out: &Path) -> Cluster {
         Cluster { suite: Suite::Quick, only: Vec::new(), out: out.to_owned(), dir: None }
     }
 }
 
-/// Runs the measurements and prints the figures, also if a signal ends them; returns whether everything could be
-/// measured.
+/// Runs the measurements and prints the results, even if interrupted by a signal. Returns whether every measurement succeeded.
 pub fn run(args: &Cluster) -> anyhow::Result<bool> {
     let mut record = Record::begin(args.suite, args.out.join("cluster.json"))?;
     let measured = measure(args, &mut record);

@@ -1,4 +1,5 @@
-//! Protocol between the rig and a member: one line of JSON per order and per response, strictly in turn.
+//! Protocol between the benchmark and a cluster member. Each command and each response is one line of JSON, and they strictly
+//! alternate.
 #![deny(clippy::disallowed_methods)]
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,7 +16,7 @@ pub enum Order {
         token: String,
     },
     CreateNetwork,
-    /// Creates endpoints with `clients` concurrent clients, each one after the other.
+    /// Creates endpoints from `clients` concurrent clients, each of which sends one request at a time.
     Reserve {
         clients: usize,
         until: Until,
@@ -34,7 +35,7 @@ pub enum Order {
         count: usize,
     },
     Look,
-    /// Waits for a leader other than `old`, and meanwhile creates one endpoint as soon as possible.
+    /// Waits for a leader other than `old`, while trying to create one endpoint as soon as possible.
     Recover {
         old: NodeId,
     },
@@ -72,7 +73,7 @@ pub enum Answer {
     Failed(String),
 }
 
-/// Latency of each operation, and the duration of all of them together.
+/// Latency of each operation and the total duration, in microseconds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Took {
     pub each_us: Vec<u64>,

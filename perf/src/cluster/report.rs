@@ -1,4 +1,4 @@
-//! Formats the samples as tables: each figure with its median and spread.
+//! Formats the cluster results as tables of medians and spreads.
 
 use crate::report::number;
 use crate::report::table::Table;
@@ -13,7 +13,7 @@ pub fn terminal(results: &Results) -> String {
     text
 }
 
-/// Table of the figures that do not depend on the number of hosts.
+/// Builds the table of metrics that do not depend on the number of hosts.
 pub fn plain(results: &Results) -> Table {
     let mut table = Table::new(["Measurement", "Median (spread)"]);
     for key in results.series.iter().map(|series| series.key).filter(|key| key.at.is_none()) {
@@ -24,7 +24,7 @@ pub fn plain(results: &Results) -> Table {
     table
 }
 
-/// Table with a row for each figure and a column for each cluster size.
+/// Builds a table with a row for each metric and a column for each cluster size.
 pub fn sizes(results: &Results) -> Table {
     let mut keys: Vec<Key> =
         results.series.iter().map(|series| series.key).filter(|key| key.at.is_some()).collect();

@@ -14,8 +14,8 @@ use crate::peers::PeerKind;
 use crate::results::{Samples, Suite};
 
 const ENDPOINTS: usize = 10_000;
-/// Endpoints per warm-up round. Many small rounds let the log, the requests and the caches reach their full
-/// size, without leaving freed endpoint memory that the measured endpoints could reuse.
+/// Number of endpoints per warm-up round. Many small rounds grow the log, the request table and the caches to their full size.
+/// One large round would leave freed memory for the measured endpoints to reuse.
 const WARM_UP: usize = 300;
 const WARM_UPS: usize = 20;
 
@@ -31,7 +31,7 @@ pub fn measure(suite: Suite, dir: &Path, samples: &mut Samples) -> anyhow::Resul
         members.release()?;
     }
     let before = rss_kib(&mut members)?;
-    eprintln!("scale: 10,000 endpoints are made");
+    eprintln!("scale: creating 10,000 endpoints");
     samples.add(
         PeerKind::Vswitch,
         Metric::FullRate,

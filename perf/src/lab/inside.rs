@@ -34,26 +34,26 @@ pub struct Inside {
 /// Executes the command in place of this process; returns only on error.
 pub fn become_command(args: Inside) -> anyhow::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL)?;
-    // Detach from the terminal: Ctrl-C must reach only the rig, which stops its children in order.
+    // Detach from the terminal, so that Ctrl-C reaches only the parent, which stops its children in order.
     setsid()?;
     crate::stop::unblock()?;
     if let Some(netns) = &args.netns {
         setns(NetNs::open(netns)?, CloneFlags::CLONE_NEWNET).context("cannot enter the namespace")?;
     }
     if args.own_run {
-        make_own_run().with_context(|| format!("cannot make a separate {RUN}"))?;
+        make_own_run().with_context(|| format!("cannot create a private {RUN}"))?;
     }
     let program = &args.command[0];
     let error = Command::new(program).args(&args.command[1..]).exec();
     Err(error).with_context(|| format!("cannot run {}", program.to_string_lossy()))
 }
 
-/// Gives this process a mount namespace and a [`RUN`] of its own, which end with it and its children. The directories there remain
-/// those of the machine, where programs look for name servers, for example.
+/// Gives this process a private mount namespace and a private [`RUN`], which disappear when it and its children exit. The host's
+/// subdirectories stay visible, because programs read files such as the DNS configuration from them.
 fn make_own_run() -> anyhow::Result<()> {
     let none: Option<&str> = None;
     unshare(CloneFlags::CLONE_NEWNS)?;
-    // What the machine unmounts goes here, too.
+    // Let unmounts on the host propagate into this namespace.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
     let mut directories = Vec::new();
     for entry in fs::read_dir(RUN)? {
@@ -78,7 +78,7 @@ pub fn hold(count: usize) -> anyhow::Result<()> {
     let mut held = Vec::with_capacity(count);
     for _ in 0..count {
         unshare(CloneFlags::CLONE_NEWNET).context("cannot create a network namespace")?;
-        // Neighbour discovery would distort the frame counts.
+        // Neighbor discovery would distort the frame counts.
         super::set_sysctl("net/ipv6/conf/all/disable_ipv6", "1")?;
         super::set_sysctl("net/ipv6/conf/default/disable_ipv6", "1")?;
         held.push(File::open("/proc/thread-self/ns/net")?);
@@ -87,7 +87,7 @@ pub fn hold(count: usize) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout();
     writeln!(stdout, "held {}", fds.join(" "))?;
     stdout.flush()?;
-    // Nothing is written to stdin: this returns when the rig ends.
+    // Nothing is ever written to stdin, so this returns when the parent exits.
     std::io::stdin().read_to_end(&mut Vec::new())?;
     Ok(())
 }

@@ -1,13 +1,12 @@
-//! Creates network namespaces, and processes inside them, that cannot outlive the rig.
+//! Creates network namespaces and processes that cannot outlive the benchmark.
 //!
-//! The namespaces have no names: one process, `vswitch-perf hold`, creates them and keeps them open, and
-//! other processes open them as `/proc/PID/fd/N`. Every process that the rig starts requests SIGKILL from the
-//! kernel for the moment when the rig ends. Even after `kill -9` of the rig, the holder therefore ends, and
-//! with it the namespaces and all of their interfaces; no cleanup is necessary. The namespace that vswitchd
-//! mounts for its fast path ends likewise, since each daemon has a mount namespace of its own.
+//! The namespaces are unnamed. One process, `vswitch-perf hold`, creates them and keeps them open, and other processes open them
+//! as `/proc/PID/fd/N`. Every child process asks the kernel for SIGKILL when its parent exits. Even after `kill -9` of the
+//! benchmark, the holder therefore exits, which removes the namespaces and their interfaces. No cleanup is necessary. The
+//! namespace that vswitchd mounts for its fast path is also removed, because each daemon has a private mount namespace.
 //!
-//! The kernel sends this signal when the *thread* that started the process ends, so processes must be started
-//! from the main thread only.
+//! The kernel sends this signal when the *thread* that started the process exits, so processes must be started from the main
+//! thread only.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,7 +26,7 @@ use process::Process;
 pub struct Netns(PathBuf);
 
 impl Netns {
-    /// Namespace of a running process.
+    /// Returns the network namespace of a running process.
     pub fn of_process(pid: u32) -> Netns {
         Netns(PathBuf::from(format!("/proc/{pid}/ns/net")))
     }
@@ -36,21 +35,21 @@ impl Netns {
         &self.0
     }
 
-    /// Command that runs in this namespace and ends with the rig.
+    /// Builds a command that runs in this namespace and is killed when the benchmark exits.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = rig_command();
         command.args(["inside", "--netns"]).arg(&self.0).arg("--").arg(program);
         command
     }
 
-    /// Command as that of [`Netns::command`], whose mounts and new files in /run end with it, too.
+    /// Builds a command like [`Netns::command`], but with private mounts and a private /run.
     pub fn command_with_own_run(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = rig_command();
         command.args(["inside", "--own-run", "--netns"]).arg(&self.0).arg("--").arg(program);
         command
     }
 
-    /// Command that runs this program in this namespace.
+    /// Builds a command that runs `vswitch-perf` itself in this namespace.
     pub fn rig(&self) -> Command {
         self.command(own_path())
     }
@@ -60,7 +59,7 @@ impl Netns {
         NetNs::open(&self.0)?.run(f)?
     }
 
-    /// First line that a program prints about its version.
+    /// Returns the first line of a program's `--version` output.
     pub fn version(&self, program: &Path) -> anyhow::Result<Option<String>> {
         let mut command = self.command(program);
         command.arg("--version");
@@ -88,7 +87,7 @@ impl Netns {
 /// Network namespaces that are removed when this is dropped.
 #[derive(Debug)]
 pub struct Lab {
-    // Never read: the namespaces end with the holder, when it is dropped.
+    // Never read. Dropping it stops the holder process, which removes the namespaces.
     _holder: Process,
     pub namespaces: Vec<Netns>,
 }

@@ -1,4 +1,4 @@
-//! Runs processes with time limits, and ends background processes when their handle is dropped.
+//! Runs processes with time limits, and stops background processes when their handle is dropped.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 use crate::stop;
 
-/// Timeout for commands that normally finish immediately; long, since a busy machine is slow, not broken.
+/// Timeout for commands that normally finish immediately. It is generous, so that a busy machine does not cause failures.
 pub const SHORT: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(2);
@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_millis(2);
 /// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// Background process, which ends when this is dropped.
+/// Handle to a background process, which is stopped on drop.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -49,13 +49,13 @@ impl Process {
         self.child.id()
     }
 
-    /// Returns an error with the last line of output if the process has ended.
+    /// Returns an error with the last line of output if the process has exited.
     pub fn check_running(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
             Some(status) => {
                 self.ended = true;
-                bail!("{} ended ({status}): {}", self.name, last_line(&self.text()?))
+                bail!("{} exited ({status}): {}", self.name, last_line(&self.text()?))
             }
         }
     }
@@ -89,7 +89,7 @@ impl Process {
 
     fn text(&self) -> anyhow::Result<String> {
         let mut bytes = vec![0; self.output.metadata()?.len() as usize];
-        // Read at an explicit offset, since the process writes at the shared one.
+        // Read at an explicit offset, because the file position is shared with the writing process.
         self.output.read_exact_at(&mut bytes, 0)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
@@ -103,7 +103,7 @@ impl Drop for Process {
     }
 }
 
-/// Ends a process with SIGTERM, or with SIGKILL if it does not exit in time.
+/// Stops a process with SIGTERM, or with SIGKILL if it does not exit in time.
 fn end(child: &mut Child) {
     let term = kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM);
     let deadline = Instant::now() + GRACE;
@@ -113,12 +113,12 @@ fn end(child: &mut Child) {
             _ => return,
         }
     }
-    // Both calls fail only if the process has already ended.
+    // Both calls fail only if the process has already exited.
     drop(child.kill());
     drop(child.wait());
 }
 
-/// Runs a command and returns its stdout; an error if it fails or exceeds the time limit.
+/// Runs a command and returns its stdout. Returns an error if the command fails or times out.
 pub fn run(command: Command, timeout: Duration) -> anyhow::Result<String> {
     run_with_input(command, "", timeout)
 }
@@ -161,13 +161,13 @@ fn wait(child: &mut Child, name: &str, end: Instant) -> anyhow::Result<ExitStatu
         }
         stop::check()?;
         if Instant::now() >= end {
-            bail!("`{name}` did not end in time");
+            bail!("`{name}` timed out");
         }
         thread::sleep(POLL);
     }
 }
 
-/// Polls until `ask` returns a value; an error after the timeout.
+/// Polls until `ask` returns a value, or returns an error after the timeout.
 pub fn wait_until<T>(
     what: &str,
     timeout: Duration,
@@ -185,7 +185,7 @@ pub fn wait_until<T>(
     }
 }
 
-/// Command line without the leading `inside --netns ... --`.
+/// Formats a command line without the leading `inside --netns ... --`.
 fn describe(command: &Command) -> String {
     let words: Vec<String> = std::iter::once(command.get_program())
         .chain(command.get_args())
@@ -215,7 +215,7 @@ mod tests {
         let error = run(shell("echo out; echo why >&2; exit 3"), SHORT).unwrap_err().to_string();
         assert!(error.contains("exit status: 3") && error.ends_with("why"), "{error}");
         let error = run(shell("exec sleep 60"), Duration::ZERO).unwrap_err().to_string();
-        assert!(error.contains("did not end in time"), "{error}");
+        assert!(error.contains("timed out"), "{error}");
     }
 
     #[test]

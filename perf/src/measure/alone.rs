@@ -1,4 +1,4 @@
-//! Measurements of vswitch alone: connecting, and scaling by ports and addresses.
+//! Measurements that apply only to vswitch: the time to connect a container, and scaling with ports and MAC addresses.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PORTS: usize = 500;
 /// Number of ports over which the creation time is averaged.
 const PORTS_STEP: usize = 100;
-/// Time over which a switch without traffic is watched.
+/// Duration of the idle CPU usage measurement.
 const IDLE: Duration = Duration::from_secs(5);
 const PORT_SIZES: [usize; 4] = [2, 16, 128, 512];
 const MAC_SIZES: [u32; 4] = [1, 100, 10_000, 100_000];
@@ -30,7 +30,7 @@ const RATE_SECONDS: f64 = 1.0;
 /// Number of samples at each size.
 const RATE_REPEATS: usize = 3;
 
-/// Measurement with its own daemon and namespaces.
+/// A vswitch-only measurement, which starts its own daemon and namespaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Alone {
     Connect,
@@ -56,7 +56,7 @@ impl Alone {
         }
     }
 
-    /// Takes the measurement. Connecting and the cost of ports are measured for each of `vswitches`.
+    /// Takes the measurement. Connection time and per-port cost are measured for each variant in `vswitches`.
     pub fn take(self, vswitches: &[PeerKind], setting: &Setting, taking: &mut Taking) -> anyhow::Result<()> {
         let samples = &mut taking.samples;
         match self {
@@ -113,12 +113,12 @@ fn add_at(samples: &mut Samples, metric: Metric, at: usize, value: f64) {
     samples.add_at(Key { metric, peer: PeerKind::Vswitch, at: Some(at as u64) }, value);
 }
 
-/// Option of the daemon for the interfaces that `kind` stands for.
+/// Returns the vswitchd flag that selects the interface type for `kind`.
 fn interfaces_of(kind: PeerKind) -> &'static [&'static str] {
     if kind == PeerKind::VswitchVeth { &VETH } else { &TAP }
 }
 
-/// Measures the time from `network connect` of a container to its first answered ping on the new network.
+/// Measures the time from `network connect` to the container's first ping reply on the new network.
 fn connect(kind: PeerKind, setting: &Setting, samples: &mut Samples) -> anyhow::Result<()> {
     const SECOND: &str = "second";
     let mut bench = Bench::new(2, setting, interfaces_of(kind))?;
@@ -132,14 +132,14 @@ fn connect(kind: PeerKind, setting: &Setting, samples: &mut Samples) -> anyhow::
         let mut command = from.rig();
         command.args(["ping", "--first", "--to", &other.ip.to_string()]);
         command.args(["--seconds", &CONNECT_TIMEOUT.as_secs_f64().to_string()]);
-        let pings = Process::start("the echoes", command, bench._dir.path())?;
+        let pings = Process::start("the ping probe", command, bench._dir.path())?;
         let start_s = monotonic_s()?;
         control.ctl(&["network", "connect", SECOND, "c0"])?;
         let text = pings.finish(CONNECT_TIMEOUT + SHORT)?;
         let first: FirstAnswer =
             serde_json::from_str(&text).context("cannot parse the report of the ping probe")?;
-        // Guard against an answer that came through the gateway of the first network.
-        ensure!(first.at_s > start_s, "{} answered before the network was connected", other.ip);
+        // Reject a reply that arrived through the first network's gateway.
+        ensure!(first.at_s > start_s, "{} replied before the network was connected", other.ip);
         samples.add(kind, Metric::Connect, (first.at_s - start_s) * 1e3);
         control.ctl(&["network", "disconnect", SECOND, "c0"])?;
     }
@@ -171,7 +171,7 @@ fn ports(kind: PeerKind, setting: &Setting, samples: &mut Samples) -> anyhow::Re
     first.reach(&last, CONNECT_TIMEOUT).context("the first and the last port cannot reach each other")
 }
 
-/// One size of a scaling measurement, with its own daemon.
+/// Setup for one size in a scaling measurement, with its own daemon.
 struct Stage {
     size: usize,
     bench: Bench,
@@ -179,9 +179,9 @@ struct Stage {
     to: Vec<Station>,
 }
 
-/// Measures every size in every round, so that changes of the machine over time affect all sizes equally.
+/// Measures every size in every round, so that drift in the machine's speed affects all sizes equally.
 ///
-/// A size that fails is left out of later rounds; returns the first error.
+/// A size that fails is skipped in later rounds, and the first error is returned at the end.
 fn in_rounds(
     stages: impl Iterator<Item = anyhow::Result<Stage>>,
     taking: &mut Taking,
@@ -234,7 +234,7 @@ fn port_scale(setting: &Setting, taking: &mut Taking) -> anyhow::Result<()> {
     })
 }
 
-/// Measures frames to many addresses, spread over ports within the limit of addresses per port.
+/// Measures the frame rate to many MAC addresses, which are spread over enough ports to stay within the per-port limit.
 fn mac_scale(setting: &Setting, taking: &mut Taking) -> anyhow::Result<()> {
     let stages = MAC_SIZES.iter().map(|&size| taught(size, setting));
     in_rounds(stages, taking, |stage, samples| {
@@ -266,10 +266,10 @@ fn taught(size: u32, setting: &Setting) -> anyhow::Result<Stage> {
 
 /// Number of addresses behind one port, below vswitch's default limit.
 const MACS_PER_PORT: u32 = 4000;
-/// Frame rate at which the switch learns from every frame.
+/// Frame rate low enough for the switch to learn every source address.
 const TEACHING_RATE: f64 = 20_000.0;
 
-/// Sends frames from each address of the range, twice.
+/// Makes the switch learn a range of MAC addresses by sending two frames from each.
 fn teach(from: &Station, to: &Station, addresses: std::ops::Range<u32>) -> anyhow::Result<()> {
     let count = addresses.len();
     let load = Load {
@@ -283,7 +283,7 @@ fn teach(from: &Station, to: &Station, addresses: std::ops::Range<u32>) -> anyho
     Ok(())
 }
 
-/// Returns the received rate in million frames per second, and the switch's processor seconds per million
+/// Returns the received rate in million frames per second, and the switch's CPU seconds per million
 /// frames.
 fn rate_and_cpu(stage: &Stage, extra: Vec<String>) -> anyhow::Result<(f64, f64)> {
     let before_s = stage.bench.cpu_s()?;

@@ -18,18 +18,18 @@ pub struct Transfer {
     pub gbit_per_s: f64,
 }
 
-/// Ends and direction of a TCP test.
+/// Client, server and direction of a TCP test.
 #[derive(Debug, Clone, Copy)]
 pub struct Path<'a> {
     pub client: &'a Netns,
     pub server: &'a Netns,
     /// Address at which the client reaches the server.
     pub to: Ipv4Addr,
-    /// Whether the server sends.
+    /// Whether the server sends the data, instead of the client.
     pub is_reversed: bool,
 }
 
-/// Running TCP test; the server ends when this is dropped.
+/// A running TCP test. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Iperf {
     client: Process,
@@ -39,7 +39,7 @@ pub struct Iperf {
 }
 
 impl Iperf {
-    /// Starts a test from station a to station b.
+    /// Starts a TCP test from the peer's station `a` to its station `b`.
     pub fn start(peer: &Peer, streams: u32, seconds: u32) -> anyhow::Result<Iperf> {
         let client = &peer.a.netns;
         let server = &peer.b.netns;
@@ -91,7 +91,8 @@ fn parse(text: &str) -> anyhow::Result<Transfer> {
     if let Some(error) = output.error {
         bail!("iperf3: {error}");
     }
-    let sum = output.end.and_then(|end| end.sum_received).context("iperf3 did not say what was received")?;
+    let sum =
+        output.end.and_then(|end| end.sum_received).context("the iperf3 output has no sum_received field")?;
     Ok(Transfer { gbit: sum.bytes * 8.0 / 1e9, gbit_per_s: sum.bits_per_second / 1e9 })
 }
 
@@ -111,7 +112,7 @@ mod tests {
     fn errors_are_passed_on() {
         let text = r#"{"start": {}, "intervals": [], "end": {}, "error": "unable to connect to server"}"#;
         assert_eq!(parse(text).unwrap_err().to_string(), "iperf3: unable to connect to server");
-        assert!(parse(r#"{"end": {}}"#).unwrap_err().to_string().contains("what was received"));
+        assert!(parse(r#"{"end": {}}"#).unwrap_err().to_string().contains("no sum_received field"));
         assert!(parse("iperf3: nothing").unwrap_err().to_string().contains("no JSON"));
     }
 }

@@ -1,4 +1,4 @@
-//! Measurements of a peer. Each is limited in time and adds one sample to each of its metrics.
+//! Measurements taken on each switch under test. Each has a time limit and adds one sample to each of its metrics.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub enum Measurement {
     },
     Frames,
     Memory,
-    /// Traffic between a container and the outside.
+    /// Traffic between a container and an external host.
     Passage(Passage),
 }
 
@@ -40,7 +40,7 @@ impl Measurement {
         }
     }
 
-    /// All measurements, in order; memory comes last, after all load.
+    /// Returns all measurements in order. Memory is measured after the switch has been under load.
     pub fn all() -> Vec<Measurement> {
         let mut steps = vec![
             Measurement::RoundTrip,
@@ -53,7 +53,7 @@ impl Measurement {
         steps
     }
 
-    /// Whether this measurement is taken on a peer.
+    /// Whether this measurement applies to the given peer.
     pub fn concerns(self, kind: PeerKind) -> bool {
         match self {
             Measurement::Passage(passage) => passage.concerns(kind),
@@ -80,7 +80,7 @@ fn memory(peer: &Peer, samples: &mut Samples) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures processor time between two points: of the whole machine, and of the switch's processes.
+/// Stopwatch for the CPU time of the whole machine and of the switch's processes.
 struct CpuWatch {
     machine: CpuTime,
     switch_s: Option<f64>,

@@ -1,4 +1,4 @@
-//! Measures the passage between a container and a server outside of its host.
+//! Measures gateway traffic between a container and an external server.
 
 use std::thread;
 use std::time::Duration;
@@ -16,24 +16,24 @@ use crate::probe::blast::Blasted;
 use crate::probe::visit::{PAYLOAD_BYTES, Visited};
 use crate::results::Samples;
 
-/// Duration of a TCP test. There are many of them, so they are short.
+/// Duration of a TCP test. It is short because there are many tests.
 const STREAM_SECONDS: u32 = 1;
 
-/// Ethernet, IPv4 and UDP headers.
+/// Combined size of the Ethernet, IPv4 and UDP headers.
 const HEADER_BYTES: u64 = 14 + 20 + 8;
 
 const SECONDS: f64 = 1.0;
 
-/// Time after which the kernel carries a flow of many datagrams for vswitch.
+/// Warm-up time that vswitch needs to offload a busy UDP flow to the kernel.
 const SETTLED_SECONDS: f64 = 4.0;
 
-/// Time after which vswitch has removed closed connections of the kernel. That work would slow down the next peer's sample.
+/// Time to wait for vswitch to clean up closed offloaded connections, so that the cleanup does not slow down the next sample.
 const FLOWS_REMOVED: Duration = Duration::from_millis(2500);
 
-/// Number of idle connections for the memory of one, if there may be so many descriptors.
+/// Number of idle connections opened to measure memory per flow, if the file descriptor limit allows it.
 const FLOWS: u64 = 10_000;
 
-/// Maximum time to open them.
+/// Timeout for opening all idle connections.
 const FLOWS_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub enum Passage {
 }
 
 impl Passage {
-    /// All of them, in order; idle flows come first, before the gateway has used memory for anything else.
+    /// All gateway measurements, in order. Idle flows come first, before the gateway has allocated memory for anything else.
     pub const ALL: [Passage; 16] = [
         Passage::Flows,
         Passage::Up { streams: 1 },
@@ -95,7 +95,7 @@ impl Passage {
     pub fn concerns(self, kind: PeerKind) -> bool {
         match self {
             Passage::Published { .. } | Passage::Requests { is_published: true, .. } => kind.leads_in(),
-            // Others are limited to fewer file descriptors, or are the kernel.
+            // The other gateways have lower file descriptor limits, or run in the kernel.
             Passage::Flows => matches!(kind, PeerKind::VswitchGateway | PeerKind::VswitchGatewayKernel),
             _ => kind.is_gateway(),
         }
@@ -146,7 +146,7 @@ impl Passage {
                 let Blasted { seconds, .. } = visit(&peer.a, "datagrams", peer.b.ip, 1)?;
                 thread::sleep(DRAIN);
                 let after = peer.b.received()?;
-                // A gateway may send many datagrams as one frame, which has the headers once.
+                // A gateway may send many UDP packets as one GSO frame, which has only one set of headers.
                 let headers = (after.frames - before.frames) * HEADER_BYTES;
                 let received = (after.bytes - before.bytes - headers) / PAYLOAD_BYTES as u64;
                 samples.add(peer.kind, Metric::Datagrams, received as f64 / seconds / 1e6);
@@ -180,7 +180,7 @@ fn requests(peer: &Peer, clients: u32, is_published: bool, samples: &mut Samples
     Ok(())
 }
 
-/// Runs clients in a station and returns their report.
+/// Runs probe clients in the namespace of `from`, and returns their report.
 fn visit<T: DeserializeOwned>(
     from: &Station,
     kind: &str,
@@ -190,7 +190,7 @@ fn visit<T: DeserializeOwned>(
     visit_after(0.0, from, kind, to, clients)
 }
 
-/// Runs clients as [`visit`] does, and measures them after some time.
+/// Runs probe clients like [`visit`], but starts measuring after a warm-up period.
 fn visit_after<T: DeserializeOwned>(
     after_seconds: f64,
     from: &Station,
@@ -207,7 +207,7 @@ fn visit_after<T: DeserializeOwned>(
 
 fn flows(peer: &Peer, samples: &mut Samples) -> anyhow::Result<()> {
     let Some(before) = peer.switch_rss_kib()? else { return Ok(()) };
-    // Flows take at most half of the daemon's descriptors, and one container half of these.
+    // Flows may use half of the daemon's file descriptors, and one container may use half of that share.
     let (_, descriptors) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let count = FLOWS.min(descriptors / 5);
     let dir = tempfile::tempdir()?;

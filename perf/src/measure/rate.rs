@@ -1,7 +1,6 @@
 //! Measures frames per second.
 //!
-//! Frames are counted by the statistics of the receiving interface, so that no process has to read them and
-//! occupy a core.
+//! Frames are counted from the receiving interface's statistics, so that no process needs a CPU to read them.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -38,7 +37,8 @@ impl Arrived {
         self.received as f64 / self.seconds
     }
 
-    /// Fraction of offered frames that were lost; 0 if unrelated traffic makes up for the loss.
+    /// Returns the fraction of offered frames that were lost. Unrelated traffic can hide losses, but the result is never
+    /// negative.
     pub fn loss(&self) -> f64 {
         1.0 - self.received.min(self.offered) as f64 / self.offered as f64
     }
@@ -49,11 +49,11 @@ pub fn send(from: &Station, to: &Station, load: &Load) -> anyhow::Result<Arrived
     send_to_any(from, std::slice::from_ref(to), load)
 }
 
-/// Sends frames to several stations and counts those received; frames without a numbered address go to the
-/// first.
+/// Sends frames to several stations, and counts the frames that they receive. Unless the load uses generated MAC addresses, all
+/// frames go to the first station.
 pub fn send_to_any(from: &Station, to: &[Station], load: &Load) -> anyhow::Result<Arrived> {
     let received = || to.iter().map(Station::received_frames).sum::<anyhow::Result<u64>>();
-    let first = to.first().context("frames need a receiver")?;
+    let first = to.first().context("no receiving station was given")?;
     let before = received()?;
     let mut command = from.netns.rig();
     command.args(["blast", "--interface", crate::peers::INTERFACE]);
@@ -65,7 +65,7 @@ pub fn send_to_any(from: &Station, to: &[Station], load: &Load) -> anyhow::Resul
     let text = process::run(command, Duration::from_secs_f64(load.seconds) + SHORT)?;
     let Blasted { offered, seconds } =
         serde_json::from_str(&text).context("cannot parse the report of the generator")?;
-    // On a busy machine the switch may be held up for longer than the generator runs.
+    // On a busy machine, the switch may be stalled for longer than the generator runs.
     let deadline = Instant::now() + SHORT;
     loop {
         thread::sleep(DRAIN);

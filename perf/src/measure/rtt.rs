@@ -12,7 +12,7 @@ use crate::results::Samples;
 
 const COUNT: usize = 3000;
 const IDLE_SECONDS: f64 = 2.0;
-/// Number of paced echoes, which resemble a user's `ping`: processors go idle between them.
+/// Number of pings sent at intervals. As with an interactive `ping`, the CPUs go idle between them.
 const PACED_COUNT: usize = 50;
 const PACE_MS: u32 = 10;
 

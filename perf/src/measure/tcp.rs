@@ -1,4 +1,4 @@
-//! Measures TCP throughput and its processor cost.
+//! Measures TCP throughput and its CPU cost.
 
 use super::CpuWatch;
 use super::iperf::Iperf;

@@ -1,5 +1,4 @@
-//! Sets up two hosts with a daemon each, joined to a cluster by the documented commands, and one overlay
-//! network.
+//! Sets up a two-host cluster with one overlay network, using the documented commands.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +9,7 @@ use super::{Parts, Setting, TIMEOUT, host};
 use crate::lab::Lab;
 use crate::lab::process;
 
-/// Port of the cluster.
+/// TCP port for cluster traffic.
 const PORT: u16 = 7946;
 
 pub(super) fn set_up(

@@ -1,4 +1,4 @@
-//! Sets up two macvlan interfaces on one device, between which the kernel forwards (bridge mode).
+//! Sets up two macvlan interfaces in bridge mode on one parent device.
 
 use super::{INTERFACE, Parts, configure, container, host};
 use crate::lab::Lab;
@@ -8,7 +8,7 @@ const MTU: usize = 1500;
 
 pub(super) fn set_up(lab: &Lab) -> anyhow::Result<Parts> {
     let host = host(lab, 0);
-    // Not every kernel has dummy interfaces.
+    // Use a veth pair as the parent, because not every kernel has dummy interfaces.
     host.ip(&[
         format!("link add lower mtu {MTU} type veth peer name unused mtu {MTU}"),
         String::from("link set dev lower up"),

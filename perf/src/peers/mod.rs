@@ -32,58 +32,58 @@ use wire::Wire;
 /// Name of the interface in every container.
 pub const INTERFACE: &str = "eth0";
 
-/// Option of vswitchd for TAPs.
+/// The vswitchd flag that selects TAP interfaces.
 pub const TAP: [&str; 2] = ["--ports", "tap"];
-/// Option of vswitchd for veth interfaces.
+/// The vswitchd flag that selects veth interfaces.
 pub const VETH: [&str; 2] = ["--ports", "veth"];
 
-/// Timeout until the containers of a new peer reach each other.
+/// Time allowed for the containers of a newly started switch to reach each other.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum PeerKind {
-    /// vswitchd with TAPs (`--ports tap`), two adopted namespaces
+    /// vswitch with TAP interfaces (`--ports tap`) and two adopted namespaces
     Vswitch,
-    /// The kernel's bridge, with veth pairs
+    /// Linux bridge with veth pairs
     Bridge,
-    /// The kernel's macvlan interfaces, in bridge mode
+    /// Linux macvlan interfaces in bridge mode
     Macvlan,
-    /// A loop of read and write between two TAPs with vnet_hdr, no lookup
+    /// Minimal read/write loop between two TAPs with vnet_hdr, without address lookup
     Bare,
     /// vswitch with `--engine epoll`
     VswitchEpoll,
-    /// vswitch with veth interfaces: the kernel forwards
+    /// vswitch with veth interfaces and the kernel fast path
     VswitchVeth,
     /// vswitch-veth in a network with `-o vswitch.fastpath=off`
     VswitchVethSlow,
     /// vswitch-veth in a network with `-o vswitch.big-tcp=on`
     VswitchBigTcp,
-    /// vswitch run by an ordinary user
+    /// vswitch in rootless mode
     VswitchRootless,
-    /// Open vSwitch in userspace (netdev), with TAPs and TSO on
+    /// Open vSwitch with its userspace datapath (netdev), TAPs and TSO
     OvsTso,
-    /// Two hosts with vswitchd, joined, a container each in an overlay network; the wire passes GSO
+    /// vswitch overlay network between two hosts, over a link that carries GSO frames
     VswitchVxlan,
-    /// vswitch-vxlan run by an ordinary user on each host
+    /// vswitch-vxlan in rootless mode on both hosts
     VswitchVxlanRootless,
-    /// Two hosts with the kernel's bridge and vxlan; the wire between passes GSO
+    /// Linux bridge and VXLAN between two hosts, over a link that carries GSO frames
     KernelVxlan,
-    /// Two hosts with vswitchd, joined; segments are cut before the wire
+    /// vswitch overlay network between two hosts, over a link that requires segmentation
     VswitchVxlanSeg,
-    /// Two hosts with the kernel's bridge and vxlan; segments are cut before the wire
+    /// Linux bridge and VXLAN between two hosts, over a link that requires segmentation
     KernelVxlanSeg,
-    /// vswitch-vxlan with veth interfaces: the kernel forwards
+    /// vswitch-vxlan with veth interfaces and the kernel fast path
     VswitchVxlanVeth,
-    /// vswitch-vxlan-veth; segments are cut before the wire
+    /// vswitch-vxlan-veth over a link that requires segmentation
     VswitchVxlanVethSeg,
-    /// vswitchd with `--gateway sockets`, and a container that talks to a server outside its host
+    /// vswitch gateway to an external server, proxied through host sockets (`--gateway sockets`)
     VswitchGateway,
-    /// As vswitch-gateway, with `--gateway auto`: the kernel carries TCP connections
+    /// vswitch gateway to an external server, offloaded to the kernel (`--gateway auto`)
     VswitchGatewayKernel,
-    /// vswitch-gateway run by an ordinary user
+    /// vswitch-gateway in rootless mode
     VswitchGatewayRootless,
-    /// The kernel's bridge, with nftables for masquerading and published ports
+    /// Linux bridge with nftables for masquerading and published ports
     KernelNat,
     /// pasta in the container's namespace, with an MTU of 1500
     Pasta,
@@ -98,13 +98,13 @@ pub enum PeerKind {
 }
 
 impl PeerKind {
-    /// Description, which is also that of the command's help.
+    /// Returns the peer's description from the command-line help.
     pub fn about(self) -> String {
         let value = self.to_possible_value();
         value.and_then(|value| value.get_help().map(ToString::to_string)).unwrap_or_default()
     }
 
-    /// Whether this is one of the project's own switches.
+    /// Whether this peer is a variant of vswitch.
     pub const fn is_ours(self) -> bool {
         matches!(
             self,
@@ -122,7 +122,7 @@ impl PeerKind {
         ) || self.is_rootless()
     }
 
-    /// Whether an ordinary user runs vswitchd.
+    /// Whether vswitchd runs as an unprivileged user.
     pub const fn is_rootless(self) -> bool {
         matches!(
             self,
@@ -130,17 +130,17 @@ impl PeerKind {
         )
     }
 
-    /// Whether this peer connects a container with a server outside instead of two containers.
+    /// Whether this peer connects a container to an external server, instead of to another container.
     pub const fn is_gateway(self) -> bool {
         self as u8 >= PeerKind::VswitchGateway as u8
     }
 
-    /// Whether clients outside reach published ports of containers through this peer.
+    /// Whether this peer supports published ports.
     pub const fn leads_in(self) -> bool {
         self.is_gateway() && !matches!(self, PeerKind::Slirp)
     }
 
-    /// Whether docs/performance.md has this peer. The others serve comparisons of versions and settings.
+    /// Whether this peer appears in docs/performance.md. The other peers exist to compare versions and settings.
     pub const fn is_published(self) -> bool {
         let is_variant = matches!(
             self,
@@ -149,7 +149,7 @@ impl PeerKind {
         !is_variant && !self.is_rootless()
     }
 
-    /// Variant of vswitch that is compared with this peer, if not the default one.
+    /// Returns the vswitch variant to compare with this peer, or `None` for the default variant.
     pub const fn counterpart(self) -> Option<PeerKind> {
         match self {
             PeerKind::Bare => Some(PeerKind::VswitchEpoll),
@@ -167,7 +167,7 @@ impl fmt::Display for PeerKind {
     }
 }
 
-/// Reason why a peer cannot be measured that is not an error: a missing program or kernel feature.
+/// Error for a peer that is skipped because a program or kernel feature is missing. It does not fail the run.
 #[derive(Debug)]
 pub struct Unavailable(pub String);
 
@@ -179,7 +179,7 @@ impl fmt::Display for Unavailable {
 
 impl std::error::Error for Unavailable {}
 
-/// Finds a program; the error names the package that contains it.
+/// Finds a program, or returns an error that names the package to install.
 fn need_program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
     find_program(name)
         .ok_or_else(|| anyhow!(Unavailable(format!("{name} is not installed (apt install {package})"))))
@@ -210,7 +210,7 @@ impl Station {
         Ok(Station { netns: netns.clone(), ip: ip.parse()?, mac: mac.parse()? })
     }
 
-    /// Counters of the interface.
+    /// Reads the receive counters of the station's interface.
     pub fn received(&self) -> anyhow::Result<Received> {
         self.netns.enter(|| machine::received(INTERFACE))
     }
@@ -220,7 +220,7 @@ impl Station {
         Ok(self.received()?.frames)
     }
 
-    /// Waits until another station answers a ping.
+    /// Waits until another station replies to a ping.
     pub fn reach(&self, other: &Station, timeout: Duration) -> anyhow::Result<()> {
         let mut command = self.netns.rig();
         command.args(["ping", "--first", "--to", &other.ip.to_string()]);
@@ -230,14 +230,14 @@ impl Station {
     }
 }
 
-/// Switch that is set up and running; dropping it removes it.
+/// A running switch under test. Dropping it tears it down.
 #[derive(Debug)]
 pub struct Peer {
     pub kind: PeerKind,
     pub version: Option<String>,
     pub a: Station,
     pub b: Station,
-    /// Processes that forward frames; empty if the kernel does.
+    /// Processes that forward frames. The list is empty if the kernel forwards them.
     switch: Vec<Process>,
     // Fields are dropped in this order: helpers, namespaces, files.
     _helpers: Vec<Process>,
@@ -245,18 +245,18 @@ pub struct Peer {
     _dir: TempDir,
 }
 
-/// Results of setting up a peer, before its stations are known.
+/// Version and processes of a newly started switch, before its containers' addresses are read.
 struct Parts {
     version: Option<String>,
     switch: Vec<Process>,
     helpers: Vec<Process>,
 }
 
-/// Location of this project's binaries.
+/// Settings for running vswitch: the location of its binaries, and whether it is rootless.
 #[derive(Debug, Clone)]
 pub struct Setting {
     pub bin_dir: PathBuf,
-    /// Whether an ordinary user runs vswitchd.
+    /// Whether vswitchd runs as an unprivileged user.
     pub is_rootless: bool,
 }
 
@@ -330,7 +330,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Sets the algorithm of new TCP connections from and to the containers.
+    /// Sets the congestion control algorithm for new TCP connections in both containers.
     pub fn set_congestion_control(&self, name: &str) -> anyhow::Result<()> {
         const SETTING: &str = "/proc/sys/net/ipv4/tcp_congestion_control";
         for station in [&self.a, &self.b] {
@@ -343,13 +343,13 @@ impl Peer {
         Ok(())
     }
 
-    /// Refreshes the switch's forwarding table and the stations' neighbour entries.
+    /// Refreshes the switch's forwarding table and the stations' neighbor entries.
     pub fn warm(&mut self) -> anyhow::Result<()> {
         self.switch.iter_mut().try_for_each(Process::check_running)?;
         self.connect(TIMEOUT)
     }
 
-    /// Processor time of the switch's processes in seconds; `None` if the kernel forwards.
+    /// CPU time of the switch's processes in seconds; `None` if the kernel forwards.
     pub fn switch_cpu_s(&self) -> anyhow::Result<Option<f64>> {
         self.sum(machine::process_cpu_s)
     }
@@ -379,12 +379,12 @@ fn host(lab: &Lab, index: usize) -> &Netns {
     &lab.namespaces[2 + index]
 }
 
-/// Address of a container, for peers that do not assign one.
+/// Returns a container's IP address, for switches that do not assign addresses.
 fn address(index: usize) -> String {
     format!("10.99.0.{}/24", index + 1)
 }
 
-/// Assigns a container's interface its address and brings it up.
+/// Assigns an address to a container's interface and brings the interface up.
 fn configure(lab: &Lab, index: usize, mtu: usize) -> anyhow::Result<()> {
     container(lab, index).ip(&[
         format!("address add {} dev {INTERFACE}", address(index)),

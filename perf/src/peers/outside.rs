@@ -1,7 +1,7 @@
-//! Peers that are gateways: one container, whose host is connected to a server outside.
+//! Sets up the gateway benchmarks: one container whose host is connected to an external server.
 //!
-//! Container 1 is the server; its `eth0` is the other end of the host's `wire`. The user-space gateways find it as the
-//! host's DNS server, in a mount namespace of their own.
+//! Container 1 acts as the server, and its `eth0` is the peer of the host's `wire` interface. Each userspace gateway runs in a
+//! private mount namespace, where /etc/resolv.conf names that server as the DNS server.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -21,7 +21,7 @@ use crate::probe::serve;
 
 const MTU: usize = 1500;
 
-/// Port of iperf3. Together with [`serve::REQUESTS`], it is published by all gateways that publish ports.
+/// Port of the iperf3 server. Gateways that support published ports publish this port and [`serve::REQUESTS`].
 const IPERF: u16 = 5201;
 
 /// File with the host's DNS servers.
@@ -29,30 +29,30 @@ const NAME_SERVERS: &str = "/etc/resolv.conf";
 
 const PUBLISHED: [u16; 2] = [IPERF, serve::REQUESTS];
 
-/// Address of the kernel's bridge, and of the user-space gateways, in the container's network.
+/// Gateway address in the container's network, for the Linux bridge and pasta.
 const GATEWAY: &str = "10.99.0.254";
 
 /// Address at which pasta answers DNS queries.
 const PASTA_NAMES: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 253);
 
-/// Source network address translation for the container, and published ports, as Docker sets them up.
+/// nftables rules for masquerading and published ports, equivalent to Docker's.
 const RULES: &str = "
 table ip vswitch_perf {
     chain out { type nat hook postrouting priority 100; ip saddr 10.99.0.0/24 oifname wire masquerade; }
     chain in { type nat hook prerouting priority -100; iifname wire tcp dport { 5201, 7000 } dnat to 10.99.0.1; }
 }";
 
-/// Address of the host for clients outside.
+/// Returns the host's address as seen by external clients.
 pub fn host_address() -> Ipv4Addr {
     Ipv4Addr::new(192, 168, 99, 1)
 }
 
-/// Address of the server outside.
+/// Returns the address of the external server.
 fn server_address() -> Ipv4Addr {
     Ipv4Addr::new(192, 168, 99, 2)
 }
 
-/// Address that the container asks for names.
+/// Returns the DNS server address that the container uses with this gateway.
 pub fn resolver(kind: PeerKind) -> Ipv4Addr {
     match kind {
         _ if kind.is_ours() => Ipv4Addr::new(10, 99, 0, 1),
@@ -74,16 +74,16 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
     }
 }
 
-/// Starts the server for probes in a station's namespace.
+/// Starts the probe server in a station's namespace.
 pub(super) fn serve(station: &Station, dir: &Path) -> anyhow::Result<Process> {
     let mut command = station.netns.rig();
     command.arg("serve");
-    let mut server = Process::start("the server for probes", command, dir)?;
+    let mut server = Process::start("the probe server", command, dir)?;
     server.wait_for_line("ready", SHORT)?;
     Ok(server)
 }
 
-/// Waits until a server for probes answers.
+/// Waits until the probe server at `to` replies.
 pub(super) fn visit(from: &Netns, to: Ipv4Addr, timeout: Duration) -> anyhow::Result<()> {
     let mut command = from.rig();
     command.args(["visit", "first", "--to", &to.to_string()]);
@@ -110,21 +110,21 @@ fn lay_wire(lab: &Lab) -> anyhow::Result<()> {
     [host, container(lab, 0), server].into_iter().try_for_each(tune)
 }
 
-/// Allows short connections, which use up the ports of their client, and pings.
+/// Sets sysctls that allow pings and keep many short connections from exhausting the ephemeral ports.
 fn tune(netns: &Netns) -> anyhow::Result<()> {
     netns.enter(|| {
         set_sysctl("net/ipv4/ip_local_port_range", "1024 65535")?;
         set_sysctl("net/ipv4/tcp_tw_reuse", "1")?;
-        // The more closed connections linger, the longer the client looks for a free port.
+        // Many sockets in TIME_WAIT slow down the client's search for a free port.
         set_sysctl("net/ipv4/tcp_max_tw_buckets", "1000")?;
         Ok(set_sysctl("net/ipv4/ping_group_range", "0 2147483647")?)
     })
 }
 
-/// Descriptors of a gateway, if it may have so many: each flow takes one.
+/// File descriptor limit for a gateway, if the hard limit allows it. Each flow uses one descriptor.
 const DESCRIPTORS: u32 = 65_536;
 
-/// Command that runs on the host after mounting files over others, each given as source and target.
+/// Builds a command that runs on the host after bind-mounting each (source, target) pair in `mounts`.
 fn with_mounts(lab: &Lab, mounts: &[(&Path, &Path)], program: &Path) -> Command {
     let mut command = host(lab, 0).command_with_own_run("sh");
     let script = format!(
@@ -139,18 +139,18 @@ fn with_mounts(lab: &Lab, mounts: &[(&Path, &Path)], program: &Path) -> Command 
     command
 }
 
-/// Command that runs on the host, with the server outside as its DNS server.
+/// Builds a command that runs on the host with the external server as its DNS server.
 fn with_names(lab: &Lab, dir: &Path, program: &Path) -> anyhow::Result<Command> {
     let servers = dir.join("resolv.conf");
     fs::write(&servers, format!("nameserver {}\n", server_address()))?;
-    // A gateway that has given up its privileges finds the container's namespace here.
+    // Mount the container's namespace on a file, so that a gateway can open it after dropping privileges.
     let netns = netns(dir);
     fs::write(&netns, "")?;
     let mounts = [(servers.as_path(), Path::new(NAME_SERVERS)), (container(lab, 0).path(), &netns)];
     Ok(with_mounts(lab, &mounts, program))
 }
 
-/// Path of the container's namespace for commands of [`with_names`].
+/// Returns the path at which commands built by [`with_names`] find the container's namespace.
 fn netns(dir: &Path) -> PathBuf {
     dir.join("netns")
 }
@@ -176,14 +176,14 @@ fn gateway(
     Ok((Parts { version, switch: vec![daemon.process], helpers: Vec::new() }, control))
 }
 
-/// Starts a gateway, and waits until the kernel carries connections from and to the container.
+/// Starts the vswitch gateway, and waits until it offloads both inbound and outbound connections to the kernel.
 fn kernel_gateway(lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Result<Parts> {
     let (parts, control) = gateway(lab, dir, setting, "auto")?;
     let a = Station::of(container(lab, 0))?;
     let b = Station::of(container(lab, 1))?;
     let _servers = [serve(&a, dir)?, serve(&b, dir)?];
     let published = format!(":{}", serve::REQUESTS);
-    process::wait_until("the kernel to carry connections", TIMEOUT, || {
+    process::wait_until("connections to be offloaded", TIMEOUT, || {
         visit(&a.netns, b.ip, TIMEOUT)?;
         visit(&b.netns, host_address(), TIMEOUT)?;
         let flows = control.ctl(&["flow", "ls", "--format", "{{.path}} {{.host}}"])?;

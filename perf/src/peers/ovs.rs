@@ -36,7 +36,7 @@ pub(super) fn set_up(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {
     let bridge =
         ["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev", "fail-mode=standalone"];
     if let Err(error) = ovs.vsctl(&bridge) {
-        // If the daemon has ended, its own error is more helpful than the timeout.
+        // If the daemon has exited, its own error is more helpful than the timeout.
         daemon.check_running()?;
         return Err(error);
     }
@@ -48,7 +48,7 @@ pub(super) fn set_up(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {
 }
 
 impl Ovs<'_> {
-    /// Command that keeps all of its files in the run directory.
+    /// Builds an Open vSwitch command that keeps all of its files in the run directory.
     fn command(&self, program: &Path) -> Command {
         let mut command = self.host.command(program);
         for variable in ["OVS_RUNDIR", "OVS_LOGDIR", "OVS_DBDIR", "OVS_SYSCONFDIR"] {

@@ -1,4 +1,4 @@
-//! Runs vswitchd as an ordinary user, who has no rights on the machine.
+//! Runs vswitchd as an unprivileged user.
 
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
@@ -7,14 +7,14 @@ use std::path::Path;
 
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
-/// Id of the user, nobody, and of its group.
+/// User and group ID of `nobody`.
 const USER: u32 = 65_534;
 
-/// Gives every user the device for interfaces, as most distributions do, and runs a program as this one.
+/// Script that makes /dev/net/tun accessible to all users, as most distributions do, and runs a program as `nobody`.
 const SCRIPT: &str = "mount --bind \"$0\" /dev/net/tun && \
     exec setpriv --reuid=65534 --regid=65534 --clear-groups --inh-caps=-all \"$@\"";
 
-/// Command that runs a program as the user, who owns the directory.
+/// Makes `nobody` the owner of `dir`, and returns a command line that runs `program` as that user.
 pub(super) fn words(dir: &Path, program: &Path) -> anyhow::Result<Vec<OsString>> {
     chown(dir, Some(USER), Some(USER))?;
     fs::set_permissions(dir, Permissions::from_mode(0o755))?;

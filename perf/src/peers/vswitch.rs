@@ -1,4 +1,4 @@
-//! Sets up vswitch as a user runs it: the daemon, controlled with the command line.
+//! Sets up vswitch as a user would, by starting vswitchd and running vswitchctl commands.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use super::{Parts, Setting, TIMEOUT, Unavailable, container, host, user};
 use crate::lab::process::{self, Process, SHORT};
 use crate::lab::{Lab, Netns};
 
-/// Name of the network for all containers; its subnet has room for 65,000.
+/// Name of the network for all containers. Its subnet holds about 65,000 addresses.
 pub const NETWORK: &str = "bench";
 
-/// Running daemon, with its data in a directory of the rig.
+/// A running vswitchd, with its data in a temporary directory.
 #[derive(Debug)]
 pub struct Daemon {
     pub process: Process,
@@ -39,7 +39,7 @@ impl Daemon {
         Daemon::run(command, host, dir, setting)
     }
 
-    /// Starts vswitchd by a command that accepts further arguments.
+    /// Appends the data directory and socket flags to `command`, starts it, and waits until vswitchd responds.
     pub fn run(mut command: Command, host: &Netns, dir: &Path, setting: &Setting) -> anyhow::Result<Daemon> {
         let control = Control {
             host: host.clone(),
@@ -47,10 +47,10 @@ impl Daemon {
             socket: dir.join("vswitchd.sock"),
         };
         command.arg("--data-dir").arg(dir.join("data")).arg("--socket").arg(&control.socket);
-        // Not the settings of the system's daemon.
+        // Ignore the system's configuration file.
         command.args(["--config", "/dev/null"]);
         let mut process = Process::start("vswitchd", command, dir)?;
-        process::wait_until("vswitchd to answer", TIMEOUT, || {
+        process::wait_until("vswitchd to respond", TIMEOUT, || {
             process.check_running()?;
             if !control.socket.exists() {
                 return Ok(None);
@@ -93,8 +93,8 @@ impl Control {
         Ok(stats.fdb_entries)
     }
 
-    /// Connects a container of the rig to [`NETWORK`]. An ordinary user has no rights over its namespace, and runs another one in
-    /// its place.
+    /// Connects a benchmark container to [`NETWORK`]. A rootless daemon cannot adopt the existing namespace, so it runs a new
+    /// container instead.
     pub fn connect(
         &self,
         lab: &mut Lab,
@@ -113,7 +113,7 @@ impl Control {
         Ok(())
     }
 
-    /// Adopts a namespace as a container with the given name and further flags, connected to [`NETWORK`].
+    /// Adopts a namespace as a container with the given name and extra flags, and connects it to [`NETWORK`].
     pub fn adopt(&self, netns: &Netns, name: &str, options: &[&str]) -> anyhow::Result<()> {
         let path = netns.path().display().to_string();
         self.ctl(&[&["adopt", "--netns", &path, "--name", name, "--net", NETWORK][..], options].concat())?;
@@ -121,7 +121,7 @@ impl Control {
     }
 }
 
-/// Command that runs vswitchd.
+/// Returns the command line that runs vswitchd.
 pub(super) fn daemon(dir: &Path, setting: &Setting) -> anyhow::Result<Vec<OsString>> {
     let program = own_program("vswitchd", setting)?;
     if setting.is_rootless { user::words(dir, &program) } else { Ok(vec![program.into()]) }

@@ -1,4 +1,4 @@
-//! Sets up two hosts, each with a bridge and a vxlan device of the kernel, connected by a wire.
+//! Sets up two connected hosts, each with a Linux bridge and a kernel VXLAN device.
 
 use super::bridge::{add_bridge, plug};
 use super::wire::{self, INNER_MTU, INTERFACE, Wire};

@@ -1,4 +1,4 @@
-//! Wire between two hosts: a veth pair named `wire`, with addresses 192.168.99.1 and .2.
+//! Sets up the link between two hosts: a veth pair named `wire`, with addresses 192.168.99.1 and .2.
 
 use super::{host, need_program};
 use crate::lab::process::{self, SHORT};
@@ -9,22 +9,20 @@ pub(super) const INTERFACE: &str = "wire";
 
 const MTU: usize = 1500;
 
-/// MTU of the containers: the wire's MTU minus the headers of VXLAN over IPv4.
+/// MTU of the containers: the link's MTU minus the overhead of VXLAN over IPv4.
 pub(super) const INNER_MTU: usize = MTU - 50;
 
-/// Offload capabilities of the wire.
+/// Offload capabilities of the link between the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wire {
-    /// Passes GSO frames, which represent many segments, unsegmented from host to host; only possible on a
-    /// virtual wire.
+    /// The link carries GSO frames between the hosts without segmenting them. Only a virtual link can do this.
     PassesGso,
-    /// Accepts only packets within the MTU and with complete checksums, as a network card without tunnel
-    /// offloads; the sender's kernel (or switch) segments them. The receiver's kernel may merge packets
-    /// (GRO), as with any card.
+    /// The link accepts only packets that fit the MTU and have complete checksums, like a NIC without tunnel offloads. The
+    /// sender's kernel or switch must segment them. The receiver's kernel may still merge packets with GRO.
     MustSegment,
 }
 
-/// Device features that are disabled for [`Wire::MustSegment`] on both hosts; GRO is enabled.
+/// `ethtool -K` arguments for [`Wire::MustSegment`], which disable transmit offloads and enable GRO.
 const CUT: [&str; 12] = [
     "tx-udp_tnl-segmentation",
     "off",
@@ -60,7 +58,7 @@ pub(super) fn lay(lab: &Lab, wire: Wire) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Address of a host on the wire.
+/// Returns a host's address on the link between the hosts.
 pub(super) fn address(index: usize) -> String {
     format!("192.168.99.{}", index + 1)
 }

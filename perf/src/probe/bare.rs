@@ -1,5 +1,5 @@
-//! The bare forwarder copies frames between two TAP devices without looking at them. It is the upper limit
-//! for any switch that uses the same system calls on TAP devices.
+//! The bare forwarder copies frames between two TAP devices without inspecting them. Its speed is the upper limit for any switch
+//! that uses the same system calls.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub struct Bare {
     namespaces: Vec<PathBuf>,
 }
 
-/// Forwards frames until the process is ended.
+/// Forwards frames until the process is killed.
 pub fn run(args: &Bare) -> anyhow::Result<()> {
     let taps = [open(args, 0)?, open(args, 1)?];
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;

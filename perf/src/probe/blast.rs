@@ -23,7 +23,7 @@ use vswitch_tests::packet;
 /// Maximum number of frames per system call.
 const BATCH: usize = 64;
 
-/// Minimum interval between batches at a given rate; it keeps batches short at low rates.
+/// Minimum interval between batches when the rate is limited. Low rates therefore use small batches.
 const BATCH_INTERVAL_S: f64 = 50e-6;
 
 /// Size of the socket's send buffer, large enough that waiting for sent frames does not limit the rate.
@@ -37,13 +37,13 @@ pub struct Blast {
     pub source: MacAddr,
     #[arg(long)]
     pub destination: MacAddr,
-    /// Number of destination addresses to use in turn instead of `destination`.
+    /// Number of generated destination MAC addresses to cycle through, instead of `destination`.
     #[arg(long)]
     pub destinations: Option<u32>,
-    /// Number of source addresses to use in turn instead of `source`.
+    /// Number of generated source MAC addresses to cycle through, instead of `source`.
     #[arg(long)]
     pub sources: Option<u32>,
-    /// Number of the first address.
+    /// Index of the first generated MAC address.
     #[arg(long, default_value_t = 0)]
     pub number_from: u32,
     /// Frames per second; unlimited if absent.
@@ -79,21 +79,21 @@ fn link_address(interface: &str) -> anyhow::Result<LinkAddr> {
     link.with_context(|| format!("there is no interface {interface}"))
 }
 
-/// Frames of one batch, which are sent repeatedly.
+/// Builds one batch of frames, which is sent repeatedly.
 ///
-/// Numbered addresses are written into them before each send: a separate frame for each of many addresses
-/// would fill the caches that the switch shares.
+/// Generated MAC addresses are written into the frames before each send. A separate frame for each address would fill the CPU
+/// caches that the generator shares with the switch.
 fn sequence(args: &Blast) -> Vec<Vec<u8>> {
     vec![packet::frame(args.destination, args.source, packet::ETHERTYPE, &[]); BATCH]
 }
 
-/// The `index`-th of many numbered addresses: unicast, locally administered, and not used by any peer.
+/// Generates the MAC address with the given index. It is unicast, locally administered, and not used by any switch under test.
 fn numbered_mac(index: u32) -> [u8; 6] {
     let [a, b, c, d] = index.to_be_bytes();
     [0x06, 0x5b, a, b, c, d]
 }
 
-/// Writes the addresses of the `index`-th frame into it.
+/// Writes the generated MAC addresses for the `index`-th frame into `frame`.
 fn renumber(frame: &mut [u8], index: u64, args: &Blast) {
     let numbered = |count: u32| numbered_mac(args.number_from + (index % u64::from(count.max(1))) as u32);
     if let Some(count) = args.destinations {
@@ -128,7 +128,7 @@ fn send(socket: &OwnedFd, frames: &mut [Vec<u8>], args: &Blast) -> anyhow::Resul
                 // The first frame was dropped by the interface's queue or by the receiver.
                 Err(Errno::ENOBUFS) => 1,
                 Err(error) => {
-                    return Err(error).with_context(|| format!("cannot send out of {}", args.interface));
+                    return Err(error).with_context(|| format!("cannot send on {}", args.interface));
                 }
             };
         offered += sent as u64;

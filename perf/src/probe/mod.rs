@@ -1,5 +1,5 @@
-//! Hidden commands that the rig runs inside the namespaces of a peer: traffic generators and the bare
-//! forwarder. Each prints its result as one line of JSON.
+//! Hidden commands that the benchmark runs inside its namespaces: traffic generators and the bare forwarder. Each prints its
+//! result as one line of JSON.
 
 use std::io::Write;
 

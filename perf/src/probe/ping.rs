@@ -1,4 +1,4 @@
-//! Measures round-trip times with sequential ICMP echoes, answered by the kernel of the other namespace.
+//! Measures round-trip times with sequential ICMP echo requests, to which the kernel replies in the other namespace.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -26,11 +26,11 @@ const HEADER_BYTES: usize = 8;
 const PAYLOAD_BYTES: usize = 56;
 const IPV4_HEADER_BYTES_MIN: usize = 20;
 
-/// Time after which an unanswered echo counts as lost.
+/// Time after which an echo request without a reply counts as lost.
 const LOST_AFTER: Duration = Duration::from_millis(250);
-/// Interval between attempts while waiting for the first answer.
+/// Interval between attempts while waiting for the first reply.
 const RETRY_MS: u8 = 1;
-/// Number of unmeasured echoes at the start, which fill neighbour entries and caches.
+/// Number of unmeasured pings at the start, which populate neighbor entries and warm up caches.
 const WARM_UP: u16 = 50;
 const WARM_UP_MAX: Duration = Duration::from_millis(300);
 
@@ -43,10 +43,10 @@ pub struct Ping {
     pub seconds: f64,
     #[arg(long, default_value_t = 5000)]
     pub count: usize,
-    /// Interval between echoes in milliseconds; 0 sends each one as soon as the previous one is answered.
+    /// Interval between pings in milliseconds. With 0, each ping is sent as soon as the previous reply arrives.
     #[arg(long, default_value_t = 0)]
     pub every_ms: u64,
-    /// Only waits for the first answer, and reports when it was received.
+    /// Only waits for the first reply, and reports when it was received.
     #[arg(long)]
     pub first: bool,
 }
@@ -62,7 +62,7 @@ pub struct Pinged {
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct FirstAnswer {
-    /// Time of the answer on the clock of [`monotonic_s`], which all processes share.
+    /// Arrival time of the reply according to [`monotonic_s`], a clock that all processes share.
     pub at_s: f64,
 }
 
@@ -80,8 +80,8 @@ pub fn run(args: &Ping) -> anyhow::Result<()> {
 fn first(echo: &Echo, args: &Ping) -> anyhow::Result<FirstAnswer> {
     let end = Instant::now() + Duration::from_secs_f64(args.seconds);
     while Instant::now() < end {
-        // Continue while there is no route or no answer. The same echo is repeated, so that a late answer to
-        // any attempt counts.
+        // Keep trying while there is no route or no reply. The same request is repeated, so that a late reply to any attempt
+        // counts.
         echo.send()?;
         let mut readable = [PollFd::new(echo.socket.as_fd(), PollFlags::POLLIN)];
         let count = poll(&mut readable, PollTimeout::from(RETRY_MS))?;
@@ -89,7 +89,7 @@ fn first(echo: &Echo, args: &Ping) -> anyhow::Result<FirstAnswer> {
             return Ok(FirstAnswer { at_s: monotonic_s()? });
         }
     }
-    bail!("{} did not answer", echo.to)
+    bail!("{} did not reply to pings", echo.to)
 }
 
 fn measure(echo: &mut Echo, args: &Ping) -> anyhow::Result<Pinged> {
@@ -115,7 +115,7 @@ fn measure(echo: &mut Echo, args: &Ping) -> anyhow::Result<Pinged> {
     let mean_us = trips_us.iter().sum::<f64>() / trips_us.len() as f64;
     trips_us.sort_by(f64::total_cmp);
     let (Some(p50_us), Some(p99_us)) = (quantile(&trips_us, 0.5), quantile(&trips_us, 0.99)) else {
-        bail!("{} did not answer", args.to);
+        bail!("{} did not reply to pings", args.to);
     };
     Ok(Pinged { answered: trips_us.len(), lost, mean_us, p50_us, p99_us })
 }
@@ -130,7 +130,7 @@ struct Echo {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reply {
-    /// Answer to the current echo.
+    /// A reply to the current echo request.
     Answer,
     Other,
     Nothing,
@@ -145,7 +145,7 @@ impl Echo {
         Ok(Echo { socket, to, address, identifier: std::process::id() as u16, sequence: 0 })
     }
 
-    /// Sends an echo and waits for its answer; `None` if it cannot be sent or no answer is received in time.
+    /// Sends an echo request and returns the round-trip time, or `None` if sending fails or no reply arrives in time.
     fn round_trip(&mut self) -> anyhow::Result<Option<Duration>> {
         self.sequence = self.sequence.wrapping_add(1);
         let start = Instant::now();
@@ -162,7 +162,7 @@ impl Echo {
         Ok(None)
     }
 
-    /// Sends the current echo; returns false if the destination is unreachable.
+    /// Sends the current echo request. Returns false if the destination is unreachable.
     fn send(&self) -> anyhow::Result<bool> {
         let request = request(self.identifier, self.sequence);
         match sendto(self.socket.as_raw_fd(), &request, &self.address, MsgFlags::empty()) {
@@ -185,7 +185,7 @@ impl Echo {
     }
 }
 
-/// Echo request (RFC 792, page 14).
+/// Builds an ICMP echo request (RFC 792, page 14).
 fn request(identifier: u16, sequence: u16) -> [u8; HEADER_BYTES + PAYLOAD_BYTES] {
     let mut packet = [0; HEADER_BYTES + PAYLOAD_BYTES];
     packet[0] = ECHO_REQUEST;
@@ -196,7 +196,7 @@ fn request(identifier: u16, sequence: u16) -> [u8; HEADER_BYTES + PAYLOAD_BYTES]
     packet
 }
 
-/// Whether an IPv4 packet contains the answer to the given echo.
+/// Whether an IPv4 packet contains the reply to the given echo request.
 fn is_reply(packet: &[u8], from: Ipv4Addr, identifier: u16, sequence: u16) -> bool {
     let Some(source) = packet.get(12..16) else { return false };
     let header_bytes = usize::from(packet[0] & 0x0f) * 4;

@@ -1,4 +1,4 @@
-//! Server for the probes that pass a gateway: answers requests over TCP and DNS queries, and discards datagrams.
+//! Server for the gateway benchmarks. It echoes TCP requests, responds to DNS queries, and discards other UDP packets.
 
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read, Write};
@@ -11,27 +11,27 @@ use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// TCP port for requests; each is answered with its own bytes.
+/// TCP port of the echo service.
 pub const REQUESTS: u16 = 7000;
 
-/// UDP port whose datagrams are counted by the interface and never read.
+/// UDP port that discards packets. They are counted from the interface statistics.
 pub const SINK: u16 = 7001;
 
 pub const NAMES: u16 = 53;
 
-/// UDP port that answers as [`NAMES`] does. Gateways may treat that one differently, since most of its flows are short.
+/// Second UDP port that responds to DNS queries, like [`NAMES`]. It is needed because gateways may handle port 53 specially.
 pub const ANSWERS: u16 = 7002;
 
 /// Address in every DNS response.
 const ANSWER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
-/// Prints `ready`, and serves until the process is ended.
+/// Prints `ready`, and serves until the process is killed.
 pub fn run() -> anyhow::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, REQUESTS)).context("cannot listen")?;
-    // Without this socket, each datagram would be answered with an error.
-    let _sink = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SINK)).context("cannot receive datagrams")?;
+    // Without this socket, each UDP packet would trigger an ICMP error.
+    let _sink = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SINK)).context("cannot bind a UDP socket")?;
     let names = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, NAMES)).context("cannot receive DNS queries")?;
-    let answers = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, ANSWERS)).context("cannot receive datagrams")?;
+    let answers = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, ANSWERS)).context("cannot bind a UDP socket")?;
     for socket in [names, answers] {
         thread::spawn(move || resolve(&socket));
     }
@@ -40,7 +40,7 @@ pub fn run() -> anyhow::Result<()> {
     answer(&listener)
 }
 
-/// Allows this process as many file descriptors as the system permits.
+/// Raises this process's file descriptor limit to the hard limit.
 pub fn raise_limit() -> anyhow::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?)
@@ -81,7 +81,7 @@ fn answer(listener: &TcpListener) -> anyhow::Result<()> {
     }
 }
 
-/// Answers a request; returns whether the client has closed the connection.
+/// Echoes a request, and returns whether the client has closed the connection.
 fn has_ended(stream: &mut TcpStream) -> bool {
     let mut request = [0; 64];
     match stream.read(&mut request) {
@@ -95,13 +95,13 @@ fn resolve(socket: &UdpSocket) {
     let mut query = [0; 512];
     while let Ok((bytes, from)) = socket.recv_from(&mut query) {
         if let Some(response) = response(&query[..bytes]) {
-            // A client that has ended needs no response.
+            // Ignore send errors, because the client may have exited.
             drop(socket.send_to(&response, from));
         }
     }
 }
 
-/// Response with one A record (RFC 1035, section 4) and without the additional section of the query.
+/// Builds a DNS response with one A record (RFC 1035, section 4), omitting the query's additional section.
 fn response(query: &[u8]) -> Option<Vec<u8>> {
     const HEADER: usize = 12;
     let name = query.get(HEADER..)?.iter().position(|&byte| byte == 0)?;

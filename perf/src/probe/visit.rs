@@ -1,4 +1,4 @@
-//! Clients of [`super::serve`]: short connections one after the other, idle connections, DNS queries, and datagrams.
+//! Clients for [`super::serve`]: sequential short connections, idle connections, DNS queries and UDP floods.
 
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
@@ -18,27 +18,27 @@ use crate::stats::quantile;
 /// Time after which an attempt counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Payload of a datagram in a frame of 64 bytes.
+/// UDP payload size that yields a 64-byte frame.
 pub const PAYLOAD_BYTES: usize = 18;
 
-/// Datagrams per system call.
+/// Number of UDP packets per system call.
 const BATCH: usize = 64;
 
-/// DNS queries without a response at any time.
+/// Maximum number of outstanding DNS queries.
 const WINDOW: u16 = 16;
 
-/// Number of different names.
+/// Number of distinct DNS names to query.
 const NAMES: u16 = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
-    /// Waits until a request is answered.
+    /// Waits until a request gets a response.
     First,
-    /// Connects, sends a request, receives the response and closes, again and again.
+    /// Repeatedly connects, sends a request, receives the response and closes the connection.
     Requests,
-    /// Sends requests by one connection, each after the response to the last one.
+    /// Sends requests over one TCP connection, one at a time.
     Answers,
-    /// As `answers`, with DNS queries.
+    /// Sends DNS queries over UDP, one at a time.
     DatagramAnswers,
     /// Opens connections and keeps them until stdin is closed.
     Idle,
@@ -54,7 +54,7 @@ pub struct Visit {
     pub to: Ipv4Addr,
     #[arg(long, default_value_t = 10.0)]
     pub seconds: f64,
-    /// Time for which queries are sent and answered before they are measured.
+    /// Warm-up time in seconds, during which queries are sent but not measured.
     #[arg(long, default_value_t = 0.0)]
     pub after_seconds: f64,
     /// Number of idle connections, or of clients that make requests.
@@ -62,7 +62,7 @@ pub struct Visit {
     pub count: usize,
 }
 
-/// Number of operations, and the median duration of one.
+/// Operations per second, and the median duration of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Visited {
     pub per_s: f64,
@@ -99,7 +99,7 @@ fn request(to: Ipv4Addr) -> anyhow::Result<TcpStream> {
         TcpStream::connect_timeout(&to, TIMEOUT).with_context(|| format!("cannot connect to {to}"))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"?")?;
-    stream.read_exact(&mut [0]).with_context(|| format!("{to} did not answer"))?;
+    stream.read_exact(&mut [0]).with_context(|| format!("{to} did not respond"))?;
     Ok(stream)
 }
 
@@ -108,7 +108,7 @@ fn requests(args: &Visit) -> anyhow::Result<Visited> {
     let client = || repeat(args, || request(args.to).map(drop));
     let trips_us = thread::scope(|scope| {
         let clients: Vec<_> = (0..args.count).map(|_| scope.spawn(client)).collect();
-        let ended = clients.into_iter().map(|client| client.join().expect("it does not panic"));
+        let ended = clients.into_iter().map(|client| client.join().expect("no client panics"));
         anyhow::Ok(ended.collect::<anyhow::Result<Vec<_>>>()?.concat())
     })?;
     summary(trips_us, start.elapsed())
@@ -125,7 +125,7 @@ fn answers(args: &Visit) -> anyhow::Result<Visited> {
     summary(trips_us, start.elapsed())
 }
 
-/// Does something until the time is over, and returns how long it took each time, in microseconds.
+/// Calls `act` repeatedly for the configured time, and returns the duration of each call in microseconds.
 fn repeat(args: &Visit, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Vec<f64>> {
     let start = Instant::now();
     let duration = Duration::from_secs_f64(args.seconds);
@@ -140,7 +140,7 @@ fn repeat(args: &Visit, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::
 
 fn summary(mut trips_us: Vec<f64>, elapsed: Duration) -> anyhow::Result<Visited> {
     trips_us.sort_by(f64::total_cmp);
-    let p50_us = quantile(&trips_us, 0.5).context("nothing was answered")?;
+    let p50_us = quantile(&trips_us, 0.5).context("no response was received")?;
     Ok(Visited { per_s: trips_us.len() as f64 / elapsed.as_secs_f64(), p50_us })
 }
 
@@ -172,13 +172,13 @@ fn datagrams(args: &Visit) -> anyhow::Result<Blasted> {
         ) {
             Ok(results) => results.count() as u64,
             Err(Errno::ENOBUFS) => 1,
-            Err(error) => return Err(error).context("cannot send datagrams"),
+            Err(error) => return Err(error).context("cannot send UDP packets"),
         };
     }
     Ok(Blasted { offered, seconds: start.elapsed().as_secs_f64() })
 }
 
-/// Keeps this many queries under way, at most [`WINDOW`]. The id of a query is the index of its slot.
+/// Measures DNS queries with `window` queries outstanding, at most [`WINDOW`]. A query's ID is the index of its slot.
 fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect((args.to, port))?;
@@ -203,24 +203,24 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
                 let slot = u16::from_be_bytes([response[0], response[1]]);
                 ensure!(
                     bytes > 12 && slot < window && response[3] & 0xf == 0,
-                    "not a response with an address"
+                    "received an invalid DNS response or a DNS error"
                 );
                 if start.elapsed() >= after {
                     trips_us.push(sent[usize::from(slot)].elapsed().as_secs_f64() * 1e6);
                 }
                 ask(slot, &mut sent)?;
             }
-            // All of them are lost.
+            // After a timeout, treat all outstanding queries as lost and send new ones.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 (0..window).try_for_each(|slot| ask(slot, &mut sent))?;
             }
-            Err(error) => bail!("{} does not answer DNS queries: {error}", args.to),
+            Err(error) => bail!("{} does not respond to DNS queries: {error}", args.to),
         }
     }
     summary(trips_us, start.elapsed() - after)
 }
 
-/// Query for the A records of `nNUMBER.example`.
+/// Builds a DNS query for the A records of `nNUMBER.example`.
 fn query(id: u16, number: u16) -> Vec<u8> {
     let label = format!("n{number}");
     let name = [&[label.len() as u8], label.as_bytes(), b"\x07example\0"].concat();

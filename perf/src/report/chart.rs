@@ -1,4 +1,4 @@
-//! Draws SVG charts: bars with whiskers to compare peers, and lines for a metric over a size.
+//! Draws SVG charts: bar charts that compare switches, and line charts that show how a metric scales.
 #![deny(clippy::disallowed_methods)]
 
 use super::html::escape;
@@ -7,7 +7,7 @@ use crate::stats::Summary;
 
 const WIDTH: f64 = 760.0;
 const LABEL_WIDTH: f64 = 150.0;
-/// Space to the right of the longest bar for its figure.
+/// Width reserved for the value label to the right of the longest bar.
 const FIGURE_WIDTH: f64 = 170.0;
 const TITLE_HEIGHT: f64 = 34.0;
 const BAR_STEP: f64 = 26.0;
@@ -73,11 +73,11 @@ fn one_bar(bar: &Bar, top: f64, scale: f64) -> String {
 #[derive(Debug, Clone)]
 pub struct Line {
     pub label: String,
-    /// Sizes, in ascending order and above zero, with their summaries.
+    /// Data points as (size, summary) pairs. Sizes are positive and in ascending order.
     pub points: Vec<(u64, Summary)>,
 }
 
-/// Draws a metric over a size: logarithmic x axis, and a linear y axis that starts at zero.
+/// Draws a line chart of a metric against size. The x axis is logarithmic, and the y axis is linear and starts at zero.
 pub fn lines(title: &str, unit: &str, axis: &str, lines: &[Line]) -> String {
     let points = || lines.iter().flat_map(|line| &line.points);
     let top = points().map(|(_, s)| s.spread().1).fold(0.0, f64::max).max(f64::MIN_POSITIVE);
@@ -109,7 +109,7 @@ pub fn lines(title: &str, unit: &str, axis: &str, lines: &[Line]) -> String {
     svg + "</svg>\n"
 }
 
-/// Draws a labelled grid line at every quarter of the height.
+/// Draws a labeled grid line at every quarter of the height.
 fn grid(top: f64, y: impl Fn(f64) -> f64) -> String {
     let rules = (0..=4).map(|quarter| {
         let value = top * f64::from(quarter) / 4.0;

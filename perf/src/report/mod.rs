@@ -20,7 +20,7 @@ pub mod table;
 
 /// Chart of a metric.
 struct Chart {
-    /// Name of its file in a document's directory of charts.
+    /// File name of the chart in a document's `charts` directory.
     file: String,
     svg: String,
 }
@@ -34,11 +34,11 @@ pub fn write(results: &Results, out: &Path) -> anyhow::Result<()> {
 fn page(results: &Results) -> String {
     let mut body = html::list(&facts(results));
     if !results.problems.is_empty() {
-        body += "<p>Not everything could be measured:</p>\n";
+        body += "<p>Some measurements failed:</p>\n";
         body += &html::list(&results.problems);
     }
     body +=
-        "<p>Median, with the range of all samples in brackets (from 8 samples on, of the middle half).</p>\n";
+        "<p>Medians, with the range in parentheses (the interquartile range for 8 or more samples).</p>\n";
     body.extend(groups(results).iter().map(|peers| medians(results, peers).to_html()));
     body.extend(scales(results).map(|(metric, axis, lines)| scale_table(metric, axis, &lines).to_html()));
     body.extend(charts(results).into_iter().map(|chart| chart.svg));
@@ -52,7 +52,7 @@ pub fn terminal(results: &Results) -> String {
     tables.join("\n")
 }
 
-/// Peers with figures, apart by how they are measured.
+/// Splits the measured peers into switches and gateways, which have different metrics.
 fn groups(results: &Results) -> Vec<Vec<PeerKind>> {
     let (gateways, switches) = results.measured_peers().into_iter().partition(|peer| peer.is_gateway());
     [switches, gateways].into_iter().filter(|peers: &Vec<PeerKind>| !peers.is_empty()).collect()
@@ -69,7 +69,7 @@ fn facts(results: &Results) -> Vec<String> {
         format!("Machine: {machine}"),
         format!("Suite {suite}, vswitch-perf {}, {} s", results.version, results.elapsed_s),
         format!(
-            "Load by other processes before the run: {:.1}%; processor time taken by the hypervisor during the run: {:.1}%",
+            "Load by other processes before the run: {:.1}%; CPU time stolen by the hypervisor during the run: {:.1}%",
             machine.busy_before_percent, machine.stolen_percent
         ),
     ];
@@ -79,8 +79,8 @@ fn facts(results: &Results) -> Vec<String> {
     let Apart { near_ns, far_ns, retaken, kept } = machine.apart;
     if near_ns > 0.0 {
         facts.push(format!(
-            "Cache line latency between processors: {near_ns:.0} to {far_ns:.0} ns; {retaken} samples were repeated \
-             because the processors moved apart meanwhile, {kept} were kept although the processors were apart"
+            "Cache line latency between CPUs: {near_ns:.0} to {far_ns:.0} ns; {retaken} samples were repeated \
+             because it rose during the sample, and {kept} were kept although it was high"
         ));
     }
     for info in &results.peers {
@@ -94,7 +94,7 @@ fn facts(results: &Results) -> Vec<String> {
     facts
 }
 
-/// Table with a row for each metric without an axis, and a column for each peer.
+/// Builds a table with a column for each peer and a row for each metric that does not depend on a size.
 fn medians(results: &Results, peers: &[PeerKind]) -> Table {
     let names = peers.iter().map(ToString::to_string);
     let mut table = Table::new([String::from("metric")].into_iter().chain(names));
@@ -109,7 +109,7 @@ fn medians(results: &Results, peers: &[PeerKind]) -> Table {
     table
 }
 
-/// Bars for each metric of several peers, and lines for each that was measured at several sizes.
+/// Draws a bar chart for each metric measured on several peers, and a line chart for each metric measured at several sizes.
 fn charts(results: &Results) -> Vec<Chart> {
     let groups = groups(results);
     let metrics = Metric::value_variants();
@@ -134,7 +134,7 @@ fn bar_chart(results: &Results, metric: Metric, peers: &[PeerKind]) -> Option<Ch
     (bars.len() > 1).then(|| chart(metric, chart::bars(spec.title, spec.unit, &bars)))
 }
 
-/// Metrics that were measured at several sizes: the unit of the size, and a line for each peer.
+/// Returns each metric that depends on a size, with the unit of that size and one line per peer.
 fn scales(results: &Results) -> impl Iterator<Item = (Metric, &'static str, Vec<Line>)> {
     Metric::value_variants().iter().filter_map(|&metric| {
         let axis = metric.spec().axis?;
@@ -159,7 +159,7 @@ fn scale_table(metric: Metric, axis: &str, lines: &[Line]) -> Table {
     table
 }
 
-/// Chart whose file is named after the metric, such as `tcp-one.svg` for `TcpOne`.
+/// Wraps an SVG in a chart whose file is named after the metric, such as `tcp-one.svg` for `TcpOne`.
 fn chart(metric: Metric, svg: String) -> Chart {
     let name = metric.to_possible_value().expect("no metric is hidden");
     Chart { file: format!("{}.svg", name.get_name()), svg }
@@ -198,7 +198,7 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part} is not in\n{page}");
         }
-        // There is no chart for a metric of only one peer.
+        // A metric that was measured on only one peer gets no chart.
         let files: Vec<String> = charts(&some()).into_iter().map(|chart| chart.file).collect();
         assert_eq!(files, ["tcp-one.svg", "ports-rate.svg"]);
         assert_eq!(page.matches("<svg").count(), 2);

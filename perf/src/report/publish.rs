@@ -1,7 +1,7 @@
 //! Puts the tables and charts of a run into `docs/performance.md`.
 //!
-//! The place of a table is between the lines `<!-- table: NAME -->` and `<!-- end -->`. Charts are those that the document shows,
-//! in the directory `charts` beside it.
+//! Each table goes between the lines `<!-- table: NAME -->` and `<!-- end -->`. The charts that the document references are
+//! written to the `charts` directory next to it.
 
 use std::fs;
 use std::path::Path;
@@ -16,10 +16,10 @@ use crate::peers::PeerKind;
 use crate::results::{Key, Machine, Results};
 use crate::stats::Summary;
 
-/// A table of the document: its name, a column for each peer, and a row for each metric.
+/// Definition of a table in the document: its name, its columns (peers) and its rows (metrics).
 type Contents = (&'static str, &'static [(PeerKind, &'static str)], &'static [Metric]);
 
-/// Metrics of a switch between two containers.
+/// Metrics for traffic between two containers.
 const SWITCH: &[Metric] = &[
     Metric::TcpOne,
     Metric::TcpFour,
@@ -112,7 +112,7 @@ const SUMMARY: [Comparison; 8] = [
     ("DNS queries per second (nftables NAT)", Metric::Names, GATEWAY),
 ];
 
-/// Tables that other benchmarks leave in the run's directory, see [`save`].
+/// Names of the tables that other benchmarks store in the run's directory with [`save`].
 const SAVED: [&str; 3] = ["captures", "impairments", "impaired-links"];
 
 /// Prints a finished table and stores it in the directory of a run, where [`publish`] finds it.
@@ -124,15 +124,15 @@ pub fn save(table: &Table, run: &Path, name: &str) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Replaces the tables of a document, and the charts beside it, with those of the run in a directory. A table without any figure
-/// in this run stays as it is.
+/// Replaces a document's tables and charts with the results in the directory `run`. Tables for which the run has no results are
+/// left unchanged.
 pub fn publish(run: &Path, document: &Path) -> anyhow::Result<()> {
     let results = Results::read(&run.join("results.json"))?;
     let cannot = |verb: &str, file: &Path| format!("cannot {verb} {}", file.display());
     let mut text = fs::read_to_string(document).with_context(|| cannot("read", document))?;
     let mut put = |name: &str, table: &str| {
         text = replaced(&text, name, table)
-            .with_context(|| format!("{} lacks the place `{}`", document.display(), mark(name)))?;
+            .with_context(|| format!("{} has no marker `{}`", document.display(), mark(name)))?;
         anyhow::Ok(())
     };
     put("machine", &machine(&results))?;
@@ -176,7 +176,7 @@ fn replaced(text: &str, name: &str, table: &str) -> Option<String> {
     Some(format!("{before}{mark}\n\n{table}\n{END}{after}"))
 }
 
-/// Line about the machine and the versions.
+/// Formats a line that describes the machine and the software versions.
 fn machine(results: &Results) -> String {
     let machine = &results.machine;
     let versions = results.peers.iter().filter_map(|info| info.version.clone());
@@ -184,7 +184,7 @@ fn machine(results: &Results) -> String {
     let mut versions: Vec<String> = known.collect();
     versions.sort_unstable();
     versions.dedup();
-    // What follows the number, such as -generic, names a build.
+    // Drop the build suffix of the kernel version, such as -generic.
     let kernel = machine.kernel.split('-').next().unwrap_or_default().to_owned();
     let mut facts = vec![
         Machine { kernel, ..machine.clone() }.to_string(),
@@ -197,7 +197,8 @@ fn machine(results: &Results) -> String {
     facts.join("; ") + ".\n"
 }
 
-/// Table of medians and spreads. Metrics and peers without any figure are left out; of scaled metrics, the largest size counts.
+/// Builds a table of medians and spreads, omitting metrics and peers without results. For a metric measured at several sizes, it
+/// shows the largest size.
 fn table(results: &Results, (_, columns, metrics): Contents) -> Table {
     let find = |metric: Metric, peer| {
         let at = metric.spec().axis.and_then(|_| results.sizes(metric).last().copied());
@@ -228,7 +229,7 @@ fn summary(results: &Results) -> Table {
     for (title, metric, [kernel, userspace, baseline]) in SUMMARY {
         let samples = |peer| results.samples(Key { metric, peer, at: None });
         let ratio = |peer| {
-            // If a sample is missing, the others cannot be assigned to their rounds.
+            // If a sample is missing, the remaining samples cannot be paired by round.
             let (ours, theirs) = (samples(peer), samples(baseline));
             let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
             let summary = Summary::of(&ratios).filter(|_| ours.len() == theirs.len())?;
@@ -293,6 +294,6 @@ mod tests {
         assert_eq!(fs::read_to_string(at("page.md")).unwrap(), page);
         fs::write(at("page.md"), "no place").unwrap();
         let error = publish(&at("run"), &at("page.md")).unwrap_err().to_string();
-        assert!(error.contains("page.md lacks the place `<!-- table: machine -->`"), "{error}");
+        assert!(error.contains("page.md has no marker `<!-- table: machine -->`"), "{error}");
     }
 }

@@ -3,7 +3,7 @@
 
 use super::html::escape;
 
-/// Table whose first column is text and whose other columns are numbers; every row is as wide as the head.
+/// Table with a text column followed by numeric columns. Every row has as many cells as the header.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Table {
     head: Vec<String>,
@@ -17,7 +17,7 @@ impl Table {
 
     pub fn push<S: Into<String>>(&mut self, row: impl IntoIterator<Item = S>) {
         let row: Vec<String> = row.into_iter().map(Into::into).collect();
-        debug_assert_eq!(row.len(), self.head.len(), "a row is as wide as the head");
+        debug_assert_eq!(row.len(), self.head.len(), "a row must have as many cells as the header");
         self.rows.push(row);
     }
 
