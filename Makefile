@@ -1,4 +1,4 @@
-# vswitch. `make` lists the targets.
+# Builds, tests and packages vswitch. Run `make` to list the targets.
 
 SHELL := /bin/sh
 CARGO ?= cargo
@@ -7,53 +7,52 @@ DESTDIR ?=
 PREFIX ?=
 UNITDIR ?=
 
-# One target directory for everything below; rustup's proxies may not be in the PATH yet.
+# All targets share one Cargo target directory. Extend PATH, because it may not include rustup's directory yet.
 export CARGO_TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin:/usr/sbin:/sbin
 RELEASE := $(CARGO_TARGET_DIR)/release
 DEBUG := $(CARGO_TARGET_DIR)/debug
-# Programs that are installed and packaged. Those of another directory are taken as they are.
+# Directory of the programs to install and package. If it is overridden, those programs are used without rebuilding.
 PROGRAMS ?= $(RELEASE)
 PACKAGES ?= $(CARGO_TARGET_DIR)/packages
 MUSL := $(shell uname -m)-unknown-linux-musl
 
-# As root the suites make their own namespaces; anybody else runs them in a user namespace.
+# As root, the test suites create their own namespaces. Other users run them inside a user namespace, through packaging/lab.
 LAB := $(if $(filter 0,$(shell id -u)),,packaging/lab)
-# Tests that need root on the machine itself: for container engines, other users, files of the system, programs in the kernel, or
-# large socket buffers.
+# Tests that need real root, because they use container engines, other users, system files, eBPF programs or large socket buffers.
 SKIP_ROOT_ONLY := $(addprefix --skip ,pages::as_root with_docker with_podman with_reference with_users \
   without_rights_one_line users_and_groups_are_those_of_the_root nothing_of_a_container_with_settings_is_left packages:: systemd:: \
   ports_with_much_to_send a_thousand_queries_at_once in_kernel)
-# Suites that also pass with daemons of an ordinary user, whom the tests make. All of them run in make test-rootless, and in make
-# test those tests in which the user's rights make a difference.
+# Suites that also pass with a rootless daemon, run by a user that the tests create. `make test-rootless` runs all of them. `make
+# test` runs only ROOTLESS_SOME, the tests in which privileges make a difference.
 ROOTLESS := traffic overlay isolation faults restart gateway impairments wires trace captures drops metrics graph diagnosis insight
 ROOTLESS_SOME := binary(suites) & \
   test(/^(restart::|isolation::|overlay::|impairments::|wires::|traffic::tcp_|trace::the_way_within|drops::a_dropped|captures::a_capture_ends_with|diagnosis::(routes_of|name_servers_that)|faults::the_death_of_the_leader|gateway::.*(publishe[ds]|pings_leave|names_come))/)
-# The user has no rights over a namespace that somebody else has made, and puts no programs into the kernel.
+# Tests to skip in rootless mode, where the daemon cannot enter other users' namespaces or load eBPF programs.
 OTHERS_NAMESPACES := $(addprefix --skip ,in_kernel after_everything_is_removed_nothing_is_left \
   sixty_adopted_namespaces_on_one_network an_adopted_namespace_gets_a_named_interface_beside_its_own)
-# Tests with newer engines than this distribution's run if packaging/setup could download them.
+# Tests with newer container engines run only if packaging/setup could download those engines.
 DEBIAN13 := /var/cache/vswitch/debian13
 SKIP = $(if $(LAB),$(SKIP_ROOT_ONLY)) $$([ -e $(DEBIAN13) ] || echo --skip with_docker_26) \
   $$(command -v dpkg-deb >/dev/null || echo --skip packages::) \
   $$(command -v dpkg-deb >/dev/null && [ -e $(DEBIAN13)-systemd ] || echo --skip systemd::)
-# Tests of the gateway in which it does not matter whether sockets carry connections or the kernel alone, which is the default for
-# root, or which choose that themselves. All others also run with sockets.
+# Gateway tests that do not depend on whether flows are proxied or offloaded, or that select the mode themselves. All other
+# gateway tests run twice: offloaded (the default for root) and proxied through sockets.
 EITHER_WAY := in_kernel clients_in_kernel names resolution datagrams checksums crowds load::many load::closed
 BY_SOCKETS := binary(suites) & test(/^gateway::/) $(foreach tests,$(EITHER_WAY),& !test(/^gateway::$(tests)/))
 FUZZ_SECONDS ?= 60
 SECONDS ?= 600
 
-# Tests at once: many wait for other programs most of the time.
+# Number of concurrent tests. It exceeds the number of CPUs, because many tests mostly wait for other programs.
 JOBS ?= $(shell echo $$(($$(nproc) * 4)))
 
-# Traffic is tested with TAPs and each engine that works here, and with all other tests with the interfaces and the engine that a daemon
-# chooses. These are enough for what depends on the length of frames only, and for tests that try each engine themselves.
+# The traffic suites run with the default interface type and I/O engine, and again with TAPs for each other supported I/O engine.
+# The extra passes skip tests that depend only on frame length, or that try each I/O engine themselves.
 TRAFFIC := traffic kill_switches vxlan_interop offloads impairments
 ALL_TRAFFIC := binary(suites) & ($(patsubst %,test(/^%::/) |,$(TRAFFIC)) none()) & !test(/::(datagrams_of_many_sizes|long_transfers|datagrams_in_steps|each_flow_stays)/)
 
-# In CI, random tests use the same cases in every run, so that a change is not refused for a case that it did not touch. All
-# other runs draw new ones.
+# In CI, property tests use a fixed seed, so that a change does not fail because of an unrelated random case. Other runs use a new
+# seed each time.
 ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
@@ -61,24 +60,25 @@ endif
 .PHONY: help build demo test test-kernels docker-test book reference lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
-help: ## this list
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 20
+help: ## list the targets
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 26
 
-build: ## build vswitchd, its shim, vswitchctl and the plugins of container runtimes for use
+build: ## build release binaries of vswitchd, vswitch-shim, vswitchctl and the plugins
 	@packaging/setup build
 	$(CARGO) build --locked --release -p vswitch
 
-# Built quickly rather than fast: nothing here is measured.
-demo: ## replay the guide: containers, networks and pings (a minute; the first time also three for the build)
+# The demo profile favors a short build time over run-time speed, because the demo measures nothing.
+demo: ## run a demo with containers, networks and pings (1 minute, plus 3 for the first build)
 	@packaging/setup demo
-	@echo "building vswitchd and vswitchctl: about three minutes on two processors the first time, seconds later"
+	@echo "building vswitchd and vswitchctl: the first build takes about three minutes on two CPUs, and later builds take seconds"
 	@began=$$(date +%s) && $(CARGO) build --locked --profile demo -p vswitch && \
-	echo "built in $$(($$(date +%s) - began)) s; the guide begins" && tests/demo/run $(CARGO_TARGET_DIR)/demo
+	echo "built in $$(($$(date +%s) - began)) s; starting the demo" && tests/demo/run $(CARGO_TARGET_DIR)/demo
 
-# Built outside of the lab, which has no network, and run inside. Binaries and tests in one go: built apart, they would
-# agree on different features of their dependencies and build those twice. An engine needs root. An ordinary user's own daemons
-# need no lab: three of them are three hosts on this machine.
-test: ## run every test
+# The tests are built outside packaging/lab, which has no network access, and run inside it. Binaries and tests are built in one
+# command, because separate builds would enable different dependency features and compile those dependencies twice. Container
+# engines need root. The tests of the current user's rootless daemons run outside packaging/lab, with three daemons acting as
+# three hosts.
+test: ## run all tests
 	@packaging/setup test $(if $(LAB),,docker newer)
 	@$(if $(LAB),$(LAB) true)
 	@$(MAKE) --no-print-directory test-programs
@@ -89,16 +89,17 @@ test: ## run every test
 test-programs:
 	$(CARGO) build --locked --workspace --bins --tests
 
-# Every pass runs, even if an earlier one failed. `$(PASS) NAME COMMAND...` runs one, and `$(PASS)` alone reports them all.
+# Every test pass runs, even if an earlier pass failed. `$(PASS) NAME COMMAND...` runs one pass, and `$(PASS)` without arguments
+# prints the summary.
 PASSES := $(CARGO_TARGET_DIR)/passes
 PASS := tests/pass $(PASSES)
 NEXTEST = $(CARGO) nextest run --locked --offline --workspace -j $(JOBS) $(if $(CI),--profile ci)
 CARGO_TEST = $(CARGO) test --locked --offline --workspace --no-fail-fast
-# The engines that work here. If that cannot be found out, the pass with an engine of this name fails.
+# The non-default I/O engines that this machine supports. If detection fails, the engine `unknown` makes its pass fail.
 ENGINES = $$($(DEBUG)/engines || echo unknown)
 OWN_DAEMONS = $(if $(LAB),$(PASS) "this user's own daemons" $(CARGO_TEST) --test suites rootless:: -- --ignored)
 
-# rustdoc reads one library after the other, so the tests of traffic run meanwhile.
+# rustdoc processes one library at a time, so the traffic tests run in parallel with it.
 test-nextest:
 	@rm -rf $(PASSES)
 	@$(OWN_DAEMONS)
@@ -107,7 +108,7 @@ test-nextest:
 	  VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(PASS) "traffic with $$engine" $(LAB) $(NEXTEST) -E '$(ALL_TRAFFIC)'; \
 	done; \
 	wait; cat "$$log"
-	@[ -n "$(LAB)" ] || VSWITCH_TEST_ROOTLESS=yes $(PASS) "daemons of an ordinary user" \
+	@[ -n "$(LAB)" ] || VSWITCH_TEST_ROOTLESS=yes $(PASS) "rootless daemons" \
 	  $(NEXTEST) -E '$(ROOTLESS_SOME)' -- $(OTHERS_NAMESPACES)
 	@[ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" $(NEXTEST) -E '$(BY_SOCKETS)'
 	@$(PASS) "all tests" $(LAB) $(NEXTEST) -- $(SKIP)
@@ -126,19 +127,19 @@ test-cargo:
 	@$(PASS) "all tests" $(LAB) $(CARGO_TEST) -- --skip fairness:: $(SKIP)
 	@$(PASS)
 
-test-rootless: ## run the tests of networks with daemons of an ordinary user, whom the tests make (root)
+test-rootless: ## run the network tests with rootless daemons, as a user that the tests create (needs root)
 	@packaging/setup test docker
 	$(CARGO) build --locked --workspace --bins --tests
 	VSWITCH_TEST_ROOTLESS=yes $(CARGO) test --locked --offline --workspace --test suites \
 	  -- $(addsuffix ::,$(ROOTLESS)) $(OTHERS_NAMESPACES)
 
-docker-test: ## run only the tests with real Docker engines: this distribution's and Docker 26 (root)
+docker-test: ## run only the tests that use Docker Engine: this distribution's version and Docker 26 (needs root)
 	@packaging/setup test docker newer
 	$(CARGO) build --locked --workspace --bins --tests
 	$(CARGO) test --locked --workspace --test suites --test docker_newer with_docker -- $(SKIP)
 
-# Each program of tests gets a virtual machine. Without KVM a single test takes minutes there.
-test-kernels: ## run the tests of programs in the kernel on those of Debian 12 and 13 (root, KVM; downloads 180 MB)
+# Each test binary runs in its own virtual machine. Without KVM, a single test takes minutes.
+test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root and KVM; downloads 180 MB)
 	@packaging/setup test kernels
 	$(CARGO) build --locked --workspace --bins --tests
 	@for release in bookworm trixie; do \
@@ -162,8 +163,8 @@ lint: ## formatting, clippy and documentation, warnings denied
 	$(CARGO) metadata --locked --format-version 1 --manifest-path tests/fuzz/Cargo.toml >/dev/null
 	$(if $(RUSTDOC),,RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --locked --workspace --lib --no-deps)
 
-# A target without an operating system would reject any use of std that #![no_std] let through by a dependency.
-no-std: ## check that the vocabulary needs no operating system
+# Checking against a target without an operating system also detects dependencies that use std, which #![no_std] does not.
+no-std: ## check that the proto crate builds without std
 	@packaging/setup build
 	@if [ -d "$$(rustc --print sysroot)/lib/rustlib/wasm32-unknown-unknown" ]; then \
 	  $(CARGO) check --locked -p vswitch-proto --target wasm32-unknown-unknown; \
@@ -172,48 +173,48 @@ no-std: ## check that the vocabulary needs no operating system
 	  echo "wasm32 check skipped, the target is not installed; proto is #![no_std], so the compiler rejects std in it anyway"; \
 	fi
 
-audit: ## licences, sources and known vulnerabilities of the dependencies (needs the internet)
+audit: ## check the dependencies' licenses, sources and known vulnerabilities (needs internet access)
 	@packaging/setup audit
 	$(CARGO) deny --locked check
 
-bench: ## measure beside the kernel and other switches and gateways (10 minutes)
+bench: ## benchmark vswitch against the kernel and other switches and gateways (10 minutes)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-full: ## measure every figure in docs/performance.md (about 30 minutes; some figures need root)
+bench-full: ## run every benchmark in docs/performance.md (about 30 minutes; some need root)
 	@packaging/setup test bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
 	$(if $(LAB),,$(RELEASE)/vswitch-perf captures)
 	$(if $(LAB),,$(RELEASE)/vswitch-perf impairments --rounds 2)
 
-bench-publish: ## put the tables and charts of the last bench-full into docs/performance.md
+bench-publish: ## update docs/performance.md with the results of the last bench-full
 	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md
 
-# No lab: loopback is enough, and the logs are to be on the real disk.
-bench-cluster: ## measure the cluster's control plane: commits, a killed leader, 10,000 endpoints, 200 hosts (2 minutes)
+# This runs without packaging/lab, because it needs only loopback and its Raft logs must be on the real disk.
+bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and 200 hosts (2 minutes)
 	@packaging/setup build
 	$(CARGO) build --locked --release -p vswitch-perf
 	$(RELEASE)/vswitch-perf cluster --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-fairness: ## measure what one container at full power costs the others, on one host and on two (root, 4 minutes)
+bench-fairness: ## measure how much a container at full load slows down others (needs root; 4 minutes)
 	@packaging/setup test
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf fairness $(BENCH_ARGS)
 
-bench-captures: ## measure what a capture costs the containers in it (root, a minute)
+bench-captures: ## measure how much a packet capture reduces throughput (needs root; 1 minute)
 	@packaging/setup test
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf captures $(BENCH_ARGS)
 
-bench-impairments: ## measure delays, rates and losses that are asked for and achieved, and 100 slow links (root, 8 minutes)
+bench-impairments: ## measure the accuracy of delay, rate and loss, and 100 impaired links at once (needs root; 8 minutes)
 	@packaging/setup test bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
 
-# The simulator runs alone, so that its time is not the traffic's.
-soak: ## mixed traffic with each engine, power cuts and the cluster's simulator for SECONDS (600) each, and every size and offload
+# The simulator runs separately, so that it does not compete with the traffic tests for CPU time.
+soak: ## run the traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
 	@packaging/setup test
 	$(CARGO) build --locked --release --workspace --bins
 	SOAK_SECONDS=$(SECONDS) $(LAB) $(CARGO) test --locked --offline --release -p vswitch-tests \
@@ -221,7 +222,7 @@ soak: ## mixed traffic with each engine, power cuts and the cluster's simulator 
 	SOAK_SECONDS=$(SECONDS) $(CARGO) test --locked --release -p vswitch-tests --test suites soak_simulator \
 	  -- --ignored --nocapture
 
-# What it finds on its way stays out of the corpus that is kept, which is small on purpose.
+# New inputs go to the target directory, to keep the committed corpus small.
 fuzz: ## fuzz each target for FUZZ_SECONDS (needs nightly Rust and cargo-fuzz)
 	@packaging/setup build
 	@$(CARGO) +nightly fuzz --version >/dev/null 2>&1 || { \
@@ -233,29 +234,29 @@ fuzz: ## fuzz each target for FUZZ_SECONDS (needs nightly Rust and cargo-fuzz)
 	    -max_total_time=$(FUZZ_SECONDS)) || exit 1; \
 	done
 
-# Root may have no Rust, so with sudo only what is there already is installed.
-install: ## install what `make build` has built, also with sudo (PREFIX, DESTDIR)
+# Root may not have a Rust toolchain, so under sudo this installs the existing build without rebuilding.
+install: ## install the output of `make build`; works with sudo (variables: PREFIX, DESTDIR)
 	@[ -x "$(PROGRAMS)/vswitchd" ] || [ -n "$$SUDO_USER" ] || $(MAKE) --no-print-directory build
 	@packaging/install "$(PROGRAMS)" "$(DESTDIR)" "$(PREFIX)" "$(UNITDIR)"
 
-uninstall: ## stop the service, and remove what install put in place
+uninstall: ## stop the service and remove the installed files
 	@packaging/uninstall "$(DESTDIR)" "$(PREFIX)" "$(UNITDIR)"
 
-deb: ## make packages for Debian and Ubuntu in target/packages
+deb: ## build Debian and Ubuntu packages in target/packages
 	@packaging/setup deb
 	@[ "$(PROGRAMS)" != "$(RELEASE)" ] || $(MAKE) --no-print-directory build
 	@made=$$(packaging/package deb "$(PROGRAMS)" "$(PACKAGES)") && echo "$$made" && \
 	  { ! command -v lintian >/dev/null || lintian --allow-root --fail-on error $$made; }
 
-rpm: ## make packages for Fedora, openSUSE and others with rpm
+rpm: ## build RPM packages for Fedora, openSUSE and similar distributions
 	@packaging/setup rpm
 	@[ "$(PROGRAMS)" != "$(RELEASE)" ] || $(MAKE) --no-print-directory build
 	@packaging/package rpm "$(PROGRAMS)" "$(PACKAGES)"
 
-tarball: ## make an archive with static programs, for every distribution
+tarball: ## build an archive of static binaries for any distribution
 	@packaging/setup build static
 	$(CARGO) build --locked --release --target $(MUSL) -p vswitch
 	@packaging/package tarball "$(CARGO_TARGET_DIR)/$(MUSL)/release" "$(PACKAGES)"
 
-clean: ## remove everything that was built
+clean: ## remove all build output
 	$(CARGO) clean

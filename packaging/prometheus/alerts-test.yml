@@ -1,4 +1,4 @@
-# Run by `promtool test rules`, in this directory.
+# Tests for alerts.yml. Run `promtool test rules alerts-test.yml` in this directory.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
@@ -33,23 +33,23 @@ tests:
         exp_alerts:
           - exp_labels: { job: vswitch, instance: a, severity: critical }
             exp_annotations:
-              summary: vswitchd on a does not answer
-              description: Containers there go on, but nothing can be changed. See systemctl status vswitchd and its log.
+              summary: vswitchd on a is not responding
+              description: Containers on this host keep running, but no changes are possible. Run 'systemctl status vswitchd' and check the log.
       - eval_time: 20m
         alertname: VswitchLosesFrames
         exp_alerts:
           - exp_labels: { instance: a, reason: tap_full, severity: warning }
             exp_annotations:
-              summary: "a drops 10 frames a second: tap_full"
-              description: vswitchctl drops says there which frames these are, why they are dropped, and what helps.
+              summary: "a drops 10 frames per second: tap_full"
+              description: Run 'vswitchctl drops' on this host to see the dropped frames, the cause and the remedy.
       - eval_time: 6m
         alertname: VswitchPortDown
         exp_alerts:
           - exp_labels:
               { instance: a, container: web, interface: eth0, network: bridge, port: "1", severity: warning }
             exp_annotations:
-              summary: eth0 of web on a does not work
-              description: vswitchctl port ls says why.
+              summary: interface eth0 of container web on a is down
+              description: Run 'vswitchctl port ls' on this host to see the reason.
       - eval_time: 20m
         alertname: VswitchNoQuorum
         exp_alerts: []
@@ -58,12 +58,12 @@ tests:
         exp_alerts:
           - exp_labels: { instance: a, severity: critical }
             exp_annotations:
-              summary: a knows no leader of its cluster
-              description: Overlay networks cannot be changed. vswitchctl cluster health names the nodes that are missing.
+              summary: a has no cluster leader
+              description: Overlay networks cannot be changed. Run 'vswitchctl cluster health' to see which nodes are unreachable.
       - eval_time: 25m
         alertname: VswitchSlowCommits
         exp_alerts:
           - exp_labels: { instance: a, severity: warning }
             exp_annotations:
-              summary: changes of the cluster that a leads take 2s
-              description: A majority of voters has to write each. vswitchctl cluster health says which disk or node is slow; if none is, look at the network between them.
+              summary: cluster changes take 2s to commit on leader a
+              description: A majority of the voters must write each change to disk. Run 'vswitchctl cluster health' to find a slow disk or node. If there is none, check the network between the nodes.
