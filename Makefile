@@ -156,7 +156,7 @@ reference: ## regenerate the manual's reference pages from the code
 	$(CARGO) build --locked --workspace --bins --tests
 	VSWITCH_WRITE_TABLES=yes $(LAB) $(CARGO) test --locked --offline --workspace --test suites reference::
 
-lint: ## formatting, clippy and documentation, warnings denied
+lint: ## check formatting, clippy lints and documentation, treating warnings as errors
 	@packaging/setup lint
 	$(CARGO) fmt --all --check
 	$(if $(RUSTC_WORKSPACE_WRAPPER),,$(CARGO) clippy --locked --workspace --all-targets -- -D warnings)

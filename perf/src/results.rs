@@ -253,7 +253,7 @@ pub mod tests {
     #[test]
     fn other_files_are_refused_with_a_reason() {
         let error = Results::from_json("{\"format\": 1}").unwrap_err().to_string();
-        assert!(error.contains("format 1 "), "{error}");
+        assert!(error.contains("format 1, "), "{error}");
         assert!(Results::from_json("[]").is_err());
         assert!(Results::from_json("{\"format\": 2}").unwrap_err().to_string().contains("damaged"));
     }
