@@ -57,7 +57,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo test test-kernels docker-test book reference lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo test test-rootless test-kernels docker-test book reference lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
