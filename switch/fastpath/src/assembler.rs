@@ -1,8 +1,9 @@
-//! An assembler for the kernel's BPF instruction set (RFC 9669), as far as the programs here need it.
+//! An assembler for the subset of the BPF instruction set (RFC 9669) that this crate uses.
 
 use vswitch_sys::bpf::{Instruction, load_map};
 
-/// A register. `R0` has the result of a call, `R1` to `R5` are its arguments and lost by it, `R10` is the end of the stack.
+/// A BPF register. `R0` holds the result of a call. `R1` to `R5` hold the arguments and are clobbered by the call. `R10` is the
+/// frame pointer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Register {
@@ -29,7 +30,7 @@ pub(crate) enum Size {
     U64 = 0x18,
 }
 
-/// Condition of a jump; numbers are compared without sign.
+/// Condition of a jump. Comparisons are unsigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Condition {
@@ -58,13 +59,13 @@ impl From<i32> for Operand {
     }
 }
 
-/// Instructions with jumps to labels of type `L`.
+/// Builds a program from instructions and jump labels of type `L`.
 #[derive(Debug)]
 pub(crate) struct Assembler<L> {
     instructions: Vec<Instruction>,
     /// Positions of labels.
     labels: Vec<(L, usize)>,
-    /// Positions of jumps whose offsets are still missing.
+    /// Positions of the jumps whose offsets are not resolved yet.
     jumps: Vec<(L, usize)>,
 }
 
@@ -111,12 +112,12 @@ impl<L: Copy + PartialEq> Assembler<L> {
         self.operate(0x47, to, Operand::Register(by));
     }
 
-    /// Turns a number of 16 or 32 bits that was loaded from a frame into one of this machine.
+    /// Converts a 16-bit or 32-bit register value from network byte order to native byte order.
     pub(crate) fn swap_from_wire(&mut self, size: Size, number: Register) {
         self.push(0xdc, number as u8, 0, if size == Size::U16 { 16 } else { 32 });
     }
 
-    /// `*(base + offset) += by`, of 64 bits, which other processors may change at the same time.
+    /// Emits `*(base + offset) += by` as an atomic 64-bit addition.
     pub(crate) fn add_atomically(&mut self, base: Register, offset: i16, by: Register) {
         self.push(0xdb, base as u8 | (by as u8) << 4, offset, 0);
     }
@@ -126,12 +127,12 @@ impl<L: Copy + PartialEq> Assembler<L> {
         self.operate(0x27, to, Operand::Number(by));
     }
 
-    /// `to /= by`, which is not 0.
+    /// `to /= by`. The divisor must not be 0.
     pub(crate) fn divide(&mut self, to: Register, by: i32) {
         self.operate(0x37, to, Operand::Number(by));
     }
 
-    /// `to %= by`, which is not 0.
+    /// `to %= by`. The divisor must not be 0.
     pub(crate) fn remainder(&mut self, to: Register, by: i32) {
         self.operate(0x97, to, Operand::Number(by));
     }
@@ -146,17 +147,17 @@ impl<L: Copy + PartialEq> Assembler<L> {
         self.push(0x63 | size as u8, base as u8 | (from as u8) << 4, offset, 0);
     }
 
-    /// `to = ` the map at this position of the program's list.
+    /// Loads a reference to a map into `to`. `position` is the map's index in the program's list of maps.
     pub(crate) fn load_map(&mut self, to: Register, position: i32) {
         self.instructions.extend(load_map(to as u8, position));
     }
 
-    /// `R0 = function(R1, ...)`, by the function's number in `enum bpf_func_id`.
+    /// Calls a BPF helper by its number in `enum bpf_func_id`: `R0 = function(R1, ...)`.
     pub(crate) fn call(&mut self, function: i32) {
         self.push(0x85, 0, 0, function);
     }
 
-    /// Ends the program with `R0` as its result.
+    /// Emits an exit instruction, which returns `R0`.
     pub(crate) fn exit(&mut self) {
         self.push(0x95, 0, 0, 0);
     }
@@ -177,7 +178,7 @@ impl<L: Copy + PartialEq> Assembler<L> {
         self.operate(0x05 | condition as u8, first, second.into());
     }
 
-    /// Names the position of the next instruction.
+    /// Defines a label at the position of the next instruction.
     pub(crate) fn label(&mut self, label: L) {
         self.labels.push((label, self.instructions.len()));
     }
@@ -186,7 +187,7 @@ impl<L: Copy + PartialEq> Assembler<L> {
         self.labels.iter().any(|(known, _)| *known == label)
     }
 
-    /// The program, with the offsets of all jumps.
+    /// Resolves the jump offsets and returns the instructions.
     pub(crate) fn finish(mut self) -> Vec<Instruction> {
         for (label, at) in self.jumps {
             let target = self.labels.iter().find(|(other, _)| *other == label).map(|(_, target)| *target);

@@ -1,20 +1,22 @@
 //! Chooses how frames enter containers, so that an XDP program on a container's interface sees all of them.
 //!
-//! No BPF helper suffices by itself. `bpf_redirect_peer` skips the veth driver, and with it native XDP. `bpf_redirect` to the host end
-//! passes the driver, but marks the frame as redirected, and generic XDP skips such frames. So there are two paths:
+//! No single BPF helper achieves this. `bpf_redirect_peer` skips the veth driver, and therefore native XDP. `bpf_redirect` to the
+//! host end goes through the driver, but marks the frame as redirected, and generic XDP skips such frames. So there are two
+//! paths:
 //!
-//! - *Direct delivery* is `bpf_redirect_peer`. It is used for frames to the port's own MAC address, outside of wires, while the
-//!   container's interface is known to have no native XDP program.
-//! - The *relay* takes all other frames. The fabric's loopback interface receives the frame, and an nftables rule there transmits it on
-//!   the host end whose index is in the frame's mark. That is an ordinary transmission on a veth pair.
+//! - *Direct delivery* uses `bpf_redirect_peer`. It applies to frames addressed to the port's own MAC address, except in wires,
+//!   as long as the container's interface is known to have no native XDP program.
+//! - The *relay* handles all other frames. The frame is redirected to the fabric's loopback interface. An nftables rule there
+//!   transmits it on the host end whose index is in the frame's mark, as an ordinary veth transmission.
 //!
 //! # Detecting native XDP without a delay
-//! When a native XDP program is attached or detached, the veth driver changes the maximum MTU and the features of the peer, which is
-//! the host end, and the kernel sends an rtnetlink notification in the fabric. A socket filter runs while that is sent, so before the
-//! attaching system call returns, and updates the port's flag. No thread of this process is involved.
+//! When a native XDP program is attached or detached, the veth driver changes the maximum MTU and the features of the host end.
+//! The kernel then sends an rtnetlink notification in the fabric. A socket filter runs on that notification and updates the
+//! port's flag before the attaching system call returns. No thread of this process is involved.
 //!
-//! The socket ends with this process, and the flags may then become stale. Direct delivery is therefore a tail call through a program
-//! array, which the kernel empties when its last descriptor is closed. While no daemon runs, all frames take the relay.
+//! The socket closes when this process exits, and the flags may then become stale. Direct delivery is therefore a tail call
+//! through a program array, which the kernel empties when its last descriptor is closed. While no daemon runs, all frames take
+//! the relay.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -59,18 +61,18 @@ const NETDEV: u8 = 5;
 const TABLE: &[u8] = b"vswitch\0";
 const CHAIN: &[u8] = b"relay\0";
 
-/// Keeps the flags that the programs read up to date.
+/// Maintains the relay and the per-port flags that allow direct delivery.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     maps: Arc<Maps>,
-    /// The socket with the filter, which receives nothing.
+    /// The rtnetlink socket that the filter is attached to. The filter discards every message.
     notifications: OwnedFd,
-    /// The socket for nftables, or the reason why there is no relay.
+    /// The netlink socket for nftables, or the error that prevented setting up the relay.
     relay: io::Result<OwnedFd>,
 }
 
 impl Delivery {
-    /// Sets up the relay and allows direct delivery to the ports that are [added](Delivery::add_port) from now on.
+    /// Sets up the relay, and enables direct delivery for ports that are [added](Delivery::add_port) later.
     pub(crate) fn start(fabric: &NetNs, maps: Arc<Maps>) -> Result<Delivery, Unsupported> {
         let load = |kind, name, code: &[_]| Program::load_as(kind, name, LICENSE, code, &maps.shared());
         let filter = load(ProgramKind::SocketFilter, "vswitch_links", &program::link_filter())?;
@@ -88,18 +90,19 @@ impl Delivery {
         Ok(delivery)
     }
 
-    /// Sets the flag of a port that is in the maps. The kernel's reply passes the filter, as a notification does.
+    /// Initializes the flag of a port that is already in the maps. This queries the host end, and the socket filter processes the
+    /// reply like a notification.
     pub(crate) fn add_port(&self, slot: u32, host_end: u32) -> io::Result<()> {
         self.maps.set_flag(slot, false)?;
         self.send(&message(GET_LINK, REQUEST, &link_header(host_end, 0)))
     }
 
-    /// The reason why the kernel has no relay, if it has none.
+    /// Returns the error that prevented setting up the relay, if any.
     pub(crate) fn relay_error(&self) -> Option<&io::Error> {
         self.relay.as_ref().err()
     }
 
-    /// Sets up the parts of the relay that are missing. Does nothing on a kernel without a relay.
+    /// Recreates any missing parts of the relay. Does nothing if the kernel does not support the relay.
     pub(crate) fn restore_relay(&self) -> io::Result<()> {
         let Ok(socket) = &self.relay else { return Ok(()) };
         self.send(&message(SET_LINK, REQUEST, &link_header(LOOPBACK, nix::libc::IFF_UP as u32)))?;
@@ -119,12 +122,12 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        // Others may keep the maps open. If this fails, the kernel empties the array once they are closed.
+        // Other handles may keep the maps open. If this call fails, the kernel empties the array once they are all closed.
         let _ = self.maps.set_direct(None);
     }
 }
 
-/// The nftables transaction that replaces the relay's table with this one:
+/// Builds the nftables transaction that replaces the relay's table with the following:
 ///
 /// ```text
 /// table netdev vswitch {
@@ -132,7 +135,7 @@ impl Drop for Delivery {
 /// }
 /// ```
 ///
-/// `fwd` would mark the frame as redirected, which `dup` does not.
+/// The rule uses `dup` because `fwd` would mark the frame as redirected.
 fn relay_batch() -> Vec<u8> {
     const NESTED: u16 = 0x8000;
     const REGISTER: u32 = 1;
@@ -155,7 +158,7 @@ fn relay_batch() -> Vec<u8> {
     let bracket = |kind| message(kind, REQUEST, &[0, 0, high, low]);
     [
         bracket(BATCH_BEGIN),
-        // Deleting a table that does not exist is an error.
+        // Create the table first, because deleting a table that does not exist is an error.
         nft_message(NEW_TABLE, CREATE, &table),
         nft_message(DELETE_TABLE, 0, &table),
         nft_message(NEW_TABLE, CREATE, &table),
@@ -170,10 +173,11 @@ fn open(protocol: SockProtocol) -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?)
 }
 
-/// Sends messages and reads all replies, which the kernel queues during the call. Returns the type of the first message in each.
+/// Sends netlink messages and reads all replies, which the kernel queues during the send. Returns the type of the first message
+/// in each reply.
 ///
 /// # Errors
-/// The first one that the kernel reports.
+/// Returns the first error that the kernel reports.
 fn exchange(socket: &OwnedFd, messages: &[u8]) -> io::Result<Vec<u16>> {
     send(socket.as_raw_fd(), messages, MsgFlags::empty())?;
     let mut reply = vec![0; 8192];
@@ -200,7 +204,7 @@ fn nft_message(kind: u16, flags: u16, attributes: &[u8]) -> Vec<u8> {
     message(kind, REQUEST | flags, &[&[NETDEV, 0, 0, 0], attributes].concat())
 }
 
-/// A `struct ifinfomsg` that names an interface and sets these flags.
+/// Builds a `struct ifinfomsg` that selects an interface and sets the given flags.
 fn link_header(interface: u32, flags: u32) -> Vec<u8> {
     [0, interface, flags, flags].map(u32::to_ne_bytes).concat()
 }

@@ -1,7 +1,7 @@
-//! Attachment of programs to interfaces, as classifiers of what these receive (tc-bpf(8), include/uapi/linux/pkt_cls.h), by
-//! rtnetlink(7). All functions act in the calling thread's network namespace.
+//! Attaches eBPF programs to interfaces as tc ingress classifiers (tc-bpf(8), include/uapi/linux/pkt_cls.h), using rtnetlink(7).
+//! All functions act in the calling thread's network namespace.
 //!
-//! A newer way to attach programs, TCX, makes the kernel wait for all processors each time, 10 ms and more.
+//! The newer TCX API is not used, because each attachment waits for all CPUs, which takes 10 ms or more.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -11,7 +11,7 @@ use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType
 use vswitch_sys::bpf::Program;
 use vswitch_sys::netlink::{attribute, dump, encode};
 
-/// Types of messages (include/uapi/linux/rtnetlink.h, netlink.h).
+/// Netlink message types and flags (include/uapi/linux/rtnetlink.h, netlink.h).
 const ERROR: u16 = 2;
 const NEW_DISCIPLINE: u16 = 36;
 const NEW_FILTER: u16 = 44;
@@ -23,7 +23,7 @@ const REQUEST: u16 = 0x01;
 const ACKNOWLEDGE: u16 = 0x04;
 const CREATE: u16 = 0x400;
 
-/// TC_H_CLSACT, and the hooks below it for received frames (TC_H_MIN_INGRESS) and for those that leave (TC_H_MIN_EGRESS).
+/// TC_H_CLSACT, and its ingress (TC_H_MIN_INGRESS) and egress (TC_H_MIN_EGRESS) hooks.
 const CLSACT: u32 = 0xffff_fff1;
 const INGRESS: u32 = 0xffff_fff2;
 const EGRESS: u32 = 0xffff_fff3;
@@ -31,19 +31,20 @@ const CLSACT_HANDLE: u32 = 0xffff_0000;
 /// ETH_P_ALL, for frames of all protocols.
 const ALL: u32 = 3u16.to_be() as u32;
 
-/// Place of a program among those of an interface.
+/// The tc handle and priority that identify a filter on an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// Number among the programs of the same priority.
+    /// Distinguishes filters that have the same priority.
     handle: u32,
     priority: u16,
 }
 
 impl Place {
-    /// The place in an interface where no other program is.
+    /// The handle and priority to use on an interface that has no other filters.
     pub(crate) const ONLY: Place = Place { handle: 1, priority: 1 };
 
-    /// A place after the programs of others, which may keep frames for themselves. The handle tells apart the daemons of one host.
+    /// Returns a place that runs after the filters of other software, so that they can consume frames first. The handle
+    /// distinguishes several daemons on one host.
     pub(crate) const fn behind_others(handle: u32) -> Place {
         Place { handle, priority: 0xff00 }
     }
@@ -60,7 +61,7 @@ const PROGRAM: u16 = 6;
 const PROGRAM_NAME: u16 = 7;
 const PROGRAM_FLAGS: u16 = 8;
 const PROGRAM_ID: u16 = 11;
-/// TCA_BPF_FLAG_ACT_DIRECT: the result of the program says what happens to the frame.
+/// TCA_BPF_FLAG_ACT_DIRECT: the program's return value is the action to apply to the frame.
 const DIRECT: u32 = 1;
 
 /// Name of our filters.
@@ -70,13 +71,13 @@ const HEADER_BYTES: usize = 16;
 /// `struct tcmsg`.
 const TC_BYTES: usize = 20;
 
-/// Attaches a program to what an interface receives, in place of the one that this function attached before.
+/// Attaches a program to the ingress hook of an interface, replacing any program at the same `place`.
 pub(crate) fn attach(program: &Program, interface: u32, place: Place) -> io::Result<()> {
     let socket = open()?;
     let discipline =
         message(NEW_DISCIPLINE, interface, [CLSACT_HANDLE, CLSACT, 0], &encode(KIND, b"clsact\0"));
     match request(&socket, &discipline) {
-        // The older discipline `ingress` has this hook, too.
+        // A qdisc exists already. It may be the older `ingress` qdisc, which provides the same hook.
         Err(error) if matches!(error.raw_os_error(), Some(EEXIST | EINVAL)) => {}
         done => drop(done?),
     }
@@ -89,7 +90,7 @@ pub(crate) fn attach(program: &Program, interface: u32, place: Place) -> io::Res
     request(&socket, &message(NEW_FILTER, interface, place.numbers(), &attributes)).map(drop)
 }
 
-/// Id of the program that [`attach`] attached to an interface.
+/// Returns the ID of the program that [`attach`] attached to an interface, if there is one.
 pub(crate) fn attached(interface: u32, place: Place) -> io::Result<Option<u32>> {
     let question = message(GET_FILTER, interface, place.numbers(), &encode(KIND, b"bpf\0"));
     match request(&open()?, &question) {
@@ -99,13 +100,13 @@ pub(crate) fn attached(interface: u32, place: Place) -> io::Result<Option<u32>> 
                 options.and_then(|options| attribute(options, PROGRAM_ID)).and_then(|id| id.first_chunk());
             Ok(id.map(|id| u32::from_ne_bytes(*id)))
         }
-        // Without the discipline the hook does not exist.
+        // Without a qdisc, the hook does not exist.
         Err(error) if matches!(error.raw_os_error(), Some(ENOENT | EINVAL)) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Removes the program that [`attach`] attached, and the discipline if there is no other one. Idempotent.
+/// Detaches the program that [`attach`] attached. Also removes the `clsact` qdisc if no other filters remain. Idempotent.
 pub(crate) fn detach(interface: u32, place: Place) -> io::Result<()> {
     let removal = message(DELETE_FILTER, interface, place.numbers(), &encode(KIND, b"bpf\0"));
     match request(&open()?, &removal) {
@@ -118,17 +119,17 @@ pub(crate) fn detach(interface: u32, place: Place) -> io::Result<()> {
     let discipline = [CLSACT_HANDLE, CLSACT, 0];
     let removal = message(DELETE_DISCIPLINE, interface, discipline, &encode(KIND, b"clsact\0"));
     match request(&open()?, &removal) {
-        // It is another one.
+        // The qdisc is not `clsact`, or no longer exists.
         Err(error) if matches!(error.raw_os_error(), Some(ENOENT | EINVAL | ENODEV)) => Ok(()),
         done => done.map(drop),
     }
 }
 
-/// Whether an interface has an ingress filter of another program than vswitchd. An earlier filter may redirect frames before our program
-/// sees them, and a later one would miss the frames that our program takes.
+/// Returns whether an interface has an ingress filter that does not belong to vswitchd. A filter that runs earlier may redirect
+/// frames before our program sees them. A filter that runs later would miss the frames that our program redirects.
 ///
 /// # Errors
-/// Those of netlink.
+/// Fails if the netlink request fails.
 pub fn has_foreign_filter(interface: u32) -> io::Result<bool> {
     let is_foreign = |filter: &Vec<u8>| {
         let attributes = filter.get(TC_BYTES..).unwrap_or_default();
@@ -153,7 +154,7 @@ fn open() -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?)
 }
 
-/// Sends a message, and returns the answer: the acknowledgement, or what was asked for.
+/// Sends a netlink request and returns the reply, which is an acknowledgment or the requested data.
 fn request(socket: &OwnedFd, message: &[u8]) -> io::Result<Vec<u8>> {
     send(socket.as_raw_fd(), message, MsgFlags::empty())?;
     let mut reply = vec![0; 8192];
@@ -168,12 +169,12 @@ fn request(socket: &OwnedFd, message: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Type of a message.
+/// Returns the type of a netlink message.
 fn kind_of(message: &[u8]) -> Option<u16> {
     message.get(4..6).and_then(|kind| kind.first_chunk()).map(|kind| u16::from_ne_bytes(*kind))
 }
 
-/// A message about a discipline or a filter, with its handle, parent and info.
+/// Builds a netlink message about a qdisc or filter. `numbers` holds the handle, parent and info fields.
 fn message(kind: u16, interface: u32, numbers: [u32; 3], attributes: &[u8]) -> Vec<u8> {
     let flags = match kind {
         GET_FILTER => REQUEST,

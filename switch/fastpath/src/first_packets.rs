@@ -1,9 +1,9 @@
-//! First packets of the clients of published ports, on their way from the sockets of this host to a worker.
+//! Queues that pass the SYNs of clients of published ports from the host's listening sockets to a worker.
 //!
-//! The socket listens, so the host's firewall judges a client as that of any service. Its filter then hands the packet over and has
-//! the socket not answer; see `program/first_packet.rs`.
+//! A published port has a real listening socket, so the host's firewall treats its clients like those of any other service. A
+//! socket filter then queues the SYN for the worker and hides it from the socket. See `program/first_packet.rs`.
 //!
-//! By the same queue come segments of translated connections that have passed the host's network stack.
+//! The queue also carries segments of NAT connections that have passed through the host's network stack.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -12,29 +12,29 @@ use vswitch_sys::bpf::{Instruction, Program, ProgramKind, RecordQueue};
 use crate::program::{holding_filter, listener_filter, no_packet_filter, reservation_filter};
 use crate::{LICENSE, Unsupported};
 
-/// A record: the number of the socket, the length of the packet, the interface that it came by, and the packet. A segment has no interface,
-/// and no IP header.
+/// Offsets in a queue record, which holds the socket cookie, the packet length, the ingress interface and the packet. In the
+/// record of a segment, the interface is 0 and the packet has no IP header.
 pub(crate) const LENGTH_AT: usize = 8;
 pub(crate) const INTERFACE_AT: usize = LENGTH_AT + 4;
 pub(crate) const PACKET_AT: usize = INTERFACE_AT + 4;
-/// Longest first packet, and the length of its record.
+/// Maximum size of a queued SYN, and the size of its record.
 pub(crate) const PACKET_BYTES_MAX: usize = 100;
 pub(crate) const RECORD_BYTES: usize = (PACKET_AT + PACKET_BYTES_MAX).next_multiple_of(8);
 
-/// Value in place of the interface index for a SYN whose connection the kernel cannot translate.
+/// Value that replaces the interface index for a SYN whose connection cannot use kernel NAT.
 pub const UNSEALED: u32 = u32::MAX;
 
-/// TTL or hop limit that marks a SYN which a worker passes back to the socket, so that it is not held again. A client whose SYN arrives
-/// with this value is merely accepted before the container is asked.
+/// TTL or hop limit that marks a SYN reinjected by a worker, so that the filter does not hold it again. If a client's own SYN
+/// happens to have this value, the client is simply accepted before the container is contacted.
 pub const RELEASED_HOPS: u8 = 199;
 
-/// Room for some thousand SYNs. The listening sockets answer further clients themselves.
+/// Size of the queue of held SYNs, enough for a few thousand. When it is full, the listening sockets reply to clients directly.
 const SYN_QUEUE_BYTES: u32 = 1 << 18;
 
-/// Room for 16 of the largest segments. Lost segments are retransmitted.
+/// Size of the packet queue, enough for 16 segments of the maximum size. TCP retransmits any segments that do not fit.
 const QUEUE_BYTES: u32 = 1 << 20;
 
-/// The queue of one worker, and the filters that fill it.
+/// One worker's packet queue, and the socket filters that fill it.
 #[derive(Debug)]
 pub struct FirstPackets {
     queue: RecordQueue,
@@ -43,39 +43,42 @@ pub struct FirstPackets {
     of_containers: Program,
 }
 
-/// A packet that a socket has handed over.
+/// A packet that a socket filter has queued for the worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Received {
     First(FirstPacket),
-    /// A segment of a connection, by the number of the socket that keeps its ends.
+    /// A TCP segment of a NAT connection. `socket` is the cookie of the socket that reserves the connection's addresses and
+    /// ports.
     Segment {
         socket: u64,
         bytes: Vec<u8>,
     },
 }
 
-/// The first packet of a client.
+/// The SYN of a client of a published port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirstPacket {
-    /// The number of the socket that has got it, see [`vswitch_sys::tcp::cookie`].
+    /// Cookie of the socket that received the SYN. See [`vswitch_sys::tcp::cookie`].
     pub socket: u64,
-    /// Index of the interface that it came by, or [`UNSEALED`].
+    /// Index of the interface that the SYN arrived on, or [`UNSEALED`].
     pub interface: u32,
-    /// The packet from its IP header on, which has no options.
+    /// The packet, starting at its IP header. The IP header has no options.
     pub packet: Vec<u8>,
 }
 
-/// Loads the filter of a socket that gets no packet at all.
+/// Loads a socket filter that drops every packet.
 ///
 /// # Errors
-/// Those of [`FirstPackets::open`].
+/// Fails in the same cases as [`FirstPackets::open`].
 pub fn silence() -> Result<Program, Unsupported> {
     Ok(Program::load_as(ProgramKind::SocketFilter, "vswitch_silence", LICENSE, &no_packet_filter(), &[])?)
 }
 
 impl FirstPackets {
+    /// Creates the queue and loads the socket filters.
+    ///
     /// # Errors
-    /// When the kernel does not support it, or the rights of this process do not allow it.
+    /// Fails if the kernel lacks support or this process lacks the privileges.
     pub fn open() -> Result<FirstPackets, Unsupported> {
         let queue = RecordQueue::create("vswitch_first", QUEUE_BYTES)?;
         let load = |name, filter: &[Instruction]| {
@@ -87,22 +90,22 @@ impl FirstPackets {
         Ok(FirstPackets { queue, of_listeners, of_clients, of_containers })
     }
 
-    /// The filter of a listening socket, which serves all clients that no worker can.
+    /// Returns the filter for listening sockets. The socket still accepts any client that the filter does not queue for a worker.
     pub fn of_listeners(&self) -> &Program {
         &self.of_listeners
     }
 
-    /// The filter of a socket that only keeps the ends of a client's connection.
+    /// Returns the filter for a socket that only reserves the addresses and ports of an inbound connection.
     pub fn of_clients(&self) -> &Program {
         &self.of_clients
     }
 
-    /// The filter of a socket that only keeps the ends of a connection that a container has begun.
+    /// Returns the filter for a socket that only reserves the addresses and ports of an outbound connection.
     pub fn of_containers(&self) -> &Program {
         &self.of_containers
     }
 
-    /// The next packet. The descriptor has an event for later ones only after this has returned `None`.
+    /// Returns the next queued packet. The descriptor signals new packets only after this has returned `None`.
     pub fn take(&mut self) -> Option<Received> {
         take(&mut self.queue)
     }
@@ -132,13 +135,13 @@ impl AsFd for FirstPackets {
     }
 }
 
-/// The clients whose SYNs a listening socket hands to the worker instead of answering them.
+/// Selects the clients whose SYNs are queued for the worker instead of being answered by the listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hold {
     All,
     /// Clients on this host.
     Local,
-    /// Clients on this host, and clients whose connections the kernel can translate.
+    /// Clients on this host, and clients whose connections can use kernel NAT.
     LocalAndSealed,
 }
 
@@ -152,8 +155,10 @@ pub struct HeldSyns {
 }
 
 impl HeldSyns {
+    /// Creates the queue and loads the socket filters.
+    ///
     /// # Errors
-    /// Those of [`FirstPackets::open`].
+    /// Fails in the same cases as [`FirstPackets::open`].
     pub fn open() -> Result<HeldSyns, Unsupported> {
         let queue = RecordQueue::create("vswitch_held", SYN_QUEUE_BYTES)?;
         let load = |hold| {
@@ -165,7 +170,7 @@ impl HeldSyns {
         Ok(HeldSyns { queue, all, local, local_and_sealed })
     }
 
-    /// The socket filter that holds these clients.
+    /// Returns the socket filter that holds the SYNs of the selected clients.
     pub fn filter(&self, hold: Hold) -> &Program {
         match hold {
             Hold::All => &self.all,
@@ -174,7 +179,7 @@ impl HeldSyns {
         }
     }
 
-    /// The next SYN. The descriptor signals later ones only after this has returned `None`.
+    /// Returns the next held SYN. The descriptor signals new SYNs only after this has returned `None`.
     pub fn take(&mut self) -> Option<FirstPacket> {
         loop {
             if let Received::First(syn) = take(&mut self.queue)? {

@@ -1,4 +1,4 @@
-//! Tests that load the programs into the kernel. They need root on the machine; `make test` leaves them out without it.
+//! Tests that load the eBPF programs into the kernel. They require root on the machine, and `make test` skips them otherwise.
 
 mod checks;
 mod fabric;

@@ -1,11 +1,11 @@
-//! Maps that the programs share with the writer: their shapes, keys and values, in the machine's byte order.
+//! Layout of the eBPF maps: their types, sizes, keys and values. Numbers are in native byte order.
 //!
-//! Values in the array of ports are changed in place, so a program may see half of a change. `network` is one word and decides
-//! whether the others count.
+//! Entries of the port array are updated in place, so a program may see a partial update. The field `network` is a single word,
+//! and it determines whether the other fields are valid.
 //!
-//! The next version of this program takes the maps over by their names and sizes. A map whose content changes gets another name: then
-//! it is made anew. So that connections to the outside outlive such a change of [`TcpEnds`] or [`NatValue`], the new version has to
-//! read the earlier maps, too.
+//! After an upgrade, the new daemon identifies the maps by name and size. When the format of a map changes, rename the map so
+//! that it is recreated. For NAT connections to survive a change to [`TcpEnds`] or [`NatValue`], the new version must also read
+//! the old maps.
 
 use std::mem::offset_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,49 +16,49 @@ use vswitch_sys::bpf::{MapKind, MapShape};
 
 use crate::RemoteEndpoint;
 
-/// Largest number of ports at the same time. All others use the slow path.
+/// Maximum number of ports on the fast path. Additional ports use the slow path.
 pub const PORTS_MAX: u32 = 4096;
 
-/// Largest number of endpoints on other hosts at the same time. Frames for all others use the slow path.
+/// Maximum number of endpoints on other hosts that the fast path knows. Frames to additional endpoints use the slow path.
 pub const REMOTE_ENDPOINTS_MAX: u32 = 16_384;
 
-/// Largest number of connections at the same time whose answers workers take.
+/// Maximum number of connections whose replies are diverted to workers.
 pub const REPLIES_MAX: u32 = 16_384;
 
-/// Largest number of connections to the outside at the same time that the kernel translates. All others are sockets of this host.
+/// Maximum number of connections that use kernel NAT. Additional connections are proxied through host sockets.
 pub const TRANSLATIONS_MAX: u32 = 32_768;
 
-/// Slot of the counts for the tunnels of this host, after those of all ports.
+/// Slot that holds the counters for this host's VXLAN traffic. It follows the slots of the ports.
 pub(crate) const TUNNEL_SLOT: u32 = PORTS_MAX;
 
 pub(crate) const MAPS_COUNT: usize = 9;
 
-/// The maps in the order in which the instructions count them.
+/// Names and shapes of the maps. The programs refer to a map by its index in this list.
 pub(crate) const MAPS: [(&str, MapShape); MAPS_COUNT] = [
-    // From the index of an interface, a host end or a TAP, to the slot of its port.
+    // Interface index (host end or TAP) -> slot of its port.
     ("vswitch_links", shape(MapKind::Hash, 4, 4, 2 * PORTS_MAX)),
-    // From an `endpoint_key` to the slot of the port that it is behind; in a wire, from a `wire_key` to that of the other end.
+    // `endpoint_key` -> slot of the endpoint's port. For wires, `wire_key` -> slot of the port at the other end.
     ("vswitch_macs", shape(MapKind::Hash, ENDPOINT_KEY_BYTES, 4, PORTS_MAX)),
-    // From a slot to its `PortValue`.
+    // Slot -> `PortValue`.
     ("vswitch_ports", shape(MapKind::Array, 4, PORT_VALUE_BYTES, PORTS_MAX)),
-    // From a slot to its `Counts`, for each processor.
+    // Slot -> `Counts`, per CPU.
     ("vswitch_counts", shape(MapKind::PerCpuArray, 4, COUNTS_BYTES, PORTS_MAX + 1)),
-    // From an `endpoint_key` to the `RemoteValue` of an endpoint on another host; in a wire, from a `wire_key`.
+    // `endpoint_key` (for wires, `wire_key`) -> `RemoteValue` of an endpoint on another host.
     ("vswitch_far", shape(MapKind::Hash, ENDPOINT_KEY_BYTES, REMOTE_VALUE_BYTES, REMOTE_ENDPOINTS_MAX)),
-    // The `TcpEnds`s of connections whose answers a worker takes.
+    // Set of the `TcpEnds` of connections whose replies are diverted to a worker.
     ("vswitch_answers", shape(MapKind::Hash, TCP_ENDS_BYTES, 4, REPLIES_MAX)),
-    // At 0, the number of these connections.
+    // A single entry with the number of diverted connections.
     ("vswitch_taken", shape(MapKind::Array, 4, 4, 1)),
-    // From the `TcpEnds` of a translated connection's packets, in either direction, to the slot of its `NatValue`.
+    // `TcpEnds` of either direction of a NAT connection -> slot of its `NatValue`.
     ("vswitch_flows", shape(MapKind::SparseHash, TCP_ENDS_BYTES, 4, 2 * TRANSLATIONS_MAX)),
     ("vswitch_nat", shape(MapKind::SharedArray, 4, NAT_VALUE_BYTES, TRANSLATIONS_MAX)),
 ];
 
-/// Index of the flag that says whether there is a relay. The flag at a port's slot says whether the container's interface is known to
-/// have no native XDP program. See [`crate::delivery`].
+/// Index of the flag that is set if the nftables relay exists. The other flags are indexed by port slot, and are set if the
+/// container's interface is known to have no native XDP program. See [`crate::delivery`].
 pub(crate) const RELAY_FLAG: u32 = PORTS_MAX;
 
-/// Shapes of the maps that each process creates for itself: the flags, and the array that holds the program for direct delivery.
+/// Shapes of the maps that are not reused after a restart: the flags, and the program array for direct delivery.
 pub(crate) const FLAGS: MapShape = shape(MapKind::Array, 4, 4, PORTS_MAX + 1);
 pub(crate) const DIRECT: MapShape = shape(MapKind::ProgramArray, 4, 4, 1);
 
@@ -67,7 +67,7 @@ const fn shape(kind: MapKind, key_bytes: u32, value_bytes: u32, entries: u32) ->
 }
 
 pub(crate) const ENDPOINT_KEY_BYTES: u32 = 12;
-/// Last word of a [`wire_key`], which is longer than the end of a MAC address in an [`endpoint_key`].
+/// Last word of every [`wire_key`]. It does not fit in 16 bits, so a wire key never equals an [`endpoint_key`].
 pub(crate) const WIRE_KEY_END: u32 = 1 << 16;
 pub(crate) const PORT_VALUE_BYTES: u32 = size_of::<PortValue>() as u32;
 pub(crate) const REMOTE_VALUE_BYTES: u32 = size_of::<RemoteValue>() as u32;
@@ -78,7 +78,7 @@ pub(crate) const COUNTS_BYTES: u32 = size_of::<Counts>() as u32;
 /// Key of an endpoint, see [`endpoint_key`] and [`wire_key`].
 pub(crate) type EndpointKey = [u8; ENDPOINT_KEY_BYTES as usize];
 
-/// Joins the parts of a value, which have its length together. Short connections are many, so theirs are made without a vector.
+/// Concatenates `parts`, whose lengths add up to `BYTES`. This avoids a heap allocation for each new connection.
 fn join<const BYTES: usize>(parts: &[&[u8]]) -> [u8; BYTES] {
     let mut joined = [0; BYTES];
     let mut at = 0;
@@ -89,7 +89,8 @@ fn join<const BYTES: usize>(parts: &[&[u8]]) -> [u8; BYTES] {
     joined
 }
 
-/// Key of a registered endpoint: its network, and its MAC address as a word of four bytes and one of two.
+/// Returns the map key of a registered endpoint. Its three words are the VNI, the first four bytes of the MAC address, and the
+/// last two.
 pub(crate) fn endpoint_key(network: u32, mac: MacAddr) -> EndpointKey {
     let [a, b, c, d, e, f] = mac.0;
     let mut key = EndpointKey::default();
@@ -99,8 +100,8 @@ pub(crate) fn endpoint_key(network: u32, mac: MacAddr) -> EndpointKey {
     key
 }
 
-/// Key of the end of a wire that gets the frames from a port, here or on another host: the network, and the number of that port,
-/// which no other port ever gets. [`FAR_END`](crate::FAR_END) stands for all other hosts.
+/// Returns the map key of the wire end (local or remote) that receives the frames sent by port `from`. The key contains the VNI
+/// and the port number, which is never reused. For frames from another host, `from` is [`FAR_END`](crate::FAR_END).
 pub(crate) fn wire_key(network: u32, from: PortId) -> EndpointKey {
     let mut key = EndpointKey::default();
     for (word, bytes) in [network, from.0, WIRE_KEY_END].into_iter().zip(key.as_chunks_mut::<4>().0) {
@@ -109,32 +110,33 @@ pub(crate) fn wire_key(network: u32, from: PortId) -> EndpointKey {
     key
 }
 
-/// A port as the programs see it.
+/// Map entry that describes a port to the eBPF programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(crate) struct PortValue {
-    /// Its own position in the array.
+    /// Index of this entry in the port array.
     pub slot: u32,
     pub port: u32,
-    /// Index of the veth interface whose peer the container has.
+    /// Index of the veth interface whose peer is in the container.
     pub host_end: u32,
     /// Index of the TAP that a worker reads.
     pub tap: u32,
-    /// VNI of its network; 0 if all of its frames take the slow path. No endpoint is in network 0.
+    /// VNI of the port's network, or 0 if all of the port's frames take the slow path. No endpoint has the VNI 0.
     pub network: u32,
-    /// Largest IP packet, bytes; for a wire to another host, with the VLAN tags of its frame.
+    /// Maximum size of an IP packet, in bytes. For a wire to another host, the frame's VLAN tags count toward this limit.
     pub mtu: u32,
     pub mac: [u8; 6],
-    /// Guard of the host's own port, see [`PortEntry::host_guard`](crate::PortEntry::host_guard).
+    /// Restriction on received frames. See [`PortEntry::host_guard`](crate::PortEntry::host_guard).
     pub host_guard: u16,
-    /// Registered IPv4 address, unspecified if there is none: every port may use such a source (RFC 2131 section 4.1, RFC 4862
-    /// section 5.4).
+    /// Registered IPv4 address, or 0.0.0.0 if there is none. Any port may send from the unspecified address (RFC 2131 section
+    /// 4.1, RFC 4862 section 5.4).
     pub ipv4: [u8; 4],
-    /// VNI of its network, also for a slow port; 0 if its addresses are not known yet. Only the writer reads it.
+    /// VNI of the port's network, even if the port is slow, or 0 if the port is not configured yet. The eBPF programs do not read
+    /// it.
     pub vni: u32,
-    /// Registered IPv6 address, unspecified if there is none.
+    /// Registered IPv6 address, or `::` if there is none.
     pub ipv6: [u8; 16],
-    /// For an end of a wire, 1 more than the number of the port at the other end; otherwise 0.
+    /// Number of the peer port plus 1 if this port is an end of a wire, otherwise 0.
     pub wire: u32,
 }
 
@@ -149,7 +151,7 @@ impl PortValue {
         bytes
     }
 
-    /// `None` if there are not exactly as many bytes as a value has.
+    /// Decodes a map value. Returns `None` if `bytes` has the wrong length.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<PortValue> {
         let bytes: &[u8; PORT_VALUE_BYTES as usize] = bytes.try_into().ok()?;
         let word = |at: usize| bytes[at..].first_chunk().map(|word| u32::from_ne_bytes(*word));
@@ -178,11 +180,13 @@ impl PortValue {
     }
 }
 
-/// Addresses of the packets of a TCP connection in one direction. An IPv4 address is in the first four of its bytes.
+/// Flow key: the addresses and ports of one direction of a TCP connection or UDP flow. An IPv4 address occupies the first four
+/// bytes of its field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(crate) struct TcpEnds {
-    /// VNI of the network. For packets to the outside, the number of the container's port; for those from there [`from_outside`].
+    /// Scope of the key. This is the VNI within a network, the container's switch port number for outbound NAT packets, and
+    /// [`from_outside`] for inbound NAT packets.
     pub network: u32,
     /// Source and destination port, in network byte order.
     pub ports: [u8; 4],
@@ -219,7 +223,7 @@ impl TcpEnds {
         })
     }
 
-    /// Source and destination.
+    /// Returns the source and destination socket addresses.
     pub(crate) fn addresses(&self, is_ipv6: bool) -> [SocketAddr; 2] {
         let ip = |bytes: [u8; 16]| match bytes {
             [a, b, c, d, ..] if !is_ipv6 => IpAddr::V4(Ipv4Addr::new(a, b, c, d)),
@@ -231,77 +235,80 @@ impl TcpEnds {
     }
 }
 
-/// Stands for a network in the [`TcpEnds`] of packets from the outside, which an EtherType tells apart. No port has such a number.
+/// Returns the `network` value in the [`TcpEnds`] of inbound NAT packets. It includes the EtherType to distinguish IPv4 from
+/// IPv6, and never equals a port number.
 pub(crate) const fn from_outside(ethertype: u16) -> u32 {
     0xffff_0000 | ethertype as u32
 }
 
-/// Makes the difference between the [`TcpEnds`] of a connection and those of datagrams, in what stands for their network.
+/// Bit that is flipped in the `network` field of [`TcpEnds`] to distinguish UDP flows from TCP connections.
 pub(crate) const DATAGRAMS: u32 = 1 << 31;
 
-/// Flag in [`NatValue::kind`]: the programs leave the connection's packets to the worker and to the host's network stack.
+/// Flag in [`NatValue::kind`]: the programs do not translate the connection's packets, but pass them to the worker or to the
+/// host's network stack.
 pub(crate) const NOT_OFFLOADED: u32 = 4;
 
-/// Flag in [`DirectionValue::ended`]: a packet arrived on the uplink while the connection was not offloaded.
+/// Flag in [`DirectionValue::ended`]: a packet arrived on the external interface while the connection was not offloaded.
 pub(crate) const SEEN: u32 = 0x100;
 
-/// A translated connection as the programs see it.
+/// Map entry that describes a NAT connection to the eBPF programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(crate) struct NatValue {
-    /// Ends of the packets that the container sends.
+    /// Flow key of the packets that the container sends.
     pub sent_ends: TcpEnds,
-    /// Ends of the packets that the remote end sends.
+    /// Flow key of the packets that the remote peer sends.
     pub received_ends: TcpEnds,
     /// Ethernet header of packets to the container, with two bytes of padding.
     pub ethernet: [u8; 16],
-    /// Index of the container's host end.
+    /// Interface index of the host end of the container's veth pair.
     pub host_end: u32,
-    /// Index of this host's interface to the remote end.
+    /// Index of the host interface that leads to the remote peer.
     pub uplink: u32,
-    /// Largest IP packet to the remote end.
+    /// Maximum size of an IP packet to the remote peer, in bytes.
     pub mtu: u32,
-    /// Flags: 1 if the remote end is the client of a published port, 2 for datagrams, and [`NOT_OFFLOADED`].
+    /// Flags: 1 if the remote peer is a client of a published port, 2 for UDP, and [`NOT_OFFLOADED`].
     pub kind: u32,
     pub sent: DirectionValue,
     pub received: DirectionValue,
 }
 
-/// Notes of the programs about one direction of a connection. After the numbers of packets and bytes, those for datagrams are
-/// [`DatagramTimes`].
+/// State that the eBPF programs record for one direction of a NAT connection. For UDP flows, the fields after the two counters
+/// hold [`DatagramTimes`] instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub(crate) struct DirectionValue {
-    /// A packet that stands for several segments is one.
+    /// Number of packets. A GSO packet counts as one.
     pub packets: u64,
-    /// Payload.
+    /// Number of payload bytes.
     pub bytes: u64,
-    /// The last acknowledgement number, in network byte order.
+    /// The last acknowledgment number, in network byte order.
     pub acknowledged: [u8; 4],
-    /// Flags FIN and RST that were seen, and [`SEEN`].
+    /// The TCP flags FIN and RST if they were seen, plus [`SEEN`].
     pub ended: u32,
     /// Sequence number of the last reset, in network byte order.
     pub reset_at: [u8; 4],
-    /// The number that acknowledges all data and its end, as the last FIN says it.
+    /// The sequence number that follows the last FIN, which is the number that acknowledges it.
     pub finished_at: u32,
 }
 
-/// Times of the kernel's monotonic clock, nanoseconds.
+/// Deadlines for one direction of an offloaded UDP flow, in nanoseconds of the kernel's monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DatagramTimes {
-    /// Time from which on the next datagram takes the slow way, and the program writes [`DatagramTimes::TAKEN`].
+    /// Time at which the next packet is due to take the slow path. When one does, the program sets this to
+    /// [`DatagramTimes::TAKEN`].
     pub turn: u64,
-    /// Time from which on all take the slow way.
+    /// Time at which the offload expires, after which all packets take the slow path.
     pub until: u64,
 }
 
 impl DatagramTimes {
-    /// Stands for a turn that a datagram has taken.
+    /// Value of `turn` after a packet has taken the slow path, until the worker sets the next deadline.
     pub(crate) const TAKEN: u64 = u64::MAX;
 }
 
 impl DirectionValue {
-    /// Positions of [`DatagramTimes`].
+    /// Offsets at which the two fields of [`DatagramTimes`] are stored.
     pub(crate) const TURN: usize = offset_of!(DirectionValue, acknowledged);
     pub(crate) const UNTIL: usize = offset_of!(DirectionValue, reset_at);
 
@@ -358,7 +365,7 @@ impl NatValue {
         join(&[&sent_ends, &received_ends, &self.ethernet, &host_end, &uplink, &mtu, &kind, &sent, &received])
     }
 
-    /// `None` if there are not exactly as many bytes as a value has.
+    /// Decodes a map value. Returns `None` if `bytes` has the wrong length.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<NatValue> {
         let bytes: &[u8; NAT_VALUE_BYTES as usize] = bytes.try_into().ok()?;
         let word = |at: usize| bytes[at..].first_chunk().map(|word| u32::from_ne_bytes(*word));
@@ -375,19 +382,20 @@ impl NatValue {
         })
     }
 
-    /// Whether the addresses are those of IPv6.
+    /// Returns whether the connection uses IPv6.
     pub(crate) fn is_ipv6(&self) -> bool {
         self.ethernet[12..14] == ETHERTYPE_IPV6.to_be_bytes()
     }
 }
 
-/// Length of the part of `struct bpf_tunnel_key` that says where a frame comes from or goes to.
+/// Length of the leading part of `struct bpf_tunnel_key`, which holds the VNI and the remote tunnel endpoint.
 pub(crate) const TUNNEL_KEY_BYTES: usize = offset_of!(RemoteValue, is_ipv6);
 
-/// Length of the whole `struct bpf_tunnel_key`. Its end is the address that a frame was sent to, since Linux 6.0.
+/// Length of the whole `struct bpf_tunnel_key`. Since Linux 6.0, it ends with the local address that the packet was sent to.
 pub(crate) const RECEIVED_KEY_BYTES: usize = TUNNEL_KEY_BYTES + 16;
 
-/// A tunnel endpoint's address as a `struct bpf_tunnel_key` has it: for IPv4 a number of four bytes, and zeros.
+/// Encodes the address of a tunnel endpoint for `struct bpf_tunnel_key`. An IPv4 address is a native-endian `u32` followed by
+/// zeros.
 pub(crate) fn tunnel_address(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => {
@@ -402,19 +410,19 @@ pub(crate) fn tunnel_address(ip: IpAddr) -> [u8; 16] {
 const IPV6: u32 = 1;
 const DONT_FRAGMENT: u32 = 4;
 
-/// How packets to tunnel endpoints are sent (BPF_F_*).
+/// Returns the `BPF_F_*` flags for sending VXLAN packets.
 pub(crate) fn tunnel_flags(is_ipv6: bool) -> u32 {
     if is_ipv6 { DONT_FRAGMENT | IPV6 } else { DONT_FRAGMENT }
 }
 
-/// Time to live of packets to other hosts, as the kernel's own default.
+/// TTL of VXLAN packets, equal to the kernel's default.
 const TTL: u8 = 64;
 
-/// An endpoint on another host, as the programs see it. It begins with a `struct bpf_tunnel_key`.
+/// Map entry that describes an endpoint on another host to the eBPF programs. It begins with a `struct bpf_tunnel_key`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(crate) struct RemoteValue {
-    /// VNI of its network.
+    /// VNI of the endpoint's network.
     pub tunnel: u32,
     /// Address of the tunnel endpoint, see [`tunnel_address`].
     pub vtep: [u8; 16],
@@ -426,11 +434,11 @@ pub(crate) struct RemoteValue {
     pub is_ipv6: u32,
     /// Registered IPv4 address, as in [`PortValue`].
     pub ipv4: [u8; 4],
-    /// How the packet is sent (BPF_F_*).
+    /// `BPF_F_*` flags for `bpf_skb_set_tunnel_key`.
     pub flags: u32,
     /// Registered IPv6 address, as in [`PortValue`].
     pub ipv6: [u8; 16],
-    /// Index of the interface that adds the headers.
+    /// Index of the VXLAN device that encapsulates the frames.
     pub device: u32,
     pub end: u32,
 }
@@ -473,12 +481,13 @@ impl RemoteValue {
     }
 }
 
-/// Way of a probe by the VXLAN device, at [`WAY_AT`](vswitch_datapath::frame::probe::WAY_AT) in its frame.
+/// Instructions for sending a probe through the VXLAN device. They are stored in the probe's frame at the offset
+/// [`WAY_AT`](vswitch_datapath::frame::probe::WAY_AT).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(crate) struct ProbeWay {
     pub flow_hash: u32,
-    /// Begin of a `struct bpf_tunnel_key`, for network 0.
+    /// Leading part of a `struct bpf_tunnel_key`, with the VNI 0.
     pub tunnel_key: [u8; TUNNEL_KEY_BYTES],
 }
 
@@ -495,7 +504,7 @@ impl ProbeWay {
     }
 }
 
-/// Frames that the program forwarded from and to a port. A frame that stands for several segments is one.
+/// Counters for the frames that the eBPF programs forwarded from and to a port. A GSO frame counts as one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Counts {
@@ -506,7 +515,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Sums up the values of all processors.
+    /// Sums the per-CPU values of a map entry.
     pub(crate) fn sum(bytes: &[u8]) -> Counts {
         let mut words = [0u64; 4];
         for (at, word) in bytes.as_chunks::<8>().0.iter().enumerate() {
@@ -516,7 +525,7 @@ impl Counts {
         Counts { sent_frames, sent_bytes, received_frames, received_bytes }
     }
 
-    /// Adds the numbers of another port.
+    /// Adds the counters of another port.
     pub fn add(&mut self, other: Counts) {
         self.sent_frames += other.sent_frames;
         self.sent_bytes += other.sent_bytes;
@@ -529,14 +538,14 @@ impl Counts {
 mod tests {
     use super::*;
 
-    /// Size of a type, and the positions of its fields.
+    /// Returns the size of a type and the offsets of its fields.
     macro_rules! layout {
         ($of:ty: $($field:ident)+) => {
             (size_of::<$of>(), [$(offset_of!($of, $field)),+])
         };
     }
 
-    /// If this fails, the map needs another name, see the top of this file.
+    /// If this test fails, a map's layout has changed and the map must be renamed. See the module documentation.
     #[test]
     fn each_map_has_the_layout_that_its_name_stands_for() {
         let expected = [

@@ -1,8 +1,9 @@
-//! The fast path: frames between registered endpoints, forwarded by programs in the kernel.
+//! The fast path: eBPF programs that forward frames between registered endpoints without leaving the kernel.
 //!
 //! # Theory of operation
-//! A port is a veth pair. The container has one end; the other one, the *host end*, is in the *fabric*, a network namespace for
-//! this purpose, beside the port's TAP, which a worker reads and writes. Programs on both move the frames:
+//! A port is a veth pair. One end is in the container. The other end, the *host end*, is in the *fabric*, a dedicated network
+//! namespace. The fabric also contains the port's TAP, which a worker thread reads and writes. eBPF programs on the host end and
+//! on the TAP redirect the frames:
 //!
 //! ```text
 //! container's eth0 == host end -> from_container ─ fast ─> eth0 of another container
@@ -10,34 +11,36 @@
 //! container's eth0 <───────────── from_switch <────────── TAP <─ worker
 //! ```
 //!
-//! Frames between hosts pass the kernel's VXLAN device, which is in the fabric too. For each endpoint on another host, the
-//! programs know its tunnel endpoint:
+//! Frames between hosts pass through the kernel's VXLAN device, which is also in the fabric. A map gives the programs the tunnel
+//! endpoint (VTEP) of each endpoint on another host:
 //!
 //! ```text
 //! container's eth0 == host end -> from_container ─ fast ─> VXLAN device ─> other host
 //! container's eth0 <─ fast ─ from_tunnel <─ VXLAN device <─ other host
-//!                                      └─ slow ─> a worker's TAP, with the frame's origin before it
+//!                                      └─ slow ─> a worker's TAP, prefixed with the frame's origin
 //! ```
 //!
-//! A frame is fast only if `decide` would give it to the same port and record nothing about it: both ends are registered, and
-//! nothing in the frame has to be looked at closely. The conditions are in `program.rs`. All other frames are slow, which is
-//! always right. A port can be all slow, as sender and as receiver. In a wire, the other end gets all frames, as they are.
+//! A frame takes the fast path only if `decide` would forward it to the same port without recording anything. Both endpoints must
+//! be registered, and the frame must need no deeper inspection. `program.rs` lists the conditions. All other frames take the slow
+//! path through a worker, which is always correct. A port can be marked as slow, so that all frames from and to it take the slow
+//! path. In a wire (a point-to-point network), every frame is forwarded unchanged to the other end.
 //!
 //! # Order of changes
-//! [`FastPath`] is the only writer of the maps, except those of single connections ([`nat`], [`DivertedReplies`]). Rights are
-//! withdrawn first. Then it waits until all programs have ended that may have seen them (an RCU grace period), and only then it
-//! grants new ones. So a call that returns has an effect on every later frame, and memory that the kernel uses again is never seen
-//! by a program that looked up something else there.
+//! [`FastPath`] is the only writer of the maps, apart from the per-connection maps ([`nat`], [`DivertedReplies`]). It applies a
+//! change in three steps. It revokes the old permissions, waits for all running programs to finish (an RCU grace period), and
+//! then grants the new permissions. A change therefore applies to every frame sent after the call returns. The wait also ensures
+//! that no program still holds a pointer to a map entry whose memory the kernel reuses.
 //!
 //! # Order of frames
-//! Fast frames may overtake slow ones. The frames of a TCP connection are all of one kind, unless its port changes. Between IPv6
-//! datagrams, those in fragments are slow, and the others fast.
+//! Frames on the fast path may overtake frames on the slow path. All frames of a TCP connection take the same path, unless the
+//! switch port is reconfigured. In a UDP flow over IPv6, fragmented packets take the slow path and the others take the fast path.
 //!
 //! # Restart
-//! Programs and maps live as long as the fabric and its interfaces, and forward while no daemon runs. The next one finds the maps
-//! by the program on the fabric's loopback interface, and replaces the programs by its own. Maps whose layout differs in its version
-//! are recreated, and the earlier programs keep forwarding with the earlier maps until the new ones are filled
-//! ([`FastPath::finish_take_over`]). Connections to the outside end only if it is their maps that differ.
+//! The programs and maps live as long as the fabric and its interfaces, so they keep forwarding while no daemon runs. The next
+//! daemon finds the maps through the program on the fabric's loopback interface, and replaces the programs with its own. If the
+//! new version uses a different map layout, it recreates those maps. The old programs keep forwarding with the old maps until the
+//! new maps are filled ([`FastPath::finish_take_over`]). Connections to external hosts are lost only if the layout of the NAT
+//! maps has changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -77,115 +80,119 @@ pub use layout::{Counts, PORTS_MAX, REMOTE_ENDPOINTS_MAX, REPLIES_MAX, TRANSLATI
 pub use program::CROSSING;
 pub use replies::DivertedReplies;
 
-/// Index of the loopback interface in every namespace. In the fabric it has the relay (see `delivery.rs`), and keeps a program
-/// for the next process.
+/// Index of the loopback interface in every network namespace. In the fabric, this interface carries the relay (see
+/// `delivery.rs`) and the program through which the next daemon finds the maps.
 const LOOPBACK: u32 = 1;
 
-/// Licence of the programs, which some functions of the kernel ask for. MIT, the project's own, is compatible with the GPL.
+/// License declared for the eBPF programs. Some BPF helpers require a GPL-compatible license, which the project's MIT license is.
 const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
 
-/// Interfaces of a port in the fabric, by their indexes.
+/// Indexes of a port's two interfaces in the fabric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortInterfaces {
-    /// The end of the veth pair that is not in the container.
+    /// The end of the veth pair that is outside the container.
     pub host_end: u32,
     pub tap: u32,
 }
 
-/// Registered addresses of a port, and whether the fast path may be used.
+/// Fast path configuration of a port: its registered addresses, and whether it may use the fast path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortEntry {
     pub port: Port,
     /// Whether all frames from and to the port take the slow path.
     pub is_slow: bool,
-    /// Guard of the port of this host itself, see [`host_guard`]; for the port of a container 0, or [`ONLY_ANSWERS`].
+    /// Restriction on the frames that the port receives by the fast path. For the port that connects the host itself, this is the
+    /// result of [`host_guard`]. For a container's port, it is 0 (no restriction) or [`ONLY_ANSWERS`].
     pub host_guard: u16,
-    /// For an end of a wire, the port at the other end, or [`FAR_END`]. All frames from there are for this port, and no others.
+    /// The peer port if this port is an end of a wire, or [`FAR_END`] if the peer is on another host. This port receives all
+    /// frames from its peer, and no other frames.
     pub other_end: Option<PortId>,
 }
 
-/// Stands for the other end of a wire if that is on another host. No port has this number.
+/// Placeholder port number for the end of a wire that is on another host. No real port has this number.
 pub const FAR_END: PortId = PortId(u32::MAX - 1);
 
-/// Guard of a slow port whose connections to the outside go on: the answers still pass the kernel alone. No frame of another container
-/// passes such a guard.
+/// Value of `host_guard` for a slow port whose NAT connections stay open. Replies from external hosts are still offloaded, but
+/// frames from other containers take the slow path.
 pub const ONLY_ANSWERS: u16 = u16::MAX;
 
-/// Number of blocks of 256 ports that have those of vswitchd, counted from port 0 on. Frames for these ports of the host take the
-/// slow path, and a worker drops some.
+/// Returns the highest TCP or UDP port that vswitchd uses, divided by 256, plus 1. Frames to a lower block of 256 ports on the
+/// host take the slow path, so that a worker can drop those addressed to vswitchd.
 pub fn host_guard(outside: &Outside) -> u16 {
     let own = outside.own_ports.iter().copied().chain([outside.vxlan_port, vxlan::PORT]);
     own.max().unwrap_or_default() / 256 + 1
 }
 
-/// An endpoint's name among those of its network on other hosts.
+/// Identifies an endpoint on another host within its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RemoteName {
     Mac(MacAddr),
-    /// It is the other end of the wire that this port is in.
+    /// The endpoint is the remote end of the wire that this local port belongs to.
     OtherEndOf(PortId),
 }
 
 /// An endpoint on another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemoteEndpoint {
-    /// The other host's tunnel endpoint.
+    /// Address of the other host's VXLAN tunnel endpoint.
     pub vtep: IpAddr,
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
 }
 
-/// Why this host has no fast path.
+/// The reason why the fast path is unavailable on this host.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsupported {
-    #[error("programs in the kernel need root (CAP_BPF and CAP_NET_ADMIN)")]
+    #[error("eBPF programs need root (CAP_BPF and CAP_NET_ADMIN)")]
     Rights,
-    #[error("this kernel is too old for programs that forward frames; Linux 5.12 has what is needed")]
+    #[error("this kernel is too old for the eBPF fast path; Linux 5.12 or newer is needed")]
     Old,
     #[error("{0}; Linux 5.12 or newer is needed")]
     Load(#[from] LoadError),
     #[error(
-        "the kernel cannot attach programs to interfaces: {0}; it needs CONFIG_NET_CLS_BPF and CONFIG_NET_SCH_INGRESS"
+        "cannot attach eBPF programs to interfaces: {0}; the kernel needs CONFIG_NET_CLS_BPF and CONFIG_NET_SCH_INGRESS"
     )]
     Attach(io::Error),
-    #[error("the maps of the fast path cannot be made: {0}")]
+    #[error("cannot create the eBPF maps of the fast path: {0}")]
     Maps(io::Error),
 }
 
-/// A change of the fast path that failed.
+/// An error from updating the fast path.
 #[derive(Debug, thiserror::Error)]
 pub enum FastPathError {
-    #[error("the fast path has {PORTS_MAX} ports already")]
+    #[error("the fast path has reached its limit of {PORTS_MAX} ports")]
     Full,
-    #[error("port {0} has no interfaces in the fast path")]
+    #[error("port {0} is not attached to the fast path")]
     NotAttached(PortId),
-    #[error("the program cannot be attached to the interface with index {interface}: {source}")]
+    #[error("cannot attach the eBPF program to the interface with index {interface}: {source}")]
     Attach { interface: u32, source: io::Error },
-    #[error("the maps of the fast path cannot be changed: {0}")]
+    #[error("cannot update the eBPF maps of the fast path: {0}")]
     Map(#[from] io::Error),
 }
 
-/// Why frames from other hosts have no fast path.
+/// The reason why VXLAN frames from other hosts cannot use the fast path.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachTunnelError {
-    #[error("the kernel does not say which address they were sent to; Linux 6.0 or newer is needed")]
+    #[error(
+        "this kernel does not report the destination address of VXLAN packets to eBPF programs; Linux 6.0 or newer is needed"
+    )]
     Kernel,
     #[error(transparent)]
     Load(#[from] LoadError),
-    #[error("the program for frames from other hosts cannot be attached: {0}")]
+    #[error("cannot attach the eBPF program that receives VXLAN packets: {0}")]
     Attach(#[from] io::Error),
 }
 
-/// Why connections to the outside cannot pass the kernel alone.
+/// The reason why connections to external hosts cannot be offloaded to the kernel.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenCrossingError {
     #[error(transparent)]
     Load(#[from] Arc<LoadError>),
-    #[error("the programs for connections to the outside cannot be attached: {0}")]
+    #[error("cannot attach the eBPF programs for kernel NAT: {0}")]
     Attach(#[from] io::Error),
 }
 
-/// The programs and their maps. There is one writer for a fabric.
+/// Owns the eBPF programs and maps of a fabric. Only one instance may exist per fabric.
 #[derive(Debug)]
 pub struct FastPath {
     fabric: NetNs,
@@ -194,25 +201,26 @@ pub struct FastPath {
     from_switch: Program,
     delivery: Delivery,
     ports: BTreeMap<PortId, AttachedPort>,
-    /// Slots of the endpoints in the map.
+    /// Copy of the map from the key of a local endpoint to the slot of its port.
     endpoints: HashMap<EndpointKey, u32>,
-    /// Endpoints on other hosts, as they are in the map.
+    /// Copy of the map of endpoints on other hosts.
     remote: HashMap<EndpointKey, Vec<u8>>,
-    /// Counts of removed ports.
+    /// Accumulated counters of the ports that were removed.
     removed: Counts,
     nat: Nat,
     /// See [`FastPath::knows_left_connections`].
     knows_left_connections: bool,
-    /// Programs that will replace those of an earlier process, by interface. `None` once the maps are complete.
+    /// Programs that will replace those of the previous daemon, by interface index. `None` once the maps are complete.
     postponed: Option<BTreeMap<u32, Postponed>>,
-    /// Why the kernel refused the program that translates connections, if it did.
+    /// Result of loading the variant of `from_container` that includes NAT.
     translates: Result<(), Arc<LoadError>>,
-    /// Ports whose connections to the outside may be translated.
+    /// Ports whose connections to external hosts may use kernel NAT.
     translated: BTreeSet<PortId>,
     crossing: Option<Crossing>,
 }
 
-/// A program that is attached when the take-over is finished, named after the source of its frames.
+/// A program to attach once the takeover from the previous daemon is finished. Each variant names the source of the program's
+/// frames.
 #[derive(Debug)]
 enum Postponed {
     Container,
@@ -220,10 +228,10 @@ enum Postponed {
     Tunnel(Program),
 }
 
-/// The way between the fabric and this host, by a veth pair.
+/// The veth pair that links the fabric to the host (`vswitch0`), and the NAT programs that use it.
 #[derive(Debug)]
 struct Crossing {
-    /// Index of this host's end.
+    /// Index of the pair's interface in the host's namespace.
     host_end: u32,
     to_uplink: Program,
     from_uplink: Program,
@@ -239,7 +247,7 @@ struct AttachedPort {
 }
 
 impl AttachedPort {
-    /// Key by which the programs find the port as a receiver.
+    /// Returns the map key under which the programs look up this port as a destination.
     fn key(&self) -> Option<EndpointKey> {
         let PortEntry { port, other_end, .. } = self.entry?;
         let vni = port.vni.get();
@@ -273,7 +281,7 @@ impl AttachedPort {
 impl From<io::Error> for Unsupported {
     fn from(error: io::Error) -> Unsupported {
         match error.kind() {
-            // It counts maps as locked memory, of which root has little, too.
+            // Before Linux 5.11, maps count as locked memory, and that limit is low even for root.
             io::ErrorKind::PermissionDenied if features::kernel_version() < (5, 11) => Unsupported::Old,
             io::ErrorKind::PermissionDenied => Unsupported::Rights,
             _ => Unsupported::Maps(error),
@@ -282,24 +290,24 @@ impl From<io::Error> for Unsupported {
 }
 
 impl FastPath {
-    /// Loads the programs for a fabric. If an earlier process did so, its maps are taken over, and the ports in
-    /// them are known ([`FastPath::ports`]).
+    /// Loads the eBPF programs for a fabric. If a previous daemon left maps behind, they are reused, and [`FastPath::ports`]
+    /// lists the ports found in them.
     pub fn load(fabric: &NetNs) -> Result<FastPath, Unsupported> {
         FastPath::load_without(fabric, None)
     }
 
-    /// Loads the programs as [`FastPath::load`] does. Tests leave out a check.
+    /// Loads the programs like [`FastPath::load`], optionally omitting one check for a test.
     fn load_without(fabric: &NetNs, check: Option<Check>) -> Result<FastPath, Unsupported> {
         let fabric = NetNs::from_file(File::from(fabric.as_fd().try_clone_to_owned()?))?;
         let found = fabric.run(|| filter::attached(LOOPBACK, Place::ONLY))??;
         let left = found.map(|id| Program::open(id)?.maps()).transpose()?.unwrap_or_default();
         let (maps, taken_over) = Maps::take_over(&left)?;
         let maps = Arc::new(maps);
-        // Their connections ended with the process that had them.
+        // The connections with diverted replies closed when the previous daemon exited.
         maps.forget_replies().and_then(|()| maps.set_diverted(0))?;
         let load = |name, instructions: &[_]| Program::load(name, LICENSE, instructions, &maps.shared());
         let out = |translates| load("vswitch_out", &program::from_container(check, translates));
-        // A kernel that refuses the longer program still has the fast path within networks.
+        // If the kernel rejects the larger program with NAT, the fast path still works within networks.
         let (from_container, translates) = match out(true) {
             Ok(program) => (program, Ok(())),
             Err(error) => (out(false)?, Err(Arc::new(error))),
@@ -335,8 +343,8 @@ impl FastPath {
         Ok(fast)
     }
 
-    /// Completes what an earlier process was about to change when it ended. Otherwise a port could get the frames of the one that had
-    /// its slot before.
+    /// Completes a map update that the previous daemon was making when it exited. Otherwise a port could receive frames meant for
+    /// the previous owner of its slot.
     fn complete_changes(&self) -> io::Result<()> {
         let found = self.maps.read_endpoints()?;
         let is_outdated = |(key, slot): &(&EndpointKey, &u32)| self.endpoints.get(*key) != Some(*slot);
@@ -350,8 +358,8 @@ impl FastPath {
             .try_for_each(|(key, slot)| self.maps.add_endpoint(key, *slot))
     }
 
-    /// Adds a port whose interfaces exist, and attaches the programs to them. All of its frames are slow until
-    /// [`FastPath::set_ports`]. Idempotent.
+    /// Adds a port and attaches the programs to its interfaces, which must exist. The port uses the slow path until it is
+    /// configured with [`FastPath::set_ports`]. Idempotent.
     pub fn attach_port(&mut self, id: PortId, interfaces: PortInterfaces) -> Result<(), FastPathError> {
         if self.ports.get(&id).is_some_and(|port| port.interfaces != interfaces) {
             self.remove_ports(&[id])?;
@@ -385,8 +393,10 @@ impl FastPath {
         attached
     }
 
-    /// Replaces the programs that an earlier process with other maps has left. To be called once the ports and the endpoints on other
-    /// hosts are set: with incomplete maps, the new programs would pass frames to workers that cannot deliver them yet. Idempotent.
+    /// Replaces the programs of a previous daemon whose maps could not be reused. Idempotent.
+    ///
+    /// Call this after the ports and remote endpoints are set. With incomplete maps, the new programs would pass frames to
+    /// workers that cannot deliver them yet.
     pub fn finish_take_over(&mut self) -> io::Result<()> {
         let postponed = self.postponed.take().unwrap_or_default();
         let replace = |(interface, later): (&u32, &Postponed)| {
@@ -400,12 +410,11 @@ impl FastPath {
                 done => done,
             }
         };
-        // A failure does not leave the other interfaces with outdated programs.
+        // Try every interface, so that one failure does not leave outdated programs on the others.
         self.fabric.run(|| postponed.iter().map(replace).collect::<Vec<_>>())?.into_iter().collect()
     }
 
-    /// Attaches the programs again to the loopback interface and to those of these ports where they were removed, and restores the
-    /// relay.
+    /// Reattaches any programs that are missing from the loopback interface or from the given ports, and restores the relay.
     pub fn mend(&self, ids: &[PortId]) -> io::Result<()> {
         self.delivery.restore_relay()?;
         let ports = ids.iter().filter_map(|id| self.ports.get(id)).map(|port| port.interfaces);
@@ -414,7 +423,7 @@ impl FastPath {
         let wanted: Vec<_> = [(LOOPBACK, &self.from_container)].into_iter().chain(of_ports).collect();
         self.fabric.run(|| {
             for (interface, program) in wanted {
-                // An interface that is gone is made again with its port.
+                // Skip interfaces that no longer exist. They are recreated together with their port.
                 if let Ok(None) = filter::attached(interface, Place::ONLY) {
                     filter::attach(program, interface, Place::ONLY)?;
                 }
@@ -423,18 +432,20 @@ impl FastPath {
         })?
     }
 
-    /// The reason why the kernel has no relay, if it has none. Generic XDP programs in containers then miss some frames.
+    /// Returns the error that prevented setting up the nftables relay, if any. Without the relay, generic XDP programs in
+    /// containers miss some frames.
     pub fn relay_error(&self) -> Option<&io::Error> {
         self.delivery.relay_error()
     }
 
-    /// Whether the VXLAN device with the index `device` exists and has its program.
+    /// Returns whether the VXLAN device with the index `device` exists and has a program attached.
     pub fn has_tunnel(&self, device: u32) -> bool {
         let attached = self.fabric.run(|| filter::attached(device, Place::ONLY));
         attached.is_ok_and(|attached| matches!(attached, Ok(Some(_))))
     }
 
-    /// Sets the addresses that ports may use and receive frames for. Waits, once, only if a port loses rights by it. Idempotent.
+    /// Sets the addresses that each port may send from and receive on. If any port loses a permission, this blocks for one RCU
+    /// grace period. Idempotent.
     pub fn set_ports(&mut self, entries: &[(PortId, PortEntry)]) -> Result<(), FastPathError> {
         if let Some((id, _)) = entries.iter().find(|(id, _)| !self.ports.contains_key(id)) {
             return Err(FastPathError::NotAttached(*id));
@@ -444,8 +455,8 @@ impl FastPath {
         Ok(self.change(&changes, false)?)
     }
 
-    /// Removes ports. When this returns, the programs send nothing to them, and drop what still comes from their
-    /// interfaces. Idempotent.
+    /// Removes ports. After this returns, the programs forward nothing to these ports and drop any frames from their interfaces.
+    /// Idempotent.
     pub fn remove_ports(&mut self, ids: &[PortId]) -> Result<(), FastPathError> {
         let present = ids.iter().filter(|id| self.ports.contains_key(id));
         let changes = present.map(|id| (*id, None)).collect::<Vec<_>>();
@@ -464,26 +475,29 @@ impl FastPath {
         Ok(())
     }
 
-    /// The connections to the outside that the kernel translates.
+    /// Returns a handle to the table of connections that use kernel NAT.
     pub fn nat(&self) -> Nat {
         self.nat.clone()
     }
 
-    /// Whether the connections to the outside that an earlier process has left are known. If they are not, its programs on this host's
-    /// interfaces have to go, see [`FastPath::close_crossing`]: these would still translate what remote ends send.
+    /// Returns whether the NAT maps of the previous daemon were reused. If not, its programs must be removed from the host's
+    /// interfaces with [`FastPath::close_crossing`], because they would keep translating inbound packets.
     pub fn knows_left_connections(&self) -> bool {
         self.knows_left_connections
     }
 
-    /// Sets the ports whose connections to the outside may be translated while they are fast. Those that are translated already go on
-    /// until their worker ends them.
+    /// Sets the ports that may use kernel NAT while they are on the fast path. Connections that are already translated continue
+    /// until their worker closes them.
     pub fn set_translated(&mut self, ports: BTreeSet<PortId>) {
         self.translated = if self.translates.is_ok() { ports } else { BTreeSet::new() };
         self.publish_translated();
     }
 
-    /// Opens the way between the fabric and this host, the calling thread's network namespace, by a veth pair: its end with the index
-    /// [`CROSSING`] is in the fabric, and that with the index `host_end` is here. Idempotent, and restores programs that were removed.
+    /// Enables kernel NAT by attaching its programs to the host's external interfaces and to the veth pair between the fabric and
+    /// the host. Calling it again restores any programs that were removed.
+    ///
+    /// The calling thread must be in the host's network namespace. The pair has the index [`CROSSING`] in the fabric and the
+    /// index `host_end` on the host.
     pub fn open_crossing(&mut self, host_end: u32) -> Result<(), OpenCrossingError> {
         self.translates.clone()?;
         if self.crossing.as_ref().is_none_or(|crossing| crossing.host_end != host_end) {
@@ -510,7 +524,7 @@ impl FastPath {
         for uplink in self.nat.uplinks() {
             match keep(&crossing.from_uplink, uplink, place_in_uplinks(self.fabric.id().inode)) {
                 Ok(()) => self.nat.set_uplink(uplink, Uplink::Ready),
-                // Another interface may get its index.
+                // The interface was deleted, and a new interface may reuse its index.
                 Err(error) if error.raw_os_error() == Some(filter::ENODEV) => self.nat.forget_uplink(uplink),
                 Err(_) => self.nat.miss_uplink(uplink),
             }
@@ -519,7 +533,7 @@ impl FastPath {
         Ok(())
     }
 
-    /// Closes the way between the fabric and this host, and removes the programs from these interfaces of this host. Idempotent.
+    /// Disables kernel NAT for new connections, and detaches the NAT program from the given host interfaces. Idempotent.
     pub fn close_crossing(&mut self, interfaces: impl IntoIterator<Item = u32>) -> io::Result<()> {
         self.nat.set_open(false);
         self.crossing = None;
@@ -529,31 +543,32 @@ impl FastPath {
         })
     }
 
-    /// Removes the program from an interface of this host, which stays unused until [`Nat::choose_uplinks`] has it among others.
+    /// Detaches the NAT program from a host interface. The interface stays unused until [`Nat::choose_uplinks`] selects it again.
     /// Idempotent.
     pub fn leave_uplink(&self, interface: u32) -> io::Result<()> {
         remove_uplink_program(interface, self.fabric.id().inode)
     }
 
-    /// Does what has to be done now and then: slots of removed connections are used again.
+    /// Frees the slots of removed NAT connections for reuse. Call this periodically.
     pub fn recycle(&self) -> io::Result<()> {
         self.nat.recycle()
     }
 
-    /// Removes the connections to the outside that an earlier process has left of ports that are not `known`.
+    /// Removes the NAT connections left by the previous daemon, except those of ports for which `is_known` returns true.
     pub fn remove_left(&self, is_known: impl Fn(PortId) -> bool) -> io::Result<()> {
         self.nat.remove_left(is_known)
     }
 
-    /// The connections whose replies are diverted to workers.
+    /// Returns a handle to the set of connections whose replies are diverted to workers.
     pub fn diverted_replies(&self) -> DivertedReplies {
         DivertedReplies::new(Arc::clone(&self.maps))
     }
 
-    /// Attaches a program to the VXLAN device with the index `device`. It accepts only frames to `local`, the address of this
-    /// host's tunnel endpoint. Frames that are not for the fast path go to `taps`, each flow to one of them, in the form that
-    /// [`vswitch_datapath::frame::tunneled`] reads. What is written to the first of them leaves by the device, see [`direct`].
-    /// Idempotent.
+    /// Attaches the receive program to the VXLAN device with the index `device`. Idempotent.
+    ///
+    /// The program accepts only packets sent to `local`, the address of this host's tunnel endpoint. Frames that need the slow
+    /// path are spread over `taps` by flow hash, in the format that [`vswitch_datapath::frame::tunneled`] parses. Frames written
+    /// to the first TAP are sent through the VXLAN device (see [`direct`]).
     pub fn attach_tunnel(
         &mut self,
         device: u32,
@@ -578,8 +593,9 @@ impl FastPath {
         })??)
     }
 
-    /// Sets the endpoints on other hosts, [`REMOTE_ENDPOINTS_MAX`] of them if there are more, which are reached by the VXLAN
-    /// device with the index `device`. Waits, once, only if one of them was removed or has changed. Idempotent.
+    /// Sets the endpoints on other hosts, which are reached through the VXLAN device with the index `device`. At most
+    /// [`REMOTE_ENDPOINTS_MAX`] are stored. If any endpoint was removed or changed, this blocks for one RCU grace period.
+    /// Idempotent.
     pub fn set_remote_endpoints(
         &mut self,
         endpoints: &[((Vni, RemoteName), RemoteEndpoint)],
@@ -608,7 +624,7 @@ impl FastPath {
         Ok(())
     }
 
-    /// Whether the maps in the kernel have these endpoints on other hosts, as after [`FastPath::set_remote_endpoints`].
+    /// Returns whether the kernel's map holds exactly what [`FastPath::set_remote_endpoints`] would write for these endpoints.
     pub fn has_remote_endpoints(
         &self,
         endpoints: &[((Vni, RemoteName), RemoteEndpoint)],
@@ -617,24 +633,26 @@ impl FastPath {
         Ok(self.maps.read_remote()? == remote_values(endpoints, device))
     }
 
-    /// Ports for which the maps in the kernel have something else, unlike after [`FastPath::set_ports`].
+    /// Returns the ports whose entries in the kernel's maps differ from what [`FastPath::set_ports`] would write.
     pub fn find_outdated(&self, entries: &[(PortId, PortEntry)]) -> io::Result<Vec<PortId>> {
         let known = self.maps.read_ports()?;
         let is_known = |id, entry: &PortEntry| known.get(id).is_some_and(|port| port.entry == Some(*entry));
         Ok(entries.iter().filter(|(id, entry)| !is_known(id, entry)).map(|(id, _)| *id).collect())
     }
 
-    /// Datagrams that took the fast path to and from other hosts. Their bytes are those of the frames before these were cut.
+    /// Returns the counters for VXLAN packets that took the fast path to and from other hosts. Bytes are counted from the frames
+    /// before segmentation.
     pub fn tunnel_counts(&self) -> io::Result<Counts> {
         self.maps.counts(TUNNEL_SLOT)
     }
 
-    /// Frames that took the fast path from and to a port since it was attached; `None` for an unknown port.
+    /// Returns the counters for frames that took the fast path from and to a port since it was attached, or `None` for an unknown
+    /// port.
     pub fn counts(&self, id: PortId) -> io::Result<Option<Counts>> {
         self.ports.get(&id).map(|port| self.maps.counts(port.slot)).transpose()
     }
 
-    /// Sums over all ports, those included that were removed by this process.
+    /// Returns the counters summed over all ports, including ports that this process has removed.
     pub fn totals(&self) -> io::Result<Counts> {
         let mut totals = self.removed;
         for port in self.ports.values() {
@@ -643,7 +661,8 @@ impl FastPath {
         Ok(totals)
     }
 
-    /// All ports, with what they may do; `None` if only [`FastPath::attach_port`] was called.
+    /// Lists all ports with their interfaces and configuration. The configuration is `None` if only [`FastPath::attach_port`] was
+    /// called for the port.
     pub fn ports(&self) -> impl Iterator<Item = (PortId, PortInterfaces, Option<PortEntry>)> {
         self.ports.iter().map(|(id, port)| (*id, port.interfaces, port.entry))
     }
@@ -654,14 +673,15 @@ impl FastPath {
         is_used.iter().position(|used| !used).map(|slot| slot as u32).ok_or(FastPathError::Full)
     }
 
-    /// Slot of the port that gets frames for a key by the fast path. If several ports have the key, none does.
+    /// Returns the slot of the port that receives fast path frames for a key, or `None` if that port is slow or several ports
+    /// share the key.
     fn owner(&self, key: EndpointKey) -> Option<u32> {
         let mut owners = self.ports.values().filter(|port| port.key() == Some(key));
         owners.next().filter(|port| port.is_fast() && owners.next().is_none()).map(|port| port.slot)
     }
 
-    /// Withdraws what ports and their addresses have lost, waits for the programs that run, and grants the rest. `must_wait` says
-    /// that something was removed before.
+    /// Applies port changes: revokes the old permissions, waits for running programs to finish, and grants the new permissions.
+    /// The caller sets `must_wait` if it has already removed map entries.
     fn change(&mut self, changes: &[(PortId, Option<PortEntry>)], mut must_wait: bool) -> io::Result<()> {
         let mut keys = Vec::new();
         for (id, entry) in changes {
@@ -674,7 +694,7 @@ impl FastPath {
             let loses_answers =
                 old.host_guard == ONLY_ANSWERS && new.host_guard != ONLY_ANSWERS && !port.is_fast();
             if before.is_fast() || loses_answers {
-                // Its connections to the outside may go on meanwhile. The larger guard is the stricter one.
+                // The port's NAT connections may continue during the change. The larger guard value is the stricter one.
                 let host_guard = if loses_answers { 0 } else { old.host_guard.max(new.host_guard) };
                 self.maps.write_port(PortValue { network: 0, host_guard, ..old })?;
                 must_wait = true;
@@ -693,7 +713,8 @@ impl FastPath {
         }
         for (id, _) in changes {
             let Some(value) = self.ports.get(id).map(|port| port.value(*id)) else { continue };
-            // A program may see half of the first change, in which the port is slow. The second one is a single word.
+            // A program may see the first write half done, so that write keeps the port slow. The second write changes only one
+            // word.
             self.maps.write_port(PortValue { network: 0, ..value })?;
             self.maps.write_port(value)?;
         }
@@ -713,7 +734,8 @@ impl FastPath {
     }
 }
 
-/// The list of postponed programs, if the take-over is not finished and the interface has a program that can forward until then.
+/// Returns the list of postponed programs if attaching to this interface must wait. That is the case during a takeover, if the
+/// interface still has an old program that can forward in the meantime.
 fn to_postpone(
     postponed: &mut Option<BTreeMap<u32, Postponed>>,
     interface: u32,
@@ -721,27 +743,28 @@ fn to_postpone(
     postponed.as_mut().filter(|_| matches!(filter::attached(interface, Place::ONLY), Ok(Some(_))))
 }
 
-/// Removes a fabric's program from an interface of this host, the calling thread's network namespace. `fabric` is the inode of its own
-/// namespace, which may have ended. Idempotent.
+/// Detaches a fabric's NAT program from an interface in the calling thread's network namespace. `fabric` is the inode number of
+/// the fabric's namespace, which may no longer exist. Idempotent.
 pub fn remove_uplink_program(interface: u32, fabric: u64) -> io::Result<()> {
     filter::detach(interface, place_in_uplinks(fabric))
 }
 
-/// Place of the program in this host's interfaces, the same for each process with this fabric.
+/// Returns the tc handle and priority of the NAT program on the host's interfaces. They depend only on the fabric, so they stay
+/// the same across daemon restarts.
 fn place_in_uplinks(fabric: u64) -> Place {
     const POSITIVE: u64 = i32::MAX as u64;
     Place::behind_others((fabric & POSITIVE) as u32)
 }
 
-/// Writes into a [probe](vswitch_datapath::frame::probe) to which tunnel endpoint the VXLAN device sends it. The source port follows from
-/// the hash.
+/// Writes the destination tunnel endpoint and the flow hash into a [probe](vswitch_datapath::frame::probe) for the VXLAN device.
+/// The device derives the UDP source port from the hash.
 pub fn direct(frame: &mut Vec<u8>, vtep: IpAddr, flow_hash: u32) {
     let way = ProbeWay::new(vtep, flow_hash).to_bytes();
     frame.resize(frame.len().max(WAY_AT + way.len()), 0);
     frame[WAY_AT..][..way.len()].copy_from_slice(&way);
 }
 
-/// Endpoints on other hosts as the maps have them, [`REMOTE_ENDPOINTS_MAX`] if there are more.
+/// Encodes the endpoints on other hosts as map entries, keeping at most [`REMOTE_ENDPOINTS_MAX`].
 fn remote_values(
     endpoints: &[((Vni, RemoteName), RemoteEndpoint)],
     device: u32,
@@ -754,13 +777,13 @@ fn remote_values(
     let mut wanted: Vec<(EndpointKey, Vec<u8>)> =
         endpoints.iter().map(|((vni, name), remote)| (key(*vni, *name), value(*vni, remote))).collect();
     if wanted.len() > REMOTE_ENDPOINTS_MAX as usize {
-        // Always the same ones, in whatever order they come.
+        // Sort first, so that the same endpoints are kept regardless of their input order.
         wanted.sort_unstable();
         wanted.truncate(REMOTE_ENDPOINTS_MAX as usize);
     }
     wanted.into_iter().collect()
 }
 
-/// Tests that load programs into the kernel, which takes root on the machine.
+/// Tests that load eBPF programs into the kernel. They require root on the machine.
 #[cfg(test)]
 mod in_kernel;

@@ -1,4 +1,4 @@
-//! Access to the maps by the words of this crate.
+//! Typed access to the eBPF maps.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -24,11 +24,11 @@ pub(crate) struct Maps {
     nat: Map,
     flags: Map,
     direct: Map,
-    /// No program uses it. A change takes until all programs that run have ended.
+    /// A map of maps that no program uses. Updating it blocks until all running programs have finished (an RCU grace period).
     grace: Map,
 }
 
-/// Which groups of maps are those of an earlier process.
+/// Records which groups of maps were reused from the previous daemon.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TakenOver {
     pub(crate) ports: bool,
@@ -37,7 +37,8 @@ pub(crate) struct TakenOver {
 
 const GRACE: MapShape = MapShape { kind: MapKind::ArrayOfMaps, key_bytes: 4, value_bytes: 4, entries: 1 };
 
-/// Opens maps of an earlier process, which has left those with these ids. `None` if one is missing, or has another layout.
+/// Opens the named maps among `ids`, the maps left by the previous daemon. Returns `None` if any map is missing or has a
+/// different layout.
 fn open<const N: usize>(ids: &[u32], maps: [(&str, MapShape); N]) -> io::Result<Option<[Map; N]>> {
     let mut opened = Vec::new();
     for (name, shape) in maps {
@@ -59,8 +60,8 @@ fn create<const N: usize>(maps: [(&str, MapShape); N]) -> io::Result<[Map; N]> {
 }
 
 impl Maps {
-    /// Takes over the maps that an earlier process has left, by their ids. Those of connections to the outside count as one, and so do
-    /// all others: if one of them is missing, or has another layout, all are recreated.
+    /// Reuses the maps left by the previous daemon, given their IDs. The NAT maps form one group, and all other maps form a
+    /// second group. If any map of a group is missing or has a different layout, the whole group is recreated.
     pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, TakenOver)> {
         let [links, macs, ports, counts, remote, replies, diverted, flows, nat] = MAPS;
         let of_ports = [links, macs, ports, counts, remote, replies, diverted];
@@ -78,7 +79,7 @@ impl Maps {
         Ok((maps, taken_over))
     }
 
-    /// The maps in the order of [`MAPS`], followed by those that each process creates for itself.
+    /// Returns the maps in the order of [`MAPS`], followed by the two maps that are not reused after a restart.
     pub(crate) fn shared(&self) -> [&Map; MAPS_COUNT + 2] {
         let Maps {
             links,
@@ -97,7 +98,7 @@ impl Maps {
         [links, macs, ports, counts, remote, replies, diverted, flows, nat, flags, direct]
     }
 
-    /// Writes the flag of a slot, or [`layout::RELAY_FLAG`].
+    /// Writes a delivery flag. `index` is the slot of a port, or [`layout::RELAY_FLAG`].
     pub(crate) fn set_flag(&self, index: u32, is_set: bool) -> io::Result<()> {
         self.flags.update(&index.to_ne_bytes(), &u32::from(is_set).to_ne_bytes())
     }
@@ -110,7 +111,7 @@ impl Maps {
         }
     }
 
-    /// Waits until all programs have ended that may have seen earlier content.
+    /// Blocks until every program that may have read the old contents of the maps has finished.
     pub(crate) fn wait_for_programs(&self) -> io::Result<()> {
         self.grace.hold(&[0; 4], &self.links)
     }
@@ -127,7 +128,7 @@ impl Maps {
         self.ports.update(&port.slot.to_ne_bytes(), &port.to_bytes())
     }
 
-    /// Slots of endpoints, by their keys.
+    /// Returns the port slot of each local endpoint, by endpoint key.
     pub(crate) fn read_endpoints(&self) -> io::Result<HashMap<EndpointKey, u32>> {
         let mut found = HashMap::new();
         for key in self.macs.keys()? {
@@ -165,7 +166,7 @@ impl Maps {
         self.replies.keys()?.iter().try_for_each(|key| self.replies.delete(key).map(drop))
     }
 
-    /// Slots of the translated connections, by the ends of their packets.
+    /// Returns the flow keys of all NAT connections, each with its slot.
     pub(crate) fn read_flows(&self) -> io::Result<Vec<(Vec<u8>, u32)>> {
         let mut found = Vec::new();
         for key in self.flows.keys()? {
@@ -176,10 +177,10 @@ impl Maps {
         Ok(found)
     }
 
-    /// Adds the packets with these ends to a translated connection.
+    /// Maps a flow key to the slot of a NAT connection.
     ///
     /// # Errors
-    /// EEXIST if they are another one's.
+    /// Fails with `EEXIST` if the key belongs to another connection.
     pub(crate) fn add_flow(&self, ends: TcpEnds, slot: u32) -> io::Result<()> {
         self.flows.insert(&ends.to_bytes(), &slot.to_ne_bytes())
     }
@@ -192,7 +193,7 @@ impl Maps {
         self.nat.update(&slot.to_ne_bytes(), &value.to_bytes())
     }
 
-    /// Writes only these bytes of a value, so that nothing is lost that programs note in its other fields meanwhile.
+    /// Writes only the byte range `part` of a NAT entry, which preserves the programs' concurrent updates to the other fields.
     pub(crate) fn write_nat_part(
         &self,
         slot: u32,
@@ -208,12 +209,12 @@ impl Maps {
         NatValue::from_bytes(&bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Writes the number of diverted connections. Without any, the programs do not look for them.
+    /// Writes the number of diverted connections. If it is 0, the programs skip the lookup.
     pub(crate) fn set_diverted(&self, connections: u32) -> io::Result<()> {
         self.diverted.update(&[0; 4], &connections.to_ne_bytes())
     }
 
-    /// Reads the endpoints on other hosts that an earlier process left.
+    /// Reads the map of endpoints on other hosts, which may have been filled by the previous daemon.
     pub(crate) fn read_remote(&self) -> io::Result<HashMap<EndpointKey, Vec<u8>>> {
         let mut found = HashMap::new();
         for key in self.remote.keys()? {
@@ -233,7 +234,7 @@ impl Maps {
         self.counts.update(&key, &zeros)
     }
 
-    /// Reads the ports that an earlier process left.
+    /// Reads the ports from the maps, which may have been filled by the previous daemon.
     pub(crate) fn read_ports(&self) -> io::Result<BTreeMap<PortId, AttachedPort>> {
         let mut ports = BTreeMap::new();
         for key in self.links.keys()? {

@@ -1,13 +1,15 @@
-//! TCP connections between containers and the outside that the kernel translates: the container's address and port are replaced by
-//! those of this host, in the packets of both directions. Either end may have begun the connection.
+//! Kernel NAT for TCP connections between containers and external hosts. The eBPF programs replace the container's address and
+//! port with the host's in outbound packets, and do the reverse in inbound packets. Either side may have opened the connection.
 //!
-//! Datagrams between two ends can be translated, too, as a shortcut beside a socket that has the port of this host, see [`datagrams`].
+//! UDP flows can be offloaded too, while a host socket continues to own the port. See [`datagrams`].
 //!
-//! Workers decide about each connection, add it and end it. A slot of the translations is used again only after all programs
-//! have ended that may have found it for an earlier connection (`Nat::recycle`); nothing waits for that. The kernel does use the
-//! memory of removed entries of its hash tables again at once, so programs compare the ends of each packet with those in the slot.
+//! Workers decide which connections to offload, and add and remove them. The slot of a removed connection is reused only after
+//! all programs that may have looked it up have finished (`Nat::recycle`). Workers do not wait for this. However, the kernel
+//! immediately reuses the memory of removed hash map entries, so the programs compare each packet's addresses and ports with
+//! those in the slot.
 //!
-//! Translations outlive the process, as ports do. The next one asks for those of each port ([`Nat::take_over`]).
+//! Like ports, NAT entries survive a restart of the daemon. The next daemon claims the entries of each port with
+//! [`Nat::take_over`].
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
@@ -31,31 +33,31 @@ use policy::HostPolicy;
 pub mod datagrams;
 pub mod policy;
 
-/// A connection to be translated.
+/// Describes a TCP connection or UDP flow for kernel NAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connection {
     pub port: PortId,
     pub container: SocketAddr,
     pub remote: SocketAddr,
-    /// Address and port of this host that stand for the container's.
+    /// The host address and port that replace the container's address and port.
     pub host: SocketAddr,
     pub container_mac: MacAddr,
     pub gateway_mac: MacAddr,
-    /// Index of this host's interface to the remote end.
+    /// Index of the host interface that leads to the remote peer.
     pub uplink: u32,
-    /// Largest packet to the remote end, bytes.
+    /// Maximum size of an IP packet to the remote peer, in bytes.
     pub mtu: u32,
-    /// Whether the remote end is the client of a published port.
+    /// Whether the remote peer is a client of a published port.
     pub is_published: bool,
-    /// Whether it is for datagrams.
+    /// Whether this is a UDP flow instead of a TCP connection.
     pub is_udp: bool,
 }
 
-/// Parts of [`NatValue::kind`].
+/// Flags in [`NatValue::kind`].
 const PUBLISHED: u32 = 1;
 const UDP: u32 = 2;
 
-/// The fields of a [`NatValue`] that only workers write, and the notes about the remote end's packets.
+/// Byte ranges of a [`NatValue`]: the settings that only workers write, and the recorded state of the inbound direction.
 const SETTINGS: Range<usize> = offset_of!(NatValue, host_end)..offset_of!(NatValue, sent);
 const RECEIVED: Range<usize> = offset_of!(NatValue, received)..size_of::<NatValue>();
 
@@ -63,23 +65,23 @@ const RECEIVED: Range<usize> = offset_of!(NatValue, received)..size_of::<NatValu
 const FIN: u32 = 1;
 const RST: u32 = 4;
 
-/// Stands for the network in the ends of a [`Disabled`] connection.
+/// Value of `network` in the flow keys of a [`Disabled`] connection. It matches no packet.
 const NO_NETWORK: u32 = from_outside(0);
 
-/// Packets that one end of a connection has sent.
+/// Counters and TCP state of the packets that one side of a connection has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sent {
-    /// A packet that stands for several segments is one.
+    /// Number of packets. A GSO packet counts as one.
     pub packets: u64,
-    /// Payload.
+    /// Number of payload bytes.
     pub bytes: u64,
-    /// The sequence number that it expects next, as far as it has said so.
+    /// The last acknowledgment number that this side sent.
     pub acknowledged: u32,
-    /// The number by which the other end acknowledges that there is no more data, once it was sent.
+    /// The sequence number that follows this side's FIN, if it has sent one. The peer acknowledges the FIN with this number.
     pub finished_at: Option<u32>,
     /// Sequence number of the last reset.
     pub reset_at: Option<u32>,
-    /// Whether a datagram has taken the slow way, and no other one has its turn yet.
+    /// For UDP, whether the periodic packet has taken the slow path and the worker has not scheduled the next one yet.
     pub has_taken_turn: bool,
 }
 
@@ -103,7 +105,7 @@ impl Sent {
     }
 }
 
-/// The translated connections. All handles are of the same ones, and any thread may use them.
+/// Handle to the table of NAT connections. Clones share the same table, and any thread may use them.
 #[derive(Debug, Clone)]
 pub struct Nat(Arc<Shared>);
 
@@ -111,19 +113,19 @@ pub struct Nat(Arc<Shared>);
 struct Shared {
     maps: Arc<Maps>,
     slots: Mutex<Slots>,
-    /// Whether each slot is unused, but programs may still read it. Without a lock, since a thread that runs only in idle time
-    /// sets these.
+    /// Marks the slots that were removed but that programs may still be reading. The flags are lock-free because an idle-priority
+    /// thread sets them.
     removed: Box<[AtomicBool]>,
     datagrams: Mutex<Datagrams>,
-    /// Number of times that all datagrams were ended. Changes only while `datagrams` is locked.
+    /// Number of times that all UDP offloads were canceled. It changes only while `datagrams` is locked.
     epoch: AtomicU64,
-    /// Host ends of the ports whose frames may take the fast path.
+    /// Interface index of the host end of each port that may use kernel NAT.
     host_ends: Mutex<HashMap<PortId, u32>>,
-    /// Slow ports whose present connections are kept.
+    /// Slow ports whose existing connections are kept.
     kept: Mutex<HashSet<PortId>>,
-    /// Interfaces of this host by which connections leave, or shall leave.
+    /// State of the host interfaces that NAT connections use or have requested.
     uplinks: Mutex<BTreeMap<u32, Uplink>>,
-    /// Whether there is a way from the fabric to this host.
+    /// Whether the NAT programs are attached to the veth pair between the fabric and the host.
     is_open: AtomicBool,
     policy: Mutex<Arc<HostPolicy>>,
 }
@@ -131,20 +133,20 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Slots {
     free: Vec<u32>,
-    /// Connections of an earlier process, by their ports.
+    /// Connections left by the previous daemon, by switch port.
     left: BTreeMap<PortId, Vec<(u32, Connection)>>,
 }
 
-/// Whether answers to translated connections can come by an interface of this host.
+/// The state of a host interface with respect to kernel NAT, which needs a program on the interface to translate replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Uplink {
-    /// A connection shall leave by it, and it is not known yet whether it can.
+    /// A connection needs the interface, but its suitability has not been checked yet.
     Asked,
-    /// Its program is attached soon.
+    /// The interface is suitable, and the program will be attached soon.
     Awaited,
     Ready,
-    /// No connection can leave by it: it has no Ethernet frames, as that of a VPN, or the program would not see them as they came, or
-    /// cannot be attached.
+    /// NAT connections cannot use the interface. Either it is not an Ethernet interface (a VPN, for example), or the program
+    /// would not see its frames unmodified, or the program cannot be attached.
     Unfit,
 }
 
@@ -152,13 +154,14 @@ pub enum Uplink {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostInterface {
     pub index: u32,
-    /// Whether connections can leave by it.
+    /// Whether the interface is suitable for kernel NAT.
     pub is_fit: bool,
-    /// Whether most of them will.
+    /// Whether a default route uses the interface, so that its program is attached in advance.
     pub is_usual: bool,
 }
 
-/// A connection that the kernel translates until [`Translation::remove`], also after this was dropped.
+/// Handle to a connection's NAT entry. Dropping the handle leaves the entry in the kernel. Use [`Translation::remove`] to remove
+/// it.
 #[derive(Debug)]
 pub struct Translation {
     nat: Nat,
@@ -167,7 +170,8 @@ pub struct Translation {
     is_stopped: bool,
 }
 
-/// A connection that is no longer translated. No other one can have its ends until this is dropped, which takes two system calls.
+/// A connection whose translation has been disabled. Its flow keys stay reserved until this value is dropped, which takes two
+/// system calls.
 #[derive(Debug)]
 pub struct Disabled(Translation);
 
@@ -236,7 +240,7 @@ impl Connection {
 }
 
 impl Nat {
-    /// Finds the connections that an earlier process has left.
+    /// Reads the NAT maps, and records the connections left by the previous daemon.
     pub(crate) fn load(maps: Arc<Maps>) -> io::Result<Nat> {
         let mut is_used = vec![false; TRANSLATIONS_MAX as usize];
         let mut slots = Slots::default();
@@ -272,7 +276,7 @@ impl Nat {
         })))
     }
 
-    /// Whether connections may begin.
+    /// Returns whether kernel NAT is available for new connections.
     pub fn is_open(&self) -> bool {
         self.0.is_open.load(Ordering::Acquire)
     }
@@ -281,18 +285,19 @@ impl Nat {
         self.0.is_open.store(is_open, Ordering::Release);
     }
 
-    /// Whether the kernel may translate connections of a port.
+    /// Returns whether a port may use kernel NAT for new connections.
     pub fn admits(&self, port: PortId) -> bool {
         lock(&self.0.host_ends).contains_key(&port)
     }
 
-    /// Whether the present connections of a port may go on, if only after its link was down.
+    /// Returns whether a port's existing NAT connections should be kept. They are also kept while the port's link is down, so
+    /// that they can resume.
     pub fn keeps(&self, port: PortId) -> bool {
         lock(&self.0.kept).contains(&port) || self.admits(port)
     }
 
-    /// Sets whether the connections of a port are kept although it is slow: its link is down, or it has [`ONLY_ANSWERS`]. To be called
-    /// before the port becomes slow, and after it is fast again.
+    /// Sets whether a port keeps its NAT connections while it is slow, because its link is down or it has [`ONLY_ANSWERS`]. Set
+    /// this before the port becomes slow, and clear it after the port is fast again.
     ///
     /// [`ONLY_ANSWERS`]: crate::ONLY_ANSWERS
     pub fn set_kept(&self, port: PortId, is_kept: bool) {
@@ -304,21 +309,22 @@ impl Nat {
         }
     }
 
-    /// Whether answers can come by this interface. One that is not known yet is looked at soon.
+    /// Returns the NAT state of a host interface. An unknown interface is registered, so that it is checked soon.
     pub fn uplink(&self, interface: u32) -> Uplink {
         *lock(&self.0.uplinks).entry(interface).or_insert(Uplink::Asked)
     }
 
-    /// Whether an interface is to be prepared.
+    /// Returns whether any interface is waiting to be checked or to have its program attached.
     pub fn lacks_uplink(&self) -> bool {
         lock(&self.0.uplinks).values().any(|uplink| matches!(uplink, Uplink::Asked | Uplink::Awaited))
     }
 
-    /// Notes which interfaces connections can leave by, and has those prepared that most will leave by. `found` are all of this host.
+    /// Records which host interfaces are suitable for kernel NAT. Schedules the program for those that were requested or that
+    /// most connections will use. `found` must list all interfaces of the host.
     pub fn choose_uplinks(&self, found: &[HostInterface]) {
         let mut uplinks = lock(&self.0.uplinks);
         let is_there = |index: u32| found.iter().any(|interface| interface.index == index);
-        // One that has come since they were listed is asked for again.
+        // If an interface appeared after `found` was listed, the next connection requests it again.
         uplinks.retain(|index, _| is_there(*index));
         for HostInterface { index, is_fit, is_usual } in found.iter().copied() {
             let uplink = match uplinks.get(&index).copied() {
@@ -331,7 +337,7 @@ impl Nat {
         }
     }
 
-    /// Interfaces of this host by which connections can leave, with their program or soon.
+    /// Returns the host interfaces that have the NAT program attached or are waiting for it.
     pub fn uplinks(&self) -> Vec<u32> {
         let uplinks = lock(&self.0.uplinks);
         let fit = uplinks.iter().filter(|(_, uplink)| matches!(uplink, Uplink::Awaited | Uplink::Ready));
@@ -342,7 +348,7 @@ impl Nat {
         lock(&self.0.uplinks).insert(interface, uplink);
     }
 
-    /// Notes that the program cannot be attached to an interface. If it was there before, that is tried once more.
+    /// Records that attaching the program to an interface failed. If the interface had the program before, one retry is allowed.
     pub(crate) fn miss_uplink(&self, interface: u32) {
         let had_program = self.uplink(interface) == Uplink::Ready;
         self.set_uplink(interface, if had_program { Uplink::Awaited } else { Uplink::Unfit });
@@ -356,23 +362,24 @@ impl Nat {
         *lock(&self.0.host_ends) = host_ends;
     }
 
-    /// Has the kernel translate a connection.
+    /// Adds a TCP connection to kernel NAT.
     ///
     /// # Errors
-    /// When there are too many, the port may have none, or another connection has its ends.
+    /// Fails if the table is full, the port may not use kernel NAT, or another connection has the same addresses and ports.
     pub fn add(&self, connection: Connection) -> io::Result<Translation> {
         let maps = &self.0.maps;
         self.fill_slot(connection, |slot| {
             let [sent, received] = connection.ends();
             maps.add_flow(sent, slot)?;
             maps.add_flow(received, slot).inspect_err(|_| {
-                // The first error is reported.
+                // Ignore a second error, so that the first one is returned.
                 let _ = maps.remove_flow(&sent.to_bytes());
             })
         })
     }
 
-    /// Writes a translation, and lets programs find it by `open`, which undoes what it has done if it fails.
+    /// Writes a NAT entry to a free slot, then calls `open` to make the entry visible to the programs. If `open` fails, it must
+    /// undo its own changes.
     fn fill_slot(
         &self,
         connection: Connection,
@@ -389,12 +396,12 @@ impl Nat {
         Ok(self.translation(slot, connection))
     }
 
-    /// Takes over the connections of a port that an earlier process has left.
+    /// Claims the TCP connections that the previous daemon left for a port.
     pub fn take_over(&self, port: PortId) -> Vec<Translation> {
         self.take_left(port, false)
     }
 
-    /// Takes over what an earlier process has left: connections or datagrams.
+    /// Claims either the TCP connections or the UDP flows that the previous daemon left for a port.
     fn take_left(&self, port: PortId, are_udp: bool) -> Vec<Translation> {
         let mut slots = lock(&self.0.slots);
         let Some(left) = slots.left.get_mut(&port) else { return Vec::new() };
@@ -409,7 +416,8 @@ impl Nat {
         Translation { nat: self.clone(), slot, connection, is_stopped: false }
     }
 
-    /// Removes the connections and datagrams that an earlier process has left of ports other than these.
+    /// Removes the TCP connections and UDP flows left by the previous daemon, except those of ports for which `is_known` returns
+    /// true.
     pub(crate) fn remove_left(&self, is_known: impl Fn(PortId) -> bool) -> io::Result<()> {
         let ports: Vec<PortId> = lock(&self.0.slots).left.keys().copied().collect();
         let gone = ports.into_iter().filter(|port| !is_known(*port));
@@ -421,7 +429,7 @@ impl Nat {
         self.0.removed[slot as usize].store(true, Ordering::Release);
     }
 
-    /// Frees the slots of removed connections. Waits for the programs that may still read them.
+    /// Frees the slots of removed connections, after waiting for any programs that may still be reading them.
     pub(crate) fn recycle(&self) -> io::Result<()> {
         let take = |flag: &AtomicBool| flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire);
         let removed: Vec<u32> =
@@ -445,14 +453,14 @@ impl Translation {
         self.slot
     }
 
-    /// Reads what container and remote end have sent.
+    /// Returns the state recorded for the container's packets and for the remote peer's packets, in that order.
     pub fn sent(&self) -> io::Result<[Sent; 2]> {
         let value = self.nat.0.maps.read_nat(self.slot)?;
         let read = if self.connection.is_udp { Sent::of_datagrams } else { Sent::from };
         Ok([value.sent, value.received].map(read))
     }
 
-    /// Changes the interface to the remote end, and the length of the largest packet.
+    /// Updates the connection's outgoing interface and path MTU.
     pub fn set_way(&mut self, uplink: u32, mtu: u32) -> io::Result<()> {
         if (self.connection.uplink, self.connection.mtu) == (uplink, mtu) {
             return Ok(());
@@ -463,13 +471,14 @@ impl Translation {
         maps.write_nat_part(self.slot, NatValue { uplink, mtu, ..value }, SETTINGS)
     }
 
-    /// Whether the programs translate the packets. An earlier process may have left the connection either way.
+    /// Returns whether the programs are translating the connection's packets. A connection left by the previous daemon can be in
+    /// either state.
     pub fn is_offloaded(&self) -> io::Result<bool> {
         Ok(self.nat.0.maps.read_nat(self.slot)?.kind & NOT_OFFLOADED == 0)
     }
 
-    /// Chooses whether the programs translate the packets of a TCP connection. If not, the container's packets go to its worker, and those
-    /// of the remote end to the host's network stack.
+    /// Sets whether the programs translate the packets of a TCP connection. If they do not, the container's packets go to its
+    /// worker, and the remote peer's packets go to the host's network stack.
     pub fn set_offloaded(&self, is_offloaded: bool) -> io::Result<()> {
         let maps = &self.nat.0.maps;
         let value = maps.read_nat(self.slot)?;
@@ -477,7 +486,8 @@ impl Translation {
         maps.write_nat_part(self.slot, NatValue { kind, ..value }, SETTINGS)
     }
 
-    /// Replaces the notes about the remote end's packets, after one that the programs have not translated.
+    /// Overwrites the state recorded for the remote peer's packets. Call this after handling a packet that the programs did not
+    /// translate.
     pub fn set_received(&self, sent: Sent) -> io::Result<()> {
         let received = DirectionValue {
             packets: sent.packets,
@@ -491,25 +501,26 @@ impl Translation {
         maps.write_nat_part(self.slot, NatValue { received, ..maps.read_nat(self.slot)? }, RECEIVED)
     }
 
-    /// Whether the program on the uplink has seen a packet of the remote end while the connection was not offloaded. This proves that the
-    /// host's NAT does not change its addresses.
+    /// Returns whether the program on the external interface saw a packet from the remote peer while the connection was not
+    /// offloaded. This proves that the host's NAT does not rewrite the connection's addresses.
     pub fn was_seen_on_uplink(&self) -> bool {
         self.nat.0.maps.read_nat(self.slot).is_ok_and(|value| value.received.ended & SEEN != 0)
     }
 
-    /// Forgets what was sent: another connection begins between the same ends. What programs count meanwhile may be lost.
+    /// Resets the recorded state because a new connection reuses the same addresses and ports. Concurrent counter updates by the
+    /// programs may be lost.
     pub fn restart(&self) -> io::Result<()> {
         let maps = &self.nat.0.maps;
         let (sent, received) = Default::default();
         maps.write_nat(self.slot, NatValue { sent, received, ..maps.read_nat(self.slot)? })
     }
 
-    /// Ends the translation. Packets that come after this has returned are for the host's own sockets, or a worker.
+    /// Stops translating the connection. Packets that arrive after this returns go to the host's own sockets or to a worker.
     ///
     /// # Errors
-    /// Those of the kernel.
+    /// Fails if the kernel rejects the map update.
     pub fn stop(&mut self) -> io::Result<()> {
-        // Its ends may be another connection's by now.
+        // If it is already stopped, its flow keys may belong to another connection.
         if std::mem::replace(&mut self.is_stopped, true) {
             return Ok(());
         }
@@ -520,10 +531,10 @@ impl Translation {
         self.connection.ends().map(|ends| maps.remove_flow(&ends.to_bytes())).into_iter().collect()
     }
 
-    /// Ends the translation, as [`Translation::stop`] does, and has others take its place.
+    /// Stops translating the connection like [`Translation::stop`], and releases its slot.
     ///
     /// # Errors
-    /// Those of [`Translation::stop`].
+    /// Fails in the same cases as [`Translation::stop`].
     pub fn remove(mut self) -> io::Result<()> {
         self.free()
     }
@@ -534,16 +545,16 @@ impl Translation {
         stopped
     }
 
-    /// Ends the translation without a system call: the slot gets ends that no packet has. The rest of its removal is left to the
-    /// thread that drops the result.
+    /// Stops translating the connection without a system call, by writing flow keys that match no packet to its slot. The thread
+    /// that drops the result completes the removal.
     ///
     /// # Errors
-    /// Those of the kernel. Then it is removed at once.
+    /// Fails if the map cannot be accessed. The entry is then removed immediately.
     pub fn disable(self) -> io::Result<Disabled> {
         let disabled = Disabled(self);
         let Translation { nat, slot, .. } = &disabled.0;
         let mut value = nat.0.maps.read_nat(*slot)?;
-        // Programs that have found it before still need its addresses and ports.
+        // Programs that have already looked up the entry still need its addresses and ports.
         (value.sent_ends.network, value.received_ends.network) = (NO_NETWORK, NO_NETWORK);
         nat.0.maps.write_nat(*slot, value)?;
         Ok(disabled)
@@ -558,7 +569,7 @@ impl Disabled {
 
 impl Drop for Disabled {
     fn drop(&mut self) {
-        // Nothing can be done about an error.
+        // An error cannot be handled here.
         let _ = self.0.free();
     }
 }
@@ -567,7 +578,8 @@ impl Drop for Disabled {
 mod tests {
     use super::*;
 
-    /// If this fails, the next version would take over other connections than there are, see the top of `layout.rs`.
+    /// If this test fails, another version would misread the NAT entries after an upgrade. See the module documentation of
+    /// `layout.rs`.
     #[test]
     fn connections_are_written_as_other_versions_read_them() {
         let connection = Connection {

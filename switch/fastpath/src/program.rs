@@ -1,12 +1,12 @@
-//! The programs, as instructions.
+//! Generates the instructions of the eBPF programs.
 //!
-//! `from_container` gets each frame that a container sends, on the host end of its veth pair. It gives a frame to another
-//! container, or sends it to that container's host, only if [`decide`](vswitch_datapath::forward::decide) would do so. In all
-//! other cases it gives the frame to the port's TAP, and a worker decides. `from_switch` gets what workers write to that TAP,
-//! and gives it to the container. `from_tunnel`, for frames from other hosts, is in `program/tunnel.rs`, and those for connections to
-//! the outside are in `program/nat.rs`.
+//! `from_container` runs on the host end of a veth pair, for each frame that the container sends. It forwards the frame to
+//! another container, or to that container's host, only if [`decide`](vswitch_datapath::forward::decide) would do the same.
+//! Otherwise it redirects the frame to the port's TAP, and a worker decides. `from_switch` delivers the frames that workers write
+//! to that TAP to the container. `program/tunnel.rs` contains `from_tunnel`, which handles frames from other hosts, and
+//! `program/nat.rs` contains the NAT programs.
 //!
-//! Each condition has a name, a [`Check`], so that tests can leave it out.
+//! Each condition for the fast path is a named [`Check`], so that tests can omit it.
 
 use std::mem::offset_of;
 
@@ -47,53 +47,54 @@ pub(crate) use tunnel::{Origin, from_tunnel, to_tunnel};
 /// A condition that a frame must meet for the fast path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Check {
-    /// The frame has no VLAN tag beside it.
+    /// The frame has no VLAN tag in its metadata.
     Tag,
-    /// The source MAC address is that of the port.
+    /// The source MAC address is the sending port's registered address.
     SourceMac,
-    /// The receiver is another port.
+    /// The receiving port is not the sending port.
     Hairpin,
-    /// The frame is not ARP, and has no VLAN tag in it.
+    /// The frame is not ARP and has no inline VLAN tag.
     EtherType,
-    /// The IPv4 header has no options, so the ports of a datagram are where they are expected.
+    /// The IPv4 header has no options, so the TCP or UDP ports are at a fixed offset.
     Options,
-    /// The source IP address is that of the port.
+    /// The source IP address is the sending port's registered address.
     SourceIp,
-    /// The packet is not a datagram to a DHCP client.
+    /// The packet is not addressed to the UDP port of a DHCP client.
     Dhcp,
-    /// The packet is not a message of neighbour discovery.
+    /// The packet is not a neighbor discovery message.
     NeighborDiscovery,
-    /// TCP, UDP or ICMPv6 follows the IPv6 header at once.
+    /// TCP, UDP or ICMPv6 directly follows the IPv6 header.
     Extensions,
     /// The packet fits the MTU, which all ports of a network share.
     Mtu,
-    /// Each segment of a frame that stands for several fits the MTU.
+    /// Each segment of a GSO frame fits the MTU.
     Segments,
-    /// The frame stands for no more segments than a worker accepts.
+    /// A GSO frame has no more segments than a worker accepts.
     SegmentCount,
-    /// A frame from another host comes from the tunnel endpoint of its source.
+    /// A frame from another host comes from the tunnel endpoint where its source MAC address is registered.
     Vtep,
-    /// A frame for this host's own port is TCP or a datagram for the port's address, and beyond the ports of vswitchd.
+    /// A frame to the host's own switch port is TCP or UDP, is sent to the host's address in the network, and has a destination
+    /// port above those that vswitchd uses.
     Host,
-    /// A packet to or from the outside has exactly the ends of the connection whose translation was found.
+    /// The addresses and ports of a NAT packet exactly match the NAT entry that the lookup returned.
     Ends,
-    /// A packet to the outside is for the gateway.
+    /// An outbound packet is addressed to the gateway's MAC address.
     Gateway,
-    /// A packet to the outside fits the path.
+    /// An outbound packet fits the path MTU.
     PathMtu,
-    /// A datagram to the outside has the usual number of hops.
+    /// An outbound UDP packet has the default TTL or hop limit.
     Hops,
-    /// A packet from the outside comes by the interface by which those to there leave.
+    /// An inbound packet arrives on the interface that the connection's outbound packets leave through.
     Uplink,
-    /// A worker has lately allowed that datagrams pass beside their socket.
+    /// A worker has recently renewed the offload of the UDP flow.
     Lease,
-    /// It is not a datagram's turn to take the slow way.
+    /// The UDP packet is not the one that must periodically take the slow path to keep the conntrack entry alive.
     Turn,
-    /// A packet from the outside is for the interface of this host that receives it.
+    /// An inbound packet is addressed to the host interface that received it (`PACKET_HOST`).
     PacketType,
-    /// A packet from the outside has the MAC address of the port that gets it.
+    /// After translation, an inbound packet is addressed to the MAC address of the receiving port.
     ReceiverMac,
-    /// An ICMP error is for the address that the packet it quotes has left from.
+    /// An ICMP error is addressed to the source address of the packet that it quotes.
     ErrorReceiver,
 }
 
@@ -130,75 +131,75 @@ impl Check {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Label {
     Ipv6,
-    /// Neither IPv4 nor IPv6.
+    /// The frame is neither IPv4 nor IPv6.
     Other,
-    /// A datagram in an IPv6 packet.
+    /// The packet is UDP over IPv6.
     Datagram,
-    /// An IPv6 packet with hop-by-hop options.
+    /// The packet is IPv6 with hop-by-hop options.
     Jumbo,
-    /// The frame may pass if it is not too long.
+    /// The header checks have passed, and the length check is next.
     Fits,
-    /// A frame that stands for several segments may pass if none is too long.
+    /// The frame is a GSO frame, so the length check applies to each segment.
     Segments,
     Fast,
     /// The receiver is not on this host.
     Remote,
-    /// The receiver's host is known.
+    /// The receiver was found in the map of endpoints on other hosts.
     RemoteFound,
     /// The network is a wire.
     Wire,
     /// The other end of the wire is not on this host.
     FarEnd,
-    /// The length of the longest packet that the frame becomes is known.
+    /// `R1` holds the length of the frame's longest packet after segmentation.
     Longest,
     /// The sender of a frame from a tunnel is not a registered endpoint.
     Stranger,
     Slow,
-    /// A frame for another address than the container's own.
+    /// The frame's destination MAC address is not the container's own.
     ToAll,
-    /// A frame from a tunnel was sent to another address of this host than its tunnel endpoint.
+    /// A VXLAN packet was sent to an address of this host that is not its tunnel endpoint.
     Astray,
-    /// The origin of a frame from a tunnel was found.
+    /// The VNI and source tunnel endpoint of a VXLAN packet are on the stack.
     Known,
-    /// The interface that sends the frame was chosen.
+    /// The output interface has been chosen.
     Send,
-    /// The number of a frame's datagrams is known. A wire has code of its own.
+    /// `R2` holds the frame's number of VXLAN packets. Wires use a separate copy of this code.
     Counted {
         is_wire: bool,
     },
-    /// The counterpart of `Ipv6` when answers are looked for.
+    /// The IPv6 branch of the lookup for diverted replies.
     ReplyIpv6,
-    /// The addresses of an answer are on the stack.
+    /// The flow key for the lookup of diverted replies is on the stack.
     Reply,
-    /// No worker takes the packet.
+    /// The packet is not a diverted reply.
     NotDiverted,
-    /// The counterpart of `Ipv6` for a frame to the host itself.
+    /// The IPv6 branch of the checks for a frame to the host itself.
     HostIpv6,
     /// The packet is not a fragment.
     Whole,
-    /// The protocol of a packet to the host has ports.
+    /// A packet to the host is TCP or UDP.
     HostIpv4Port,
     HostIpv6Port,
-    /// The first half of a port of the host is known.
+    /// `R1` holds the high byte of the destination port of a packet to the host.
     HostPort,
-    /// The receiver may have the frame.
+    /// The receiver is allowed to receive the frame.
     Admitted,
     /// The receiver is not a registered endpoint.
     Outside,
-    /// A place in the code for translated connections.
+    /// A label in the NAT code.
     Nat(nat::NatLabel, nat::Version),
-    /// A place in the code that delivers a frame to a container.
+    /// A label in the code that delivers a frame to a container.
     Delivery(delivery::DeliveryLabel),
     /// The frame comes from an interface that belongs to no port.
     NoSender,
-    /// The port's connections to the outside go on.
+    /// The port may use its NAT connections.
     GoesOn,
-    /// A packet from the outside is not for a container.
+    /// An inbound packet is not translated, and is left to the host.
     NotOurs,
     Drop,
 }
 
-/// Positions of the maps, see [`crate::layout::MAPS`].
+/// Indexes of the maps. See [`crate::layout::MAPS`].
 mod map {
     pub(super) const LINKS: i32 = 0;
     pub(super) const MACS: i32 = 1;
@@ -209,12 +210,12 @@ mod map {
     pub(super) const DIVERTED: i32 = 6;
     pub(super) const FLOWS: i32 = 7;
     pub(super) const NAT: i32 = 8;
-    /// These follow the maps that outlive a process.
+    /// Indexes of the per-process maps, which follow the maps that survive a restart.
     pub(super) const FLAGS: i32 = crate::layout::MAPS_COUNT as i32;
     pub(super) const DIRECT: i32 = FLAGS + 1;
 }
 
-/// Functions of the kernel (`enum bpf_func_id`).
+/// Numbers of the BPF helper functions (`enum bpf_func_id`).
 mod function {
     pub(super) const MAP_LOOKUP: i32 = 1;
     pub(super) const KTIME_GET_NS: i32 = 5;
@@ -236,15 +237,15 @@ mod function {
     pub(super) const GET_SOCKET_COOKIE: i32 = 46;
     pub(super) const SET_HASH: i32 = 48;
     pub(super) const LOAD_BYTES_RELATIVE: i32 = 68;
-    /// Since Linux 5.8.
+    /// Ring buffer helpers, available since Linux 5.8.
     pub(super) const RINGBUF_OUTPUT: i32 = 130;
     pub(super) const RINGBUF_RESERVE: i32 = 131;
     pub(super) const RINGBUF_SUBMIT: i32 = 132;
     pub(super) const RINGBUF_DISCARD: i32 = 133;
-    /// Since Linux 5.10.
+    /// Redirect helpers, available since Linux 5.10.
     pub(super) const REDIRECT_NEIGH: i32 = 152;
     pub(super) const REDIRECT_PEER: i32 = 155;
-    /// Since Linux 5.12.
+    /// `bpf_check_mtu`, available since Linux 5.12.
     pub(super) const CHECK_MTU: i32 = 163;
 }
 
@@ -264,7 +265,7 @@ mod context {
     pub(super) const GSO_SIZE: i16 = 176;
 }
 
-/// Offsets in a frame without tags.
+/// Offsets in a frame without VLAN tags.
 mod frame {
     pub(super) const DESTINATION: i16 = 0;
     pub(super) const SOURCE: i16 = 6;
@@ -278,7 +279,7 @@ mod frame {
     pub(super) const IPV4_DESTINATION: i16 = 14 + 16;
     pub(super) const IPV4_PORTS: i16 = 14 + 20;
     pub(super) const IPV4_DESTINATION_PORT: i16 = 14 + 20 + 2;
-    /// Up to and with the ports.
+    /// Length of an IPv4 frame up to and including the TCP or UDP ports.
     pub(super) const IPV4_BYTES: i32 = 14 + 24;
 
     pub(super) const IPV6_NEXT_HEADER: i16 = 14 + 6;
@@ -287,39 +288,39 @@ mod frame {
     pub(super) const IPV6_PORTS: i16 = 14 + 40;
     pub(super) const ICMPV6_TYPE: i16 = 14 + 40;
     pub(super) const IPV6_DESTINATION_PORT: i16 = 14 + 40 + 2;
-    /// Up to and with the ports.
+    /// Length of an IPv6 frame up to and including the TCP or UDP ports.
     pub(super) const IPV6_BYTES: i32 = 14 + 44;
     pub(super) const IPV6_HEADER_BYTES: i32 = 40;
-    /// Position of the length of TCP's header, after options of eight bytes.
+    /// Offset of the TCP header length field in a packet with eight bytes of hop-by-hop options.
     pub(super) const JUMBO_TCP_LENGTH: i16 = 14 + 40 + 8 + 12;
     pub(super) const JUMBO_TCP_BYTES: i32 = 14 + 40 + 8 + 20;
 }
 
 const TAG_BYTES: i32 = VLAN_TAG_BYTES as i32;
 
-/// An IPv4 header's "don't fragment", without an offset.
+/// Value of the IPv4 fragment field when only the Don't Fragment flag is set.
 const DONT_FRAGMENT: u16 = 0x4000;
 
 const TCP: i32 = 6;
 const UDP: i32 = 17;
 const ICMPV6: i32 = 58;
-/// Type of router solicitations, the first of those of neighbour discovery (RFC 4861 section 4).
+/// ICMPv6 type of router solicitations, the lowest of the neighbor discovery types (RFC 4861 section 4).
 const ROUTER_SOLICITATION: i32 = 133;
 const NEIGHBOR_DISCOVERY_TYPES: i32 = 5;
 
-/// Smallest payload of a segment. A frame of 192 KiB then stands for at most 2048, as many as a worker accepts. The kernel itself
-/// makes no more than 128 of a datagram.
+/// Minimum GSO segment size on the fast path, in payload bytes. A frame of 192 KiB then has at most 2048 segments, which is the
+/// most that a worker accepts. For UDP, the kernel itself allows at most 128 segments.
 const SEGMENT_BYTES_MIN: i32 = 96;
 
-/// Begin of the hop-by-hop options of a TCP packet of more than 64 KiB: TCP follows, and the only option is the packet's length
-/// (RFC 2675). The kernel puts them before frames that stand for several segments, and these do not have them.
+/// First four bytes of the hop-by-hop header of a TCP packet larger than 64 KiB: the next header is TCP, and the only option is
+/// the jumbo payload length (RFC 2675). The kernel adds this header to GSO frames, but not to their segments.
 const JUMBO: i32 = i32::from_ne_bytes([6, 0, 0xc2, 4]);
 
 /// TC_ACT_OK.
 const PASS: i32 = 0;
 /// TC_ACT_SHOT.
 const SHOT: i32 = 2;
-/// PACKET_HOST: the frame is for the interface that receives it.
+/// PACKET_HOST: the frame is addressed to the interface that receives it.
 const FOR_THIS_HOST: i32 = 0;
 /// BPF_MTU_CHK_SEGS.
 const EACH_SEGMENT: i32 = 1;
@@ -330,11 +331,11 @@ const SENDER: Register = R7;
 const FRAME: Register = R8;
 const RECEIVER: Register = R9;
 
-/// Place for a key, or a number that a function writes.
+/// Stack offset of a four-byte map key, also used for the output of a helper.
 const KEY: i16 = -4;
 const ENDPOINT_KEY: i16 = -16;
 
-/// A 16-bit number as it is loaded from a frame.
+/// Converts a 16-bit number to network byte order, for comparison with a value loaded from a frame.
 const fn wire(number: u16) -> i32 {
     number.to_be() as i32
 }
@@ -352,14 +353,14 @@ impl Program {
         }
     }
 
-    /// Sends a frame to the slow path unless fields of frame and port are equal.
+    /// Sends a frame to the slow path unless one of its fields equals a field of the `SENDER` port.
     fn slow_unless_same(&mut self, check: Check, size: Size, in_frame: i16, in_port: i16) {
         self.code.load(size, R1, FRAME, in_frame);
         self.code.load(size, R2, SENDER, in_port);
         self.slow_if(check, R1, NotEqual, R2);
     }
 
-    /// `R0 =` the value in a map; the key is on the stack.
+    /// Looks up a key from the stack in a map, and sets `R0` to point to the value. Jumps to `otherwise` if the key is not found.
     fn look_up(&mut self, map: i32, key: i16, otherwise: Label) {
         self.code.load_map(R1, map);
         self.code.set(R2, R10);
@@ -368,7 +369,7 @@ impl Program {
         self.code.jump_if(R0, Equal, 0, otherwise);
     }
 
-    /// `port =` the port whose slot `R0` points to.
+    /// Sets the register `port` to the entry of the port whose slot number `R0` points to.
     fn port_of_slot(&mut self, port: Register, otherwise: Label) {
         self.code.load(U32, R1, R0, 0);
         self.code.store(U32, R10, KEY, R1);
@@ -376,7 +377,7 @@ impl Program {
         self.code.set(port, R0);
     }
 
-    /// `SENDER =` the port whose interface the frame comes from.
+    /// Sets `SENDER` to the port that owns the interface on which the frame arrived.
     fn find_sender(&mut self, otherwise: Label) {
         self.code.set(CONTEXT, R1);
         self.code.load(U32, R1, CONTEXT, context::INTERFACE);
@@ -385,7 +386,7 @@ impl Program {
         self.port_of_slot(SENDER, Drop);
     }
 
-    /// `FRAME =` the frame, of which `bytes` can be read.
+    /// Sets `FRAME` to the start of the frame. Jumps to `otherwise` unless its first `bytes` bytes are readable.
     fn read_frame(&mut self, bytes: i32, otherwise: Label) {
         self.code.load(U32, FRAME, CONTEXT, context::DATA);
         self.code.load(U32, R1, CONTEXT, context::DATA_END);
@@ -394,7 +395,7 @@ impl Program {
         self.code.jump_if(R2, Greater, R1, otherwise);
     }
 
-    /// Writes the key of an endpoint to the stack: the network in `R1`, and an address of the frame.
+    /// Builds an endpoint key on the stack from the VNI in `R1` and the MAC address at the offset `address` in the frame.
     fn write_endpoint_key(&mut self, address: i16) {
         self.code.store(U32, R10, ENDPOINT_KEY, R1);
         self.code.load(U32, R1, FRAME, address);
@@ -403,7 +404,7 @@ impl Program {
         self.code.store(U32, R10, ENDPOINT_KEY + 8, R1);
     }
 
-    /// Writes a [`wire_key`](crate::layout::wire_key) to the stack: the network in `R1`, and the port in `R2`.
+    /// Builds a [`wire_key`](crate::layout::wire_key) on the stack from the VNI in `R1` and the port number in `R2`.
     fn write_wire_key(&mut self) {
         self.code.store(U32, R10, ENDPOINT_KEY, R1);
         self.code.store(U32, R10, ENDPOINT_KEY + 4, R2);
@@ -411,14 +412,15 @@ impl Program {
         self.code.store(U32, R10, ENDPOINT_KEY + 8, R1);
     }
 
-    /// `RECEIVER =` the port that the destination is registered for, in the network in `R1`.
+    /// Sets `RECEIVER` to the port that owns the frame's destination MAC address. `R1` must hold the VNI.
     fn find_receiver(&mut self, otherwise: Label) {
         self.write_endpoint_key(frame::DESTINATION);
         self.look_up(map::MACS, ENDPOINT_KEY, otherwise);
         self.port_of_slot(RECEIVER, Slow);
     }
 
-    /// Sends a frame to the slow path if its packets are not what `SENDER` may send. Those of a port may be longer than 64 KiB.
+    /// Sends a frame to the slow path unless its headers show that `SENDER` may send it. `is_of_port` is true for frames from a
+    /// local port, which may be larger than 64 KiB.
     fn check_packet(&mut self, is_of_port: bool) {
         self.code.load(U16, R1, FRAME, frame::ETHERTYPE);
         self.code.jump_if(R1, NotEqual, wire(0x0800), Ipv6);
@@ -439,7 +441,7 @@ impl Program {
         self.slow_unless_same(Check::SourceIp, U32, frame::IPV4_SOURCE, port!(ipv4));
         self.code.load(U8, R1, FRAME, frame::IPV4_PROTOCOL);
         self.code.jump_if(R1, NotEqual, UDP, Fits);
-        // In a fragment other than the first there may be anything. Then a worker looks closer.
+        // In a later fragment these bytes are payload. A false match only sends the fragment to a worker.
         self.code.load(U16, R1, FRAME, frame::IPV4_DESTINATION_PORT);
         self.slow_if(Check::Dhcp, R1, Equal, wire(68));
         self.code.jump(Fits);
@@ -457,7 +459,7 @@ impl Program {
         }
         self.slow_if(Check::Extensions, R1, NotEqual, ICMPV6);
         self.code.load(U8, R1, FRAME, frame::ICMPV6_TYPE);
-        // Lower types become the largest numbers.
+        // Lower ICMPv6 types wrap around to large unsigned numbers.
         self.code.add(R1, -ROUTER_SOLICITATION);
         self.slow_if(Check::NeighborDiscovery, R1, Less, NEIGHBOR_DISCOVERY_TYPES);
         self.code.jump(Fits);
@@ -471,15 +473,15 @@ impl Program {
         }
     }
 
-    /// Checks a frame of more than 64 KiB of TCP over IPv6. Its segments are shorter than the kernel's function for that says,
-    /// since they have no options.
+    /// Checks a TCP over IPv6 frame larger than 64 KiB. `bpf_check_mtu` would overestimate the segment size, because the segments
+    /// do not carry the hop-by-hop header.
     fn check_jumbo(&mut self) {
         self.code.load(U32, R1, FRAME, frame::IPV6_PORTS);
         self.slow_if(Check::Extensions, R1, NotEqual, JUMBO);
         self.read_frame(frame::JUMBO_TCP_BYTES, Slow);
         self.code.load(U32, R2, CONTEXT, context::GSO_SIZE);
         self.slow_if(Check::SegmentCount, R2, Less, SEGMENT_BYTES_MIN);
-        // The length of TCP's header, in the upper half of the byte, counts words.
+        // The high four bits hold the TCP header length in 32-bit words.
         self.code.load(U8, R1, FRAME, frame::JUMBO_TCP_LENGTH);
         self.code.divide(R1, 16);
         self.code.add(R2, R1);
@@ -510,8 +512,8 @@ impl Program {
 
     /// Sends a frame to the slow path if one of its segments is too long for a port.
     fn compare_with_mtu(&mut self, port: Register) {
-        // The kernel compares each segment with the MTU of an interface, here the port's host end. It knows the headers that each
-        // segment repeats, also those of a tunnel inside of a container.
+        // The helper compares each segment with the MTU of the port's host end. It accounts for the headers that each segment
+        // repeats, including those of a tunnel inside the container.
         self.code.set(R1, 0);
         self.code.store(U32, R10, KEY, R1);
         self.code.set(R1, CONTEXT);
@@ -524,7 +526,8 @@ impl Program {
         self.slow_if(Check::Segments, R0, NotEqual, 0);
     }
 
-    /// Sends a frame to the slow path if `RECEIVER` is the port of this host and may not have the frame, or not surely.
+    /// If `RECEIVER` is the host's own switch port, sends the frame to the slow path unless the host is certainly allowed to
+    /// receive it.
     fn check_host(&mut self) {
         const CHECK: Check = Check::Host;
         self.code.load(U16, R3, RECEIVER, port!(host_guard));
@@ -540,7 +543,7 @@ impl Program {
         self.slow_if(CHECK, R1, NotEqual, UDP);
         self.code.label(HostIpv4Port);
         self.slow_unless_for_host(U32, frame::IPV4_DESTINATION, port!(ipv4));
-        // A port without an address has zeros.
+        // An address of all zeros means that the port has no address.
         self.slow_if(CHECK, R1, Equal, 0);
         self.code.load(U8, R1, FRAME, frame::IPV4_DESTINATION_PORT);
         self.code.jump(HostPort);
@@ -561,14 +564,14 @@ impl Program {
         self.code.label(Admitted);
     }
 
-    /// Sends a frame to the slow path unless fields of frame and `RECEIVER`, which is the port of this host, are equal.
+    /// Sends a frame to the slow path unless one of its fields equals a field of `RECEIVER`, the host's own switch port.
     fn slow_unless_for_host(&mut self, size: Size, in_frame: i16, in_port: i16) {
         self.code.load(size, R1, FRAME, in_frame);
         self.code.load(size, R2, RECEIVER, in_port);
         self.slow_if(Check::Host, R1, NotEqual, R2);
     }
 
-    /// Counts the frame for a port, in two fields next to each other.
+    /// Updates a port's frame counter at the offset `frames_at`, and the byte counter that follows it.
     fn count(&mut self, port: Register, frames_at: usize) {
         self.code.load(U32, R1, port, port!(slot));
         self.code.store(U32, R10, KEY, R1);
@@ -577,7 +580,7 @@ impl Program {
         self.add_count(frames_at);
     }
 
-    /// Adds a number, `R2`, and the length of the frame to two fields next to each other, at `R0`.
+    /// Adds `R2` to the counter at `R0 + number_at`, and the frame length to the byte counter that follows it.
     fn add_count(&mut self, number_at: usize) {
         let (number_at, bytes_at) = (number_at as i16, number_at as i16 + 8);
         self.code.load(U64, R1, R0, number_at);
@@ -589,14 +592,14 @@ impl Program {
         self.code.store(U64, R0, bytes_at, R1);
     }
 
-    /// Ends the program: the other end of the wire gets the frame, whatever that is.
+    /// Forwards the frame to the other end of the wire, regardless of its contents, and exits.
     fn pass_wire(&mut self) {
         self.read_frame(frame::ETHERNET_BYTES, Slow);
         self.code.load(U32, R1, CONTEXT, context::GSO_SIZE);
-        // A frame that is one segment has 0, which becomes the largest number.
+        // A frame without GSO has the size 0, which wraps around to the largest unsigned number.
         self.code.add(R1, -1);
         self.slow_if(Check::SegmentCount, R1, Less, SEGMENT_BYTES_MIN - 1);
-        // The key of a slow port names no network.
+        // For a slow port, `network` is 0, so both lookups fail.
         self.code.load(U32, R1, SENDER, port!(network));
         self.code.load(U32, R2, SENDER, port!(port));
         self.write_wire_key();
@@ -612,8 +615,9 @@ impl Program {
         self.code.jump(RemoteFound);
     }
 
-    /// Sends a frame to the slow path if it, or one of its segments, may be too long between hosts together with the VLAN tag beside it,
-    /// which a tunnel puts into the frame. `KEY` is the MTU of the sender's interface, which no segment exceeds.
+    /// Sends a frame to the slow path if the frame or one of its segments may exceed the tunnel MTU. A VLAN tag in the metadata
+    /// counts, because the tunnel inserts it into the frame. `KEY` holds the MTU of the sender's interface, which limits the
+    /// segment size.
     fn check_tagged_length(&mut self) {
         self.code.load(U32, R1, CONTEXT, context::LENGTH);
         self.code.add(R1, -frame::ETHERNET_BYTES);
@@ -634,7 +638,7 @@ impl Program {
         self.count(RECEIVER, offset_of!(Counts, received_frames));
     }
 
-    /// Ends the program: the frame is sent by an interface of a port.
+    /// Transmits the frame on one of a port's interfaces, and exits.
     fn send(&mut self, port: Register, interface: i16) {
         self.code.load(U32, R1, port, interface);
         self.code.set(R2, 0);
@@ -649,8 +653,8 @@ impl Program {
     }
 }
 
-/// The program for frames from a container, without one of its checks. It leaves connections to the outside to the worker unless
-/// it `translates` them.
+/// Builds the program for frames from a container. Tests use `without` to omit a check. NAT is included only if `translates` is
+/// true. Otherwise, traffic to external hosts goes to the worker.
 pub(crate) fn from_container(without: Option<Check>, translates: bool) -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without };
     program.find_sender(Label::NoSender);
@@ -688,7 +692,7 @@ pub(crate) fn from_container(without: Option<Check>, translates: bool) -> Vec<In
     program.code.label(Slow);
     program.send(SENDER, port!(tap));
 
-    // This program is also attached to the loopback interface, whose frames are for the relay.
+    // This program is also attached to the loopback interface, where it must pass frames on to the relay.
     program.code.label(Label::NoSender);
     program.code.load(U32, R1, CONTEXT, context::INTERFACE);
     program.code.jump_if(R1, NotEqual, crate::LOOPBACK as i32, Drop);
@@ -698,7 +702,7 @@ pub(crate) fn from_container(without: Option<Check>, translates: bool) -> Vec<In
     program.code.finish()
 }
 
-/// The program for frames from the switch to a container.
+/// Builds the program that delivers frames from a worker to a container.
 pub(crate) fn from_switch() -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without: None };
     program.find_sender(Drop);

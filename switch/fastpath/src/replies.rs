@@ -1,5 +1,5 @@
-//! Packets that are diverted to a worker although they could be fast: a container answers a client in its own network, which has
-//! connected to a published port of the host.
+//! Diverts certain replies from the fast path to a worker. This is needed when a client reaches a container in its own network
+//! through a published port of the host, because the container's replies must return through the worker.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +10,8 @@ use vswitch_proto::id::Vni;
 use crate::layout::TcpEnds;
 use crate::maps::Maps;
 
-/// The connections whose replies are diverted to workers. Any thread may change them, and none waits for the kernel.
+/// The set of connections whose replies are diverted to workers. Any thread may update it, and updates do not wait for an RCU
+/// grace period.
 #[derive(Debug, Clone)]
 pub struct DivertedReplies {
     maps: Arc<Maps>,
@@ -22,11 +23,11 @@ impl DivertedReplies {
         DivertedReplies { maps, count: Arc::default() }
     }
 
-    /// Diverts the TCP packets from `container` to `client` to a worker, or returns them to the fast path. This applies to
-    /// packets that are sent after the call has returned.
+    /// Diverts the TCP packets from `container` to `client` to a worker, or returns them to the fast path. The change applies to
+    /// packets sent after the call returns.
     ///
     /// # Errors
-    /// E2BIG when there are too many connections already.
+    /// Fails with `E2BIG` if too many connections are diverted already.
     pub fn set(
         &self,
         vni: Vni,

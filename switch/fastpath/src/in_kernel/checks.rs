@@ -1,4 +1,4 @@
-//! Each check of the program is needed: without it, a frame is fast that must not be.
+//! Tests that each check in the program is necessary: if it is omitted, a forbidden frame takes the fast path.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 const ICMPV6: u8 = 58;
 
-/// Ports 1 and 2, and the addresses of a third one.
+/// The tests send from port 1 to port 2. A third port provides the addresses to spoof.
 const SENDER: u32 = 1;
 const RECEIVER: u32 = 2;
 
@@ -37,12 +37,12 @@ fn from_ipv6(next_header: u8, rest: &[u8]) -> Vec<u8> {
     ethernet(receiver.mac, sender.mac, 0x86dd, &[&header, rest].concat())
 }
 
-/// An advertisement for the address of the third port.
+/// Builds a neighbor advertisement for the address of the third port.
 fn advertisement() -> Vec<u8> {
     [&[136, 0, 0, 0, 0, 0, 0, 0][..], &all()[2].ipv6.unwrap().octets()].concat()
 }
 
-/// A frame that only this check keeps from the fast path, and the sender's addresses. `None` if it takes real traffic.
+/// Returns a sending port and a frame that only this check keeps off the fast path, or `None` if the check is tested elsewhere.
 fn case(check: Check) -> Option<(Port, Vec<u8>)> {
     let [sender, receiver, other] = all();
     let frame = match check {
@@ -56,13 +56,13 @@ fn case(check: Check) -> Option<(Port, Vec<u8>)> {
             frame[..6].copy_from_slice(&sender.mac.0);
             frame
         }
-        // ARP that claims the address of the third port.
+        // An ARP packet that claims the address of the third port.
         Check::EtherType => {
             let claimed = [&sender.mac.0[..], &other.ipv4.unwrap().octets()].concat();
             let arp = [&[0, 1, 8, 0, 6, 4, 0, 2][..], &claimed, &[0; 40]].concat();
             ethernet(receiver.mac, sender.mac, 0x0806, &arp)
         }
-        // The destination port is after an option of four bytes.
+        // The destination port follows four bytes of IP options.
         Check::Options => {
             let mut frame = from_ipv4(UDP, &[&[1; 4][..], &ports(68)].concat());
             frame[14] = 0x46;
@@ -75,11 +75,11 @@ fn case(check: Check) -> Option<(Port, Vec<u8>)> {
         }
         Check::Dhcp => from_ipv4(UDP, &ports(68)),
         Check::NeighborDiscovery => from_ipv6(ICMPV6, &advertisement()),
-        // Destination options.
+        // An IPv6 destination options header.
         Check::Extensions => from_ipv6(60, &[&[ICMPV6, 0, 1, 4, 0, 0, 0, 0][..], &advertisement()].concat()),
         Check::Mtu => from_ipv4(TCP, &vec![0; 1500 - 20 + 1]),
         Check::Tag | Check::Segments | Check::SegmentCount | Check::Vtep | Check::Host => return None,
-        // These are for connections to the outside.
+        // These checks apply only to NAT.
         Check::Ends | Check::Gateway | Check::PathMtu => return None,
         Check::Hops | Check::Uplink | Check::Lease | Check::Turn => return None,
         Check::PacketType | Check::ReceiverMac | Check::ErrorReceiver => return None,
@@ -87,7 +87,7 @@ fn case(check: Check) -> Option<(Port, Vec<u8>)> {
     Some((sender, frame))
 }
 
-/// Result of the program without a check, and whether `decide` gives the frame to that port.
+/// Runs the program with one check omitted. Returns its verdict, and whether `decide` forwards the frame to the same port.
 fn outcome(without: Option<Check>, sender: Port, frame: &[u8]) -> (Option<Verdict>, bool) {
     let mut fabric = Fabric::without(without);
     let [_, receiver, other] = all();
@@ -141,7 +141,7 @@ fn the_host_gets_by_the_fast_path_what_decide_would_give_it() {
     };
     let mut fragment = from_ipv4(UDP, &ports(9000));
     fragment[20] = 0x20;
-    // The last value says whether the frame is allowed at all.
+    // The last value is whether a worker would allow the frame.
     for (name, frame, is_fast, is_allowed) in [
         ("an answer", from_ipv4(TCP, &ports(40_000)), true, true),
         ("an answer over IPv6", from_ipv6(TCP, &ports(40_000)), true, true),

@@ -1,5 +1,5 @@
-//! A fabric with containers, each a network namespace, and a small switch for what is slow: it reads all TAPs in one thread and
-//! decides as a worker does.
+//! A test fabric with one network namespace per container. A minimal switch implements the slow path: it reads all TAPs in one
+//! thread and makes the same decisions as a worker.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -32,7 +32,7 @@ pub(super) fn run(ns: &NetNs, line: &str) -> String {
     text(&output.stdout)
 }
 
-/// A container's interface, and where it is in the fabric.
+/// A test container: its namespace, its addresses and its interfaces in the fabric.
 pub(super) struct Container {
     pub(super) ns: NetNs,
     pub(super) id: PortId,
@@ -49,7 +49,7 @@ impl Container {
     }
 }
 
-/// The address that a test's port has.
+/// Returns a test port with addresses derived from `id`.
 pub(super) fn port(id: u32, vni: u32, mtu: u32) -> Port {
     let ipv4 = Ipv4Addr::new(10, 0, 0, id as u8);
     let ipv6 = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, id as u16);
@@ -57,7 +57,7 @@ pub(super) fn port(id: u32, vni: u32, mtu: u32) -> Port {
     Port { vni: Vni::new(vni).unwrap(), mac, mtu, ipv4: Some(ipv4), ipv6: Some(ipv6) }
 }
 
-/// Tables with these ports, all registered.
+/// Builds forwarding tables in which all of these ports are registered.
 pub(super) fn tables(ports: &[(PortId, Port)]) -> Tables {
     let mut tables = Tables::default();
     for (id, port) in ports {
@@ -81,17 +81,17 @@ pub(super) struct Fabric {
 }
 
 impl Fabric {
-    /// An empty fabric, whose program lacks a check.
+    /// Creates an empty fabric whose program omits the given check.
     pub(super) fn without(check: Option<Check>) -> Fabric {
         let ns = NetNs::create().unwrap();
-        // Otherwise host ends would send questions of their own to the containers.
+        // Disable IPv6, or the host ends would send their own solicitations to the containers.
         let off = || std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").unwrap();
         ns.run(off).unwrap();
         let fast = FastPath::load_without(&ns, check).unwrap();
         Fabric { ns, fast, containers: Vec::new(), switch: Switch::start() }
     }
 
-    /// Adds a container with registered addresses and IPv6 without duplicate address detection.
+    /// Adds a container with registered addresses. IPv6 duplicate address detection is disabled.
     pub(super) fn add(&mut self, id: u32, port: Port) {
         let (id, ns) = (PortId(id), NetNs::create().unwrap());
         let file = File::from(ns.as_fd().try_clone_to_owned().unwrap());
@@ -125,20 +125,20 @@ impl Fabric {
         run(&container.ns, &format!("ip address add {}/64 dev eth0 nodad", container.ipv6()));
     }
 
-    /// Frames for one receiver that took the slow path.
+    /// Returns the number of unicast frames that took the slow path.
     pub(super) fn slow_frames(&self) -> u64 {
         self.switch.frames.load(Relaxed)
     }
 }
 
-/// Ports of the slow path, and the tables that it decides by.
+/// The TAPs and forwarding tables that the test switch uses.
 #[derive(Default)]
 struct Known {
     taps: Vec<(PortId, Tap)>,
     tables: Tables,
 }
 
-/// The slow path.
+/// A minimal switch that implements the slow path.
 pub(super) struct Switch {
     shared: Arc<Mutex<Known>>,
     frames: Arc<AtomicU64>,

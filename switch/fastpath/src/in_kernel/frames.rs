@@ -1,4 +1,4 @@
-//! Frames, and what program and `decide` say about them.
+//! Helpers that build test frames and compare the eBPF program's verdict with that of `decide`.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Instant;
@@ -12,7 +12,7 @@ use vswitch_sys::bpf::{Program, TestInput};
 use crate::layout::{endpoint_key, wire_key};
 use crate::{FastPath, LOOPBACK, PortEntry};
 
-/// Index that stands for a VXLAN device.
+/// Placeholder interface index for the VXLAN device.
 pub(super) const DEVICE: u32 = u32::MAX;
 
 /// TC_ACT_REDIRECT.
@@ -34,13 +34,13 @@ pub(super) fn ipv6(from: Ipv6Addr, to: Ipv6Addr, next_header: u8, payload_bytes:
     [&[0x60, 0, 0, 0, high, low, next_header, 255][..], &from.octets(), &to.octets()].concat()
 }
 
-/// The start of a datagram or segment: source port 1, and this destination port.
+/// Builds the start of a TCP or UDP header with source port 1 and the given destination port.
 pub(super) fn ports(destination: u16) -> Vec<u8> {
     [&[0, 1][..], &destination.to_be_bytes(), &[0; 16]].concat()
 }
 
 impl FastPath {
-    /// Verdict of the program on a frame from a port; `None` for the slow path. Runs in the fabric's namespace.
+    /// Returns the program's verdict for a frame from a port, or `None` for the slow path. Must run in the fabric's namespace.
     pub(super) fn test(&self, from: PortId, frame: &[u8]) -> Option<Verdict> {
         let port = &self.ports[&from];
         let input = TestInput { interface: port.interfaces.host_end, repeat: 1, ..TestInput::default() };
@@ -56,8 +56,8 @@ impl FastPath {
         Some(Verdict::Tunnel(Ipv4Addr::from(vtep).into()))
     }
 
-    /// Runs a program as [`FastPath::test`] does, for a frame from another host. It reads the origin from the metadata beside the
-    /// frame.
+    /// Runs a program like [`FastPath::test`], but for a frame from another host. The program reads the origin from the frame's
+    /// metadata.
     pub(super) fn test_tunnel(
         &self,
         program: &Program,
@@ -77,7 +77,8 @@ impl FastPath {
     }
 }
 
-/// Whether a worker decides the same about the frame, and neither learns nor counts anything about its addresses.
+/// Returns whether a worker reaches the `expected` verdict for the frame, without learning or counting anything about its
+/// addresses.
 pub(super) fn allows(tables: &Tables, fdb: &Fdb, from: Ingress, frame: &[u8], expected: Verdict) -> bool {
     let Ok(frame) = Frame::complete(frame) else { return false };
     let Decision { verdict, learn, charge, .. } = decide(tables, fdb, &frame, from, Instant::now());

@@ -1,5 +1,5 @@
-//! The program against `decide`: random frames from random tables. The program must give a frame to the same port, or to the slow
-//! path.
+//! Compares the eBPF program with `decide`, using random frames and random tables. The program must send each frame either to the
+//! same port as `decide` or to the slow path.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -30,13 +30,13 @@ use crate::{
 const ROUNDS: u32 = 200;
 const FRAMES: u32 = 5000;
 const PORTS: u32 = 11;
-/// Ports at the ends of a wire, and of one whose other end is on another host.
+/// The two ports of a local wire, and the port of a wire to another host.
 const WIRE: [u32; 2] = [9, 10];
 const HALF_WIRE: u32 = 11;
-/// Numbers of addresses. Those of some ports, and some without an owner.
+/// Number of distinct test addresses. Some belong to ports, and the others are unassigned.
 const ADDRESSES: u8 = 10;
 const GATEWAY: u8 = 99;
-/// Endpoints on other hosts have the numbers after those of the ports.
+/// Address numbers of the endpoints on other hosts. They follow those of the local ports.
 const REMOTE: std::ops::Range<u8> = 5..8;
 
 fn mac(n: u8) -> MacAddr {
@@ -61,14 +61,14 @@ fn vtep(n: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 8, 0, n)
 }
 
-/// An endpoint on another host, with the addresses that a port here would have.
+/// An endpoint on another host, with the same kinds of addresses as a local port.
 #[derive(Debug, Clone, Copy)]
 struct RemotePort {
     port: Port,
     vtep: Ipv4Addr,
 }
 
-/// Random choices, most of them as in ordinary traffic.
+/// Generates random test inputs, biased toward ordinary traffic.
 struct Dice(StdRng);
 
 impl Dice {
@@ -84,7 +84,8 @@ impl Dice {
         if self.one_in(10) { GATEWAY } else { self.0.random_range(0..ADDRESSES) }
     }
 
-    /// Two networks and two wires that share MAC addresses. In some rounds a MAC address is registered twice in one network.
+    /// Generates tables with two networks and two wires that share MAC addresses. In some rounds, a MAC address is registered
+    /// twice in one network.
     fn tables(&mut self) -> (Tables, Vec<(PortId, PortEntry)>) {
         let mut all = Vec::new();
         for id in 1..=PORTS {
@@ -126,7 +127,7 @@ impl Dice {
         (tables, all)
     }
 
-    /// Makes the networks span several hosts.
+    /// Adds endpoints on other hosts to the networks.
     fn spread(&mut self, tables: &mut Tables) -> Vec<RemotePort> {
         tables.vteps = [1, 2].map(|n| vtep(n).into()).into_iter().collect();
         let mut all = Vec::new();
@@ -176,7 +177,8 @@ impl Dice {
         };
         let mut frame = ethernet(to, from, ethertype, &packet);
         match self.0.random_range(0..16) {
-            // Around the MTU, and too short for the headers. The kernel runs no program on a frame without an IP header.
+            // Use lengths near the MTU, or too short for the headers. The kernel refuses a test run on a frame without an IP
+            // header.
             0 => frame.resize(14 + self.one_of(&[1280, 1500]) + self.0.random_range(0..4) - 1, 0),
             1 => frame.truncate(self.0.random_range(54..74)),
             2 => {
@@ -247,7 +249,7 @@ impl Dice {
     }
 }
 
-/// Pairs of interfaces that stand for host ends and TAPs.
+/// Creates veth pairs that act as the host ends and TAPs of the ports.
 fn interfaces(ns: &NetNs) -> Vec<PortInterfaces> {
     let index = |name: String| ns.run(|| nix::net::if_::if_nametoindex(name.as_str())).unwrap().unwrap();
     let pair = |id: u32| {
@@ -257,7 +259,7 @@ fn interfaces(ns: &NetNs) -> Vec<PortInterfaces> {
     (1..=PORTS).map(pair).collect()
 }
 
-/// The program for frames from other hosts, without a check. It reads their origin from the notes beside them.
+/// Loads the program for frames from other hosts, omitting the given check. It reads the origin from the frame's metadata.
 fn tunnel_program(fast: &FastPath, without: Option<Check>) -> Program {
     let program = from_tunnel(without, Origin::Scratch, &[LOOPBACK]);
     Program::load("vswitch_tunnel", LICENSE, &program, &fast.maps.shared()).unwrap()
@@ -324,7 +326,7 @@ fn the_program_is_never_faster_than_decide_allows() {
     assert!(fast_frames > all / 5, "only {fast_frames} of {all} frames were fast");
 }
 
-/// Whether a trace has no reason to say that a worker forwards the frame, where both ports are fast.
+/// Returns whether `trace` would report the frame as taking the fast path, assuming that both ports are fast.
 fn is_told_to_be_fast(tables: &Tables, ingress: Ingress, verdict: Verdict, frame: &[u8]) -> bool {
     let (Ok(entry), Ok(frame)) = (EntryPoint::find(tables, ingress), Frame::complete(frame)) else {
         return false;

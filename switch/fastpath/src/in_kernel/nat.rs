@@ -1,4 +1,4 @@
-//! Connections to the outside: the kernel translates exactly those that a worker has added.
+//! Tests that the kernel translates exactly the connections that a worker has added.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
@@ -29,7 +29,7 @@ const FIN: u8 = 1;
 const RST: u8 = 4;
 
 const GATEWAY: MacAddr = MacAddr([2, 0, 0, 0, 0, 9]);
-/// The interface of a test run receives frames for this address.
+/// MAC address of the interface that receives the frames of a BPF test run.
 const NONE: MacAddr = MacAddr::ZERO;
 const UPLINK: u32 = 77;
 const UPLINK_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 7]);
@@ -42,7 +42,7 @@ fn address(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
-/// A segment with complete checksums.
+/// Builds a TCP segment with complete checksums.
 fn segment(
     to: MacAddr,
     from: MacAddr,
@@ -74,7 +74,7 @@ fn segment(
     ethernet(to, from, ethertype, &[packet, tcp].concat())
 }
 
-/// A fabric with the port 1 and one of its connections, of IPv4 or IPv6.
+/// A test fabric with port 1 and one NAT connection over IPv4 or IPv6.
 struct Site {
     fabric: Fabric,
     connection: Connection,
@@ -122,12 +122,12 @@ impl Site {
         Site { fabric, connection, translation, from_uplink }
     }
 
-    /// Runs the program for frames of the container. `None` if a worker gets the frame.
+    /// Runs the program on a frame from the container. Returns `None` if the frame goes to a worker.
     fn send(&self, frame: &[u8]) -> Option<TestOutput> {
         self.send_segments(frame, 0)
     }
 
-    /// As [`Site::send`], for a frame that stands for several segments with `gso_size` bytes of payload.
+    /// Like [`Site::send`], but for a GSO frame with `gso_size` payload bytes per segment.
     fn send_segments(&self, frame: &[u8], gso_size: u32) -> Option<TestOutput> {
         let interface = self.fabric.fast.ports[&PortId(1)].interfaces.host_end;
         let input = TestInput { interface, gso_size, repeat: 1, ..TestInput::default() };
@@ -137,14 +137,14 @@ impl Site {
         (output.mark != 0).then_some(output)
     }
 
-    /// Runs the program for frames from the outside. `None` if they are the host's.
+    /// Runs the program on an inbound frame. Returns `None` if the frame is left to the host.
     fn receive(&self, frame: &[u8]) -> Option<TestOutput> {
         let input = TestInput { interface: LOOPBACK, repeat: 1, ..TestInput::default() };
         let output = self.fabric.ns.run(|| self.from_uplink.run(frame, input).unwrap()).unwrap();
         (output.result != NOT_OURS).then_some(output)
     }
 
-    /// Whether the container gets a frame that has crossed the pair, by a program without this check.
+    /// Returns whether `to_container`, with the given check omitted, delivers the frame to the container.
     fn enters(&self, without: Option<Check>, frame: &[u8]) -> bool {
         let fast = &self.fabric.fast;
         let program = Program::load("home", LICENSE, &to_container(without), &fast.maps.shared()).unwrap();
@@ -153,7 +153,8 @@ impl Site {
         self.fabric.ns.run(|| program.run(frame, input).unwrap()).unwrap().result == REDIRECTED
     }
 
-    /// Connects an interface with the address [`UPLINK_MAC`] to this site's program, and returns the other end of the cable.
+    /// Creates a veth pair whose near end has the address [`UPLINK_MAC`] and the inbound NAT program. Returns a socket on the far
+    /// end.
     fn plug(&mut self) -> PacketSocket {
         let ns = &self.fabric.ns;
         run(ns, &format!("ip link add near address {UPLINK_MAC} mtu 9000 type veth peer name wire mtu 9000"));
@@ -166,13 +167,13 @@ impl Site {
         PacketSocket::open(ns, index("wire"), 1 << 20).unwrap()
     }
 
-    /// A segment of the container to the remote end.
+    /// Builds a segment from the container to the remote peer.
     fn outgoing(&self, flags: u8, payload: &[u8]) -> Vec<u8> {
         let Connection { container, remote, container_mac, .. } = self.connection;
         segment(GATEWAY, container_mac, [container, remote], flags, payload)
     }
 
-    /// A segment of the remote end to this host.
+    /// Builds a segment from the remote peer to this host.
     fn incoming(&self, flags: u8, payload: &[u8]) -> Vec<u8> {
         segment(NONE, GATEWAY, [self.connection.remote, self.connection.host], flags, payload)
     }
@@ -193,7 +194,7 @@ fn packets_get_the_other_address_in_both_directions() {
         let [own, other] = site.translation.sent().unwrap();
         let expected = Sent { packets: 1, bytes: 8, acknowledged: 6, ..Sent::default() };
         assert_eq!(own, expected);
-        // Its sequence number is 5, and the end counts as a byte.
+        // The sequence number is 5, and the FIN counts as one byte.
         assert_eq!(other, Sent { bytes: 9, finished_at: Some(5 + 9 + 1), ..expected });
         site.receive(&site.incoming(RST, b"")).expect("it arrives");
         assert_eq!(site.translation.sent().unwrap()[1].reset_at, Some(5));
@@ -211,7 +212,7 @@ fn a_connection_that_is_not_offloaded_is_left_to_worker_and_host() {
         assert!(!site.translation.was_seen_on_uplink());
         assert_eq!(passes(), [false; 2]);
         assert!(site.translation.was_seen_on_uplink());
-        // The firewall has yet to decide about the received segment.
+        // The received segment is not counted, because it has not passed the firewall yet.
         assert_eq!(site.translation.sent().unwrap().map(|sent| sent.packets), [1, 0]);
         site.translation.set_offloaded(true).unwrap();
         assert_eq!(passes(), [true; 2]);
@@ -256,7 +257,8 @@ fn other_packets_are_not_translated() {
     );
 }
 
-/// Some drivers leave all but the Ethernet header in another part of memory, as the kernel does with long packets of a program.
+/// Some drivers put only the Ethernet header in the linear part of the buffer. The kernel does the same for long packets from a
+/// packet socket.
 #[test]
 fn scattered_headers_are_found() {
     for is_ipv6 in [false, true] {
@@ -270,7 +272,7 @@ fn scattered_headers_are_found() {
     }
 }
 
-/// A datagram with a complete checksum, or without any.
+/// Builds a UDP packet with either a complete checksum or no checksum.
 fn datagram(
     to: MacAddr,
     from: MacAddr,
@@ -303,7 +305,7 @@ fn datagram(
     ethernet(to, from, ethertype, &[packet, udp].concat())
 }
 
-/// The site's connection for datagrams, which arrive by the interface of a test run.
+/// Returns a UDP variant of the site's connection, whose inbound packets arrive on the interface of a BPF test run.
 fn of_datagrams(site: &Site) -> Connection {
     Connection { is_udp: true, is_published: false, ..site.connection }
 }
@@ -336,7 +338,7 @@ fn datagrams_are_translated_once_there_was_an_answer() {
         }
         let expected = Sent { packets: 2, bytes: 8, ..Sent::default() };
         assert_eq!(translation.sent().unwrap(), [expected; 2]);
-        // Those of others are not.
+        // Packets from other peers are not translated.
         let stranger = SocketAddr::new(remote.ip(), remote.port() + 1);
         assert_eq!(site.receive(&datagram(NONE, GATEWAY, [stranger, host], true)), None);
         assert_eq!(site.send(&datagram(GATEWAY, container_mac, [container, stranger], true)), None);
@@ -363,7 +365,7 @@ fn one_datagram_of_each_direction_takes_the_slow_way_at_its_turn() {
     assert_eq!(have_taken_turns(), [true, true]);
     translation.renew([true, false]).unwrap();
     assert_eq!(have_taken_turns(), [false, true]);
-    // Without another word of the worker, all take it.
+    // If the worker does not renew the offload, all packets take the slow path.
     translation.set_times(u64::MAX, 0);
     assert_eq!([send(), send(), receive(), receive()], [false; 4]);
 }
@@ -403,10 +405,10 @@ fn datagrams_take_the_slow_way_once_routes_have_changed() {
     assert!(translation.complete().is_err() && nat.add_datagrams(connection, epoch).is_err());
     let next = nat.add_datagrams(connection, nat.epoch()).unwrap();
     next.complete().unwrap();
-    // The end of the previous one leaves the next one alone.
+    // Removing the old translation does not affect the new one.
     translation.remove().unwrap();
     assert_eq!(is_fast(), [true; 2]);
-    // Connections go on.
+    // TCP connections are not affected.
     assert!(site.send(&site.outgoing(ACK, b"")).is_some());
 }
 
@@ -428,7 +430,7 @@ fn without_a_check_a_datagram_is_translated_that_must_not_be() {
             }
             let mut outgoing = datagram(GATEWAY, container_mac, [container, remote], true);
             if check == Check::Hops {
-                // Time to live, and the checksum.
+                // Decrement the TTL and adjust the checksum.
                 outgoing[22] -= 1;
                 outgoing[24] += 1;
             }
@@ -442,7 +444,7 @@ fn without_a_check_a_datagram_is_translated_that_must_not_be() {
     }
 }
 
-/// Each check is needed: without it, a frame is translated that must not be.
+/// Each check is necessary: if it is omitted, a forbidden frame is translated.
 #[test]
 fn without_a_check_a_packet_leaves_that_must_not() {
     for check in [Check::Ends, Check::Gateway, Check::PathMtu] {
@@ -450,7 +452,7 @@ fn without_a_check_a_packet_leaves_that_must_not() {
             let site = Site::without(without, false);
             let Connection { container, remote, container_mac, .. } = site.connection;
             let frame = match check {
-                // The table leads to the slot of another connection.
+                // The flow map points to the slot of another connection.
                 Check::Ends => {
                     let other = SocketAddr::new(remote.ip(), 443);
                     let ends = crate::layout::TcpEnds::new(1, container, other);
@@ -474,12 +476,12 @@ fn without_a_check_a_packet_arrives_that_must_not() {
             let mut site = Site::without(without, false);
             let mut frame = site.incoming(ACK, b"");
             if check == Check::PacketType {
-                // It is for another machine.
+                // The frame is addressed to another machine.
                 frame[..6].copy_from_slice(&UPLINK_MAC.0);
             } else if check == Check::Uplink {
                 site.translation.set_way(UPLINK, 1400).unwrap();
             } else {
-                // An option of four bytes looks like the ports.
+                // Four bytes of IP options imitate the ports.
                 frame[14] = 0x46;
             }
             assert_eq!(site.receive(&frame).is_some(), without.is_some(), "{check:?}, without {without:?}");
@@ -487,7 +489,7 @@ fn without_a_check_a_packet_arrives_that_must_not() {
     }
 }
 
-/// The addresses of another VLAN may be the same.
+/// Tagged packets must not be translated, because another VLAN may use the same addresses.
 #[test]
 fn without_its_check_a_tagged_packet_arrives() {
     for without in [None, Some(Check::Tag)] {
@@ -501,7 +503,7 @@ fn without_its_check_a_tagged_packet_arrives() {
     }
 }
 
-/// The port behind an interface may be another one than that of the connection.
+/// An interface may have been reassigned to a port that does not own the connection.
 #[test]
 fn without_its_check_a_packet_reaches_another_container() {
     for without in [None, Some(Check::ReceiverMac)] {
@@ -513,7 +515,7 @@ fn without_its_check_a_packet_reaches_another_container() {
     }
 }
 
-/// As while a worker impairs what the container sends.
+/// Covers the state of a port while a worker impairs the container's outbound traffic.
 #[test]
 fn answers_reach_a_slow_port_and_its_end_is_noted() {
     for is_ipv6 in [false, true] {
@@ -565,7 +567,7 @@ fn a_disabled_connection_passes_nothing_and_keeps_its_ends_until_it_is_dropped()
         let mut next = nat.add(site.connection).unwrap();
         assert_eq!(passes(&site), [true; 2]);
 
-        // One that was stopped has left its ends to others.
+        // A stopped translation has released its flow keys to other connections.
         next.stop().unwrap();
         let disabled = next.disable().unwrap();
         let _last = nat.add(site.connection).unwrap();
@@ -574,7 +576,7 @@ fn a_disabled_connection_passes_nothing_and_keeps_its_ends_until_it_is_dropped()
     }
 }
 
-/// Takes the site's translation, and gives it one between other ends.
+/// Returns the site's translation, and replaces it with one that has different addresses or ports.
 fn replace_translation(site: &mut Site) -> Translation {
     let remote = SocketAddr::new(site.connection.remote.ip(), 443);
     let other = site.fabric.fast.nat().add(Connection { remote, ..site.connection }).unwrap();
@@ -609,8 +611,8 @@ fn take_over(fast: &FastPath) -> Vec<(Connection, u32)> {
     taken.iter().map(|taken| (*taken.connection(), taken.slot())).collect()
 }
 
-/// As after an upgrade to a version in which the maps of connections, or all others, have another layout: the next process finds only
-/// those that a program with the present layout uses.
+/// Simulates an upgrade that changes the layout of either the NAT maps or all other maps. The new daemon finds only the group
+/// whose layout is unchanged.
 #[test]
 fn maps_of_another_layout_are_made_anew() {
     for has_connections in [true, false] {
@@ -635,7 +637,7 @@ fn connections_wait_for_interfaces_that_can_serve() {
     let nat = Fabric::without(None).fast.nat();
     let interface = |index, is_fit, is_usual| HostInterface { index, is_fit, is_usual };
     let state = |index| nat.uplink(index);
-    // The last one has come after the others were listed.
+    // Interface 10 appears after the interfaces were listed.
     assert_eq!([7, 10].map(state), [Uplink::Asked; 2]);
     nat.choose_uplinks(&[interface(7, false, true), interface(8, true, true), interface(9, true, false)]);
     assert_eq!(nat.uplinks(), [8]);
@@ -645,7 +647,7 @@ fn connections_wait_for_interfaces_that_can_serve() {
     nat.choose_uplinks(&[interface(7, true, false), interface(8, false, true)]);
     assert_eq!(nat.uplinks(), [7]);
     assert_eq!([7, 8].map(state), [Uplink::Awaited, Uplink::Unfit]);
-    // Another program may have removed what that of the first one needs just before.
+    // Attaching is retried once, because other software may have just removed the interface's qdisc.
     nat.set_uplink(7, Uplink::Ready);
     for expected in [Uplink::Awaited, Uplink::Unfit] {
         nat.miss_uplink(7);

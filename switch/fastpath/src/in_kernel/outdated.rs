@@ -1,4 +1,4 @@
-//! Maps that have something else than what a port or endpoint is to have.
+//! Tests the detection of map entries that differ from the desired state of a port or endpoint.
 
 use vswitch_proto::id::{MacAddr, PortId};
 

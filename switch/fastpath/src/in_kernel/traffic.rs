@@ -1,4 +1,4 @@
-//! Real traffic between namespaces.
+//! Tests that send real traffic between network namespaces.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -18,14 +18,14 @@ use crate::{FastPath, PortEntry};
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// A fabric with two containers of one network.
+/// Creates a fabric with two containers in the same network.
 pub(super) fn pair(without: Option<Check>) -> Fabric {
     let mut fabric = Fabric::without(without);
     [1, 2].into_iter().for_each(|id| fabric.add(id, port(id, 100, 1500)));
     fabric
 }
 
-/// Sends `bytes` by TCP.
+/// Transfers `bytes` bytes over TCP.
 pub(super) fn transfer(from: &Container, to: &Container, ip: IpAddr, bytes: usize) {
     let listener = to.ns.run(|| TcpListener::bind((ip, 0)).unwrap()).unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();
@@ -54,7 +54,7 @@ fn registered_endpoints_reach_each_other() {
         assert_eq!((sent.sent_frames, sent.sent_bytes), (received.received_frames, received.received_bytes));
         assert_eq!((sent.received_frames, sent.received_bytes), (received.sent_frames, received.sent_bytes));
     }
-    // Answers to questions for neighbours.
+    // Only ARP and neighbor discovery replies take the slow path.
     assert!(fabric.slow_frames() < 20, "{} frames took the slow path", fabric.slow_frames());
 }
 
@@ -176,8 +176,8 @@ pub(super) fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// Sends a frame through the first container's interface, and returns whether it took the fast path. The container has a bridge
-/// with a TAP, so that the frame may have any offloads.
+/// Sends a frame through the first container's interface, and returns whether it took the fast path. The frame is injected
+/// through a TAP and a bridge in the container, so that it can request any offload.
 pub(super) fn is_fast(fabric: &Fabric, vnet: [u8; 10], tag: &[u8], protocol: u8, payload: &[u8]) -> bool {
     let [first, second] = &fabric.containers[..] else { unreachable!() };
     let tap = Tap::open(&first.ns, "x0", TapConfig::default()).unwrap();
@@ -188,14 +188,14 @@ pub(super) fn is_fast(fabric: &Fabric, vnet: [u8; 10], tag: &[u8], protocol: u8,
     run(&first.ns, "ip link set br0 up");
     let packet = [&ipv4(first.ipv4(), second.ipv4(), protocol), payload].concat();
     let mut frame = ethernet(second.port.mac, first.port.mac, 0x0800, &packet);
-    // The bridge drops packets whose header is not right.
+    // The bridge drops packets with an invalid IP header.
     frame[16..18].copy_from_slice(&(packet.len() as u16).to_be_bytes());
     let checksum = Sum::default().bytes(&frame[14..34]).checksum();
     frame[24..26].copy_from_slice(&checksum.to_be_bytes());
     frame.splice(12..12, tag.iter().copied());
     let header = [&vnet[..], &[0; 2]].concat();
     assert_eq!(header.len(), vnet_hdr::HEADER_BYTES);
-    // The container's kernel sends frames of its own, such as answers to ARP, which a wire passes too. They are shorter.
+    // The wire also carries frames from the container's own kernel, such as ARP replies. They are shorter than the test frame.
     let fast_bytes = || fabric.fast.counts(first.id).unwrap().unwrap().sent_bytes;
     let wanted = fast_bytes() + packet.len() as u64;
     let slow_frames = fabric.slow_frames();
@@ -204,7 +204,7 @@ pub(super) fn is_fast(fabric: &Fabric, vnet: [u8; 10], tag: &[u8], protocol: u8,
     fast_bytes() >= wanted
 }
 
-/// A virtio-net header for segments of this size.
+/// Builds a virtio-net header for GSO segments of the given size.
 pub(super) fn segments(kind: u8, size: u16, checksum_at: u8) -> [u8; 10] {
     let [low, high] = size.to_le_bytes();
     [vnet_hdr::F_NEEDS_CSUM, kind, 0, 0, low, high, 34, 0, checksum_at, 0]
@@ -219,7 +219,7 @@ fn segments_and_tags_are_checked() {
     };
     let tcp_segments = |size| segments(vnet_hdr::GSO_TCPV4, size, 16);
     let udp_segments = |size| segments(vnet_hdr::GSO_UDP_L4, size, 6);
-    // TAPs have unsegmented datagrams since Linux 6.2.
+    // TAPs support UDP segmentation offload since Linux 6.2.
     let tap = Tap::open(&NetNs::create().unwrap(), "x0", TapConfig::default()).unwrap();
     let has_datagrams = tap.granted().uso();
     assert!(is_fast(&pair(None), tcp_segments(1460), &[], TCP, &tcp));

@@ -1,4 +1,4 @@
-//! Wires: the other end gets whatever enters one, and no other port does.
+//! Tests that every frame sent into a wire reaches the other end and no other port.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::{FAR_END, FastPath, PortEntry, RemoteEndpoint, RemoteName};
 
 const TCP: u8 = 6;
 
-/// The entries of a wire's two ends.
+/// Returns the port entries for the two ends of a wire.
 fn ends(fabric: &Fabric, ids: [u32; 2]) -> [(PortId, PortEntry); 2] {
     let [one, two] = ids.map(PortId);
     [(one, two), (two, one)].map(|(id, other)| {
@@ -45,7 +45,7 @@ fn the_other_end_of_a_wire_gets_every_frame() {
         ethernet(lldp, one, 0x88cc, &[0; 46]),
         ethernet(MacAddr::BROADCAST, one, 0x0806, &[0; 46]),
         ethernet(two, one, 0x8100, &[0; 46]),
-        // Addresses of others, in the same network and nowhere.
+        // Addresses that belong to another port in the network, or to no port.
         ethernet(
             three,
             two,
@@ -80,11 +80,12 @@ fn a_wire_passes_tags_and_a_bounded_number_of_segments() {
     assert!(is_fast(&wire(Some(Check::SegmentCount)), of(4), &[], TCP, &tcp));
 }
 
-/// A fabric with a wire from the first container to another host, between which IP packets with their tags have this length.
+/// Creates a fabric with a wire from the first container to another host. `tunnel_mtu` limits the size of an IP packet plus its
+/// VLAN tags.
 fn far_wire(tunnel_mtu: u32) -> Fabric {
     let mut fabric = pair(None);
     let first = &fabric.containers[0];
-    // Otherwise the container's kernel would send frames of its own.
+    // Disable IPv6, or the container's kernel would send frames of its own.
     let off = || std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1").unwrap();
     first.ns.run(off).unwrap();
     let port = Port { mtu: tunnel_mtu, ..first.port };
@@ -146,7 +147,7 @@ fn a_port_in_the_place_of_a_removed_end_gets_none_of_the_frames() {
     let [_, second, (stranger, interfaces, entry)] = fabric.fast.ports().collect::<Vec<_>>()[..] else {
         unreachable!()
     };
-    // The other end of its wire does not exist, so there are no frames for it.
+    // The other end of this wire does not exist, so the port must receive no frames.
     let other_wire = PortEntry { other_end: Some(PortId(4)), ..entry.unwrap() };
     fabric.fast.remove_ports(&[stranger]).unwrap();
     let Fabric { fast, containers, .. } = &mut fabric;
@@ -179,7 +180,7 @@ fn a_port_in_the_place_of_a_removed_end_gets_none_of_the_frames() {
     });
 }
 
-/// Otherwise a port could get the frames of the one that had its slot before.
+/// If the interrupted update were not completed, a port could receive frames meant for the previous owner of its slot.
 #[test]
 fn a_change_that_a_killed_process_began_is_completed() {
     let Fabric { ns, fast, containers: _containers, .. } = wire(None);

@@ -1,12 +1,13 @@
-//! Datagrams that the kernel translates beside a socket of this host, which has their port.
+//! Kernel NAT for UDP flows. A host socket continues to own each flow's port.
 //!
-//! The host's connection tracking and its firewall have to go on seeing the flow, and only the socket can receive fragments, errors
-//! and whatever else the programs leave to it. So now and then one datagram of each direction has its turn to take the slow way, by the
-//! socket. The worker gives the next turn when that one has arrived, and only then allows further datagrams to pass beside the
-//! socket. Without a worker, or if the firewall has begun to drop them, all soon take the slow way again.
+//! The host's conntrack and firewall must keep seeing the flow. Also, only the socket can receive fragments, ICMP errors and
+//! other packets that the programs do not translate. So one packet in each direction periodically takes the slow path through the
+//! socket, which is called its *turn*. The worker schedules the next turn and renews the offload only after that packet has
+//! arrived. If no worker is running, or the firewall starts to drop the flow, the offload soon expires and all packets take the
+//! slow path.
 //!
-//! A translation has an interface and an address of this host, which are those of a route. When routes or rules of the firewall change,
-//! all end at once ([`Nat::end_datagrams`]).
+//! A NAT entry contains the interface and source address of a host route. When routes or firewall rules change, all UDP offloads
+//! are therefore canceled at once ([`Nat::end_datagrams`]).
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -19,23 +20,23 @@ use vswitch_proto::id::PortId;
 use super::{Connection, Nat, Translation, lock};
 use crate::layout::{DatagramTimes, DirectionValue, NatValue, TcpEnds};
 
-/// Longest time between two datagrams of one direction that take the slow way. The next ones may overtake each, which some programs
-/// take for a loss, so it is not shorter than necessary.
+/// Maximum interval at which one UDP packet per direction takes the slow path. Later packets may overtake that packet, which some
+/// applications treat as loss, so the interval is as long as possible.
 const TURN_MAX: Duration = Duration::from_secs(15);
 
-/// Times after which this host's connection tracking forgets a flow, seconds. There are none if it does not track.
+/// Files that contain the host's conntrack timeouts for UDP, in seconds. They do not exist if conntrack is not loaded.
 const TIMEOUTS: [&str; 2] = [
     "/proc/sys/net/netfilter/nf_conntrack_udp_timeout",
     "/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream",
 ];
 
-/// Time for which datagrams may pass beside their socket without another word of the worker.
+/// How long a UDP flow stays offloaded unless the worker renews the offload.
 pub const LEASE: Duration = Duration::from_secs(10);
 
-/// Most translations of one container's datagrams.
+/// Maximum number of offloaded UDP flows per switch port.
 const PER_PORT_MAX: u32 = 256;
 
-/// Ends of the datagrams that programs translate, by the slots of their translations.
+/// The flow keys of the offloaded UDP flows by slot, and the number of flows per switch port.
 #[derive(Debug, Default)]
 pub(super) struct Datagrams {
     ends: BTreeMap<u32, Vec<TcpEnds>>,
@@ -49,13 +50,13 @@ impl Datagrams {
     }
 }
 
-/// The present time as the programs have it, nanoseconds.
+/// Returns the current time of the clock that the eBPF programs use, in nanoseconds.
 fn now() -> u64 {
     let now = clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from);
     now.map_or(0, |now| now.as_nanos() as u64)
 }
 
-/// Time until the next datagram takes the slow way: at most half of what connection tracking waits for.
+/// Returns the delay until the next UDP packet must take the slow path. It is at most half of the conntrack timeout.
 fn turn() -> Duration {
     let timeouts = TIMEOUTS.iter().filter_map(|path| std::fs::read_to_string(path).ok()?.trim().parse().ok());
     timeouts.map(|timeout| Duration::from_secs(timeout) / 2).fold(TURN_MAX, Duration::min)
@@ -65,34 +66,35 @@ fn later(now: u64, by: Duration) -> u64 {
     now + by.as_nanos() as u64
 }
 
-/// A direction whose first datagrams pass beside the socket.
+/// Returns the initial state for one direction of a newly offloaded UDP flow.
 pub(super) fn first_value() -> DirectionValue {
     let now = now();
     DirectionValue::of_datagrams(0, 0, DatagramTimes { turn: later(now, turn()), until: later(now, LEASE) })
 }
 
 impl Nat {
-    /// Changes when the host's routes or its [policy](Nat::policy) have changed, see [`Nat::end_datagrams`].
+    /// Returns a counter that increases whenever the host's routes or [policy](Nat::policy) change. See [`Nat::end_datagrams`].
     pub fn epoch(&self) -> u64 {
         self.0.epoch.load(Ordering::Acquire)
     }
 
-    /// Has all datagrams take the way by their sockets. To be called when routes of this host or rules of its firewall
-    /// have changed.
+    /// Cancels all UDP offloads, so that the packets go through their sockets again. Call this when the host's routes or firewall
+    /// rules change.
     pub fn end_datagrams(&self) {
         let mut datagrams = lock(&self.0.datagrams);
         self.0.epoch.fetch_add(1, Ordering::Release);
         for ends in std::mem::take(&mut datagrams.ends).into_values().flatten() {
-            // Nothing can be done about an error.
+            // An error cannot be handled here.
             let _ = self.0.maps.remove_flow(&ends.to_bytes());
         }
     }
 
-    /// Has the kernel translate datagrams, at first only those from the remote end, see [`Translation::complete`]. `epoch` is that of
-    /// the routes by which `connection` was made.
+    /// Offloads the inbound direction of a UDP flow. [`Translation::complete`] adds the outbound direction. `epoch` is the epoch
+    /// in which the route for `connection` was looked up.
     ///
     /// # Errors
-    /// When routes have changed, there are too many, the port may have none, or another translation has these ends.
+    /// Fails if the routes have changed, a limit is reached, the port may not use kernel NAT, or another flow has the same
+    /// addresses and ports.
     pub fn add_datagrams(&self, connection: Connection, epoch: u64) -> io::Result<Translation> {
         let [_, received] = connection.ends();
         self.fill_slot(connection, |slot| {
@@ -109,12 +111,12 @@ impl Nat {
         })
     }
 
-    /// Takes over the datagrams of a port that an earlier process has left. Its sockets are gone.
+    /// Claims the UDP flows that the previous daemon left for a port. Their sockets no longer exist.
     pub fn take_over_datagrams(&self, port: PortId) -> Vec<Translation> {
         self.take_left(port, true)
     }
 
-    /// Has no program find a translation of datagrams.
+    /// Removes the flow keys of an offloaded UDP flow, so that the programs stop finding it.
     pub(super) fn close_datagrams(&self, port: PortId, slot: u32) -> io::Result<()> {
         let mut datagrams = lock(&self.0.datagrams);
         if let Some(count) = datagrams.counts.get_mut(&port) {
@@ -123,7 +125,7 @@ impl Nat {
                 datagrams.counts.remove(&port);
             }
         }
-        // The ends of one that was ended may be another one's by now.
+        // If the offload was already canceled, its flow keys may belong to another flow and must not be removed.
         let ends = datagrams.ends.remove(&slot).unwrap_or_default();
         let removed: Vec<_> = ends.iter().map(|ends| self.0.maps.remove_flow(&ends.to_bytes())).collect();
         removed.into_iter().collect()
@@ -131,10 +133,10 @@ impl Nat {
 }
 
 impl Translation {
-    /// Has the kernel translate the container's datagrams, too.
+    /// Offloads the outbound direction of a UDP flow as well.
     ///
     /// # Errors
-    /// Those of [`Nat::add_datagrams`].
+    /// Fails in the same cases as [`Nat::add_datagrams`].
     pub fn complete(&self) -> io::Result<()> {
         let mut datagrams = lock(&self.nat.0.datagrams);
         let known = datagrams.ends.get_mut(&self.slot).ok_or(io::ErrorKind::NetworkUnreachable)?;
@@ -144,13 +146,13 @@ impl Translation {
         Ok(())
     }
 
-    /// Whether [`Nat::end_datagrams`] has ended it.
+    /// Returns whether [`Nat::end_datagrams`] has canceled this offload.
     pub fn has_ended(&self) -> bool {
         !lock(&self.nat.0.datagrams).ends.contains_key(&self.slot)
     }
 
-    /// Allows datagrams to pass beside their socket for another while. `next_turns` says for the container's and for the remote end's
-    /// whether one shall take the slow way again. What programs count meanwhile may be lost.
+    /// Extends the offload of a UDP flow by `LEASE`. `next_turns` selects, for the outbound and the inbound direction, whether to
+    /// schedule another packet for the slow path. Concurrent counter updates by the programs may be lost.
     pub fn renew(&self, next_turns: [bool; 2]) -> io::Result<()> {
         let maps = &self.nat.0.maps;
         let value = maps.read_nat(self.slot)?;
@@ -168,7 +170,7 @@ impl Translation {
         maps.write_nat(self.slot, NatValue { sent, received, ..value })
     }
 
-    /// Sets the times of both directions.
+    /// Sets the deadlines of both directions.
     #[cfg(test)]
     pub(crate) fn set_times(&self, turn: u64, until: u64) {
         let maps = &self.nat.0.maps;

@@ -18,11 +18,11 @@ pub struct Obstacle {
 /// How the host's configuration treats the flows of one IP version and one transport protocol.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Assessment {
-    /// Why every packet has to pass the host's network stack. `None` if the host is plain.
+    /// The reason why every packet must pass through the host's network stack, or `None` if flows may be offloaded.
     pub obstacle: Option<Obstacle>,
-    /// Whether the firewall may drop packets of an established flow, so that each flow has to be tried.
+    /// Whether the firewall may drop packets of an established flow, so that each flow must be probed before it is offloaded.
     pub may_drop: bool,
-    /// Whether the firewall looks at the conntrack state.
+    /// Whether any firewall rule matches on the conntrack state.
     pub is_stateful: bool,
     /// Whether the firewall has a NAT chain.
     pub has_nat: bool,
@@ -34,11 +34,11 @@ pub struct HostPolicy {
     /// Assessments for IPv4 and IPv6.
     pub tcp: [Assessment; 2],
     pub udp: [Assessment; 2],
-    /// Changes whenever the firewall does, even if the assessments stay the same.
+    /// A counter that changes whenever the firewall changes, even if the assessments stay the same.
     pub firewall_generation: u64,
     /// Whether a routing rule matches on ports.
     pub has_port_rules: bool,
-    /// Indexes of the uplinks on which another program has an ingress tc filter.
+    /// Indexes of the external interfaces on which other software has an ingress tc filter.
     pub filtered_uplinks: Vec<u32>,
 }
 

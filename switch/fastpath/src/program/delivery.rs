@@ -1,4 +1,5 @@
-//! The last step of every frame to a container, and the socket filter that chooses how it is taken. See [`crate::delivery`].
+//! The eBPF code that delivers a frame to a container, and the socket filter that selects the delivery method. See
+//! [`crate::delivery`].
 
 use std::mem::offset_of;
 
@@ -12,26 +13,26 @@ use crate::LOOPBACK;
 use crate::assembler::Assembler;
 use crate::layout::{PortValue, RELAY_FLAG};
 
-/// Places in the code of this module.
+/// Jump labels of the delivery code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeliveryLabel {
     Start,
-    /// It is known whether the frame may skip the veth driver.
+    /// `MAY_SKIP` has its final value.
     Chosen,
     Direct,
-    /// The frame does not skip the driver, unless there is no relay.
+    /// The frame goes through the veth driver, unless the relay is unavailable.
     Indirect,
-    /// The frame has no checksum over its whole content.
+    /// The frame is ready for the relay, because it has no CHECKSUM_COMPLETE value.
     Relay,
     NoRelay,
     Transmit,
-    /// The socket filter has found the attribute that it looks for.
+    /// The socket filter has found the IFLA_MAX_MTU attribute.
     Found,
 }
 
 use DeliveryLabel::{Chosen, Direct, Found, Indirect, NoRelay, Relay, Start, Transmit};
 
-/// 1 if the frame may skip the veth driver, otherwise 0.
+/// Register that holds 1 if the frame may skip the veth driver, otherwise 0.
 const MAY_SKIP: Register = R8;
 
 /// BPF_F_INGRESS: the interface receives the frame instead of sending it.
@@ -44,20 +45,20 @@ const MESSAGE_TYPE_AT: i32 = 4;
 const INTERFACE_AT: i32 = 20;
 const ATTRIBUTES_AT: i32 = 32;
 const NEW_LINK: i32 = 16;
-/// IFLA_MAX_MTU, and the maximum number of attributes that are searched for it. It is among the first ten.
+/// IFLA_MAX_MTU, and the maximum number of attributes to search for it. In practice it is among the first ten.
 const MAX_MTU: i32 = 51;
 const ATTRIBUTES_MAX: usize = 24;
 /// ETH_MAX_MTU, the maximum MTU of a veth interface whose peer has no native XDP program.
 const MAX_MTU_WITHOUT_XDP: i32 = 0xffff;
 
 impl Program {
-    /// Ends the program: the container behind a port receives a frame that is addressed to the port's MAC address.
+    /// Delivers a frame that is addressed to the port's own MAC address to the port's container, and exits.
     pub(super) fn give(&mut self, port: Register) {
         self.code.set(MAY_SKIP, 1);
         self.deliver(port);
     }
 
-    /// Ends the program: the container behind a port receives a frame with any destination address.
+    /// Delivers a frame with any destination MAC address to the port's container, and exits.
     pub(super) fn hand_over(&mut self, port: Register) {
         for (at, size) in [(0, U32), (4, U16)] {
             self.code.load(size, R1, super::FRAME, frame::DESTINATION + at);
@@ -65,13 +66,14 @@ impl Program {
             self.code.jump_if(R1, NotEqual, R2, Label::ToAll);
         }
         self.give(port);
-        // Only the driver determines whether a frame is unicast, multicast or for another host.
+        // Only the driver classifies a frame as unicast, multicast or addressed to another host, so it cannot be skipped.
         self.code.label(Label::ToAll);
         self.code.set(MAY_SKIP, 0);
         self.deliver(port);
     }
 
-    /// Ends the program with the code that delivers a frame, of which a program has one copy.
+    /// Emits the code that delivers a frame and exits. A program contains one copy of this code, and later calls emit a jump to
+    /// it.
     fn deliver(&mut self, port: Register) {
         let label = Label::Delivery;
         self.code.set(RECEIVER, port);
@@ -90,7 +92,7 @@ impl Program {
         self.code.set(R1, CONTEXT);
         self.code.load_map(R2, map::DIRECT);
         self.code.set(R3, 0);
-        // It returns only if the array is empty, which it is while no daemon keeps the flags up to date.
+        // The tail call returns only if the array is empty, which means that no daemon is updating the flags.
         self.code.call(function::TAIL_CALL);
 
         self.code.label(label(Indirect));
@@ -106,36 +108,38 @@ impl Program {
         self.send(RECEIVER, port!(host_end));
     }
 
-    /// Jumps to `Indirect` for frames in a wire, whose ends may change their MAC addresses and MTUs: only the driver checks those.
+    /// Jumps to `Indirect` for frames in a wire. The ends of a wire may change their MAC addresses and MTUs, and only the veth
+    /// driver checks those.
     ///
-    /// Tagged frames from another host are exempt. After decapsulation their transport header offset can be stale, and newer kernels
-    /// refuse to transmit such a frame if it stands for several segments. The exemption covers all sizes, so that a flow stays in order.
+    /// VLAN-tagged frames from another host are exempt. After decapsulation their transport header offset can be stale, and newer
+    /// kernels refuse to transmit such a frame if it is a GSO frame. The exemption covers all frame sizes, so that a flow stays
+    /// in order.
     fn leave_wires_to_driver(&mut self) {
         let label = Label::Delivery;
         self.code.load(U32, R1, RECEIVER, port!(wire));
         self.code.jump_if(R1, Equal, 0, label(Direct));
-        // Only `FAR_END` is greater.
+        // Only the value for `FAR_END` is greater than `i32::MAX`.
         self.code.jump_if(R1, Less, i32::MAX, label(Indirect));
         self.code.load(U32, R1, CONTEXT, context::VLAN_PRESENT);
         self.code.jump_if(R1, Equal, 0, label(Indirect));
         self.code.label(label(Direct));
     }
 
-    /// `to =` the flag whose index is in `R1`.
+    /// Loads the flag whose index is in `R1` into the register `to`.
     fn read_flag(&mut self, to: Register, otherwise: Label) {
         self.code.store(U32, R10, KEY, R1);
         self.look_up(map::FLAGS, KEY, otherwise);
         self.code.load(U32, to, R0, 0);
     }
 
-    /// Ends the program: the relay transmits the frame on the host end of `RECEIVER`.
+    /// Redirects the frame to the relay, which transmits it on the host end of `RECEIVER`, and exits.
     fn relay(&mut self) {
         self.code.set(R1, CONTEXT);
         self.code.set(R2, 0);
         self.code.call(function::CSUM_UPDATE);
         self.code.jump_if(R0, Equal, NO_COMPLETE_CHECKSUM, Label::Delivery(Relay));
-        // nftables restores the Ethernet header without adding it to the checksum that a network card has computed over the frame,
-        // and the receiver would log a hardware fault. Changing the length discards that checksum.
+        // nftables restores the Ethernet header without adding it to the checksum that the NIC computed (CHECKSUM_COMPLETE), so
+        // the receiver would log a hardware fault. Changing the frame's length discards that checksum.
         for change in [1, -1] {
             self.code.set(R1, CONTEXT);
             self.code.load(U32, R2, CONTEXT, context::LENGTH);
@@ -153,9 +157,11 @@ impl Program {
         self.code.exit();
     }
 
-    /// Ends the program: the peer of the host end whose index is in the scratch field receives the frame as its own.
+    /// Redirects the frame straight to the container's interface, and exits. The scratch field must hold the index of the host
+    /// end.
     fn redirect_to_peer(&mut self) {
-        // The frame was not addressed to the interface that it arrived at. Since Linux 6.15 the kernel resets the type itself.
+        // Reset the packet type, because the frame was not addressed to the interface that it arrived on. Since Linux 6.15, the
+        // kernel does this itself.
         self.code.set(R1, CONTEXT);
         self.code.set(R2, FOR_THIS_HOST);
         self.code.call(function::CHANGE_TYPE);
@@ -165,7 +171,7 @@ impl Program {
         self.code.exit();
     }
 
-    /// Copies the four bytes at `R2` of a netlink message to `KEY`.
+    /// Copies four bytes from the offset `R2` of a netlink message to `KEY`.
     fn read_word(&mut self) {
         self.code.set(R1, CONTEXT);
         self.code.set(R3, R10);
@@ -176,7 +182,7 @@ impl Program {
     }
 }
 
-/// The program that delivers a frame directly. The other programs reach it by a tail call.
+/// Builds the program for direct delivery. The other programs reach it through a tail call.
 pub(crate) fn direct_delivery() -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without: None };
     program.code.set(CONTEXT, R1);
@@ -184,8 +190,8 @@ pub(crate) fn direct_delivery() -> Vec<Instruction> {
     program.code.finish()
 }
 
-/// The socket filter for rtnetlink messages in the fabric. It sets the flag of a port from each message about the port's host end,
-/// and accepts no message.
+/// Builds the socket filter for rtnetlink messages in the fabric. For each message about the host end of a port, the filter
+/// updates that port's flag. It then discards every message.
 pub(crate) fn link_filter() -> Vec<Instruction> {
     const OFFSET: Register = R7;
     const FLAG: Register = R8;

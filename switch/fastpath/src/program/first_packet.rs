@@ -1,13 +1,15 @@
-//! The filters of sockets that hand packets to a worker.
+//! Socket filters that pass TCP packets from host sockets to a worker.
 //!
-//! That of sockets with published ports does so with the first packet of a client, so that the worker has the kernel translate the
-//! connection. By then the host's firewall has let it pass. That of sockets that only keep the ends of a translated connection does so with
-//! segments that the programs have left to the host: fragmented ones, and those of connections that are not offloaded.
+//! The filter on a published port's listening socket passes on each client's SYN, so that the worker can set up kernel NAT for
+//! the connection. At that point the SYN has already passed the host's firewall. The filter on a socket that only reserves a NAT
+//! connection's addresses and ports passes on the segments that the NAT programs left to the host. These are fragmented segments,
+//! and segments of connections that are not offloaded.
 //!
-//! First packets are taken only with the seal of [`from_uplink`](super::from_uplink). All others are those of clients whose further packets
-//! would not come to that program, or not with the same ends: clients on this host, on an interface without the program, and those
-//! of a rule of the host's NAT. A [`holding_filter`] also hands over these unsealed SYNs, so that the worker can find out whether the
-//! container listens before the socket accepts the client.
+//! A SYN is passed on only if it carries the *seal*, a hash of its addresses and ports that [`from_uplink`](super::from_uplink)
+//! stores in its metadata. Without a valid seal, the client's later packets would miss that program or reach it with different
+//! addresses. This applies to clients on this host, clients on an interface without the program, and clients that the host's NAT
+//! rewrites. A [`holding_filter`] also passes on unsealed SYNs, so that the worker can check whether the container is listening
+//! before the socket accepts the client.
 
 use vswitch_sys::bpf::Instruction;
 
@@ -24,14 +26,14 @@ use crate::first_packets::{
 const CONTEXT: Register = R6;
 const LENGTH: Register = R7;
 const PROTOCOL: Register = R8;
-/// Room for a record in the queue.
+/// Register that points to the space reserved for a record in the queue.
 const RESERVED: Register = R9;
 
-/// Place of the record on the stack, and of a byte before it.
+/// Stack offsets of the record and of the byte that holds the TCP flags.
 const RECORD: i16 = -(RECORD_BYTES as i16);
 const FLAGS: i16 = RECORD - 8;
 
-/// Shortest and longest header of TCP. A first packet with data is left to the socket.
+/// Minimum and maximum length of a TCP header. A SYN that is longer than the maximum carries data and is left to the socket.
 const TCP_BYTES: i32 = 20;
 const TCP_BYTES_MAX: i32 = 60;
 const _: () = assert!(TCP_BYTES_MAX as usize + IPV6.bytes as usize == PACKET_BYTES_MAX);
@@ -39,7 +41,8 @@ const _: () = assert!(TCP_BYTES_MAX as usize + IPV6.bytes as usize == PACKET_BYT
 const SYN: i32 = 2;
 const SYN_OR_ACK: i32 = 2 | 16;
 
-/// Sizes of the records for segments, which the verifier needs to be constant. The largest is for segments that GRO has merged.
+/// Size classes for the records of segments, because the verifier requires constant sizes. The largest is for segments merged by
+/// GRO.
 const SEGMENT_BYTES: [i32; 4] = [128, 1500, 9000, 65_535];
 
 /// Index of the loopback interface in every network namespace.
@@ -48,29 +51,29 @@ const LOOPBACK: i32 = 1;
 /// First byte of IPv6 link-local addresses.
 const LINK_LOCAL: i32 = 0xfe;
 
-/// Offsets are counted from the transport or from the IP header on.
+/// BPF_HDR_START_NET: offsets are relative to the IP header instead of the transport header.
 const FROM_IP_HEADER: i32 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FirstPacketLabel {
-    /// The code for the next version of IP.
+    /// The packet is not of this IP version, so the next version is tried.
     Next(Version),
     Other,
-    /// The SYN is handed over.
+    /// The SYN is queued for the worker.
     Taken(Version),
-    /// The segment is longer than this.
+    /// The segment is longer than this size class.
     Longer(i32),
-    /// The room in the queue is not needed.
+    /// The space reserved in the queue must be discarded.
     Unused,
     Dropped,
 }
 
-/// The filter of a listening socket, which gets all packets but first ones.
+/// Builds the filter for a listening socket. It queues sealed SYNs for the worker, and lets all other packets reach the socket.
 pub(crate) fn listener_filter() -> Vec<Instruction> {
     filter_of_listener(None)
 }
 
-/// The filter of a listening socket that also hands over unsealed SYNs.
+/// Builds a filter for a listening socket that also queues the unsealed SYNs selected by `hold`.
 pub(crate) fn holding_filter(hold: Hold) -> Vec<Instruction> {
     filter_of_listener(Some(hold))
 }
@@ -84,7 +87,8 @@ fn filter_of_listener(hold: Option<Hold>) -> Vec<Instruction> {
     code.finish()
 }
 
-/// The filter of a socket that keeps the ends of a connection, and gets nothing. `has_client`: whether the remote end may begin anew.
+/// Builds the filter for a socket that only reserves a connection's addresses and ports. No packet reaches the socket.
+/// `has_client` is true if the remote peer is a client, which may reconnect with a new SYN.
 pub(crate) fn reservation_filter(has_client: bool) -> Vec<Instruction> {
     let mut code = Assembler::new();
     code.set(CONTEXT, R1);
@@ -107,7 +111,7 @@ pub(crate) fn reservation_filter(has_client: bool) -> Vec<Instruction> {
     code.finish()
 }
 
-/// The filter of a socket that gets nothing.
+/// Builds a socket filter that drops every packet.
 pub(crate) fn no_packet_filter() -> Vec<Instruction> {
     let mut code = Assembler::<FirstPacketLabel>::new();
     code.set(R0, 0);
@@ -115,7 +119,7 @@ pub(crate) fn no_packet_filter() -> Vec<Instruction> {
     code.finish()
 }
 
-/// Ends the program for the first packet of a client, and goes on with others.
+/// Queues a client's SYN for the worker and exits. Other packets fall through.
 fn hand_over_first(code: &mut Assembler<FirstPacketLabel>, hold: Option<Hold>) {
     code.load(U32, LENGTH, CONTEXT, context::LENGTH);
     code.jump_if(LENGTH, Less, TCP_BYTES, FirstPacketLabel::Other);
@@ -142,7 +146,7 @@ fn hand_over(code: &mut Assembler<FirstPacketLabel>, version: Version, hold: Opt
         code.set(R4, LENGTH);
         code.add(R4, i32::from(version.bytes));
     });
-    // TCP follows at once.
+    // Require that the TCP header directly follows the fixed IP header.
     let (at, expected) = if version == IPV4 { (0, 0x45) } else { (version.protocol, TCP) };
     code.load(U8, R1, R10, packet + at);
     code.jump_if(R1, NotEqual, expected, FirstPacketLabel::Other);
@@ -170,25 +174,25 @@ fn hand_over(code: &mut Assembler<FirstPacketLabel>, version: Version, hold: Opt
     code.set(R3, RECORD_BYTES as i32);
     code.set(R4, 0);
     code.call(function::RINGBUF_OUTPUT);
-    // The queue is full.
+    // If the queue is full, leave the SYN to the socket.
     code.jump_if(R0, NotEqual, 0, FirstPacketLabel::Other);
     code.exit();
 }
 
-/// Leaves an unsealed SYN to the socket unless it has to be held, in which case its record is marked as unsealed.
+/// Marks the record of an unsealed SYN as unsealed if `hold` selects the SYN. Otherwise leaves the SYN to the socket.
 fn select_unsealed(code: &mut Assembler<FirstPacketLabel>, version: Version, hold: Hold) {
     let packet = RECORD + PACKET_AT as i16;
     if hold != Hold::All {
         code.load(U32, R1, CONTEXT, context::INTERFACE);
         code.jump_if(R1, NotEqual, LOOPBACK, FirstPacketLabel::Other);
     }
-    // The SYN would lose its firewall mark, which may choose the route of the answer (`tcp_fwmark_accept`).
+    // Holding the SYN would lose its firewall mark, which may select the route of the reply (`tcp_fwmark_accept`).
     code.load(U32, R1, CONTEXT, context::MARK);
     code.jump_if(R1, NotEqual, 0, FirstPacketLabel::Other);
     code.load(U8, R1, R10, packet + version.hops);
     code.jump_if(R1, Equal, i32::from(RELEASED_HOPS), FirstPacketLabel::Other);
     if version == IPV6 {
-        // The worker could not tell the socket which link the client is on.
+        // For a link-local client, the reinjected SYN would not identify the client's link.
         code.load(U8, R1, R10, packet + version.source);
         code.jump_if(R1, Equal, LINK_LOCAL, FirstPacketLabel::Other);
     }
@@ -196,7 +200,7 @@ fn select_unsealed(code: &mut Assembler<FirstPacketLabel>, version: Version, hol
     code.store(U32, R10, RECORD + INTERFACE_AT as i16, R1);
 }
 
-/// Ends the program for a segment of at most `bytes` bytes.
+/// Queues a segment of at most `bytes` bytes for the worker, and exits.
 fn hand_over_segment(code: &mut Assembler<FirstPacketLabel>, bytes: i32) {
     code.load_map(R1, 0);
     code.set(R2, PACKET_AT as i32 + bytes);
@@ -223,7 +227,7 @@ fn hand_over_segment(code: &mut Assembler<FirstPacketLabel>, bytes: i32) {
     code.jump(FirstPacketLabel::Dropped);
 }
 
-/// Copies a part of the packet to the stack, from `offset` in its IP header on. `set_length` sets `R4`.
+/// Copies part of the packet to the stack, starting `offset` bytes into the IP header. `set_length` must put the length in `R4`.
 fn load_packet(
     code: &mut Assembler<FirstPacketLabel>,
     offset: i16,

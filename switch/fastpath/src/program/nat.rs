@@ -1,16 +1,17 @@
-//! TCP connections between containers and the outside, which the worker of the container's port has allowed: their packets get
-//! another address, and cross the veth pair between the fabric and this host. See [`crate::nat`].
+//! The eBPF programs for kernel NAT. They rewrite the packets of connections that a worker has approved, and pass them over the
+//! veth pair between the fabric and the host. See [`crate::nat`].
 //!
 //! ```text
-//! container's eth0 == host end -> from_container ──> h -> to_uplink ──> uplink
-//! container's eth0 <── to_container <- u <────────── from_uplink <───── uplink
+//! container's eth0 == host end -> from_container ──> vswitch0 -> to_uplink ──> external interface
+//! container's eth0 <── to_container <- CROSSING <───────────── from_uplink <── external interface
 //! ```
 //!
-//! Between two programs, the mark beside a packet has the interface that it leaves by. Connections are begun and ended by
-//! workers alone: the first packet of each takes the slow path. That of a client of a published port passes the host's firewall, and
-//! gets a seal on its way by which [`first_packet`](super::first_packet) knows that the answers can come this way, too.
+//! One program passes the output interface to the next program in the packet's mark. Only workers open and close connections, so
+//! every SYN takes the slow path. The SYN of a client of a published port passes through the host's firewall. `from_uplink` first
+//! tags it with a *seal*, from which [`first_packet`](super::first_packet) knows that the client's later packets can be
+//! translated.
 //!
-//! Datagrams take the slow way now and then, see [`crate::nat::datagrams`].
+//! In a UDP flow, one packet periodically takes the slow path. See [`crate::nat::datagrams`].
 
 use std::mem::offset_of;
 
@@ -28,26 +29,27 @@ use crate::ONLY_ANSWERS;
 use crate::assembler::{Assembler, Operand, Register};
 use crate::layout::{DATAGRAMS, DirectionValue, NOT_OFFLOADED, NatValue, SEEN, TcpEnds, from_outside};
 
-/// Index of the pair's end in the fabric. No port has it, and the kernel counts from 1.
+/// Interface index, in the fabric, of the veth pair that leads to the host. It cannot collide with a port's interfaces, because
+/// the kernel assigns indexes upward from 1.
 pub const CROSSING: u32 = (1 << 30) - 1;
 
-/// TC_ACT_UNSPEC: other programs of the interface go on, and then the host.
+/// TC_ACT_UNSPEC: the packet continues to the interface's other filters, and then to the host's network stack.
 const NOT_OURS: i32 = -1;
 
-/// Flags of TCP.
+/// TCP flags.
 const FIN_OR_RST: i32 = 1 | 4;
 const RST: i32 = 4;
 const SYN: i32 = 2;
 const SYN_OR_ACK: i32 = 2 | 16;
 
-/// An IPv4 header's offset of a fragment, and the flag that others follow.
+/// Mask for the fragment offset and the More Fragments flag in an IPv4 header.
 const FRAGMENT: u16 = 0x3fff;
 
-/// BPF_F_PSEUDO_HDR: the checksum covers what changes as a part of the pseudo-header, also if it is not complete yet.
+/// BPF_F_PSEUDO_HDR: the changed field is part of the pseudo-header, so even a partial checksum must be updated.
 const PSEUDO_HEADER: i32 = 0x10;
 
 const ICMP: i32 = 1;
-/// Length of the header of an ICMP error, before the packet that it is about.
+/// Length of the header of an ICMP error, which precedes the quoted packet.
 const ICMP_BYTES: i16 = 8;
 const TCP_BYTES: i16 = 20;
 const UDP_BYTES: i16 = 8;
@@ -67,22 +69,24 @@ pub(super) enum Transport {
 }
 
 impl Transport {
-    /// Position of the checksum in its header.
+    /// Returns the offset of the checksum in the transport header.
     fn checksum(self) -> i16 {
         if self == Transport::Tcp { 16 } else { 6 }
     }
 
-    /// Flags for a change of the checksum. That of a datagram may be left out, and then stays so.
+    /// Returns the flags for updating the checksum. A UDP checksum of zero means that there is no checksum, and it must stay
+    /// zero.
     fn checksum_flags(self) -> i32 {
         const MAY_BE_ZERO: i32 = 0x20;
         if self == Transport::Tcp { 0 } else { MAY_BE_ZERO }
     }
 }
 
-/// Time for which a turn waits for a packet of only one datagram, nanoseconds. Connection tracking waits longer.
+/// How long to wait for a non-GSO packet when a UDP packet is due to take the slow path, in nanoseconds. Conntrack timeouts are
+/// longer than this.
 const SINGLE_WITHIN: i32 = 1_000_000_000;
 
-/// Positions in the headers of a version of IP without options, from its header on.
+/// Field offsets and sizes for one IP version. Offsets are relative to an IP header without options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     pub(super) ethertype: u16,
@@ -94,7 +98,7 @@ pub(super) struct Version {
     address_bytes: i16,
     icmp: i32,
     pub(super) hops: i16,
-    /// Protocol that follows the header.
+    /// The transport protocol that follows the IP header.
     transport: Transport,
 }
 
@@ -107,12 +111,12 @@ impl Version {
         Version { transport: Transport::Udp, ..self }
     }
 
-    /// Stands for the network in the [`TcpEnds`] of its packets from the outside.
+    /// Returns the `network` value in the [`TcpEnds`] of inbound packets with this IP version and protocol.
     fn outside_network(self) -> u32 {
         from_outside(self.ethertype) ^ self.mark()
     }
 
-    /// Makes the difference between the [`TcpEnds`] of connections and of datagrams.
+    /// Returns the bit that distinguishes the [`TcpEnds`] of UDP flows from those of TCP connections.
     fn mark(self) -> u32 {
         if self.transport == Transport::Tcp { 0 } else { DATAGRAMS }
     }
@@ -144,26 +148,26 @@ pub(super) const IPV6: Version = Version {
     transport: Transport::Tcp,
 };
 
-/// Position of the checksum in an IPv4 header.
+/// Offset of the checksum in an IPv4 header.
 const IPV4_CHECKSUM: i16 = 10;
 
-/// Position of the IP header in a frame.
+/// Offset of the IP header in a frame.
 const IP: i16 = frame::ETHERNET_BYTES as i16;
 
-/// Labels in the code for one version of IP.
+/// Jump labels in the NAT code for one IP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NatLabel {
-    /// The code for the other version.
+    /// The packet is not of this IP version, so the next version is tried.
     Next,
-    /// The frame stands for several segments.
+    /// The frame is a GSO frame.
     Segments,
-    /// The length of the longest packet is known.
+    /// `R1` holds the length of the frame's longest packet after segmentation.
     Measured,
-    /// The length in the header is valid.
+    /// `R2` holds the total length of the IPv4 packet.
     Short,
-    /// The length of the payload is valid.
+    /// `R2` holds the payload length.
     Payload,
-    /// The packet does not answer the first one of a connection.
+    /// The packet is not a SYN-ACK, or its MSS needs no clamping.
     Answered,
     /// The connection is offloaded.
     Offloaded,
@@ -172,33 +176,33 @@ pub(super) enum NatLabel {
     /// The packet is not a reset.
     Acknowledged,
     Noted,
-    /// The headers are not, or not all, in the part of memory that a program reads; and they are there.
+    /// `Scattered`: the headers are not all in the linear part of the packet buffer. `Gathered`: they are all in the linear part.
     Scattered,
     Gathered,
-    /// The packet begins a connection.
+    /// The packet is a SYN that opens a connection.
     First,
-    /// The packet is a datagram.
+    /// The packet is UDP.
     Datagram,
-    /// The datagram takes its turn by the slow way.
+    /// This UDP packet takes the slow path to keep the conntrack entry alive.
     Turn,
-    /// It is not the datagram's turn.
+    /// This UDP packet stays on the fast path.
     Beside,
-    /// As `Scattered` and `Gathered`, for the whole header of TCP.
+    /// Like `Scattered` and `Gathered`, but for the whole TCP header.
     ScatteredSegment,
     GatheredSegment,
     /// The packet is an ICMP message.
     Message,
-    /// As `Scattered` and `Gathered`, for a message with the headers that it quotes.
+    /// Like `Scattered` and `Gathered`, but for an ICMP message and the headers that it quotes.
     ScatteredMessage,
     GatheredMessage,
 }
 
-/// The registers that hold a value when neither the frame nor the sender is needed.
+/// Register that holds a checksum difference. It reuses `FRAME`, which is not needed at that point.
 const DIFFERENCE: Register = FRAME;
 
 impl Program {
-    /// Ends the program for a frame to no registered endpoint: a packet of a translated connection leaves the network, and all
-    /// others take the slow path.
+    /// Handles a frame whose destination is not a registered endpoint. Packets of NAT connections are translated and sent out,
+    /// and all others take the slow path.
     pub(super) fn leave_network(&mut self) {
         self.code.label(Outside);
         self.check_connections();
@@ -211,7 +215,7 @@ impl Program {
         self.code.jump(Slow);
     }
 
-    /// Goes on with packets of connections to the outside if `SENDER` is fast, or slow with [`ONLY_ANSWERS`].
+    /// Jumps to `Slow` unless `SENDER` is a fast port, or a slow port with [`ONLY_ANSWERS`].
     fn check_connections(&mut self) {
         self.code.load(U32, R1, SENDER, offset_of!(PortValue, network) as i16);
         self.code.jump_if(R1, NotEqual, 0, Label::GoesOn);
@@ -220,7 +224,7 @@ impl Program {
         self.code.label(Label::GoesOn);
     }
 
-    /// Goes on with packets of a fast port. A worker forwards the others.
+    /// Sends the packet to the slow path unless `SENDER` is a fast port.
     fn check_fast(&mut self) {
         self.code.load(U32, R1, SENDER, offset_of!(PortValue, network) as i16);
         self.code.jump_if(R1, Equal, 0, Slow);
@@ -240,22 +244,22 @@ impl Program {
         self.leave_translated(version.with_datagrams());
     }
 
-    /// Ends the program for a packet whose headers can be read.
+    /// Translates an outbound packet, sends it to the host and exits. The packet's headers must be readable.
     fn leave_translated(&mut self, version: Version) {
         self.code.load(U32, R1, SENDER, offset_of!(PortValue, port) as i16);
         if version.mark() != 0 {
-            // The lower half of the sum is what counts.
+            // Only the low 32 bits of the sum are stored, so the addition flips the top bit.
             self.code.add(R1, version.mark() as i32);
         }
         self.find_translation(version, IP, false, nat!(sent_ends), Slow);
-        // The gateway's MAC address and the EtherType are those of packets in the other direction.
+        // Check the gateway's MAC address and the EtherType against the Ethernet header stored for inbound packets.
         for (in_frame, in_value) in [(0, 6), (2, 8), (4, 10), (12, 12)] {
             self.code.load(U16, R1, FRAME, in_frame);
             self.code.load(U16, R2, RECEIVER, nat!(ethernet) + in_value);
             self.slow_if(Check::Gateway, R1, NotEqual, R2);
         }
         if version.transport == Transport::Tcp {
-            // Where the way is narrower than the container's interface, a worker lowers the largest segment that it asks for.
+            // If the path MTU is below the container's MTU, a worker must clamp the MSS in the container's SYN-ACK.
             self.code.load(U8, R1, FRAME, IP + version.bytes + 13);
             self.code.and(R1, SYN);
             self.code.jump_if(R1, Equal, 0, Label::Nat(NatLabel::Answered, version));
@@ -277,13 +281,13 @@ impl Program {
         self.code.load(U32, R2, RECEIVER, nat!(mtu));
         self.slow_if(Check::PathMtu, R1, Greater, R2);
         if version.transport == Transport::Udp {
-            // The host's socket sends with the number that is left after the gateway. Only the usual one stays as it is.
+            // The host socket would send with the TTL decremented by the gateway. Only the default TTL is sent unchanged.
             self.code.load(U8, R1, FRAME, IP + version.hops);
             self.slow_if(Check::Hops, R1, NotEqual, i32::from(HOPS));
             self.take_turn(version, nat!(sent), Slow);
         }
         self.note(version, nat!(sent));
-        // From the notes above, a worker learns that a connection of a slow port has ended.
+        // This check follows `note`, so that a worker can still see when a connection of a slow port has closed.
         self.check_fast();
         self.code.load(U32, R1, RECEIVER, nat!(kind));
         self.code.and(R1, NOT_OFFLOADED as i32);
@@ -305,7 +309,8 @@ impl Program {
         self.cross(CROSSING);
     }
 
-    /// Clears the flow label of an IPv6 datagram, as the flow's socket does. A second label could lead to another anycast server.
+    /// Clears the flow label of an IPv6 UDP packet, to match the packets that the flow's socket sends. A different label could
+    /// route the packet to a different anycast server.
     fn clear_flow_label(&mut self) {
         self.code.load(U32, R1, FRAME, IP);
         self.code.and(R1, i32::from_ne_bytes([0xff, 0xf0, 0, 0]));
@@ -319,7 +324,8 @@ impl Program {
         self.code.call(function::STORE_BYTES);
     }
 
-    /// `FRAME =` the frame, of which `bytes` can be read. Some drivers leave all but the Ethernet header in another part of memory.
+    /// Sets `FRAME` to the start of the frame, and pulls its first `bytes` bytes into the linear part of the buffer if necessary.
+    /// Some drivers put only the Ethernet header there.
     fn gather_frame(&mut self, bytes: i16, [scattered, gathered]: [Label; 2], otherwise: Label) {
         self.read_frame(bytes.into(), scattered);
         self.code.jump(gathered);
@@ -331,7 +337,7 @@ impl Program {
         self.code.label(gathered);
     }
 
-    /// Goes on with packets that are not fragments.
+    /// Jumps to `otherwise` if the packet is an IPv4 fragment.
     fn check_whole(&mut self, version: Version, otherwise: Label) {
         if version.is_ipv4() {
             self.code.load(U16, R1, FRAME, frame::IPV4_FRAGMENT);
@@ -340,26 +346,26 @@ impl Program {
         }
     }
 
-    /// Goes on with segments of TCP that do not begin a connection.
+    /// Jumps to `first` if the TCP segment is a SYN that opens a connection.
     fn check_known(&mut self, version: Version, first: Label) {
         self.code.load(U8, R1, FRAME, IP + version.bytes + 13);
         self.code.and(R1, SYN_OR_ACK);
         self.code.jump_if(R1, Equal, SYN, first);
     }
 
-    /// `R3 =` the length of the header of TCP or UDP.
+    /// Sets `R3` to the length of the TCP or UDP header.
     fn load_header_bytes(&mut self, version: Version) {
         if version.transport == Transport::Udp {
             return self.code.set(R3, i32::from(UDP_BYTES));
         }
-        // Its upper half counts words.
+        // The high four bits hold the header length in 32-bit words.
         self.code.load(U8, R3, FRAME, IP + version.bytes + 12);
         self.code.and(R3, 0xf0);
         self.code.divide(R3, 4);
     }
 
-    /// `RECEIVER =` the translation for the segment whose IP header is at `at`, or for its answers. `R1` has what stands for the
-    /// network in its ends.
+    /// Sets `RECEIVER` to the NAT entry for the packet whose IP header is at the offset `at`. If `is_reversed` is true, source
+    /// and destination are swapped for the lookup. `R1` must hold the `network` value of the flow key.
     fn find_translation(
         &mut self,
         version: Version,
@@ -389,7 +395,7 @@ impl Program {
         self.code.store(U32, R10, KEY, R1);
         self.look_up(map::NAT, KEY, otherwise);
         self.code.set(RECEIVER, R0);
-        // The kernel uses the memory of a removed entry again at once, so the slot may be another connection's.
+        // The kernel immediately reuses the memory of a removed entry, so the slot may belong to another connection.
         for word in (0..size_of::<TcpEnds>() as i16).step_by(8) {
             self.code.load(U64, R1, R10, REPLY + word);
             self.code.load(U64, R2, RECEIVER, ends + word);
@@ -397,7 +403,7 @@ impl Program {
         }
     }
 
-    /// Jumps if the condition holds, unless a test leaves out the check.
+    /// Jumps to `to` if the condition holds, unless a test omits this check.
     fn unless(
         &mut self,
         check: Check,
@@ -411,8 +417,7 @@ impl Program {
         }
     }
 
-    /// Goes on with a datagram unless it is the next one to take the slow way, or the time is over for which a worker has allowed
-    /// others.
+    /// Jumps to `slow` if the UDP flow's offload has expired, or if a packet is due to take the slow path.
     fn take_turn(&mut self, version: Version, direction: i16, slow: Label) {
         let field = |at: usize| direction + at as i16;
         let [turn, beside] = [NatLabel::Turn, NatLabel::Beside].map(|place| Label::Nat(place, version));
@@ -421,13 +426,13 @@ impl Program {
         self.unless(Check::Lease, R0, Greater, R1, slow);
         self.code.load(U64, R1, RECEIVER, field(DirectionValue::TURN));
         self.code.jump_if(R0, Less, R1, beside);
-        // The next ones would overtake all of a packet that stands for several.
+        // Prefer a non-GSO packet, because later packets would overtake all segments of a GSO packet.
         self.code.add(R1, SINGLE_WITHIN);
         self.code.jump_if(R0, Greater, R1, turn);
         self.code.load(U32, R1, CONTEXT, context::GSO_SIZE);
         self.code.jump_if(R1, NotEqual, 0, beside);
         self.code.label(turn);
-        // The next turn is for the worker to give.
+        // Mark the turn as taken. The worker schedules the next one.
         self.code.set(R1, -1);
         self.code.store(U64, RECEIVER, field(DirectionValue::TURN), R1);
         if self.without != Some(Check::Turn) {
@@ -436,18 +441,18 @@ impl Program {
         self.code.label(beside);
     }
 
-    /// Notes a segment in a [`DirectionValue`].
+    /// Records a packet's length and TCP state in a [`DirectionValue`].
     fn note(&mut self, version: Version, direction: i16) {
         const PAYLOAD_MAX: i32 = 1 << 18;
         let field = |at: usize| direction + at as i16;
         let tcp = IP + version.bytes;
         let label = |place| Label::Nat(place, version);
-        // Short frames have padding after the packet.
+        // Use the length in the IP header, because short frames are padded.
         self.code.load(U16, R2, FRAME, IP + version.length);
         self.code.swap_from_wire(U16, R2);
         if version.is_ipv4() {
             self.code.jump_if(R2, NotEqual, 0, label(NatLabel::Short));
-            // A packet of more than 64 KiB.
+            // A length of 0 means that the packet is larger than 64 KiB.
             self.code.load(U32, R2, CONTEXT, context::LENGTH);
             self.code.add(R2, -frame::ETHERNET_BYTES);
             self.code.label(label(NatLabel::Short));
@@ -488,8 +493,8 @@ impl Program {
         self.code.label(label(NatLabel::Noted));
     }
 
-    /// `DIFFERENCE =` what a checksum has to change by when the first address is replaced by the second one, both fields of
-    /// `RECEIVER`.
+    /// Sets `DIFFERENCE` to the checksum change caused by replacing the address `from` with the address `to`. Both are offsets of
+    /// fields in `RECEIVER`.
     fn compare_addresses(&mut self, version: Version, [from, to]: [i16; 2]) {
         self.code.set(R1, RECEIVER);
         self.code.add(R1, i32::from(from));
@@ -502,7 +507,7 @@ impl Program {
         self.code.set(DIFFERENCE, R0);
     }
 
-    /// Changes the checksums of a segment for another address and another port.
+    /// Updates a packet's IP and transport checksums for the replacement of one address and one port.
     fn translate_segment(&mut self, version: Version, addresses: [i16; 2], ports: [i16; 2]) {
         let checksum = IP + version.bytes + version.transport.checksum();
         self.compare_addresses(version, addresses);
@@ -513,7 +518,7 @@ impl Program {
         self.change_port(checksum, ports, version.transport.checksum_flags());
     }
 
-    /// Changes the checksum of the IPv4 header at `at` by `DIFFERENCE`.
+    /// Adds `DIFFERENCE` to the checksum of the IPv4 header at the offset `at`.
     fn change_ip_checksum(&mut self, at: i16) {
         self.code.set(R1, CONTEXT);
         self.code.set(R2, i32::from(at + IPV4_CHECKSUM));
@@ -523,7 +528,7 @@ impl Program {
         self.code.call(function::L3_CSUM_REPLACE);
     }
 
-    /// Changes a checksum by `DIFFERENCE`, or as `flags` say.
+    /// Adds `DIFFERENCE` to the transport checksum at the offset `checksum`. `flags` is passed to `bpf_l4_csum_replace`.
     fn change_checksum(&mut self, checksum: i16, flags: i32) {
         self.code.set(R1, CONTEXT);
         self.code.set(R2, i32::from(checksum));
@@ -533,19 +538,19 @@ impl Program {
         self.code.call(function::L4_CSUM_REPLACE);
     }
 
-    /// Changes a checksum for another address in the pseudo-header.
+    /// Updates a transport checksum for a changed address in the pseudo-header.
     fn change_pseudo_header(&mut self, version: Version, checksum: i16) {
         self.change_checksum(checksum, PSEUDO_HEADER | version.transport.checksum_flags());
         if !version.is_ipv4() {
-            // The kernel has taken the change from the sum of the whole packet that some cards give, as if there were a checksum
-            // of the IP header (BPF_F_IPV6 avoids that since Linux 6.16).
+            // The helper also subtracts the change from the NIC's checksum of the whole packet (CHECKSUM_COMPLETE), as if there
+            // were an IP header checksum. IPv6 has none, so add the change back. Since Linux 6.16, BPF_F_IPV6 avoids this.
             self.code.set(R1, CONTEXT);
             self.code.set(R2, DIFFERENCE);
             self.code.call(function::CSUM_UPDATE);
         }
     }
 
-    /// Changes a checksum for another port.
+    /// Updates a transport checksum for a changed port.
     fn change_port(&mut self, checksum: i16, [from, to]: [i16; 2], flags: i32) {
         self.code.set(R1, CONTEXT);
         self.code.set(R2, i32::from(checksum));
@@ -566,7 +571,7 @@ impl Program {
         self.code.call(function::STORE_BYTES);
     }
 
-    /// Ends the program: the frame is received by the other end of the pair between fabric and host.
+    /// Redirects the frame across the veth pair between the fabric and the host, and exits. `end` is the index of the near end.
     fn cross(&mut self, end: u32) {
         self.code.set(R1, end as i32);
         self.code.set(R2, 0);
@@ -574,7 +579,7 @@ impl Program {
         self.code.exit();
     }
 
-    /// Ends the program: the frame goes to the container that `RECEIVER` names.
+    /// Sends the frame into the fabric, addressed to the container of the NAT entry in `RECEIVER`, and exits.
     fn enter_fabric(&mut self, host_end: u32) {
         self.store(0, nat!(ethernet), 12);
         self.code.load(U32, R1, RECEIVER, nat!(host_end));
@@ -609,12 +614,12 @@ impl Program {
         self.relay_error(version, host_end);
     }
 
-    /// Ends the program for a packet whose headers can be read.
+    /// Translates an inbound packet, sends it into the fabric and exits. The packet's headers must be readable.
     fn arrive_translated(&mut self, version: Version, host_end: u32) {
         const NONE: Label = Label::NotOurs;
         self.code.set(R1, version.outside_network() as i32);
         self.find_translation(version, IP, false, nat!(received_ends), NONE);
-        // On any other interface, the host's reverse path filter has to decide.
+        // Leave packets from any other interface to the host's reverse path filter.
         self.code.load(U32, R1, CONTEXT, context::INTERFACE);
         self.code.load(U32, R2, RECEIVER, nat!(uplink));
         self.unless(Check::Uplink, R1, NotEqual, R2, NONE);
@@ -633,7 +638,7 @@ impl Program {
         self.enter_fabric(host_end);
     }
 
-    /// Goes on with a received segment if its connection is offloaded. Otherwise notes the segment as [`SEEN`] and leaves it to the host.
+    /// Falls through if an inbound segment's connection is offloaded. Otherwise sets [`SEEN`] and leaves the segment to the host.
     fn check_offloaded(&mut self, version: Version) {
         let offloaded = Label::Nat(NatLabel::Offloaded, version);
         self.code.load(U32, R1, RECEIVER, nat!(kind));
@@ -647,10 +652,10 @@ impl Program {
         self.code.label(offloaded);
     }
 
-    /// Leaves the first packet of a connection to the host, with a seal.
+    /// Tags an inbound SYN with its seal (see `load_seal`), and leaves it to the host's network stack.
     fn seal(&mut self, version: Version) {
         if !version.is_ipv4() {
-            // The socket needs to know the interface of such a client.
+            // Do not seal link-local clients, because the socket needs to know their interface.
             const LINK_LOCAL: u16 = 0xfe80;
             self.code.load(U16, R1, FRAME, IP + version.source);
             self.code.and(R1, wire(0xffc0));
@@ -661,8 +666,8 @@ impl Program {
         self.code.jump(Label::NotOurs);
     }
 
-    /// Ends the program for an ICMP message. An error about a packet that left here belongs to its container, which finds its own
-    /// packet in there.
+    /// Handles an inbound ICMP message. An error about a translated TCP packet is forwarded to the container, with the quoted
+    /// packet rewritten to match what the container sent. Other messages are left to the host.
     fn relay_error(&mut self, version: Version, host_end: u32) {
         const NONE: Label = Label::NotOurs;
         let message = IP + version.bytes;
@@ -673,7 +678,7 @@ impl Program {
         self.gather_frame(quoted + version.bytes + ICMP_BYTES, headers, NONE);
         self.code.load(U8, R1, FRAME, message);
         if version.is_ipv4() {
-            // Destination unreachable, and time exceeded.
+            // Accept only Destination Unreachable (3) and Time Exceeded (11).
             self.code.and(R1, !8);
             self.code.jump_if(R1, NotEqual, 3, NONE);
             self.code.load(U8, R1, FRAME, quoted);
@@ -682,7 +687,7 @@ impl Program {
             self.code.jump_if(R1, Greater, 4, NONE);
         }
         self.code.load(U8, R1, FRAME, quoted + version.protocol);
-        // Those about datagrams are for their socket.
+        // Errors about UDP packets go to the flow's socket.
         self.code.jump_if(R1, NotEqual, TCP, NONE);
         self.code.set(R1, version.outside_network() as i32);
         self.find_translation(version, quoted, true, nat!(received_ends), NONE);
@@ -697,7 +702,8 @@ impl Program {
         }
         self.compare_addresses(version, [host, container]);
         if version.is_ipv4() {
-            // The checksum of the quoted header balances its address in that of the message.
+            // The ICMP checksum is unaffected by the quoted address, because the quoted header's checksum changes by the opposite
+            // amount.
             self.change_ip_checksum(IP);
             self.change_ip_checksum(quoted);
         } else {
@@ -712,15 +718,16 @@ impl Program {
     }
 }
 
-/// `R1 =` a number of 16 bits, not 0, that depends on the addresses and ports of a segment, whose IP header is at `at`. The host's own
-/// NAT changes it.
+/// Sets `R1` to the *seal* of the TCP segment whose IP header is at the offset `at`. The seal is a nonzero 16-bit hash of the
+/// addresses and ports, so it changes if the host's NAT rewrites the segment.
 pub(super) fn load_seal<L: Copy + PartialEq>(
     code: &mut Assembler<L>,
     base: Register,
     at: i16,
     version: Version,
 ) {
-    /// Makes the place of each part count, since a rule may replace address and port by others with the same sum.
+    /// Multiplier that makes the hash depend on word order. A NAT rule may replace the address and port with values that have the
+    /// same sum.
     const FACTOR: i32 = 0x5bd1_e995;
     const PRIME: i32 = 65_521;
     let addresses = (version.source..version.source + 2 * version.address_bytes).step_by(4);
@@ -734,15 +741,15 @@ pub(super) fn load_seal<L: Copy + PartialEq>(
     code.add(R1, 1);
 }
 
-/// The program for packets that cross the pair to this host: they leave by the interface in their mark, as the routes of the
-/// host say.
+/// Builds the program for outbound packets that reach the host from the fabric. It sends each packet through the interface in its
+/// mark, using the host's routes to find the next hop.
 pub(crate) fn to_uplink() -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without: None };
     let code = &mut program.code;
     code.set(CONTEXT, R1);
     code.load(U32, SENDER, CONTEXT, context::MARK);
     code.jump_if(SENDER, Equal, 0, Drop);
-    // Routes may depend on it.
+    // Clear the mark, because routing rules may match on it.
     code.set(R1, 0);
     code.store(U32, CONTEXT, context::MARK, R1);
     code.store(U32, R10, KEY, R1);
@@ -764,8 +771,8 @@ pub(crate) fn to_uplink() -> Vec<Instruction> {
     program.code.finish()
 }
 
-/// The program for what an interface of this host receives. `host_end` is this host's end of the pair. What is not for a container
-/// is left to others.
+/// Builds the ingress program for the host's external interfaces. `host_end` is the index of the host's end of the veth pair to
+/// the fabric. Packets that are not for a container continue to other filters and to the host.
 pub(crate) fn from_uplink(without: Option<Check>, host_end: u32) -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without };
     program.code.set(CONTEXT, R1);
@@ -786,7 +793,8 @@ pub(crate) fn from_uplink(without: Option<Check>, host_end: u32) -> Vec<Instruct
     program.code.finish()
 }
 
-/// The program for packets that cross the pair to the fabric: the container behind the interface in their mark gets them.
+/// Builds the program for inbound packets that reach the fabric from the host. It delivers each packet to the container whose
+/// host end is in the packet's mark.
 pub(crate) fn to_container(without: Option<Check>) -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without };
     program.code.set(CONTEXT, R1);

@@ -1,4 +1,4 @@
-//! Replies that are diverted to a worker, see [`DivertedReplies`](crate::DivertedReplies).
+//! The eBPF code that diverts replies to a worker. See [`DivertedReplies`](crate::DivertedReplies).
 
 use super::Label::{NotDiverted, Reply, ReplyIpv6};
 use super::{
@@ -6,10 +6,10 @@ use super::{
 };
 use crate::layout::TcpEnds;
 
-/// Place of a [`TcpEnds`], after what the programs have on the stack otherwise.
+/// Stack offset of a [`TcpEnds`] key, below everything else that the programs keep on the stack.
 pub(super) const REPLY: i16 = -64 - size_of::<TcpEnds>() as i16;
 
-/// Place of a field of the [`TcpEnds`] on the stack.
+/// Stack offset of a field of the [`TcpEnds`] key.
 macro_rules! reply {
     ($field:ident) => {
         REPLY + std::mem::offset_of!(TcpEnds, $field) as i16
@@ -19,7 +19,7 @@ macro_rules! reply {
 pub(super) use reply;
 
 impl Program {
-    /// Sends a frame in the network in `R1` to the slow path if a worker takes it.
+    /// Sends a frame to the slow path if it is a reply that is diverted to a worker. `R1` must hold the VNI.
     pub(super) fn leave_diverted_replies(&mut self) {
         self.code.store(U32, R10, reply!(network), R1);
         self.code.set(R1, 0);
@@ -42,7 +42,7 @@ impl Program {
         self.code.label(ReplyIpv6);
         self.read_frame(frame::IPV6_BYTES, Slow);
         self.code.load(U8, R1, FRAME, frame::IPV6_NEXT_HEADER);
-        // The ports of longer packets are elsewhere, and a worker looks at them.
+        // In a jumbo packet the ports are at a different offset, so leave the packet to a worker.
         self.code.jump_if(R1, Equal, 0, Slow);
         self.code.jump_if(R1, NotEqual, TCP, NotDiverted);
         self.copy(U32, frame::IPV6_PORTS, reply!(ports));

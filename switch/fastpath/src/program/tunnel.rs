@@ -1,5 +1,5 @@
-//! Frames to and from other hosts, by the kernel's VXLAN device. It adds and removes the headers; a tunnel key beside the frame
-//! says which network and tunnel endpoint they name.
+//! The eBPF code for frames to and from other hosts. The kernel's VXLAN device adds and removes the outer headers. The tunnel key
+//! in a frame's metadata holds the VNI and the remote tunnel endpoint.
 
 use std::mem::offset_of;
 use std::net::IpAddr;
@@ -20,10 +20,11 @@ use crate::layout::{
     tunnel_address, tunnel_flags,
 };
 
-/// Place of the prefix that a worker gets before a frame, and of the tunnel key in it.
+/// Stack offsets of the prefix that is prepended to frames for a worker, and of the tunnel key within that prefix.
 const PREFIX: i16 = -16 - PREFIX_BYTES as i16;
 const ORIGIN: i16 = PREFIX + ORIGIN_AT as i16;
-/// Place of the address that a frame from another host was sent to: after the prefix, until that has the version of IP there.
+/// Stack offset of the local address that a VXLAN packet was sent to. It overlaps the end of the prefix, and is valid only until
+/// the IP version is written there.
 const LOCAL: i16 = ORIGIN + TUNNEL_KEY_BYTES as i16;
 
 /// Offset of a field of [`RemoteValue`].
@@ -33,24 +34,25 @@ macro_rules! remote {
     };
 }
 
-// The checks of a packet read the sender's addresses from either.
+// The packet checks read the sender's addresses from either struct, so the offsets must match.
 const _: () = assert!(offset_of!(RemoteValue, ipv4) == offset_of!(PortValue, ipv4));
 const _: () = assert!(offset_of!(RemoteValue, ipv6) == offset_of!(PortValue, ipv6));
 const _: () = assert!(offset_of!(RemoteValue, tunnel) == 0);
 const _: () = assert!(ORIGIN + RECEIVED_KEY_BYTES as i16 <= KEY);
 
-/// Where a program reads the origin of a frame.
+/// Selects where a program reads the VNI and source tunnel endpoint of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The tunnel key beside the frame. The frame must have been sent to this address, that of the tunnel endpoint.
+    /// Read the origin from the tunnel key. The packet must have been sent to `local`, this host's tunnel endpoint.
     TunnelKey { local: IpAddr },
-    /// The network and an IPv4 address, in the notes beside the frame. A test run has no tunnel key.
+    /// Read the VNI and an IPv4 address from the frame's scratch fields, because a BPF test run has no tunnel key.
     #[cfg(test)]
     Scratch,
 }
 
 impl Program {
-    /// Ends the program: the frame is sent to the host of the endpoint whose key is on the stack, if there is one.
+    /// Looks up the endpoint key on the stack among the remote endpoints. If it is found, sends the frame to that endpoint's host
+    /// and exits.
     pub(super) fn send_remote(&mut self) {
         self.look_up(map::REMOTE, ENDPOINT_KEY, Outside);
         self.code.label(RemoteFound);
@@ -70,7 +72,7 @@ impl Program {
         self.code.exit();
     }
 
-    /// Counts the datagrams that a frame stands for, in the fields for the tunnels of this host.
+    /// Adds the frame to this host's VXLAN counters. Each GSO segment counts as one packet.
     fn count_datagrams(&mut self, datagrams_at: usize, is_wire: bool) {
         self.code.set(R1, TUNNEL_SLOT as i32);
         self.code.store(U32, R10, KEY, R1);
@@ -82,7 +84,7 @@ impl Program {
         self.add_count(datagrams_at);
     }
 
-    /// Writes the frame's network and tunnel endpoint to `ORIGIN`, in the form of [`RemoteValue`].
+    /// Writes the frame's VNI and source tunnel endpoint to `ORIGIN`, using the layout of [`RemoteValue`].
     fn read_origin(&mut self, from: Origin) {
         self.code.set(CONTEXT, R1);
         self.code.set(R1, 0);
@@ -96,7 +98,7 @@ impl Program {
             Origin::Scratch => {
                 self.code.set(R1, 0);
                 (ORIGIN..ORIGIN + 32).step_by(8).for_each(|at| self.code.store(U64, R10, at, R1));
-                // The first one is for the result.
+                // The first scratch word is reserved for the result.
                 for at in [0, 4] {
                     self.code.load(U32, R1, CONTEXT, context::SCRATCH + 4 + at);
                     self.code.store(U32, R10, ORIGIN + at, R1);
@@ -108,9 +110,10 @@ impl Program {
         self.code.store(U32, R10, ORIGIN + remote!(is_ipv6), R1);
     }
 
-    /// Reads the origin from the tunnel key. The device receives at all addresses of this host, but the cluster keeps its
-    /// containers only from that of the tunnel endpoint. A frame that was sent to another one gets an origin that is not a
-    /// tunnel endpoint, so that a worker drops and counts it.
+    /// Reads a frame's origin from the tunnel key.
+    ///
+    /// The VXLAN device receives on all addresses of this host, but the cluster blocks containers only from the tunnel endpoint's
+    /// address. If a packet was sent to any other address, its source is set to zero, so that a worker drops and counts it.
     fn read_tunnel_key(&mut self, local: IpAddr) {
         let is_ipv6 = i32::from(local.is_ipv6());
         self.code.set(R1, CONTEXT);
@@ -119,9 +122,9 @@ impl Program {
         self.code.set(R3, RECEIVED_KEY_BYTES as i32);
         self.code.set(R4, is_ipv6);
         self.code.call(function::GET_TUNNEL_KEY);
-        // It came by the other version of IP.
+        // The helper fails if the packet used the other IP version.
         self.code.jump_if(R0, NotEqual, 0, Drop);
-        // Numbers in instructions have a sign, which two bytes do not reach.
+        // Compare 16 bits at a time, because immediate operands are sign-extended.
         for (at, half) in (LOCAL..).step_by(2).zip(tunnel_address(local).as_chunks::<2>().0) {
             self.code.load(U16, R1, R10, at);
             self.code.jump_if(R1, NotEqual, i32::from(u16::from_ne_bytes(*half)), Astray);
@@ -134,7 +137,7 @@ impl Program {
             .for_each(|at| self.code.store(U32, R10, ORIGIN + at, R1));
     }
 
-    /// `SENDER =` the endpoint of another host that the frame's source is registered for.
+    /// Sets `SENDER` to the remote endpoint that owns the frame's source MAC address.
     fn find_remote_sender(&mut self) {
         self.code.load(U32, R1, R10, ORIGIN);
         self.write_endpoint_key(frame::SOURCE);
@@ -142,7 +145,8 @@ impl Program {
         self.check_vtep();
     }
 
-    /// `SENDER =` the endpoint of another host that `R0` points to. Sends the frame to the slow path if it is from elsewhere.
+    /// Sets `SENDER` to the remote endpoint that `R0` points to. Sends the frame to the slow path if it did not come from that
+    /// endpoint's host.
     fn check_vtep(&mut self) {
         self.code.set(SENDER, R0);
         for at in (remote!(vtep)..remote!(vtep) + 16).step_by(4).chain([remote!(is_ipv6)]) {
@@ -152,7 +156,8 @@ impl Program {
         }
     }
 
-    /// Ends the program: the local end of the wire in the frame's network gets the frame, if there is one.
+    /// If the frame's network is a wire, delivers the frame to the local end and exits. Otherwise sends the frame to the slow
+    /// path.
     fn end_wire(&mut self) {
         self.code.load(U32, R1, R10, ORIGIN);
         self.code.set(R2, FAR_END.0 as i32);
@@ -174,11 +179,11 @@ impl Program {
         self.count_datagrams(offset_of!(Counts, received_frames), is_wire);
     }
 
-    /// Ends the program: a worker gets the frame after a prefix with its origin. Each flow has one of the workers' TAPs.
+    /// Prepends the frame's origin, redirects the frame to a worker's TAP, and exits. The flow hash selects the TAP.
     fn send_to_worker(&mut self, taps: &[u32]) {
         self.code.set(R1, CONTEXT);
         self.code.call(function::GET_HASH);
-        // The sender is no longer needed.
+        // The sender is not needed anymore, so reuse its register.
         self.code.set(SENDER, R0);
         self.code.remainder(SENDER, taps.len().max(1) as i32);
         self.code.set(R1, CONTEXT);
@@ -206,7 +211,8 @@ impl Program {
     }
 }
 
-/// The program for frames from other hosts. `taps` are the interfaces that workers read those on the slow path from.
+/// Builds the program for frames from other hosts. Frames that need the slow path are redirected to `taps`, which the workers
+/// read.
 pub(crate) fn from_tunnel(without: Option<Check>, origin: Origin, taps: &[u32]) -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without };
     program.read_origin(origin);
@@ -234,10 +240,11 @@ pub(crate) fn from_tunnel(without: Option<Check>, origin: Origin, taps: &[u32]) 
     program.code.finish()
 }
 
-/// The program for probes of the network between hosts, which the control side writes to a TAP: they leave by the VXLAN device with the
-/// index `device`, as frames of the fast path do. Each says itself which way it takes, see [`ProbeWay`].
+/// Builds the program that sends probes of the underlay network. The control plane writes a probe to a TAP, and the program sends
+/// it through the VXLAN device with the index `device`, like a fast path frame. Each probe contains its own destination (see
+/// [`ProbeWay`]).
 pub(crate) fn to_tunnel(device: u32, is_ipv6: bool) -> Vec<Instruction> {
-    /// Place of a [`ProbeWay`] on the stack.
+    /// Stack offset of the [`ProbeWay`].
     const WAY: i16 = -(size_of::<ProbeWay>() as i16);
     let mut program = Program { code: Assembler::new(), without: None };
     let code = &mut program.code;
@@ -249,7 +256,7 @@ pub(crate) fn to_tunnel(device: u32, is_ipv6: bool) -> Vec<Instruction> {
     code.call(function::LOAD_BYTES);
     code.jump_if(R0, NotEqual, 0, Drop);
 
-    // The source port follows from it.
+    // The VXLAN device derives the UDP source port from the hash.
     code.set(R1, CONTEXT);
     code.load(U32, R2, R10, WAY + offset_of!(ProbeWay, flow_hash) as i16);
     code.call(function::SET_HASH);

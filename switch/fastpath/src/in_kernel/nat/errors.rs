@@ -1,5 +1,5 @@
-//! ICMP errors about packets of connections: the programs give each to the container whose packet it quotes, and leave all others to
-//! this host.
+//! Tests ICMP errors for NAT connections. The programs forward an error to the container whose packet it quotes, and leave all
+//! other errors to the host.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,10 +14,10 @@ use crate::program::Check;
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;
 
-/// Position of the packet in a frame.
+/// Offset of the IP packet in a frame.
 const IP: usize = 14;
 
-/// An error with complete checksums: a segment between the ends `about` is too long for its way.
+/// Builds an ICMP "packet too big" error with complete checksums, quoting a segment between the addresses in `about`.
 fn error([to_mac, from_mac]: [MacAddr; 2], [from, to]: [IpAddr; 2], about: [SocketAddr; 2]) -> Vec<u8> {
     let quoted = &segment(NONE, NONE, about, ACK, b"")[IP..];
     match (from, to) {
@@ -42,7 +42,7 @@ fn error([to_mac, from_mac]: [MacAddr; 2], [from, to]: [IpAddr; 2], about: [Sock
     }
 }
 
-/// Whether the checksum of an ICMP message is right.
+/// Returns whether the checksum of an ICMP message is correct.
 fn is_intact(frame: &[u8]) -> bool {
     let (pseudo_header, message) = if frame[12..IP] == [0x86, 0xdd] {
         (Sum::pseudo_header(&frame[22..54], ICMPV6, frame.len() - 54), &frame[54..])
@@ -52,7 +52,7 @@ fn is_intact(frame: &[u8]) -> bool {
     pseudo_header.bytes(message).is_intact()
 }
 
-/// Copies of a frame, each with another bit changed after the Ethernet header.
+/// Returns copies of a frame, each with a different bit flipped after the Ethernet header.
 fn changed(frame: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     (8 * IP..8 * frame.len()).map(move |bit| {
         let mut changed = frame.to_vec();
@@ -61,12 +61,13 @@ fn changed(frame: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// Whether a frame from the outside is an error for the connection's container. The model that the programs are compared with.
+/// Returns whether an inbound frame is an ICMP error for the connection's container. This is the reference model for the
+/// programs.
 fn is_for_container(frame: &[u8], connection: &Connection) -> bool {
     let &Connection { remote, host, .. } = connection;
     let header_bytes = if host.is_ipv4() { 20 } else { 40 };
     let packet = &frame[IP..];
-    // Eight bytes of ICMP, and as many of the segment.
+    // The message needs eight bytes of ICMP header and eight bytes of the quoted segment.
     if packet.len() < 2 * (header_bytes + 8) {
         return false;
     }
@@ -103,14 +104,14 @@ fn errors_find_the_container() {
         let about =
             |to: MacAddr, own: SocketAddr| error([to, GATEWAY], [remote.ip(), own.ip()], [own, remote]);
         let received = site.receive(&about(NONE, host)).expect("it arrives");
-        // The quoted checksum of TCP stays: it cannot be checked, since errors quote a part of the packet.
+        // The quoted TCP checksum is not updated. It cannot be verified anyway, because errors quote only part of the packet.
         let mut expected = about(container_mac, container);
         let (checksum, sum) = if is_ipv6 { (118, 56) } else { (78, 36) };
         expected[checksum..checksum + 2].copy_from_slice(&received.frame[checksum..checksum + 2]);
         expected[sum..sum + 2].copy_from_slice(&received.frame[sum..sum + 2]);
         assert_eq!(received.frame, expected);
         assert!(is_intact(&received.frame), "{:02x?}", received.frame);
-        // A message about a packet that is not a container's is the host's.
+        // An error about a packet that no container sent is left to the host.
         assert_eq!(site.receive(&about(NONE, SocketAddr::new(host.ip(), 5001))), None);
     }
 }
@@ -121,7 +122,7 @@ fn the_container_gets_those_changed_and_cut_errors_that_the_model_gives_it() {
         let site = Site::without(None, is_ipv6);
         let Connection { remote, host, .. } = site.connection;
         let whole = error([NONE, GATEWAY], [remote.ip(), host.ip()], [host, remote]);
-        // The kernel runs no program on a frame without an IP header.
+        // The kernel refuses a test run on a frame without an IP header.
         let cut = (IP + 40..=whole.len()).map(|bytes| whole[..bytes].to_vec());
         for frame in changed(&whole).chain(cut) {
             let received = site.receive(&frame);
@@ -145,7 +146,7 @@ fn errors_of_a_container_are_for_a_worker() {
     }
 }
 
-/// This host may have further addresses, with connections of others.
+/// The host may have other addresses, whose connections do not belong to the container.
 #[test]
 fn without_its_check_an_error_for_another_address_reaches_the_container() {
     for without in [None, Some(Check::ErrorReceiver)] {
