@@ -1,9 +1,9 @@
-//! A frame as it passes through the switch.
+//! A validated Ethernet frame with its offload metadata.
 //!
-//! [`Frame::parse`] checks the bytes from a TAP once, for all code after it: the Ethernet header is complete, the
-//! virtio-net header fits the frame, and the headers of a frame that stands for several segments match its segmentation
-//! type. Lengths of segments are computed from those headers; the `hdr_len` of the virtio-net header is never used (the
-//! kernel documents it as a hint).
+//! [`Frame::parse`] validates the bytes from a TAP once, so that later code can rely on them. The Ethernet header must be
+//! complete, the virtio-net header must be consistent with the frame, and the headers of a GSO frame must match its GSO type.
+//! Segment lengths are computed from those headers. The `hdr_len` field of the virtio-net header is never used, because the
+//! kernel documents it as a hint.
 
 use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::ethernet::{self, Ethernet};
@@ -19,26 +19,26 @@ pub mod tunneled;
 
 pub use datagrams::{DATAGRAMS_MAX, Datagrams, SEND_BYTES_MAX};
 
-/// Largest frame from a TAP: an IP packet of 65,535 bytes after an Ethernet header with two VLAN tags.
+/// Maximum size of a frame from a TAP: an Ethernet header, two VLAN tags and an IP packet of 65,535 bytes.
 pub const FRAME_BYTES_MAX: usize = 65_535 + 14 + 8;
 
-/// Largest result of one read from a TAP: a virtio-net header and a frame.
+/// Maximum size of one read from a TAP: a virtio-net header and a frame.
 pub const BUFFER_BYTES: usize = vnet_hdr::HEADER_BYTES + FRAME_BYTES_MAX;
 
-/// Largest number of segments that one frame may stand for: 64 KiB in segments of 32 bytes. A TCP socket whose peer requests
-/// the smallest segments that Linux accepts (`tcp_min_snd_mss`, 48 with options) stays below.
+/// Maximum number of segments in a GSO frame, equal to 64 KiB in segments of 32 bytes. TCP stays below this limit even with the
+/// smallest MSS that Linux accepts (`tcp_min_snd_mss`, 48 bytes including options).
 pub const SEGMENTS_MAX: usize = 2048;
 
-/// Largest number of segments of one UDP frame (UDP_MAX_SEGMENTS of include/linux/udp.h).
+/// Maximum number of segments in a UDP GSO frame (UDP_MAX_SEGMENTS in include/linux/udp.h).
 const UDP_SEGMENTS_MAX: usize = 128;
 
-/// Smallest payload of a TCP segment that is one of several (TCP_MIN_GSO_SIZE of include/net/tcp.h).
+/// Minimum payload per segment of a TCP GSO frame (TCP_MIN_GSO_SIZE in include/net/tcp.h).
 const TCP_SEGMENT_BYTES_MIN: usize = 8;
 
 pub const TCP_CHECKSUM_AT: u16 = 16;
 pub const UDP_CHECKSUM_AT: u16 = 6;
 
-/// A checked frame: it has a complete Ethernet header, and its offload metadata fits its length and its headers.
+/// A validated frame. Its Ethernet header is complete, and its offload metadata is consistent with its length and headers.
 #[derive(Debug, Clone, Copy)]
 pub struct Frame<'a> {
     bytes: &'a [u8],
@@ -47,23 +47,23 @@ pub struct Frame<'a> {
     packet_bytes: usize,
 }
 
-/// The reason why bytes are not a valid frame.
+/// The reason why a frame failed validation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("impossible virtio-net header: {0}")]
+    #[error("invalid virtio-net header: {0}")]
     Vnet(#[from] VnetError),
-    #[error("the headers of a segmented frame are not what its segmentation type says")]
+    #[error("the headers of the GSO frame do not match its GSO type")]
     Segments,
-    #[error("more segments, or shorter ones, than any network stack makes")]
+    #[error("the GSO frame has too many segments, or its segments are too small")]
     TooManySegments,
-    #[error("shorter than an Ethernet header")]
+    #[error("the frame is shorter than an Ethernet header")]
     Runt,
-    #[error("longer than {FRAME_BYTES_MAX} bytes")]
+    #[error("the frame is longer than {FRAME_BYTES_MAX} bytes")]
     Oversized,
 }
 
 impl<'a> Frame<'a> {
-    /// Checks the bytes from a TAP.
+    /// Parses and validates the bytes read from a TAP.
     pub fn parse(raw: &'a [u8]) -> Result<Frame<'a>, FrameError> {
         let (vnet, bytes) = VnetHdr::parse(raw)?;
         if bytes.len() > FRAME_BYTES_MAX {
@@ -75,7 +75,7 @@ impl<'a> Frame<'a> {
         Ok(Frame { bytes, vnet, ethernet, packet_bytes })
     }
 
-    /// Checks a frame without a virtio-net header, as from a wire: one packet with a complete checksum.
+    /// Validates a frame that has no virtio-net header. It is treated as a single packet with a complete checksum.
     pub fn complete(bytes: &'a [u8]) -> Result<Frame<'a>, FrameError> {
         if bytes.len() > FRAME_BYTES_MAX {
             return Err(FrameError::Oversized);
@@ -84,7 +84,7 @@ impl<'a> Frame<'a> {
         Ok(Frame { bytes, vnet: VnetHdr::default(), packet_bytes: untagged_bytes(&ethernet), ethernet })
     }
 
-    /// The frame without its virtio-net header.
+    /// Returns the frame without its virtio-net header.
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
@@ -97,8 +97,8 @@ impl<'a> Frame<'a> {
         &self.ethernet
     }
 
-    /// Length of the largest packet that the frame becomes on a wire, without the Ethernet header and one VLAN tag: the
-    /// length that an MTU limits. For a frame that stands for several segments it is that of the largest segment.
+    /// Returns the length that counts against the MTU, which excludes the Ethernet header and one VLAN tag. For a GSO frame, this
+    /// is the length of the largest segment.
     pub fn packet_bytes(&self) -> usize {
         self.packet_bytes
     }
@@ -118,20 +118,21 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Destination and source address in unchecked bytes from a TAP.
+/// Returns the destination and source MAC addresses from the unvalidated bytes of a TAP read.
 pub fn addresses(raw: &[u8]) -> Option<(MacAddr, MacAddr)> {
     let ethernet = Ethernet::new(raw.get(vnet_hdr::HEADER_BYTES..)?)?;
     Some((ethernet.destination(), ethernet.source()))
 }
 
-/// Length of the payload without one VLAN tag, which does not count against the MTU, as in the kernel's bridge.
+/// Returns the length of the Ethernet payload, excluding one VLAN tag. As in the Linux bridge, that tag does not count against
+/// the MTU.
 fn untagged_bytes(ethernet: &Ethernet<'_>) -> usize {
     let payload = ethernet.payload().len();
     if is_vlan(ethernet.ethertype()) { payload.saturating_sub(VLAN_TAG_BYTES) } else { payload }
 }
 
-/// Length of the IP packet that the largest segment of a GSO frame becomes. The number of segments is bounded, because each
-/// of them is a datagram in a tunnel.
+/// Returns the length of the largest IP packet that a GSO frame produces. The number of segments is limited, because each segment
+/// becomes a separate VXLAN packet.
 fn segment_packet_bytes(vnet: &VnetHdr, frame: &[u8]) -> Result<usize, FrameError> {
     let (packet_bytes, repeated_bytes, tag_bytes) = segments(vnet, frame).ok_or(FrameError::Segments)?;
     let payload_bytes = packet_bytes.saturating_sub(repeated_bytes);
@@ -148,12 +149,12 @@ fn segment_packet_bytes(vnet: &VnetHdr, frame: &[u8]) -> Result<usize, FrameErro
     Ok(packet_bytes.min(repeated_bytes + segment_bytes) + tag_bytes)
 }
 
-/// Lengths in a GSO frame: its IP packet, the headers in it that are repeated for each segment, and a second VLAN tag.
-/// `None` if the headers do not match the segmentation type.
+/// Returns three lengths for a GSO frame: the IP packet, the headers that each segment repeats, and the second VLAN tag (if any).
+/// Returns `None` if the headers do not match the GSO type.
 fn segments(vnet: &VnetHdr, frame: &[u8]) -> Option<(usize, usize, usize)> {
     let headers = Headers::parse(frame)?;
     let Headers { is_ipv6, network_at, protocol, transport_at, .. } = headers;
-    // The segmenting kernel puts each segment's checksum where this points.
+    // The kernel locates each segment's checksum from `csum_start`, so it must point to the transport header.
     if usize::from(vnet.csum_start) != transport_at {
         return None;
     }
@@ -167,7 +168,7 @@ fn segments(vnet: &VnetHdr, frame: &[u8]) -> Option<(usize, usize, usize)> {
         (vnet_hdr::GSO_UDP_L4, _, PROTOCOL_UDP) if transport.len() >= UDP_HEADER_BYTES => {
             (ip_bytes + UDP_HEADER_BYTES, UDP_CHECKSUM_AT)
         }
-        // IP fragments: only IP's header is repeated, and gso_size counts what follows it.
+        // UFO produces IP fragments. Only the IP header is repeated, and gso_size counts the bytes after it.
         (vnet_hdr::GSO_UDP, _, PROTOCOL_UDP) if transport.len() >= UDP_HEADER_BYTES => {
             (ip_bytes, UDP_CHECKSUM_AT)
         }
@@ -189,7 +190,7 @@ mod tests {
     const UDP_L4: u8 = vnet_hdr::GSO_UDP_L4;
     const UFO: u8 = vnet_hdr::GSO_UDP;
 
-    /// A frame of these headers and `payload_bytes` more, in segments of 1,000.
+    /// Builds a GSO frame from these headers and `payload_bytes` of payload, with a segment size of 1,000.
     fn gso(gso_type: u8, csum_start: u8, headers: &[&[u8]], payload_bytes: usize) -> Vec<u8> {
         let csum_offset = if matches!(gso_type, TCPV4 | TCPV6) { 16 } else { 6 };
         let mut raw =
@@ -236,7 +237,7 @@ mod tests {
             (gso(TCPV6, 62, &[&[0x86, 0xdd], &v6_extended, &hop_by_hop, &TCP], 60_000), 48 + 32 + 1000),
             (gso(UDP_L4, 34, &[&[8, 0], &IPV4_UDP, &[0; 8]], 9000), 20 + 8 + 1000),
             (gso(UFO, 34, &[&[8, 0], &IPV4_UDP, &[0; 8]], 9000), 20 + 1000),
-            // Shorter than a segment could be.
+            // The payload is shorter than one segment.
             (gso(TCPV4, 34, &[&[8, 0], &IPV4_TCP, &TCP], 10), 20 + 32 + 10),
         ] {
             assert_eq!(packet_bytes(&raw), Ok(expected));
@@ -283,7 +284,7 @@ mod tests {
 
     #[test]
     fn a_frame_stands_for_a_bounded_number_of_segments() {
-        // Each with the largest number of payload bytes that passes.
+        // Each case lists the largest payload that is accepted.
         let v6 = ipv6(6);
         for (gso_size, mut raw, passing) in [
             (1u16, gso(UDP_L4, 34, &[&[8, 0], &IPV4_UDP, &[0; 8]], 0), 128),
@@ -292,9 +293,9 @@ mod tests {
             (7, gso(TCPV6, 54, &[&[0x86, 0xdd], &v6, &TCP], 0), 7),
             (8, gso(TCPV4, 34, &[&[8, 0], &IPV4_TCP, &TCP], 0), 8 * 2048),
             (31, gso(TCPV6, 54, &[&[0x86, 0xdd], &v6, &TCP], 0), 31 * 2048),
-            // A socket with TCP_MAXSEG 88 and time stamps.
+            // A socket with TCP_MAXSEG 88 and timestamps.
             (76, gso(TCPV4, 34, &[&[8, 0], &IPV4_TCP, &TCP], 0), 65_483),
-            // IP fragments, of which the first has UDP's header.
+            // IP fragments, where the first fragment also contains the UDP header.
             (8, gso(UFO, 34, &[&[8, 0], &IPV4_UDP, &[0; 8]], 0), 8 * 2048 - 8),
         ] {
             raw[4..6].copy_from_slice(&gso_size.to_le_bytes());

@@ -1,9 +1,9 @@
-//! Decisions about frames, without sockets, clocks or files.
+//! The switch's packet processing logic, as a pure library without sockets, clocks or files.
 //!
-//! 1. [`frame`]: a frame as it passes through the switch, with its offload metadata.
-//! 2. [`forward`]: parse, guard, learn, look up, decide; segmentation, coalescing and VXLAN.
-//! 3. [`link`]: impairments between a container and the switch.
-//! 4. [`gateway`]: the layer-3 side of a network: ARP, neighbour discovery, ping and names at its gateway address.
+//! 1. [`frame`]: a parsed frame with its offload metadata.
+//! 2. [`forward`]: port security, MAC learning and forwarding decisions, plus segmentation, coalescing and VXLAN.
+//! 3. [`link`]: rate limits and impairments on the link between a container and the switch.
+//! 4. [`gateway`]: the layer 3 side of a network: ARP, neighbor discovery, ping, DNS and userspace NAT.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 

@@ -1,4 +1,4 @@
-//! The link between a container's interface and the switch: its limits, and what makes it as bad as a real one.
+//! Rate limits and impairments on the link between a container's interface and the switch.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ mod impairment_queue;
 
 pub use impairment_queue::{FrameMemory, Held, ImpairmentQueue};
 
-/// Limits on the traffic of an interface.
+/// Rate limits of an interface, one per direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rates {
     pub to_container: Option<Rate>,
@@ -28,13 +28,13 @@ impl fmt::Display for Rates {
     }
 }
 
-/// Everything that may be changed about a link while it is in use.
+/// The settings of a link that can be changed while it is in use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LinkSettings {
     pub rates: Rates,
-    /// Impairments of what the container sends.
+    /// Impairments applied to the frames that the container sends.
     pub impairment: Option<Impairment>,
-    /// Whether no frame passes, in either direction.
+    /// Whether the link is down, so that no frames pass in either direction.
     pub is_down: bool,
 }
 
@@ -44,7 +44,8 @@ impl LinkSettings {
         self.is_down || self.impairment.is_some() || self.rates != Rates::default()
     }
 
-    /// Whether a worker has to see all frames from the container, while those to it need none. A limit on these needs one, too.
+    /// Returns whether only the frames from the container must pass through a worker. This is false if the link is down or has a
+    /// rate limit toward the container.
     pub fn is_slow_one_way(&self) -> bool {
         self.is_slow() && !self.is_down && self.rates.to_container.is_none()
     }

@@ -1,11 +1,11 @@
-//! A map that forgets what was not used lately.
+//! A bounded map that evicts entries that were not used recently.
 
 use std::hash::Hash;
 
 use crate::forward::tables::Map;
 
-/// A map in two halves: when the younger one has `HALF_MAX` entries, it becomes the older one, and what was in that and not used
-/// since is gone.
+/// A map with two generations. When the young generation reaches `HALF_MAX` entries, it replaces the old generation, whose
+/// remaining entries are evicted.
 #[derive(Debug)]
 pub(crate) struct Recent<K, V, const HALF_MAX: usize> {
     young: Map<K, V>,
@@ -19,7 +19,7 @@ impl<K, V, const HALF_MAX: usize> Default for Recent<K, V, HALF_MAX> {
 }
 
 impl<K: Copy + Eq + Hash, V: Copy, const HALF_MAX: usize> Recent<K, V, HALF_MAX> {
-    /// The value of a key, which is used by that.
+    /// Returns the value for a key, and marks the entry as recently used.
     pub(crate) fn get(&mut self, key: K) -> Option<V> {
         if let Some(value) = self.young.get(&key) {
             return Some(*value);
@@ -29,7 +29,7 @@ impl<K: Copy + Eq + Hash, V: Copy, const HALF_MAX: usize> Recent<K, V, HALF_MAX>
         Some(value)
     }
 
-    /// The value of a key, without using it.
+    /// Returns the value for a key without marking the entry as used.
     pub(crate) fn peek(&self, key: &K) -> Option<V> {
         self.young.get(key).or_else(|| self.old.get(key)).copied()
     }

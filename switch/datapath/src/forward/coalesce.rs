@@ -1,32 +1,35 @@
-//! Merges TCP segments from a tunnel into one frame, which takes one write to a TAP.
+//! Merges TCP segments from a tunnel into one frame (like GRO), so that they need only one write to a TAP.
 //!
 //! # Theory of operation
-//! [`read`] classifies an inner frame. TCP over plain IP, complete and with valid checksums, is a [`TunneledSegment`]. A
-//! [`Coalescer`] holds a few open groups, each with contiguous segments of one flow; a segment continues its flow's group, or
-//! ends it, or begins a new one. The caller writes a group when it ends, and all open groups at the end of a batch: a group
-//! never waits for segments that have not arrived yet.
+//! [`read`] classifies an inner frame. A complete TCP segment with valid checksums and no IP options is a [`TunneledSegment`]. A
+//! [`Coalescer`] holds a few open groups, each with contiguous segments of one flow. A new segment extends its flow's group,
+//! closes it, or starts a new group. The caller writes a group when it closes, and writes all open groups at the end of a batch.
+//! A group therefore never waits for segments that have not arrived yet.
 //!
-//! The rules are those of the kernel (net/ipv4/tcp_offload.c, `tcp_gro_receive`): the same headers but for lengths,
-//! checksums, identification, sequence number and FIN or PSH; contiguous; all segments as long as the first one except
-//! the last, which may be shorter; FIN and PSH end a group; SYN, RST, URG and segments without payload are never part
-//! of one; CWR begins one. Packets with IPv4 options or IPv6 extensions and fragments are not
-//! merged. An IPv4 packet that may be fragmented must have the next identification, because cutting the frame again gives it
-//! that one.
+//! The merging rules follow the kernel's `tcp_gro_receive` (net/ipv4/tcp_offload.c):
 //!
-//! UDP is never merged: the receiver of a merged UDP frame must know that it stands for several datagrams, which the inside of
-//! a nested tunnel does not.
+//! - Segments must be contiguous. Their headers may differ only in lengths, checksums, IP ID, sequence number, FIN and PSH.
+//! - All segments must be as long as the first, except that the last may be shorter.
+//! - FIN and PSH close a group, and CWR starts a new group.
+//! - Segments with SYN, RST or URG, and segments without payload, are never merged.
+//! - Fragments and packets with IPv4 options or IPv6 extension headers are never merged.
+//! - IPv4 packets without Don't Fragment must have consecutive IP IDs, because segmenting the merged frame assigns consecutive
+//!   IDs.
+//!
+//! UDP is never merged. The receiver of a merged UDP frame must know that it contains several datagrams, and a nested tunnel
+//! would lose that information.
 //!
 //! # Invariants
-//! 1. Checksums are verified before anything else. The merged frame has a partial checksum, which the receiving kernel does
-//!    not verify again, so a corrupt segment must not become part of it. A segment whose own checksum is partial (see
-//!    [`super::vxlan::unfinished`]) is never part of a group.
-//! 2. A flow's segments leave in the order in which they came. A frame that may belong to the flow of an open group but cannot
-//!    be parsed ends all groups ([`Inner::Opaque`]).
-//! 3. Cutting the merged frame again (see [`super::gso`]) gives the original segments.
+//! 1. Checksums are verified first. The merged frame has a partial checksum, which the receiving kernel does not verify, so a
+//!    corrupt segment must not be merged. A segment whose own checksum is partial (see [`super::vxlan::unfinished`]) is never
+//!    merged.
+//! 2. The segments of a flow leave in the order in which they arrived. A frame that cannot be parsed, but might belong to an open
+//!    group's flow, closes all groups ([`Inner::Opaque`]).
+//! 3. Segmenting the merged frame (see [`super::gso`]) reproduces the original segments.
 //!
-//! # Bounds
-//! [`GROUPS_MAX`] groups of at most [`SEGMENTS_MAX`] segments and 65,535 bytes of IP packet. A full group ends; a new flow ends
-//! the oldest group if there is none left.
+//! # Limits
+//! There are at most [`GROUPS_MAX`] groups, each with at most [`SEGMENTS_MAX`] segments and an IP packet of 65,535 bytes. A full
+//! group is closed. If all groups are in use, a new flow closes the oldest group.
 
 use std::net::IpAddr;
 
@@ -47,7 +50,7 @@ use crate::frame::{Frame, TCP_CHECKSUM_AT};
 pub const GROUPS_MAX: usize = 8;
 pub const SEGMENTS_MAX: usize = 64;
 
-/// Ethernet with two VLAN tags, IPv6 and TCP with all its options.
+/// Maximum length of a segment's headers: Ethernet with two VLAN tags, IPv6, and TCP with 40 bytes of options.
 const HEADERS_BYTES_MAX: usize = ETHERNET_BYTES + 2 * VLAN_TAG_BYTES + IPV6_HEADER_BYTES + 60;
 
 /// Offset of the EtherType or the first VLAN tag.
@@ -62,22 +65,22 @@ const TCP_URG: u8 = 0x20;
 #[derive(Debug, Clone, Copy)]
 pub enum Inner<'a> {
     Tcp(TunneledSegment<'a>),
-    /// A frame that may belong to any TCP flow: all groups end before it.
+    /// A frame that might belong to any TCP flow. All groups must be written before it.
     Opaque,
     Other,
 }
 
-/// An intact TCP segment.
+/// A TCP segment from a tunnel that has passed validation.
 #[derive(Debug, Clone, Copy)]
 pub struct TunneledSegment<'a> {
-    /// Ethernet, IP and TCP.
+    /// The Ethernet, IP and TCP headers.
     headers: &'a [u8],
     network_at: usize,
     transport_at: usize,
     is_ipv6: bool,
     payload_bytes: usize,
     is_padded: bool,
-    /// Its checksum is that of the pseudo-header only.
+    /// Whether the TCP checksum is partial, covering only the pseudo-header.
     is_partial: bool,
 }
 
@@ -99,7 +102,7 @@ pub fn read<'a>(frame: &Frame<'a>) -> Inner<'a> {
             read_tcp(bytes, &headers).map_or(Inner::Opaque, Inner::Tcp)
         }
         PROTOCOL_TCP => Inner::Opaque,
-        // Fragments, and extensions that are not skipped.
+        // IPv6 fragments and extension headers that the parser does not skip may hide TCP.
         44 | 50 | 51 | 135 if is_ipv6 => Inner::Opaque,
         _ => Inner::Other,
     }
@@ -145,12 +148,12 @@ impl TunneledSegment<'_> {
         self.headers.len()
     }
 
-    /// Whether a group may begin with the segment: it may be part of one, and does not end it at once.
+    /// Returns whether the segment can start a group, which requires that it is mergeable and has neither FIN nor PSH.
     pub fn begins_group(&self) -> bool {
         self.is_mergeable() && !self.ends_group()
     }
 
-    /// The virtio-net header for a port with this MTU if the segment is written alone.
+    /// Returns the virtio-net header for writing this segment on its own to a port with the given MTU.
     pub fn vnet(&self, mtu: usize) -> VnetHdr {
         if !self.is_partial {
             return VnetHdr { flags: F_DATA_VALID, ..VnetHdr::default() };
@@ -173,7 +176,7 @@ impl TunneledSegment<'_> {
     }
 }
 
-/// A range of the buffer that the batch was received into.
+/// The location of a segment's payload in the batch's receive buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct PayloadRange {
     at: u32,
@@ -185,7 +188,7 @@ struct PayloadRange {
 pub struct Group {
     origin: Tunnel,
     port: PortId,
-    /// A virtio-net header, and the headers of the first segment.
+    /// A virtio-net header, followed by the headers of the first segment.
     headers: [u8; vnet_hdr::HEADER_BYTES + HEADERS_BYTES_MAX],
     header_bytes: usize,
     network_at: usize,
@@ -200,15 +203,15 @@ pub struct Group {
 pub enum Fit {
     /// The segment was added to a group that stays open.
     Added,
-    /// The segment was added to this group, which has to be written now.
+    /// The segment completed the group with this index, which must now be written.
     Completed(usize),
-    /// The segment belongs to this group's flow but does not continue it: the group has to be written first.
+    /// The segment belongs to the flow of the group with this index, but cannot be merged. The group must be written first.
     Breaks(usize),
-    /// There is no group of its flow.
+    /// No group is open for the segment's flow.
     New,
 }
 
-/// The open groups, oldest first.
+/// Merges TCP segments into groups. The open groups are stored oldest first.
 #[derive(Debug)]
 pub struct Coalescer {
     groups: [Box<Group>; GROUPS_MAX],
@@ -222,12 +225,12 @@ impl Default for Coalescer {
 }
 
 impl Coalescer {
-    /// Number of open groups, whose indices are all below it.
+    /// Returns the number of open groups. Their indexes are below this number.
     pub fn open(&self) -> usize {
         self.open
     }
 
-    /// Adds a segment to its flow's group, if it continues that. Its payload is at `payload_at` in the buffer.
+    /// Tries to append a segment to its flow's group. `payload_at` is the offset of the payload in the receive buffer.
     pub fn add(&mut self, origin: Tunnel, segment: &TunneledSegment<'_>, payload_at: usize) -> Fit {
         let mut groups = self.groups[..self.open].iter_mut().enumerate();
         let Some((index, group)) = groups.find(|(_, group)| group.is_of_flow(origin, segment)) else {
@@ -239,14 +242,14 @@ impl Coalescer {
         if group.push(segment, payload_at) { Fit::Completed(index) } else { Fit::Added }
     }
 
-    /// Begins a group with a segment that [`TunneledSegment::begins_group`], if its flow has none. Fewer than [`GROUPS_MAX`]
-    /// groups must be open.
+    /// Starts a new group with a segment for which [`TunneledSegment::begins_group`] is true. The flow must have no open group,
+    /// and fewer than [`GROUPS_MAX`] groups must be open.
     pub fn begin(&mut self, origin: Tunnel, port: PortId, segment: &TunneledSegment<'_>, payload_at: usize) {
         self.groups[self.open].begin(origin, port, segment, payload_at);
         self.open += 1;
     }
 
-    /// Closes a group and returns it. It is valid until the next call.
+    /// Closes a group and returns it. The group is valid until the next call.
     pub fn end(&mut self, index: usize) -> &mut Group {
         self.groups[index..self.open].rotate_left(1);
         self.open -= 1;
@@ -289,14 +292,14 @@ impl Group {
     }
 
     fn append(&mut self, segment: &TunneledSegment<'_>, payload_at: usize) {
-        // A packet's length and a batch's fit.
+        // The casts are safe, because a batch fits in `u32` and a packet in `u16`.
         let piece = PayloadRange { at: payload_at as u32, bytes: segment.payload_bytes as u16 };
         self.pieces[self.count] = piece;
         self.count += 1;
         self.payload_bytes += segment.payload_bytes;
     }
 
-    /// Adds a segment that [`Group::takes`] accepts. True if that completes the group.
+    /// Appends a segment that [`Group::takes`] has accepted. Returns true if this completes the group.
     fn push(&mut self, segment: &TunneledSegment<'_>, payload_at: usize) -> bool {
         self.append(segment, payload_at);
         let flags_at = self.transport_at + TCP_FLAGS_AT;
@@ -314,7 +317,7 @@ impl Group {
         &mut self.headers[vnet_hdr::HEADER_BYTES..][..self.header_bytes]
     }
 
-    /// Offset of the IP addresses; the ports follow them.
+    /// Returns the offset of the IP addresses. The ports directly follow them.
     fn addresses_at(&self) -> usize {
         self.network_at + if self.is_ipv6 { 8 } else { 12 }
     }
@@ -329,7 +332,7 @@ impl Group {
         let ports = self.transport_at;
         self.is_ipv6 == segment.is_ipv6
             && self.network_at == segment.network_at
-            // The same VLAN, or none.
+            // The VLAN tags must match, if there are any.
             && headers[TYPE_AT..self.network_at] == segment.headers[TYPE_AT..self.network_at]
             && headers[ports..ports + 4] == segment.headers[ports..ports + 4]
             && headers[addresses..ports] == segment.headers[addresses..ports]
@@ -350,7 +353,7 @@ impl Group {
         u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]).wrapping_add(self.payload_bytes as u32)
     }
 
-    /// Whether the segment has the same headers, in all fields that the segments of one frame share.
+    /// Returns whether the segment matches the group in all header fields that merged segments must share.
     fn has_headers_of(&self, segment: &TunneledSegment<'_>) -> bool {
         let own = self.frame_headers();
         let other = segment.headers;
@@ -359,14 +362,14 @@ impl Group {
         let own_flags = own_tcp[TCP_FLAGS_AT] & !(TCP_CWR | TCP_FIN | TCP_PSH);
         own[..ETHERNET_BYTES] == other[..ETHERNET_BYTES]
             && self.has_ip_header_of(&own[self.network_at..], &other[self.network_at..])
-            // Acknowledgement and data offset, flags, window, urgent pointer and options.
+            // Acknowledgment number and data offset, flags, window, urgent pointer and options.
             && own_tcp[8..TCP_FLAGS_AT] == other_tcp[8..TCP_FLAGS_AT]
             && own_flags == other_tcp[TCP_FLAGS_AT] & !(TCP_FIN | TCP_PSH)
             && own_tcp[14..16] == other_tcp[14..16]
             && own_tcp[18..] == other_tcp[18..]
     }
 
-    /// Compares the IP headers without their addresses.
+    /// Compares two IP headers, ignoring their addresses.
     fn has_ip_header_of(&self, own: &[u8], other: &[u8]) -> bool {
         if self.is_ipv6 {
             return own[..4] == other[..4] && own[6..8] == other[6..8];
@@ -378,7 +381,7 @@ impl Group {
         own[..2] == other[..2] && own[6..10] == other[6..10] && (own[6] & DONT_FRAGMENT != 0 || is_next)
     }
 
-    /// Writes the headers of the merged frame. A single segment keeps its own, marked as verified.
+    /// Finalizes the headers of the merged frame. A single segment keeps its headers, and its checksum is marked as verified.
     pub fn finish(&mut self) {
         let vnet = if self.count > 1 {
             self.finish_many()
@@ -388,7 +391,7 @@ impl Group {
         self.headers[..vnet_hdr::HEADER_BYTES].copy_from_slice(&vnet.to_bytes());
     }
 
-    /// The virtio-net header and the headers of the frame. The payload follows them.
+    /// Returns the virtio-net header and the frame's headers, which precede the payload.
     pub fn headers(&self) -> &[u8] {
         &self.headers[..vnet_hdr::HEADER_BYTES + self.header_bytes]
     }
@@ -427,7 +430,7 @@ impl Group {
         }
     }
 
-    /// The pieces of the payload, in the buffer that the batch was received into.
+    /// Returns the payload of each segment, as slices of the batch's receive buffer.
     pub fn payload<'b>(&self, buffer: &'b [u8]) -> impl ExactSizeIterator<Item = &'b [u8]> + use<'b, '_> {
         self.pieces[..self.count].iter().map(move |piece| &buffer[piece.at as usize..][..piece.bytes.into()])
     }

@@ -1,4 +1,4 @@
-//! The decision about a frame: a pure function of the tables, the forwarding database and the frame.
+//! The forwarding decision, a pure function of the tables, the forwarding database and the frame.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -16,31 +16,31 @@ use super::{flood, flow, host_port, neighbor, wire};
 use crate::frame::Frame;
 use crate::gateway;
 
-/// A verdict, and what has to be recorded because of the frame: see [`Forwarder::record`](super::Forwarder::record).
+/// The verdict for a frame, and the side effects that [`Forwarder::record`](super::Forwarder::record) must apply.
 #[derive(Debug, Clone, Copy)]
 pub struct Decision<'t> {
-    /// The frame's network and its place there; `None` if the tables do not know where it came from.
+    /// The frame's network and its ingress port or tunnel, or `None` if the ingress is not in the tables.
     pub entry: Option<EntryPoint<'t>>,
     pub verdict: Verdict,
-    /// Source address that is learned at the point of entry.
+    /// The source MAC address to learn at the ingress, if any.
     pub learn: Option<MacAddr>,
-    /// Limit that the frame is counted against.
+    /// The rate limit that the frame is charged to, if any.
     pub charge: Option<Budget>,
-    /// Whether the frame belongs to a flow between a container here and a client of another node.
+    /// Whether the frame belongs to a flow between a local container and a client that connected through another node.
     pub is_carried: bool,
-    /// Change to make in such a frame before it is delivered. It is set when the decision is recorded.
+    /// The port rewrite to apply to a frame of such a flow before delivery. It is set when the decision is recorded.
     pub rewrite: Option<flow::PortRewrite>,
 }
 
-/// A limit on frames from one port or tunnel endpoint.
+/// Selects one of the rate limits that apply per port or tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Budget {
-    /// Flooded frames, and questions for neighbours that the switch answers.
+    /// The limit for flooded frames, and for ARP requests and neighbor solicitations that the switch answers.
     Storm,
     Gateway,
 }
 
-/// Decides about a frame. Reads only; the same arguments give the same decision.
+/// Decides where a frame goes. It has no side effects, so the same arguments always give the same decision.
 #[inline]
 pub fn decide<'t>(
     tables: &'t Tables,
@@ -91,7 +91,7 @@ pub fn decide<'t>(
         }
     };
     let verdict = find_receiver(tables, fdb, frame, &entry, now);
-    // Nothing else for the gateway leaves by a tunnel.
+    // A frame for the gateway enters a tunnel only if it is a reply to a client of another node.
     let is_carried = matches!(verdict, Verdict::Tunnel(_)) && is_for_gateway(entry.network, frame);
     let charge = match verdict {
         Verdict::Port(_) | Verdict::Tunnel(_) | Verdict::Uplink | Verdict::Drop(_) => None,
@@ -102,7 +102,7 @@ pub fn decide<'t>(
     Decision { entry: Some(entry), verdict, learn, charge, is_carried, rewrite: None }
 }
 
-/// Decides about a frame that another node's gateway sends to a container here, for a client that has connected to that node.
+/// Decides on a frame that another node's gateway relays from one of its clients to a local container.
 #[cold]
 fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Option<Decision<'t>> {
     let Side::Tunnel(vtep) = entry.side else { return None };
@@ -116,7 +116,8 @@ fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Op
     is_carried.then_some(Decision { is_carried: matches!(verdict, Verdict::Port(_)), ..decision })
 }
 
-/// Whether the host sends a packet of others into a network without addresses. In all other networks, [`guard`] looks at that.
+/// Returns whether the host is routing a foreign packet into a network without addresses. In other networks, [`guard`] checks
+/// this.
 #[inline]
 fn is_forwarded(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
     let network = entry.network;
@@ -182,7 +183,7 @@ fn find_receiver(
         return answer(frame, entry).unwrap_or_else(|| flood(tables, frame, entry));
     }
     let location = network.location(destination).or_else(|| {
-        // A frame says where its sender is, whether that is learned already or not.
+        // A frame addressed to its own source belongs to its ingress, even if that address is not learned yet.
         let is_own = destination == frame.ethernet().source();
         if is_own { Some(entry.location()) } else { fdb.look_up(entry.vni, destination, now) }
     });
@@ -201,8 +202,8 @@ fn find_receiver(
     }
 }
 
-/// The verdict on a container's frame in an isolated network, if it is not for the gateway's MAC address: besides the gateway, only
-/// the host itself gets any.
+/// Returns the verdict for a container's frame in an isolated network, if it is not addressed to the gateway's MAC address. Only
+/// the gateway and the host itself can receive such a frame.
 fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdict {
     let network = entry.network;
     let destination = frame.ethernet().destination();
@@ -219,8 +220,8 @@ fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdi
     }
 }
 
-/// The MAC address in the answer to a probe. In an isolated network, a container learns that an address is taken, and not the MAC
-/// address of the other container that has it: the gateway's stands for it.
+/// Returns the MAC address to put in the reply to a duplicate address probe. An isolated network replies with the gateway's MAC
+/// address, so that the container learns that the IP address is taken, but not by whom.
 fn defender(entry: &EntryPoint<'_>, owner: MacAddr) -> Option<MacAddr> {
     let network = entry.network;
     let is_host = |location| network.host_port.is_some_and(|host| location == Some(Location::Port(host)));
@@ -237,7 +238,8 @@ fn give(tables: &Tables, network: &Network, frame: &Frame<'_>, to: PortId) -> Ve
     Verdict::Port(to)
 }
 
-/// The verdict on a packet that leaves an overlay network: by this host, or by the one whose client it answers.
+/// Returns the verdict for a packet that leaves an overlay network. A reply to a client of another node goes to that node, and
+/// all other packets go to this host's NAT gateway.
 fn leave(
     tables: &Tables,
     overlay: &Overlay,
@@ -256,7 +258,8 @@ fn leave(
     }
 }
 
-/// The verdict on a question that the switch itself can answer; `None` for all other frames.
+/// Returns the verdict for an ARP request or neighbor solicitation that the switch can answer itself, or `None` for any other
+/// frame.
 fn answer(frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Option<Verdict> {
     let network = entry.network;
     let target = solicited(frame.ethernet())?;
@@ -269,12 +272,14 @@ fn answer(frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Option<Verdict> {
     neighbor::owner(network, target, frame.ethernet().source()).map(Verdict::Neighbor)
 }
 
-/// Drops frames for the switch itself that come from tunnels: their own host has the same gateway.
+/// Returns `verdict` for a frame from a local port. A frame from a tunnel is dropped, because the sender's own host provides the
+/// same gateway.
 fn for_switch(verdict: Verdict, entry: &EntryPoint<'_>) -> Verdict {
     if entry.port().is_some() { verdict } else { Verdict::Drop(DropReason::GatewayUnhandled) }
 }
 
-/// Whether the frame has no VLAN tag, or the tunnel endpoint exchanges tagged frames.
+/// Returns whether the frame may pass to or from a tunnel endpoint. A VLAN-tagged frame may pass only if the endpoint supports
+/// tags.
 fn may_cross(tables: &Tables, network: &Network, frame: &Frame<'_>, vtep: IpAddr) -> bool {
     !frame.is_tagged() || network.overlay.as_ref().is_some_and(|overlay| tables.takes_tags(overlay, vtep))
 }
@@ -292,16 +297,17 @@ fn flood(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdict 
     }
 }
 
-/// Whether frames to a link-local address are passed on all the same: those of spanning tree, in a network without addresses. Its
-/// members may be bridges, which find loops only if one between them that has no spanning tree does that, as Linux's own.
+/// Returns whether a frame to a link-local address is forwarded as an exception. This applies to spanning tree frames in a
+/// network without addresses. Its members may be bridges, which can detect loops only if this switch passes their BPDUs on, as a
+/// Linux bridge without STP does.
 fn passes_bridge(network: &Network, destination: MacAddr) -> bool {
     network.kind == NetworkKind::Unaddressed && destination == SPANNING_TREE
 }
 
-/// The address of all bridges (IEEE 802.1Q table 8-1).
+/// The Bridge Group Address, used by spanning tree (IEEE 802.1Q table 8-1).
 const SPANNING_TREE: MacAddr = MacAddr([0x01, 0x80, 0xc2, 0, 0, 0]);
 
-/// 01:80:c2:00:00:00 to 0f (IEEE 802.1Q table 8-1).
+/// Returns whether an address is in the reserved range 01:80:c2:00:00:00 to 01:80:c2:00:00:0f (IEEE 802.1Q table 8-1).
 fn is_link_local(mac: MacAddr) -> bool {
     matches!(mac.0, [0x01, 0x80, 0xc2, 0, 0, 0..=0x0f])
 }

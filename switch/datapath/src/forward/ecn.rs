@@ -1,5 +1,5 @@
-//! Explicit congestion notification in tunnels: routers on the way mark the outer header, and the receiver looks at the inner one
-//! (RFC 6040).
+//! Explicit Congestion Notification (ECN) for tunnels (RFC 6040). Routers mark the outer header, so the mark must be copied to
+//! the inner header, which the receiver sees.
 
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::ethernet::ETHERTYPE_IPV4;
@@ -9,7 +9,7 @@ use crate::frame::headers::network_header;
 /// ECN field of an IP header (RFC 3168 section 5).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Ecn {
-    /// The ends do not know marks: congested routers drop such packets.
+    /// The endpoints do not support ECN, so congested routers drop the packet instead of marking it.
     #[default]
     NotEct = 0,
     Ect1 = 1,
@@ -19,7 +19,7 @@ pub enum Ecn {
 }
 
 impl Ecn {
-    /// The field in a type-of-service or traffic-class byte.
+    /// Extracts the ECN field from a type-of-service or traffic class byte.
     pub fn of(byte: u8) -> Ecn {
         match byte & 3 {
             0 => Ecn::NotEct,
@@ -29,7 +29,7 @@ impl Ecn {
         }
     }
 
-    /// The field of the packet in a frame.
+    /// Returns the ECN field of the IP packet in a frame.
     pub fn inside(frame: &[u8]) -> Ecn {
         let field = || {
             let (ethertype, at) = network_header(frame)?;
@@ -40,13 +40,13 @@ impl Ecn {
         field().unwrap_or_default()
     }
 
-    /// Whether a packet that arrived with this outer field has to be dropped: it was marked, and its sender would not learn of
-    /// that.
+    /// Returns whether a packet that arrived with this outer ECN field must be dropped. That is the case if the outer header is
+    /// marked CE and the inner packet does not support ECN.
     pub fn refuses(self, frame: &[u8]) -> bool {
         self == Ecn::Ce && network_header(frame).is_some() && Ecn::inside(frame) == Ecn::NotEct
     }
 
-    /// Gives the packet in a frame the field that it has after the tunnel (RFC 6040 section 4.2).
+    /// Merges this outer ECN field into the IP header of a decapsulated frame (RFC 6040 section 4.2).
     pub fn leave_tunnel(self, frame: &mut [u8]) {
         let field = match (self, Ecn::inside(frame)) {
             (_, Ecn::NotEct | Ecn::Ce) | (Ecn::NotEct | Ecn::Ect0, _) | (Ecn::Ect1, Ecn::Ect1) => return,
@@ -65,7 +65,7 @@ impl Ecn {
         let before = word(frame, at);
         let checksum = word(frame, checksum_at);
         frame[at + 1] = frame[at + 1] & !3 | field;
-        // RFC 1624 section 3; a wrong checksum stays wrong.
+        // Update the checksum incrementally (RFC 1624 section 3), so that a wrong checksum stays wrong.
         let sum = Sum::default().number(!checksum).number(!before).number(word(frame, at));
         frame[checksum_at..checksum_at + 2].copy_from_slice(&sum.checksum().to_be_bytes());
     }
@@ -77,7 +77,7 @@ mod tests {
 
     const ALL: [Ecn; 4] = [Ecn::NotEct, Ecn::Ect0, Ecn::Ect1, Ecn::Ce];
 
-    /// An IP packet with this field, after a VLAN tag.
+    /// Builds a VLAN-tagged IP packet with the given ECN field.
     fn frame(is_ipv6: bool, ecn: Ecn) -> Vec<u8> {
         let tagged = [&[2; 12][..], &[0x81, 0, 0, 7]].concat();
         if is_ipv6 {
@@ -90,7 +90,7 @@ mod tests {
         [&tagged[..], &[8, 0], &header].concat()
     }
 
-    /// Figure 4 of RFC 6040.
+    /// Checks every case in figure 4 of RFC 6040.
     #[test]
     fn outer_congestion_mark_moves_to_the_inner_header() {
         use Ecn::{Ce, Ect0, Ect1, NotEct};
@@ -105,7 +105,7 @@ mod tests {
                     let mut bytes = frame(is_ipv6, inner);
                     assert_eq!(outer.refuses(&bytes), expected.is_none(), "{inner:?} in {outer:?}");
                     outer.leave_tunnel(&mut bytes);
-                    // All else stays, and the checksum fits.
+                    // All other fields are unchanged, and the checksum is valid.
                     assert_eq!(bytes, frame(is_ipv6, expected.unwrap_or(NotEct)), "{inner:?} in {outer:?}");
                 }
             }

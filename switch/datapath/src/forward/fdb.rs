@@ -1,27 +1,29 @@
-//! The forwarding database: the port, or another host's tunnel endpoint, that a MAC address was last seen behind.
+//! The forwarding database, which maps a MAC address to the port or remote tunnel endpoint where it was last seen.
 //!
-//! One [`Fdb`] is shared by all workers and by the control side. It holds learned entries, which age, move and are bounded, and
-//! static entries, which do not and take precedence. Addresses of registered endpoints are not here but in
-//! [`super::tables::Tables`]; they take precedence over both and are never learned. The key is network and address, so the same
-//! address in two networks is two entries. VLAN tags are ignored: one entry serves all of a network's tags.
+//! All workers and the control plane share one [`Fdb`]. Learned entries can expire and move. Static entries do neither, and take
+//! precedence over learned entries. The addresses of registered endpoints are stored in [`super::tables::Tables`] instead. They
+//! take precedence over both kinds, and are never learned. The key is the network and the address, so the same address in two
+//! networks has two entries. VLAN tags are ignored, so one entry serves all VLANs of a network.
 //!
-//! # Ageing
-//! An entry that was not seen for [`FdbConfig::age`] is no longer found; [`Fdb::sweep`] frees its room. The time of a known entry
-//! is written at most once per [`REFRESH`], so an entry may age that much early.
+//! # Aging
+//! Lookups ignore an entry that was not seen for [`FdbConfig::age`], and [`Fdb::sweep`] removes it. An entry's timestamp is
+//! updated at most once per [`REFRESH`], so the entry may expire up to that much too early.
 //!
-//! # Bounds
-//! Learned entries are bounded in total and per place, so that one port or host cannot use up the room of the others; static
-//! entries have a bound of their own. An address that finds no room is counted as refused, not learned, and frames for it are
-//! flooded. An address that moves to a place without room stays where it was. Aged entries hold their room until the next sweep.
-//! IPv6 tunnel endpoints get numbers, which can run out too (`vteps.rs`).
+//! # Limits
+//! Learned entries are limited in total and per location (port or tunnel endpoint), so that one location cannot fill the
+//! database. Static entries have a separate limit. An address that does not fit is counted as refused, and frames to it are
+//! flooded. If an address moves to a location that is full, its entry keeps the old location. Expired entries count toward the
+//! limits until the next sweep. IPv6 tunnel endpoints are stored as numbers, which can also run out (`vteps.rs`).
 //!
 //! # Concurrency
-//! Readers take no lock (`slots.rs`). Changes take one lock, which also protects the counts, so entries and counts always agree.
-//! The refresh of a known address is skipped while another thread has the lock, and done with the next frame, unless half of the
-//! age is over. So only new addresses and moves wait, and not those of a place that had no room for the previous one. Operations
-//! on the whole table (the sweep every second, a removed port, a list of entries) hold the lock for some tens of microseconds
-//! at a time. Growing takes a millisecond or two at 65,536 entries, as does the last attempt to visit a table that others keep
-//! changing.
+//! Readers take no lock (`slots.rs`). Writers take a single lock, which also protects the counts, so entries and counts always
+//! agree. If another thread holds the lock, the refresh of a known address is postponed to its next frame, unless the entry is
+//! halfway to expiry. Otherwise only new addresses and moves wait for the lock, and only if their location was not full at the
+//! last attempt.
+//!
+//! Operations on the whole table (the sweep every second, removing a port, listing entries) hold the lock for tens of
+//! microseconds at a time. Growing the table takes one or two milliseconds at 65,536 entries. So does the final pass over a table
+//! that other threads keep changing.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -35,25 +37,25 @@ use super::flow::Flows;
 use super::slots::{SlotKey, SlotValue, Slots, SlotsGuard};
 use vteps::Vteps;
 
-/// Precision of the time of an entry.
+/// Minimum interval between updates of an entry's timestamp.
 pub const REFRESH: Duration = Duration::from_secs(1);
 
 pub const STATIC_MAX: usize = 4096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FdbConfig {
-    /// Time after which an address that was not seen is forgotten. Zero turns learning off: frames for anything but registered
-    /// endpoints and static entries are flooded.
+    /// Time after which an address expires if it is not seen. Zero disables learning, so that frames are flooded unless they are
+    /// for a registered endpoint or a static entry.
     pub age: Duration,
-    /// Largest number of learned entries.
+    /// Maximum number of learned entries.
     pub capacity: usize,
-    /// Largest number of learned entries behind one port or tunnel endpoint.
+    /// Maximum number of learned entries per port or tunnel endpoint.
     pub capacity_per_port: usize,
 }
 
 impl Default for FdbConfig {
-    /// 300 s (IEEE 802.1Q table 8-11, and the default of the kernel's bridge), 65,536 entries, 4,096 of them for one port or
-    /// tunnel endpoint.
+    /// Returns the defaults: an age of 300 s (as in IEEE 802.1Q table 8-11 and the Linux bridge), 65,536 entries in total, and
+    /// 4,096 entries per port or tunnel endpoint.
     fn default() -> FdbConfig {
         FdbConfig { age: Duration::from_secs(300), capacity: 65_536, capacity_per_port: 4096 }
     }
@@ -62,7 +64,7 @@ impl Default for FdbConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Location {
     Port(PortId),
-    /// Another host, by its tunnel endpoint.
+    /// Another host, identified by its tunnel endpoint.
     Vtep(IpAddr),
 }
 
@@ -83,25 +85,25 @@ pub struct FdbRow {
     pub vni: Vni,
     pub mac: MacAddr,
     pub location: Location,
-    /// Time since it was last seen; `None` for a static entry.
+    /// Time since the address was last seen, or `None` for a static entry.
     pub age: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FdbStats {
     pub learned: u64,
-    /// Learned addresses that were seen in another place.
+    /// Number of times that a learned address moved to another port or tunnel endpoint.
     pub moved: u64,
-    /// Addresses that were not learned, or moves that were not followed, because a bound was reached.
+    /// Number of new addresses and moves that were ignored because a limit was reached.
     pub refused: u64,
     pub aged: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StaticError {
-    #[error("{0} is not the address of one interface: give a unicast MAC address")]
+    #[error("{0} is not a unicast MAC address")]
     NotUnicast(MacAddr),
-    #[error("there are {STATIC_MAX} static entries already: remove one first")]
+    #[error("the limit of {STATIC_MAX} static MAC entries is reached: remove one first")]
     Full,
 }
 
@@ -110,24 +112,24 @@ pub struct Fdb {
     config: FdbConfig,
     /// [`FdbConfig::age`] in nanoseconds.
     age: u64,
-    /// The first time that was given; times of entries count from it.
+    /// The first time passed to the database. Entry timestamps are relative to it.
     origin: OnceLock<Instant>,
     entries: Slots<Counts>,
     vteps: Vteps,
-    /// Whether the last new address of a place was refused. Several places share a flag, which may cost some of them a chance to
-    /// learn while another thread has the lock.
+    /// Per location, whether the last new address was refused. Several locations share a flag, so a location may miss a chance to
+    /// learn while another thread holds the lock.
     full: [AtomicBool; FULL],
-    /// Addresses refused without taking the lock.
+    /// Number of addresses that were refused without taking the lock.
     turned_away: AtomicU64,
     flows: Flows,
 }
 
 const FULL: usize = 64;
 
-/// Numbers of entries, under the lock of the table.
+/// Entry counts and statistics, protected by the table's lock.
 #[derive(Debug, Default)]
 struct Counts {
-    /// Learned entries behind each place; no zeros.
+    /// Number of learned entries per location. Locations without entries are omitted.
     held: HashMap<Location, usize>,
     learned_len: usize,
     static_len: usize,
@@ -157,8 +159,8 @@ impl Fdb {
         &self.config
     }
 
-    /// Notes that `mac` was seen behind `location`. The caller has checked that it is unicast and not a registered endpoint's.
-    /// Nothing changes if there is a static entry or no room.
+    /// Records that `mac` was seen at `location`. The address must be unicast and must not belong to a registered endpoint. Does
+    /// nothing if the address has a static entry or a limit is reached.
     pub fn learn(&self, vni: Vni, mac: MacAddr, location: Location, now: Instant) {
         if self.config.age.is_zero() {
             return;
@@ -212,20 +214,20 @@ impl Fdb {
         self.full[location.number()].load(Ordering::Relaxed)
     }
 
-    /// Writes the flag only if it changes, which is rare.
+    /// Sets whether a location is full. The shared flag is written only if it changes, which is rare.
     fn set_full(&self, location: Location, is_full: bool) {
         if self.is_full(location) != is_full {
             self.full[location.number()].store(is_full, Ordering::Relaxed);
         }
     }
 
-    /// The place of `mac`, if it is known and has not aged.
+    /// Returns the location of `mac`, unless it is unknown or expired.
     pub fn look_up(&self, vni: Vni, mac: MacAddr, now: Instant) -> Option<Location> {
         let entry = self.entry(self.entries.find(key(vni, mac))?);
         self.is_current(entry, self.ticks(now)).then_some(entry.location)
     }
 
-    /// The entry of `mac`, if it is known and has not aged.
+    /// Returns the entry for `mac`, unless it is unknown or expired.
     pub fn row(&self, vni: Vni, mac: MacAddr, now: Instant) -> Option<FdbRow> {
         let entry = self.entry(self.entries.find(key(vni, mac))?);
         self.row_of(vni, mac, entry, self.ticks(now))
@@ -236,17 +238,17 @@ impl Fdb {
         self.is_current(entry, now).then_some(FdbRow { vni, mac, location: entry.location, age })
     }
 
-    /// Whether the table is so large that [`Fdb::touch`] saves time.
+    /// Returns whether the table is large enough for prefetching with [`Fdb::touch`] to pay off.
     pub(super) fn is_large(&self) -> bool {
         self.entries.is_large()
     }
 
-    /// Loads the entries of some addresses into the processor's cache, all at once.
+    /// Prefetches the entries for several addresses into the CPU cache.
     pub(super) fn touch(&self, addresses: impl Iterator<Item = (Vni, MacAddr)>) {
         self.entries.touch(addresses.map(|(vni, mac)| key(vni, mac)));
     }
 
-    /// Adds or redirects a static entry; it replaces a learned one.
+    /// Adds or updates a static entry, replacing any learned entry for the address.
     pub fn add_static(&self, vni: Vni, mac: MacAddr, port: PortId) -> Result<(), StaticError> {
         if !mac.is_unicast() {
             return Err(StaticError::NotUnicast(mac));
@@ -268,7 +270,7 @@ impl Fdb {
         Ok(())
     }
 
-    /// Removes the entry of one address, static or learned. False if there is none.
+    /// Removes the static or learned entry for an address. Returns false if there is none.
     pub fn remove(&self, vni: Vni, mac: MacAddr) -> bool {
         let mut writing = self.entries.lock();
         let key = key(vni, mac);
@@ -278,7 +280,7 @@ impl Fdb {
         writing.remove(key)
     }
 
-    /// Removes aged entries and returns their number. The control side calls it every second.
+    /// Removes expired entries and returns their number. The control plane calls this every second.
     pub fn sweep(&self, now: Instant) -> usize {
         self.flows.sweep(now);
         let now = self.ticks(now);
@@ -299,16 +301,17 @@ impl Fdb {
         aged
     }
 
-    /// Removes learned entries, in one network or in all, and returns their number.
+    /// Removes the learned entries of one network or of all networks, and returns their number.
     pub fn flush(&self, vni: Option<Vni>) -> usize {
         let is_affected =
             |key, entry: FdbEntry| !entry.is_static() && vni.is_none_or(|vni| address(key).0 == vni);
         self.remove_where(is_affected)
     }
 
-    /// Removes all entries behind a removed port, static ones too, and returns their number.
+    /// Removes all learned and static entries of a port, and returns their number.
     ///
-    /// Call it when no worker reads the port: one in the middle of a burst may still learn an address there.
+    /// Call this only after workers have stopped reading the port. A worker in the middle of a burst could otherwise learn
+    /// another address there.
     pub fn forget_port(&self, port: PortId) -> usize {
         self.remove_where(|_, entry| entry.location == Location::Port(port))
     }
@@ -333,7 +336,7 @@ impl Fdb {
         })
     }
 
-    /// Entries in one network or in all, sorted by network and address, without aged ones.
+    /// Lists the unexpired entries of one network or of all networks, sorted by network and address.
     pub fn rows(&self, vni: Option<Vni>, now: Instant) -> Vec<FdbRow> {
         let now = self.ticks(now);
         let row = |key, value| {
@@ -346,13 +349,13 @@ impl Fdb {
             true
         });
         rows.retain(|row| vni.is_none_or(|vni| row.vni == vni));
-        // An address that moved meanwhile may be listed twice; the latest entry counts.
+        // An address that moved during the scan may appear twice. Keep its newest entry.
         rows.sort_unstable_by_key(|row| (row.vni, row.mac, row.age));
         rows.dedup_by_key(|row| (row.vni, row.mac));
         rows
     }
 
-    /// Number of entries, static and learned, including aged ones that are not swept yet.
+    /// Returns the number of static and learned entries, including expired entries that have not been swept yet.
     pub fn len(&self) -> usize {
         let counts = self.entries.lock();
         counts.learned_len + counts.static_len
@@ -368,7 +371,7 @@ impl Fdb {
         stats
     }
 
-    /// Nanoseconds since the origin, for 584 years; earlier times count as the origin.
+    /// Converts a time to nanoseconds since `origin`, which wraps after 584 years. Earlier times become 0.
     fn ticks(&self, at: Instant) -> u64 {
         let origin = *self.origin.get_or_init(|| at);
         let passed = at.saturating_duration_since(origin);
@@ -402,7 +405,7 @@ impl Counts {
         admitted
     }
 
-    /// Counts one more entry behind `location`, if that is within its bound.
+    /// Increments the entry count of `location`. Returns false if the location has reached its limit.
     fn hold(&mut self, location: Location, config: &FdbConfig) -> bool {
         let held = self.held.get(&location).copied().unwrap_or(0);
         let admitted = held < config.capacity_per_port;
@@ -431,17 +434,17 @@ impl Counts {
     }
 }
 
-/// [`FdbEntry::seen`] of a static one.
+/// Value of [`FdbEntry::seen`] that marks a static entry.
 const STATIC: u64 = u64::MAX;
 
 #[derive(Debug, Clone, Copy)]
 struct FdbEntry {
     location: Location,
-    /// Time of the last noted frame from there, nanoseconds since the origin.
+    /// Time at which the address was last seen, in nanoseconds since `origin`.
     seen: u64,
 }
 
-/// Kinds of places, in the bits above the 32 of their number.
+/// Tags for the kind of location, stored above the location's 32-bit number.
 const PORT: u64 = 0;
 const IPV4: u64 = 4;
 const IPV6: u64 = 6;
@@ -457,7 +460,7 @@ impl Fdb {
         FdbEntry { location, seen }
     }
 
-    /// Packs an entry. `None` if it is behind an IPv6 tunnel endpoint and there are no numbers left.
+    /// Packs an entry into a slot value. Returns `None` if the entry has an IPv6 tunnel endpoint and all numbers are used up.
     fn value(&self, entry: FdbEntry) -> Option<SlotValue> {
         let (kind, number) = match entry.location {
             Location::Port(port) => (PORT, port.0),
@@ -473,14 +476,14 @@ impl FdbEntry {
         self.seen == STATIC
     }
 
-    /// Whether a frame from `location` at `now` changes nothing.
+    /// Returns whether seeing the address at `location` at the time `now` would leave this entry unchanged.
     fn confirms(self, location: Location, now: u64) -> bool {
         const REFRESH_NS: u64 = REFRESH.as_nanos() as u64;
         self.is_static() || (self.location == location && now.saturating_sub(self.seen) < REFRESH_NS)
     }
 }
 
-/// Packs network and address. The network makes the second word non-zero.
+/// Packs a network and an address into a slot key. The second word is the VNI, so it is never zero.
 fn key(vni: Vni, mac: MacAddr) -> SlotKey {
     let [a, b, c, d, e, f] = mac.0;
     [u64::from_be_bytes([0, 0, a, b, c, d, e, f]), vni.get().into()]

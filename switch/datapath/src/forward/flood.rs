@@ -1,7 +1,7 @@
-//! The receivers of a flooded frame.
+//! Selects the receivers of a flooded frame.
 //!
-//! Each other host of the network gets a copy of its own (head-end replication). Frames from a tunnel go to ports only
-//! (split horizon), so no frame can circulate between hosts.
+//! Every other host in the network receives its own copy (head-end replication). Frames from a tunnel go only to local ports
+//! (split horizon), so no frame can loop between hosts.
 
 use std::net::IpAddr;
 
@@ -12,8 +12,8 @@ use super::ingress::{EntryPoint, Side};
 use super::tables::{Overlay, Tables};
 use crate::frame::Frame;
 
-/// Ports that get a flooded frame, ascending: all of its network but the one that it came from, and that of the host only if the
-/// host may have it.
+/// Returns the ports that receive a flooded frame, in ascending order. These are all ports of the network except the ingress
+/// port. The host's own port is included only if the host may receive the frame.
 pub fn ports<'t>(
     tables: &'t Tables,
     frame: &Frame<'_>,
@@ -28,8 +28,8 @@ pub fn ports<'t>(
     })
 }
 
-/// Tunnel endpoints that get a flooded frame each: none if it came from one, and for a tagged frame only those that take
-/// tags ([`Tables::takes_tags`]).
+/// Returns the tunnel endpoints that receive a flooded frame. A frame from a tunnel goes to none of them. A VLAN-tagged frame
+/// goes only to those that support tags ([`Tables::takes_tags`]).
 pub fn vteps<'t>(
     tables: &'t Tables,
     frame: &Frame<'_>,
@@ -42,12 +42,12 @@ pub fn vteps<'t>(
     })
 }
 
-/// Whether some frames from there are flooded to tunnel endpoints.
+/// Returns whether frames from this ingress can be flooded to any tunnel endpoint.
 pub(super) fn has_vteps(entry: Option<EntryPoint<'_>>) -> bool {
     overlay(entry).is_some_and(|overlay| !overlay.flood_vteps.is_empty())
 }
 
-/// The part of the network on other hosts, for frames that may go there.
+/// Returns the network's overlay, if it has one and the frame came from a local port.
 fn overlay(entry: Option<EntryPoint<'_>>) -> Option<&Overlay> {
     let EntryPoint { network, side: Side::Port(..), .. } = entry? else { return None };
     network.overlay.as_ref()
@@ -74,7 +74,7 @@ mod tests {
         assert_eq!(set(&tables, 2), [1, 3]);
         assert!(set(&tables, 4).is_empty());
         assert!(set(&tables, 5).is_empty());
-        // Tables that contradict themselves are not followed out of the network.
+        // Even with inconsistent tables, a frame must not leave its network.
         let network = tables.networks.get_mut(&Vni::new(1).unwrap()).unwrap();
         Arc::make_mut(network).ports.extend([PortId(4), PortId(9)]);
         assert_eq!(set(&tables, 2), [1, 3]);

@@ -1,18 +1,18 @@
-//! Flows between containers here and clients that have connected to other nodes.
+//! Tracks flows between local containers and clients that connected through other nodes.
 //!
-//! A published port of all nodes is reached on any of them. That node sends the client's packets through a tunnel, and has to get
-//! the answers. [`Flows`] remembers for each flow which tunnel its packets come from.
+//! A cluster-wide published port is reachable on every node. The node that accepts a client relays the client's packets through a
+//! tunnel, and the replies must return to that node. [`Flows`] records the tunnel that each flow arrives through.
 //!
 //! # Clients with the same address and port
-//! A client can use one source port for connections to several nodes, as load balancers do. The container could not tell these
-//! apart. So the first flow keeps its port, and this node gives later flows another one, which it rewrites in both directions
-//! ([`PortRewrite`]). The node that accepted the client takes no part in this. Clients of this node's own published ports
-//! compete for the same ports, see [`Fdb::claim_tcp_client`] and [`Fdb::place_udp_client`].
+//! A client, such as a load balancer, can use the same source port for connections to several nodes. The container could not
+//! distinguish these connections. The first flow therefore keeps its port, and this node assigns a different port to later flows
+//! and rewrites it in both directions ([`PortRewrite`]). The node that accepted the client is not involved. Clients of this
+//! node's own published ports compete for the same ports (see [`Fdb::claim_tcp_client`] and [`Fdb::place_udp_client`]).
 //!
-//! # Bounds
-//! TCP connections are remembered until they end, or as long as gateways keep idle ones: at most [`OPEN_PER_NODE_MAX`] from each
-//! node, and [`OPEN_MAX`] in all. Other flows, and connections beyond that, are remembered while they are in use and among the
-//! last ones that were.
+//! # Limits
+//! A TCP connection is tracked until it closes or reaches the gateway's idle timeout. At most [`OPEN_PER_NODE_MAX`] connections
+//! per node and [`OPEN_MAX`] in total are tracked in this way. Other flows, and connections beyond these limits, are kept in a
+//! cache of recently used flows.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -34,44 +34,46 @@ use crate::gateway::tcp::IDLE_MAX;
 use crate::gateway::tcp::segment::{FIN, RST, SYN};
 use crate::recent::Recent;
 
-/// Most connections of one node's clients that are remembered until they end.
+/// Maximum number of connections per node that are tracked until they close.
 const OPEN_PER_NODE_MAX: usize = 16_384;
 
-/// Most connections of all nodes' clients that are remembered until they end.
+/// Maximum number of connections from all nodes that are tracked until they close.
 const OPEN_MAX: usize = 65_536;
 
-/// Most entries in each half of the other flows.
+/// Maximum number of entries per generation in the cache of recently used flows.
 const OTHERS_MAX: usize = 16_384;
 
-/// Time after which a flow is forgotten, unless it is an open connection.
+/// Idle time after which a flow expires, unless it is an open TCP connection.
 const OTHERS_TIME: Duration = Duration::from_secs(300);
 
-/// Time between two removals of connections that were idle for too long.
+/// Interval between sweeps for idle connections.
 const SWEEP_PAUSE: Duration = Duration::from_secs(600);
 
-/// Time for which a connection keeps its port after both FINs, since its last segments may be retransmitted.
+/// How long a connection keeps its port after both FINs, because its last segments may be retransmitted.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Number of ports that are tried for a flow, including the client's own.
+/// Number of client ports to try for a flow, including the client's original port.
 const PORTS_TRIED: u32 = 8;
 
-/// Position of the checksum in an ICMP message.
+/// Offset of the checksum in an ICMP message.
 const ICMP_CHECKSUM_AT: u16 = 2;
 
-/// The flows of all networks. Workers hold the lock for a few lookups.
+/// The flow table for all networks. Workers hold its lock only for a few lookups.
 #[derive(Debug, Default)]
 pub(super) struct Flows(Mutex<FlowTable>);
 
-/// Flows by the addresses and ports that their containers see.
+/// The tracked flows, keyed by the addresses and ports that the container sees.
 #[derive(Debug, Default)]
 struct FlowTable {
     open: Map<FlowKey, FlowEntry>,
-    /// Number of these from each node; no zeros.
+    /// Number of entries in `open` per node. Nodes without entries are omitted.
     counts: Map<IpAddr, usize>,
     others: Recent<FlowKey, FlowEntry, OTHERS_MAX>,
-    /// UDP clients of this node itself. They are kept apart so that they cannot evict the flows of other nodes.
+    /// Flows of UDP clients that this node accepted itself. They are stored separately, so that they cannot evict the flows of
+    /// other nodes.
     local: Recent<FlowKey, FlowEntry, OTHERS_MAX>,
-    /// Number of [`ClientClaim`]s for each connection that this node has accepted itself; no zeros.
+    /// Number of [`ClientClaim`]s for each TCP connection that this node accepted itself. An entry is removed when it reaches
+    /// zero.
     claims: Map<FlowKey, u32>,
     swept_at: Option<Instant>,
 }
@@ -85,16 +87,16 @@ struct FlowEntry {
     is_reset: bool,
 }
 
-/// Where the client's packets of a flow come from.
+/// The node and the original port that a flow's client packets come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Origin {
-    /// Tunnel endpoint of the node that has the client's socket; `None` for this node.
+    /// Tunnel endpoint of the node that accepted the client, or `None` for this node.
     vtep: Option<IpAddr>,
-    /// The client's port as that node knows it.
+    /// The client's port as seen by the node that accepted it.
     port: u16,
 }
 
-/// Key of a flow, or of a packet that is sent in fragments.
+/// Key of a flow or of a fragmented packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct FlowKey {
     vni: Vni,
@@ -110,22 +112,23 @@ enum FlowKeyPart {
         container: u16,
         client: u16,
     },
-    /// Identification of a packet whose later fragments have no ports.
+    /// The IP ID of a fragmented packet, used to match later fragments, which contain no ports.
     Packet(u32),
 }
 
-/// A change of the client's port in a frame.
+/// Describes how to rewrite the client's port in a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortRewrite {
     port: u16,
-    /// Positions in the frame.
+    /// Offsets of the port and of the checksum in the frame.
     port_at: u16,
     checksum_at: u16,
     is_udp: bool,
 }
 
 impl PortRewrite {
-    /// Rewrites the frame for which it was made. `has_partial_checksum`: the checksum does not cover the port yet.
+    /// Applies the rewrite to the frame that it was created for. If `has_partial_checksum` is true, the checksum does not cover
+    /// the port yet and is left unchanged.
     pub fn apply(self, frame: &mut [u8], has_partial_checksum: bool) {
         let Some(port) = field(frame, self.port_at) else { return };
         let old_port = u16::from_be_bytes(std::mem::replace(port, self.port.to_be_bytes()));
@@ -144,7 +147,7 @@ fn field(frame: &mut [u8], at: u16) -> Option<&mut [u8; 2]> {
     frame.get_mut(usize::from(at)..)?.first_chunk_mut()
 }
 
-/// Keeps the clients of other nodes from using the addresses and ports of a connection, until it is dropped.
+/// Reserves a connection's addresses and ports, so that clients of other nodes cannot use them. Dropping the claim releases them.
 #[derive(Debug)]
 pub struct ClientClaim {
     fdb: Arc<Fdb>,
@@ -161,8 +164,8 @@ impl Drop for ClientClaim {
 }
 
 impl Fdb {
-    /// Claims a client's address and port for a TCP connection that this node has accepted for one of its containers. `None` if a
-    /// connection through another node uses them.
+    /// Reserves a client's address and port for a TCP connection that this node has accepted for a local container. Returns
+    /// `None` if a connection through another node is using them.
     pub fn claim_tcp_client(
         self: &Arc<Fdb>,
         vni: Vni,
@@ -181,8 +184,8 @@ impl Fdb {
         Some(ClientClaim { fdb: Arc::clone(self), key })
     }
 
-    /// Notes a datagram that this node has received for one of its containers, and returns the client's port as the container has to
-    /// see it. `None` if no port is free.
+    /// Records a UDP packet that this node has received for a local container, and returns the client port that the container
+    /// must see. Returns `None` if no port is free.
     pub fn place_udp_client(
         &self,
         vni: Vni,
@@ -198,7 +201,7 @@ impl Fdb {
     }
 }
 
-/// Whether a packet of another node's gateway may pass: it belongs to a flow, or reports an error of one.
+/// Returns whether a packet from another node's gateway has a protocol that is relayed: TCP, UDP, or ICMP for errors.
 pub(super) fn is_of_flow(frame: &Frame<'_>) -> bool {
     let protocol = Packet::parse(frame).map(|packet| packet.protocol);
     matches!(protocol, Some(PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_ICMP | PROTOCOL_ICMPV6))
@@ -223,16 +226,16 @@ impl FlowKey {
 /// A packet of a flow, or an ICMP error about one.
 struct FlowPacket {
     key: FlowKey,
-    /// The flags of a TCP segment; otherwise 0.
+    /// The TCP flags, or 0 for other protocols.
     flags: u8,
-    /// The client's port and where it is. `None` for a later fragment.
+    /// The client's port and its offset in the frame. `None` for fragments after the first.
     client_port: Option<PortRewrite>,
     fragment: Option<Fragment>,
     is_error: bool,
 }
 
 impl FlowPacket {
-    /// `is_answer`: the container sent the frame. `None` for a frame that belongs to no flow.
+    /// Parses a frame, or returns `None` if it cannot belong to a flow. `is_answer` is true if the container sent the frame.
     fn parse(vni: Vni, frame: &Frame<'_>, is_answer: bool) -> Option<FlowPacket> {
         let packet = Packet::parse(frame)?;
         let quote = Quote::parse(&packet);
@@ -260,7 +263,7 @@ impl FlowPacket {
         let ports = transport.first_chunk::<4>()?;
         let port_at = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
         let client_at = if client_is_source { 0 } else { 2 };
-        // Both transport messages end where the packet ends.
+        // The outer and the quoted transport message both extend to the end of the packet.
         let end = ethernet::HEADER_BYTES + packet.bytes.len();
         let client_port = PortRewrite {
             port: port_at(client_at),
@@ -273,7 +276,7 @@ impl FlowPacket {
         Some(FlowPacket { key, flags, client_port: Some(client_port), fragment, is_error })
     }
 
-    /// The rewrite that gives the client this port. `None` if the packet has it already.
+    /// Returns the rewrite that changes the client's port to `port`, or `None` if no change is needed.
     fn rewrite_to(&self, port: u16) -> Option<PortRewrite> {
         self.client_port.filter(|present| present.port != port).map(|present| PortRewrite { port, ..present })
     }
@@ -284,16 +287,18 @@ impl Flows {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tunnel endpoint of the node whose client a container answers. `None` if no other node has one.
+    /// Returns the tunnel endpoint of the node that must receive a container's reply, or `None` if the frame is not for a client
+    /// of another node.
     pub(super) fn find(&self, vni: Vni, frame: &Frame<'_>, now: Instant) -> Option<IpAddr> {
         let packet = FlowPacket::parse(vni, frame, true)?;
         self.lock().get(&packet.key, now)?.origin.vtep
     }
 
-    /// Notes a client's packet from a tunnel, or a container's answer to one. Returns how to rewrite the client's port, if at all.
+    /// Records a client's packet from a tunnel, or a container's reply. Returns the rewrite of the client's port, if one is
+    /// needed.
     ///
     /// # Errors
-    /// When a new flow finds no free port.
+    /// Fails if no port is free for a new flow.
     pub(super) fn follow(
         &self,
         entry: &EntryPoint<'_>,
@@ -301,7 +306,7 @@ impl Flows {
         now: Instant,
     ) -> Result<Option<PortRewrite>, DropReason> {
         let packet = FlowPacket::parse(entry.vni, frame, entry.port().is_some());
-        // Answers to a container of the same network do not need the gateway.
+        // Replies to a container in the same network bypass the gateway, so they need no tracking.
         let packet = packet.filter(|packet| !entry.network.neighbors.contains_key(&packet.key.client));
         match (packet, entry.side) {
             (None, _) => Ok(None),
@@ -331,22 +336,22 @@ impl FlowEntry {
         FlowEntry { origin, used_at: now, has_fin: [false; 2], is_reset: false }
     }
 
-    /// Whether it is a connection that was reset, or closed in at least one direction.
+    /// Returns whether the connection was reset, or closed in at least one direction.
     fn is_ending(&self) -> bool {
         self.is_reset || self.has_fin.contains(&true)
     }
 
-    /// Whether another flow may have its port.
+    /// Returns whether the connection has finished, so that another flow may reuse its port.
     fn is_over(&self, now: Instant) -> bool {
         self.is_reset || self.has_fin == [true; 2] && now.saturating_duration_since(self.used_at) >= LINGER
     }
 }
 
 impl Origin {
-    /// The ports that the container may see for this client, in order of preference. Alternatives are in the dynamic range (RFC
-    /// 6335), and differ between nodes.
+    /// Returns the candidate ports that the container may see for this client, in order of preference. The client's own port
+    /// comes first. The alternatives are in the dynamic range (RFC 6335) and differ between nodes.
     fn ports(self) -> impl Iterator<Item = u16> + Clone {
-        /// Fibonacci hashing.
+        /// Multiplier for Fibonacci hashing.
         const FACTOR: u32 = 0x9e37_79b9;
         const DYNAMIC_PORTS: u16 = 0xc000;
         let node = match self.vtep {
@@ -361,7 +366,7 @@ impl Origin {
 }
 
 impl FlowTable {
-    /// The flow with this key, unless it has been idle for too long.
+    /// Returns the flow with this key, unless it has been idle for too long.
     fn get(&self, key: &FlowKey, now: Instant) -> Option<FlowEntry> {
         let is_used = |flow: &FlowEntry, time| now.saturating_duration_since(flow.used_at) < time;
         let open = self.open.get(key).copied().filter(|flow| is_used(flow, IDLE_MAX));
@@ -369,7 +374,7 @@ impl FlowTable {
         open.into_iter().chain(recent.filter(|flow| is_used(flow, OTHERS_TIME))).next()
     }
 
-    /// Finds the flow of a client's packet or makes a new one, and returns it with the client's port as the container sees it.
+    /// Finds or creates the flow for a client's packet. Returns the client port that the container sees, and the flow.
     fn place(&self, key: FlowKey, origin: Origin, is_syn: bool, now: Instant) -> Option<(u16, FlowEntry)> {
         let mut places = origin.ports().map(|port| (port, self.get(&key.with_client_port(port), now)));
         let known =
@@ -414,7 +419,7 @@ impl FlowTable {
         packet.rewrite_to(flow.origin.port)
     }
 
-    /// Stores a flow after one of its packets. `flags` are those of TCP.
+    /// Updates and stores a flow after one of its packets. `flags` holds the packet's TCP flags.
     fn note(&mut self, key: FlowKey, mut flow: FlowEntry, flags: u8, is_answer: bool, now: Instant) {
         flow.used_at = now;
         flow.has_fin[usize::from(is_answer)] |= flags & FIN != 0;
@@ -432,7 +437,7 @@ impl FlowTable {
         }
     }
 
-    /// Adds a connection, if there is room.
+    /// Starts tracking an open connection. Returns false if a limit is reached.
     fn open(&mut self, key: FlowKey, flow: FlowEntry) -> bool {
         let Some(vtep) = flow.origin.vtep else { return false };
         let count = self.counts.get(&vtep).copied().unwrap_or(0);

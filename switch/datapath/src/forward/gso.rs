@@ -1,16 +1,16 @@
-//! Encapsulation of frames in VXLAN datagrams. Frames that stand for several segments are cut here, since no kernel or device
-//! after this point knows the format of the encapsulated frame.
+//! Encapsulates frames in VXLAN. GSO frames are segmented here, because the kernel and the NIC see only a UDP payload and cannot
+//! segment the inner frame.
 //!
-//! A frame that stands for several segments (TSO, USO) becomes `[VXLAN | Ethernet | IP | TCP or UDP | payload]` once
-//! per segment. All datagrams but the last have the same length, so one UDP_SEGMENT send takes as many as fit into it. The
-//! headers are written into a slab; the payload is not copied.
+//! A GSO frame (TSO or USO) becomes one `[VXLAN | Ethernet | IP | TCP or UDP | payload]` datagram per segment. All datagrams
+//! except the last have the same length, so a single UDP_SEGMENT send can carry many of them. The headers are written into a
+//! slab, and the payload is not copied.
 //!
-//! The headers are those that the kernel would write (net/ipv4/tcp_offload.c, udp_offload.c): the IPv4 identification
-//! counts up, the sequence number goes on, FIN and PSH belong to the last segment and CWR to the first (RFC 3168
-//! section 6.1.2), and each segment has its own lengths and complete checksums.
+//! The headers match what the kernel would write (net/ipv4/tcp_offload.c, udp_offload.c). The IPv4 ID and the sequence number
+//! advance with each segment. FIN and PSH are kept only in the last segment, and CWR only in the first (RFC 3168 section 6.1.2).
+//! Each segment has its own lengths and complete checksums.
 //!
-//! A single frame is sent unchanged. If its checksum is partial, the complete one is inserted while the datagram is gathered;
-//! the frame itself is not modified, because a port may get it too.
+//! A frame without GSO is sent unchanged. If its checksum is partial, the complete checksum is inserted as a separate slice of
+//! the send. The frame itself is not modified, because a local port may also receive it.
 
 use std::io::IoSlice;
 
@@ -24,16 +24,17 @@ use super::verdict::DropReason;
 use crate::frame::headers::{Headers, IPV6_HEADER_BYTES, UDP_HEADER_BYTES, tcp_header_bytes};
 use crate::frame::{DATAGRAMS_MAX, Datagrams, Frame, SEND_BYTES_MAX, TCP_CHECKSUM_AT, UDP_CHECKSUM_AT};
 
-/// Largest length of the headers of a segment: VXLAN, Ethernet, IPv6 with 120 bytes of extensions, TCP with all its options.
+/// Maximum length of a segment's headers: VXLAN, Ethernet, IPv6 with 120 bytes of extension headers, and TCP with 40 bytes of
+/// options.
 const HEADER_BYTES_MAX: usize = 256;
 
-/// The `gso_max_size` for an interface of this MTU: the longest frame whose TCP segments fit into one send. With the kernel's own
-/// limit most frames would need two, since each segment gets a copy of the headers.
+/// Returns the `gso_max_size` for an interface with this MTU, chosen so that the TCP segments of one frame fit into one send.
+/// With the kernel's default, most frames would need two sends, because each segment repeats the headers.
 ///
-/// TCP reserves room for headers in it (`sk_setup_caps` of net/core/sock.c). Its segments have at least IPv4's headers, and
-/// usually time stamps.
+/// TCP subtracts space for headers from this value (`sk_setup_caps` in net/core/sock.c). The calculation assumes IPv4 and TCP
+/// timestamps.
 pub fn frame_bytes(mtu: u32) -> u32 {
-    /// MAX_TCP_HEADER (include/net/tcp.h) where it is largest, and one.
+    /// The largest value of MAX_TCP_HEADER (include/net/tcp.h), plus one.
     const KEPT: u32 = 320 + 1;
     const INNER: u32 = 20 + 20 + 12;
     let datagram_bytes = (vxlan::HEADER_BYTES + HEADER_BYTES) as u32 + mtu;
@@ -46,7 +47,7 @@ pub(super) const TCP_FIN: u8 = 0x01;
 pub(super) const TCP_PSH: u8 = 0x08;
 pub(super) const TCP_CWR: u8 = 0x80;
 
-/// Encapsulates frames, with room for the headers of one send.
+/// Encapsulates and segments frames. It owns the buffer for the headers of one send.
 #[derive(Debug)]
 pub struct Segmenter {
     slab: Box<[[u8; HEADER_BYTES_MAX]; DATAGRAMS_MAX]>,
@@ -59,7 +60,7 @@ impl Default for Segmenter {
 }
 
 impl Segmenter {
-    /// Encapsulates a frame and calls `send` with its datagrams, in order, in as few groups as possible.
+    /// Encapsulates a frame and passes the resulting datagrams to `send`, in order and in as few batches as possible.
     pub fn encapsulate(
         &mut self,
         vni: Vni,
@@ -72,7 +73,7 @@ impl Segmenter {
         }
         let bytes = frame.bytes();
         let headers = Headers::parse(bytes);
-        // The other end might take the following datagram for the missing part.
+        // Drop truncated packets, because the receiver might mistake the next datagram for the missing part.
         if headers.is_some_and(|headers| headers.network_at + headers.packet_bytes(bytes) > bytes.len()) {
             return Err(DropReason::TunnelTruncated);
         }
@@ -83,14 +84,14 @@ impl Segmenter {
             send(&Datagrams::one(&[IoSlice::new(&vxlan), IoSlice::new(bytes)]));
             return Ok(());
         }
-        // `Frame::parse` has checked that the checksum is inside of the frame.
+        // `Frame::parse` has verified that the checksum field is inside the frame.
         let start = usize::from(frame.vnet().csum_start);
-        // Completing it must not change headers that port security has checked.
+        // Completing the checksum must not modify headers that port security has checked.
         if start < headers.map_or(HEADER_BYTES, |headers| headers.transport_at) {
             return Err(DropReason::BadVnetHdr);
         }
         let at = start + usize::from(frame.vnet().csum_offset);
-        // The field holds the sum of the pseudo-header.
+        // The checksum field already holds the sum of the pseudo-header.
         let sum = Sum::default().bytes(&bytes[start..]);
         let is_udp = frame.vnet().csum_offset == UDP_CHECKSUM_AT;
         let checksum = if is_udp { sum.checksum_not_zero() } else { sum.checksum() }.to_be_bytes();
@@ -145,7 +146,7 @@ fn piece(payload: &[u8], segment_bytes: usize, index: usize) -> &[u8] {
 struct SegmentPosition {
     index: usize,
     is_last: bool,
-    /// Number of payload bytes before it.
+    /// Number of payload bytes before this segment.
     offset: usize,
 }
 
@@ -158,10 +159,10 @@ struct Template<'a> {
 }
 
 impl<'a> Template<'a> {
-    /// `None` for a frame that cannot be cut.
+    /// Extracts the headers of a GSO frame, or returns `None` if the frame cannot be segmented.
     fn new(vxlan: &'a [u8; vxlan::HEADER_BYTES], frame: &Frame<'a>) -> Option<Template<'a>> {
         let bytes = frame.bytes();
-        // After a routing header, the pseudo-header is that of another destination.
+        // With a routing header, the checksum covers the final destination instead of the one in the IP header.
         let headers = Headers::parse(bytes).filter(|headers| !headers.is_routed)?;
         let transport = &bytes[headers.transport_at..];
         let (is_tcp, transport_bytes) = match frame.vnet().gso_type {

@@ -1,42 +1,41 @@
-//! Port security: drops frames that claim an address of another endpoint, and messages of servers that the network does not
+//! Port security: drops frames that spoof another endpoint's address, and DHCP or router messages that the network does not
 //! allow.
 //!
 //! # Theory of operation
-//! An address is registered if an endpoint of the network, on this or another host, or its gateway has it. The tables have the
-//! place of each owner: a port of this host, or the tunnel endpoint of another host. A frame may claim addresses that are
-//! registered at the place that it comes from, and unregistered addresses. Claims are:
+//! An address is *registered* if it belongs to the network's gateway or to one of its endpoints on any host. The tables hold each
+//! owner's location, which is a local port or the tunnel endpoint of another host. A frame may claim unregistered addresses, and
+//! addresses that are registered at the location it comes from. These fields count as claims:
 //!
-//! | claim | where | reason |
+//! | Claim | Protocol | Drop reason |
 //! | --- | --- | --- |
 //! | source MAC | Ethernet | [`GuardMac`](DropReason::GuardMac) |
 //! | source IP | IPv4, IPv6 | [`GuardIp`](DropReason::GuardIp) |
 //! | sender MAC and IP | ARP, requests and replies | [`GuardArp`](DropReason::GuardArp) |
-//! | source IP, target of an advertisement, link-layer address options | neighbour discovery | [`GuardNd`](DropReason::GuardNd) |
+//! | source IP, target of an advertisement, link-layer address options | neighbor discovery | [`GuardNd`](DropReason::GuardNd) |
 //!
-//! With [`PortSecurity::Strict`] a port may not use unregistered addresses ([`GuardUnleased`](DropReason::GuardUnleased)), except
-//! for the link-local IPv6 address that is derived from its MAC address (RFC 4291 appendix A). Such an address belongs to the
-//! owner of the MAC address in every mode. The gateway of a network's route may also send packets from the prefix behind it. The
-//! host's own port ([`Network::host_port`]) may use registered addresses only, unless port security is off. In a network without
-//! addresses, all of this concerns MAC addresses only.
+//! With [`PortSecurity::Strict`], a port may not use unregistered addresses ([`GuardUnleased`](DropReason::GuardUnleased)). The
+//! exception is the IPv6 link-local address derived from its MAC address (RFC 4291 appendix A), which belongs to the owner of
+//! that MAC address in every mode. The next hop of a network's route may also send packets from the route's prefix. The host's
+//! own port ([`Network::host_port`]) may use only registered addresses, unless port security is off. In a network without IP
+//! addresses, only MAC addresses are checked.
 //!
-//! Router advertisements and redirects, and messages to DHCP clients, come from servers only. A network allows them for
-//! all its members or for none ([`Servers`](vswitch_proto::security::Servers)).
+//! Only servers send router advertisements, redirects and messages to DHCP clients. A network allows these messages either from
+//! all of its members or from none ([`Servers`](vswitch_proto::security::Servers)).
 //!
-//! A probe checks whether an address is in use without claiming it (RFC 5227 section 2.1, RFC 4862 section 5.4). For a
-//! registered address it is answered on behalf of the owner and not forwarded, since an owner that is still probing itself
-//! would give the address up. In an isolated network, the answer has the gateway's MAC address instead of a
-//! neighbour's; without a gateway, the probe is dropped.
+//! A duplicate address probe tests whether an address is in use without claiming it (RFC 5227 section 2.1, RFC 4862 section 5.4).
+//! The switch answers a probe for a registered address on behalf of the owner. It does not forward the probe, because an owner
+//! that is still probing would give up the address. In an isolated network, the reply contains the gateway's MAC address instead
+//! of the owner's, and the probe is dropped if there is no gateway.
 //!
-//! # Headers in front of a claim
-//! VLAN tags are skipped, since receivers remove tags with VLAN 0. IPv6 extension headers are skipped up to the length in the IP
-//! header, since receivers ignore the bytes after it. Where the message cannot be
-//! found, because there are too many headers or because a first fragment ends before it (RFC 7112), the frame is
-//! dropped ([`GuardHeaders`](DropReason::GuardHeaders)). Neighbour discovery in fragments is dropped, as hosts do (RFC
-//! 6980).
+//! # Headers that precede a claim
+//! VLAN tags are skipped, because receivers strip tags with the VLAN ID 0. IPv6 extension headers are followed only up to the
+//! length in the IP header, because receivers ignore any later bytes. A frame is dropped
+//! ([`GuardHeaders`](DropReason::GuardHeaders)) if it has too many headers, or if it is a first fragment that ends before the
+//! upper-layer header (RFC 7112). Fragmented neighbor discovery messages are dropped, as RFC 6980 requires of hosts.
 //!
 //! # Tunnels
-//! Frames from other hosts pass the same checks. `Strict` concerns ports only: each host of the cluster checks its
-//! own, and addresses behind static remotes are not registered at all.
+//! Frames from other hosts pass the same checks. `Strict` applies only to local ports, because each cluster node checks its own
+//! ports, and addresses behind static remotes are never registered.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -54,7 +53,7 @@ use layers::{Ipv6, Upper};
 
 mod layers;
 
-/// Whether the source MAC address of a frame that may pass is registered.
+/// Indicates whether the source MAC address of an accepted frame is registered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
     Registered,
@@ -64,7 +63,7 @@ pub(super) enum Source {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refusal {
     Drop(DropReason),
-    /// The probe is answered: the endpoint with this MAC address has the address.
+    /// The frame is a duplicate address probe, which must be answered on behalf of the owner with this MAC address.
     Defend(MacAddr),
 }
 
@@ -84,10 +83,10 @@ const NEIGHBOR_SOLICITATION: u8 = 135;
 const NEIGHBOR_ADVERTISEMENT: u8 = 136;
 const REDIRECT: u8 = 137;
 
-/// Largest number of options in a neighbour discovery message. Real messages have a handful.
+/// Maximum number of options in a neighbor discovery message. Real messages have only a few.
 const OPTIONS_MAX: usize = 32;
 
-/// Checks all claims of a frame. The gateway's MAC address as source has been refused before.
+/// Checks all addresses that a frame claims. The caller has already rejected frames from the gateway's MAC address.
 #[inline]
 pub(super) fn check(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, Refusal> {
     let is_ordinary = match entry.side {
@@ -97,8 +96,8 @@ pub(super) fn check(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Sour
     if is_ordinary { Ok(Source::Registered) } else { check_claims(entry, frame) }
 }
 
-/// Recognizes nearly all allowed frames by a few comparisons: IPv4 from the port's own address, and TCP and UDP from its own
-/// IPv6 address, except for datagrams to a DHCP client.
+/// Quickly accepts the most common frames from a port: IPv4 from its own address, and TCP or UDP from its own IPv6 address.
+/// Packets to a DHCP client are excluded.
 #[inline]
 fn is_from_port(port: &Port, frame: &Ethernet<'_>) -> bool {
     match frame.ethertype() {
@@ -115,7 +114,8 @@ fn is_from_port(port: &Port, frame: &Ethernet<'_>) -> bool {
     }
 }
 
-/// Recognizes most allowed frames from other hosts by two look-ups: IPv4 from both addresses of an endpoint there.
+/// Quickly accepts the most common frames from other hosts: IPv4 from the registered MAC and IP address of an endpoint on that
+/// host.
 #[inline]
 fn is_from_remote(network: &Network, vtep: IpAddr, frame: &Ethernet<'_>) -> bool {
     let Some(overlay) = &network.overlay else { return false };
@@ -126,11 +126,11 @@ fn is_from_remote(network: &Network, vtep: IpAddr, frame: &Ethernet<'_>) -> bool
         && network.neighbors.get(&source.into()) == Some(&frame.source())
 }
 
-/// The source of an IPv4 packet without options, unless it is a datagram to a DHCP client.
+/// Returns the source address of an IPv4 packet, or `None` if the packet has IP options or is addressed to a DHCP client.
 #[inline]
 fn plain_ipv4_source(frame: &Ethernet<'_>) -> Option<Ipv4Addr> {
     let packet = frame.payload().first_chunk::<24>()?;
-    // Without options, the port of a datagram is where it is expected.
+    // Without IP options, the UDP destination port is at a fixed offset.
     let is_for_client = || packet[22..24] == DHCPV4_CLIENT_PORT.to_be_bytes();
     let is_plain = packet[0] == 0x45 && (packet[9] != PROTOCOL_UDP || !is_for_client());
     is_plain.then(|| Ipv4Addr::new(packet[12], packet[13], packet[14], packet[15]))
@@ -172,17 +172,17 @@ struct Sender<'t> {
     mac: MacAddr,
     location: Location,
     is_port: bool,
-    /// Whether it is the host itself, which may forward packets of others.
+    /// Whether the sender is the host itself, which might be routing foreign packets.
     is_host: bool,
 }
 
 impl Sender<'_> {
-    /// Whether the sender may use registered addresses only.
+    /// Returns whether the sender is restricted to registered addresses.
     fn is_confined(&self) -> bool {
         self.is_host || self.is_port && self.network.security == PortSecurity::Strict
     }
 
-    /// The MAC address of the endpoint, or of the gateway, that an IP address belongs to.
+    /// Returns the MAC address of the endpoint or gateway that owns an IP address.
     fn owner(&self, ip: IpAddr) -> Option<MacAddr> {
         if let Some(owner) = self.network.neighbors.get(&ip) {
             return Some(*owner);
@@ -199,7 +199,7 @@ impl Sender<'_> {
         (is_gateway || self.network.registers(mac)).then_some(mac)
     }
 
-    /// Whether the endpoint with this registered address is at the sender's place.
+    /// Returns whether this MAC address is registered at the sender's port or tunnel endpoint.
     fn is_here(&self, mac: MacAddr) -> bool {
         self.network.location(mac) == Some(self.location)
     }
@@ -209,7 +209,7 @@ impl Sender<'_> {
             Some(owner) if owner == self.mac || self.is_here(owner) => Ok(()),
             Some(_) => Err(reason),
             None if self.network.kind.has_addresses() && self.is_confined() && !ip.is_unspecified() => {
-                // A router sends packets of others, but does not claim their addresses.
+                // A router may forward packets from addresses behind it, but may not claim them in ARP or neighbor discovery.
                 let is_forwarded = reason == DropReason::GuardIp && self.network.is_router_for(self.mac, ip);
                 if is_forwarded { Ok(()) } else { Err(DropReason::GuardUnleased) }
             }
@@ -230,7 +230,7 @@ impl Sender<'_> {
         }
     }
 
-    /// Checks a probe for an address. Probes from tunnels are answered by the owner itself.
+    /// Checks a duplicate address probe. Probes from tunnels are forwarded, so that the owner itself replies.
     fn check_probe(&self, target: IpAddr, frame: &Ethernet<'_>, reason: DropReason) -> Result<(), Refusal> {
         let owner = self.network.neighbors.get(&target).copied();
         match owner.filter(|owner| self.is_port && !self.is_here(*owner)) {
@@ -240,7 +240,7 @@ impl Sender<'_> {
         }
     }
 
-    /// Checks ARP (RFC 826). The hardware type is ignored, as hosts do.
+    /// Checks an ARP packet (RFC 826). Like receiving hosts, this ignores the hardware type.
     fn check_arp(&self, packet: &[u8], frame: &Ethernet<'_>) -> Result<(), Refusal> {
         const REASON: DropReason = DropReason::GuardArp;
         let Some(&[_, _, 8, 0, 6, 4, _, _, ref addresses @ ..]) = packet.first_chunk::<28>() else {
@@ -255,7 +255,7 @@ impl Sender<'_> {
     }
 
     fn check_ipv4(&self, packet: &[u8]) -> Result<(), DropReason> {
-        // Receivers drop shorter ones.
+        // Receivers drop packets with a truncated header, so they need no check.
         let Some(header) = packet.first_chunk::<20>() else { return Ok(()) };
         let is_first_fragment = u16::from_be_bytes([header[6], header[7]]) & 0x1fff == 0;
         if header[9] == PROTOCOL_UDP && is_first_fragment {
@@ -288,7 +288,7 @@ impl Sender<'_> {
         Ok(self.may_have_ip(ip.source.into(), DropReason::GuardIp)?)
     }
 
-    /// Checks a neighbour discovery message (RFC 4861 section 4). Receivers ignore malformed ones.
+    /// Checks a neighbor discovery message (RFC 4861 section 4). Malformed messages may pass, because receivers ignore them.
     fn check_neighbor_discovery(
         &self,
         source: Ipv6Addr,
@@ -316,7 +316,7 @@ impl Sender<'_> {
             ROUTER_ADVERTISEMENT => (16, layers::SOURCE_LINK_LAYER),
             NEIGHBOR_SOLICITATION => (24, layers::SOURCE_LINK_LAYER),
             NEIGHBOR_ADVERTISEMENT => (24, layers::TARGET_LINK_LAYER),
-            // A redirect has the link-layer address of another host in its option.
+            // The option in a redirect legitimately holds another host's link-layer address.
             _ => return Ok(()),
         };
         let mut options = layers::Options(message.get(options_at..).unwrap_or_default());
@@ -337,7 +337,7 @@ impl Sender<'_> {
     }
 }
 
-/// The MAC address that a link-local address is derived from (RFC 4291 appendix A).
+/// Returns the MAC address that an EUI-64 link-local address is derived from (RFC 4291 appendix A).
 pub(super) fn link_local_mac(ip: Ipv6Addr) -> Option<MacAddr> {
     match ip.octets() {
         [0xfe, 0x80, 0, 0, 0, 0, 0, 0, a, b, c, 0xff, 0xfe, d, e, f] => {

@@ -1,25 +1,27 @@
-//! The host's own port in a network ([`Network::host_port`]): what the host is given, and what is kept from it.
+//! Filters the frames to and from the host's own port in a network ([`Network::host_port`]).
 //!
-//! A frame to a container concerns that container only. A frame to the host could reach the sockets of vswitchd, which carry the
-//! traffic of all networks, or other addresses of the host, or be forwarded elsewhere. The host therefore gets only these frames:
+//! A frame to a container affects only that container. A frame to the host could reach the sockets of vswitchd, which carry the
+//! traffic of all networks. It could also reach the host's other addresses, or be routed elsewhere. The host therefore receives
+//! only these frames:
 //!
-//! - ARP about the port's own address, or an announcement of the sender's.
-//! - An IPv4 or IPv6 packet for the port's own address, or for a group or all members of the network, with TCP, UDP, SCTP or ICMP in
-//!   it, and not for one of vswitchd's ports.
+//! - ARP for the port's own address, and gratuitous ARP.
+//! - TCP, UDP, SCTP or ICMP over IPv4 or IPv6, sent to the port's own address or to a multicast or broadcast address. Packets to
+//!   the TCP and UDP ports of vswitchd are excluded.
 //!
-//! In a network without addresses, wires included, the port's own ones are those that the user has given to its interface, and their
-//! subnets are the network's.
+//! In a network without addresses, including a wire, the port's own addresses are those that the user has assigned to its
+//! interface. Their subnets count as the network's subnets.
 //!
-//! The packet has to come from an address of the network, or of a prefix that its sender routes. The host would answer any
-//! other one elsewhere, past all rules on what containers reach. Likewise, an ICMP error has to be about a packet into the
-//! network.
+//! The source address must be in the network, or in a prefix that the sender routes. The host would send its reply to any other
+//! source through another interface, bypassing the egress rules. For the same reason, an ICMP error must quote a packet that was
+//! sent into the network.
 //!
-//! All else is dropped ([`DropReason::GuardHost`](super::DropReason::GuardHost)): tagged frames, other protocols, which may be
-//! tunnels that the host unpacks, and IPv4 options and IPv6 extension headers, which may name a way over the host. Fragments pass
-//! but for the first one of a datagram that would not pass whole: without it, the others are never put together.
+//! Everything else is dropped ([`DropReason::GuardHost`](super::DropReason::GuardHost)). This includes VLAN-tagged frames and
+//! other protocols, which might be tunnels that the host decapsulates. It also includes IPv4 options and IPv6 extension headers,
+//! which might source-route a packet through the host. Only the first fragment of a packet is checked against the protocol and
+//! port rules, because the packet cannot be reassembled without it.
 //!
-//! Packets from the host into the network have to come from the port's own addresses, see [`guard`](super::guard) and, for networks
-//! without addresses, [`is_own`]: it does not forward packets of others into the network, unless it gives them its own address.
+//! Packets from the host into the network must come from the port's own addresses (see [`guard`](super::guard), and [`is_own`]
+//! for networks without addresses). So the host cannot route foreign packets into the network unless it masquerades them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -38,7 +40,7 @@ const PROTOCOL_SCTP: u8 = 132;
 const FRAGMENT: u8 = 44;
 const FRAGMENT_HEADER_BYTES: usize = 8;
 
-/// Whether a frame that enters the network may be given to the host. To be asked only if the host has a port there.
+/// Returns whether the host may receive a frame from the network. Call this only if the host has a port in the network.
 pub(super) fn admits(tables: &Tables, network: &Network, frame: &Frame<'_>) -> bool {
     let host = network.host_port.and_then(|id| tables.ports.get(&id));
     let Some(port) = host else { return false };
@@ -55,7 +57,8 @@ pub(super) fn admits(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
     is_inside(source) && transport.is_open(tables) && transport.stays(is_inside)
 }
 
-/// Whether a frame from the host into a network without addresses is its own, and none that it forwards for others.
+/// Returns whether a frame that the host sends into a network without addresses originates on the host, as opposed to being
+/// routed by it.
 pub(super) fn is_own(tables: &Tables, network: &Network, frame: &Frame<'_>) -> bool {
     let host = network.host_port.and_then(|id| tables.ports.get(&id));
     let Some(port) = host else { return false };
@@ -75,12 +78,12 @@ pub(super) fn is_own(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
 struct Own<'t> {
     port: &'t Port,
     network: &'t Network,
-    /// Addresses of all interfaces that the host has in networks.
+    /// Addresses of all interfaces that connect the host to a network.
     on_ports: &'t [(MacAddr, IpNet)],
 }
 
 impl Own<'_> {
-    /// Addresses that the user has given to the interface, in a network without any.
+    /// Returns the addresses that the user has assigned to the interface. They count only in a network without addresses.
     fn given(&self) -> impl Iterator<Item = IpNet> {
         let counts = !self.network.kind.has_addresses();
         let of_port = self.on_ports.iter().filter(move |(mac, _)| counts && *mac == self.port.mac);
@@ -98,11 +101,11 @@ impl Own<'_> {
     }
 }
 
-/// Whether the host answers an address that `sender` uses in the network, and not elsewhere.
+/// Returns whether the host's reply to `ip`, a source address used by `sender`, would stay inside the network.
 fn is_inside(own: &Own<'_>, sender: MacAddr, ip: IpAddr) -> bool {
     let network = own.network;
     if network.is_isolated {
-        // Another container may have an address that is not registered, and would get the answer.
+        // An unregistered address might be in use by another container, which would receive the reply.
         let is_own = matches!(ip, IpAddr::V6(ip) if link_local_mac(ip) == Some(sender));
         return is_own || ip.is_unspecified() || network.neighbors.contains_key(&ip);
     }
@@ -110,7 +113,7 @@ fn is_inside(own: &Own<'_>, sender: MacAddr, ip: IpAddr) -> bool {
     is_local || own.subnets().any(|subnet| subnet.contains(&ip)) || network.is_router_for(sender, ip)
 }
 
-/// The part of a packet that says which socket of the host gets it.
+/// The part of a packet that determines which socket of the host receives it.
 #[derive(Debug, Clone, Copy)]
 enum TransportPart<'a> {
     Message { protocol: u8, message: &'a [u8] },
@@ -132,8 +135,9 @@ impl TransportPart<'_> {
         }
     }
 
-    /// Whether an ICMP error is about a packet into the network, which it repeats after its first 8 bytes (RFC 792, RFC 4443
-    /// section 2.1); true for all other messages. What is cut off may follow in the next fragment.
+    /// Returns false for an ICMP error whose quoted packet was not sent into the network, and true for all other messages. The
+    /// quote starts after 8 bytes (RFC 792, RFC 4443 section 2.1). A truncated quote is rejected, because it might continue in
+    /// the next fragment.
     fn stays(self, is_inside: impl Fn(IpAddr) -> bool) -> bool {
         let TransportPart::Message { protocol, message } = self else { return true };
         match (protocol, message) {
@@ -150,9 +154,9 @@ impl TransportPart<'_> {
     }
 }
 
-/// Whether ARP is about the port's own address, or announces another one.
+/// Returns whether an ARP packet targets the port's own address or is a gratuitous ARP.
 fn is_about(own: &Own<'_>, packet: &[u8]) -> bool {
-    // Sender and target of ARP for IPv4 (RFC 826).
+    // Read the sender and target IP addresses (RFC 826).
     let Some(packet) = packet.first_chunk::<28>() else { return false };
     let [sender, target] =
         [14, 24].map(|at| Ipv4Addr::new(packet[at], packet[at + 1], packet[at + 2], packet[at + 3]));
@@ -167,7 +171,7 @@ fn ipv4<'a>(own: &Own<'_>, packet: &'a [u8]) -> Option<(IpAddr, TransportPart<'a
         let is_of_subnet = || own.subnets().any(|subnet| subnet.broadcast() == IpAddr::V4(to));
         to.is_broadcast() || to.is_multicast() || is_of_subnet()
     };
-    // Without options.
+    // 0x45 means IPv4 without options.
     let is_for_host = header[0] == 0x45 && (own.has(to.into()) || is_for_all());
     let offset = u16::from_be_bytes([header[6], header[7]]) & 0x1fff;
     let transport = match offset {
@@ -181,7 +185,7 @@ fn ipv6<'a>(own: &Own<'_>, packet: &'a [u8]) -> Option<(IpAddr, TransportPart<'a
     let (header, rest) = packet.split_first_chunk::<IPV6_HEADER_BYTES>()?;
     let from = Ipv6Addr::from(*header[8..].first_chunk::<16>()?);
     let to = Ipv6Addr::from(*header[24..].first_chunk::<16>()?);
-    // The host's neighbours answer to its link-local address, too.
+    // Neighbors also send replies to the host's link-local address.
     let is_for_host = own.has(to.into()) || to.is_multicast() || link_local_mac(to) == Some(own.port.mac);
     let transport = match (header[6], rest.split_first_chunk::<FRAGMENT_HEADER_BYTES>()) {
         (FRAGMENT, Some((&[_, _, high, low, ..], _))) if u16::from_be_bytes([high, low]) & !7 != 0 => {

@@ -1,4 +1,4 @@
-//! Points of entry: the port or tunnel that a frame came from, and the network that it belongs to.
+//! Identifies the port or tunnel that a frame came from, and the network that it belongs to.
 
 use std::net::IpAddr;
 
@@ -12,11 +12,11 @@ use crate::frame::tunneled::Tunnel;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ingress {
     Port(PortId),
-    /// Another host.
+    /// A VXLAN tunnel from another host.
     Tunnel(Tunnel),
 }
 
-/// An [`Ingress`] that the tables know.
+/// An [`Ingress`] that was found in the tables, together with its network.
 #[derive(Debug, Clone, Copy)]
 pub struct EntryPoint<'t> {
     pub vni: Vni,
@@ -24,7 +24,7 @@ pub struct EntryPoint<'t> {
     pub side: Side<'t>,
 }
 
-/// The side of the switch that a frame came from.
+/// The local port or remote tunnel endpoint that a frame came from.
 #[derive(Debug, Clone, Copy)]
 pub enum Side<'t> {
     Port(PortId, &'t Port),
@@ -32,7 +32,7 @@ pub enum Side<'t> {
 }
 
 impl<'t> EntryPoint<'t> {
-    /// Looks an ingress up. The error is the reason to drop what comes from there.
+    /// Looks up an ingress in the tables. If it is unknown, returns the drop reason for its frames.
     #[inline]
     pub fn find(tables: &'t Tables, ingress: Ingress) -> Result<EntryPoint<'t>, DropReason> {
         match ingress {
@@ -48,7 +48,7 @@ impl<'t> EntryPoint<'t> {
         }
     }
 
-    /// The port that the frame came from; `None` for a tunnel.
+    /// Returns the port that the frame came from, or `None` for a tunnel.
     #[inline]
     pub fn port(&self) -> Option<PortId> {
         match self.side {

@@ -1,58 +1,58 @@
-//! Forwarding: decides for each frame which port or other host gets it, or why it is dropped.
+//! Forwarding: decides which port or remote host receives each frame, or why the frame is dropped.
 //!
 //! # Theory of operation
-//! [`decide`] is a pure function: it reads the tables, the forwarding database and the frame, and returns a [`Decision`].
-//! [`Forwarder::record`] records what follows from it: the source address is learned, and a flooded frame is counted
-//! against its sender's limit. The worker then writes, sends and counts. The time and the tables are arguments, so all of
-//! this is tested without root, clock or threads.
+//! [`decide`] is a pure function. It reads the tables, the forwarding database and the frame, and returns a [`Decision`].
+//! [`Forwarder::record`] then applies the side effects: it learns the source address, and charges a flooded frame to its sender's
+//! rate limit. Finally the worker delivers and counts the frame. The time and the tables are arguments, so tests need no root,
+//! clock or threads.
 //!
 //! ```text
 //! Frame::parse -> EntryPoint::find -> guard -> find the receiver -> Decision -> learn -> storm control -> Verdict
 //! ```
 //!
-//! The destination is looked up in this order: the network's gateway, its registered endpoints on this host, those on
-//! other hosts, static entries, learned entries. Frames without a known receiver, broadcast and multicast are flooded.
-//! ARP requests and neighbour solicitations for the gateway's address go to the gateway only; in an overlay network those
-//! for a registered address are answered from the tables ([`neighbor`]).
+//! The destination is looked up in this order: the network's gateway, registered endpoints on this host, registered endpoints on
+//! other hosts, static entries, learned entries. Unknown unicast, broadcast and multicast frames are flooded. ARP requests and
+//! neighbor solicitations for the gateway's address go only to the gateway. In an overlay network, the switch answers requests
+//! for registered addresses from its tables ([`neighbor`]).
 //!
-//! Frames from another host enter in the same way, after [`vxlan::decapsulate`]. They go to ports only, never into a
-//! tunnel again. For a tunnel, a frame is encapsulated and cut into segments by [`gso`]; TCP segments from a tunnel are
-//! merged by [`coalesce`].
+//! Frames from other hosts take the same path after [`vxlan::decapsulate`]. They go only to local ports, never into another
+//! tunnel. [`gso`] encapsulates and segments frames for a tunnel, and [`coalesce`] merges the TCP segments that arrive from one.
 //!
-//! # Where is it?
-//! | | file |
+//! # Files
+//! | Topic | File |
 //! | --- | --- |
-//! | the decision | `decide.rs` |
-//! | reasons for drops | `verdict.rs` |
+//! | forwarding decision | `decide.rs` |
+//! | drop reasons | `verdict.rs` |
 //! | port security | `guard.rs` |
-//! | networks of two, without addresses | `wire.rs` |
-//! | frames for the host itself | `host_port.rs` |
+//! | wires (point-to-point networks) | `wire.rs` |
+//! | frames to the host itself | `host_port.rs` |
 //! | storm control | `storm.rs` |
 //! | receivers of flooded frames | `flood.rs` |
-//! | flows of clients that have connected to other hosts | `flow.rs` |
-//! | learned and static addresses | `fdb.rs` |
-//! | the way of a single frame, for people | `trace.rs` |
-//! | tables from the control side | `tables.rs`; `stale.rs` finds learned addresses that new tables contradict |
+//! | flows of clients that connected through other nodes | `flow.rs` |
+//! | learned and static MAC addresses | `fdb.rs` |
+//! | tracing a frame's path | `trace.rs` |
+//! | tables from the control plane | `tables.rs` |
+//! | learned addresses that new tables invalidate | `stale.rs` |
 //!
 //! # Invariants
-//! 1. A frame stays in the network of the port, or of the VNI, that it came from. No verdict and no flood names a port that
-//!    the tables do not have in that network, whatever the database or a stale entry says.
-//! 2. No verdict names the port that the frame came from. No verdict on a frame from a tunnel names a tunnel.
-//! 3. Wires aside: a registered address is never learned, so no other port can attract its traffic. It is accepted as a source from its
-//!    owner only, unless the network's port security is off. The gateway's MAC address is never accepted as a source.
-//! 4. Changes to the database (a move, a removal, a new static entry) are seen by all forwarders when the call returns.
-//! 5. A frame for a known receiver allocates nothing and, in the steady state, writes no shared memory but the time of
-//!    each learned address, once per second.
-//! 6. Everything is bounded: the database by [`FdbConfig`], flows of other hosts' clients (`flow.rs`), the buckets of storm control by the ports and tunnel endpoints
-//!    in the tables. A reached bound is counted: [`FdbStats::refused`], [`DropReason::StormControl`],
-//!    [`DropReason::GatewayLimit`].
+//! 1. A frame stays in the network of the port or VNI that it came from. It is never forwarded or flooded to a port that the
+//!    tables do not list in that network, even if the database has a stale entry.
+//! 2. A frame is never sent back to its ingress port. A frame from a tunnel is never sent into a tunnel.
+//! 3. Except in wires, a registered address is never learned, so no other port can attract its traffic. Only its owner may use it
+//!    as a source, unless the network's port security is off. The gateway's MAC address is never accepted as a source.
+//! 4. A change to the database (a move, a removal, a new static entry) is visible to all forwarders when the call returns.
+//! 5. Forwarding a frame to a known receiver allocates nothing. In the steady state, the only write to shared memory refreshes
+//!    each learned address once per second.
+//! 6. All state is bounded. [`FdbConfig`] limits the database, and `flow.rs` limits the flows of remote clients. Storm control
+//!    has buckets only for the ports and tunnel endpoints in the tables. Reaching a limit is counted in [`FdbStats::refused`],
+//!    [`DropReason::StormControl`] or [`DropReason::GatewayLimit`].
 //!
-//! # Limits
-//! - Unregistered addresses are learned, not authenticated: unless the network's port security is strict, a container may
-//!   send with any of them.
-//! - No spanning tree and no multicast snooping: multicast is flooded. Link-local control frames are dropped.
-//! - VLAN tags are not interpreted, and all tags of a network share one forwarding table. Static remotes exchange tagged
-//!   frames only if the network allows it ([`Tables::takes_tags`]).
+//! # Limitations
+//! - Unregistered addresses are learned without authentication. A container may send from any of them, unless the network's port
+//!   security is strict.
+//! - There is no spanning tree and no multicast snooping, so multicast is flooded. Link-local control frames are dropped.
+//! - VLAN tags are not interpreted, and all VLANs of a network share one forwarding table. Tagged frames are exchanged with
+//!   static remotes only if the network allows it ([`Tables::takes_tags`]).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -94,7 +94,7 @@ pub use storm::{ForwardConfig, StormLimit};
 pub use verdict::{DropReason, Verdict};
 pub use wire::wire_verdict;
 
-/// One worker's forwarding state: the forwarding database, which all workers share, and its own limits.
+/// One worker's forwarding state: a handle to the shared forwarding database, and the worker's own storm control buckets.
 #[derive(Debug)]
 pub struct Forwarder {
     fdb: Arc<Fdb>,
@@ -106,7 +106,7 @@ impl Forwarder {
         Forwarder { fdb, storm: StormControl::new(config) }
     }
 
-    /// Decides about a frame and commits the decision. `now` must not go back.
+    /// Decides where a frame goes, and records the decision. `now` must never decrease between calls.
     #[inline]
     pub fn forward<'t>(
         &mut self,
@@ -120,8 +120,8 @@ impl Forwarder {
         decision
     }
 
-    /// Learns the source address, follows the flow, and takes the token that a decision costs. The verdict becomes a drop if
-    /// there is none.
+    /// Applies the side effects of a decision: learns the source address, tracks the flow, and charges the rate limit. The
+    /// verdict becomes a drop if the limit is exceeded.
     #[inline]
     pub fn record(&mut self, tables: &Tables, frame: &Frame<'_>, decision: &mut Decision<'_>, now: Instant) {
         if let (Some(mac), Some(entry)) = (decision.learn, &decision.entry) {
@@ -136,8 +136,8 @@ impl Forwarder {
         self.storm.charge(tables, decision, now);
     }
 
-    /// Loads the database entries for the next few frames into the processor's cache, all at once: in a large database each
-    /// decision would otherwise wait for the memory. The frames begin with their virtio-net header.
+    /// Prefetches the database entries for the next few frames into the CPU cache. In a large database, each decision would
+    /// otherwise stall on a cache miss. Each frame must start with its virtio-net header.
     pub fn prefetch<'f>(&self, tables: &Tables, frames: impl Iterator<Item = (PortId, &'f [u8])>) {
         if !self.fdb.is_large() {
             return;

@@ -1,12 +1,12 @@
-//! ARP and neighbour discovery, answered from the tables on behalf of the owner of the address.
+//! Proxy ARP and neighbor discovery: answers requests from the tables, on behalf of the owner of the address.
 //!
-//! In an overlay network every host knows all registered addresses, so it answers its containers' requests for them itself.
-//! They are neither flooded nor sent through a tunnel.
+//! In an overlay network, every host knows all registered addresses, so it answers its own containers' requests for them. These
+//! requests are neither flooded nor sent through a tunnel.
 //!
-//! A request of an endpoint for its own registered address, as an announcement or a duplicate check (RFC 5227, RFC 4862
-//! section 5.4), is not answered but flooded, so that peers outside of the cluster receive it. A duplicate check by another
-//! endpoint is answered in the owner's name, which defends the address, in networks of one host as well; its announcement is
-//! dropped (`guard`).
+//! An endpoint's request for its own address is an announcement or a duplicate address probe (RFC 5227, RFC 4862 section 5.4). It
+//! is flooded instead of answered, so that peers outside the cluster receive it. If a different endpoint probes for the address,
+//! the switch defends it by replying on behalf of the owner, even in a single-host network. If a different endpoint announces the
+//! address, the frame is dropped (`guard`).
 
 use std::net::IpAddr;
 
@@ -17,16 +17,16 @@ use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 use super::tables::Network;
 use crate::frame::Frame;
 
-/// Length of the longest answer with its virtio-net header.
+/// Maximum length of a reply, including its virtio-net header.
 pub const REPLY_BYTES_MAX: usize = vnet_hdr::HEADER_BYTES + ANSWER_BYTES_MAX;
 
-/// The owner of a requested address, unless that is the sender of the request itself.
+/// Returns the MAC address that owns the requested IP address, unless the owner itself sent the request.
 pub(super) fn owner(network: &Network, target: IpAddr, asker: MacAddr) -> Option<MacAddr> {
     network.neighbors.get(&target).copied().filter(|&mac| mac != asker)
 }
 
-/// Writes the answer that `mac` has the address that `frame` requests, after an empty virtio-net header, and returns its
-/// length. `None` for an invalid request.
+/// Writes a reply to the request in `frame`, stating that `mac` owns the requested address. The reply starts with an empty
+/// virtio-net header. Returns its length, or `None` if the request is invalid.
 pub fn answer(frame: &Frame<'_>, mac: MacAddr, reply: &mut [u8; REPLY_BYTES_MAX]) -> Option<usize> {
     let (header, bytes) = reply.split_first_chunk_mut::<{ vnet_hdr::HEADER_BYTES }>()?;
     *header = VnetHdr::default().to_bytes();
@@ -38,7 +38,8 @@ pub fn answer(frame: &Frame<'_>, mac: MacAddr, reply: &mut [u8; REPLY_BYTES_MAX]
     Some(vnet_hdr::HEADER_BYTES + length)
 }
 
-/// Writes an announcement that `mac` has an address now, after an empty virtio-net header, and returns its length.
+/// Writes a gratuitous ARP or an unsolicited neighbor advertisement, stating that `mac` owns `ip`. It starts with an empty
+/// virtio-net header. Returns its length.
 pub fn announcement(ip: IpAddr, mac: MacAddr, raw: &mut [u8; REPLY_BYTES_MAX]) -> usize {
     let (header, bytes) = raw.split_at_mut(vnet_hdr::HEADER_BYTES);
     header.copy_from_slice(&VnetHdr::default().to_bytes());

@@ -1,24 +1,23 @@
-//! The hash table of the forwarding database: open addressing over atomics. Readers take no lock and write no memory; writers
-//! exclude each other.
+//! The hash table of the forwarding database, which uses open addressing over atomics. Readers take no lock and write no memory.
+//! Writers share one lock.
 //!
 //! # Theory of operation
-//! A slot is half a cache line: key and value, packed into three words, under a version that is odd during a write (a sequence
-//! lock: H.-J. Boehm, "Can seqlocks get along with programming language memory models?", 2012). So finding a key usually takes
-//! one cache miss. A key is in the first free slot from its
-//! hash on (linear probing: Knuth, volume 3, section 6.4, algorithm L). The table is at most 5/8 full, then it is
-//! copied into one twice as large.
+//! A slot is half a cache line, so a lookup usually costs one cache miss. It holds the key and value, packed into three words,
+//! and a version that is odd during a write. This is a seqlock (H.-J. Boehm, "Can seqlocks get along with programming language
+//! memory models?", 2012). Collisions are resolved by linear probing (Knuth, volume 3, section 6.4, algorithm L). When the table
+//! is 5/8 full, it is copied into a table of twice the size.
 //!
-//! Removal leaves no tombstone: entries after the hole move into it (algorithm R, same section). A reader may miss an entry that
-//! moves past it; so a reader that found nothing looks again if entries have moved meanwhile.
+//! Removal leaves no tombstone. Instead, later entries are shifted back into the hole (algorithm R in the same section). A reader
+//! may miss an entry that is being shifted, so it retries a failed lookup if any entries have moved.
 //!
-//! A reader that a writer disturbs tries [`ATTEMPTS`] times and then waits for the writers' lock, so it does not spin while a
-//! preempted writer is not running.
+//! A reader that conflicts with a writer tries [`ATTEMPTS`] times and then takes the writers' lock. This avoids spinning on a
+//! writer that was preempted.
 //!
 //! # Invariants
-//! 1. A result was true at some moment during the call. Changes that were complete before the call are always seen: a larger
-//!    table is published before anything is changed in it.
-//! 2. Outgrown tables are kept, since readers may be in them. Together they are smaller than the newest one.
-//! 3. Some slot is always free, so probing ends.
+//! 1. The result of a lookup was correct at some moment during the call. Changes that completed before the call are always
+//!    visible, because a larger table is published before it is modified.
+//! 2. Old tables are never freed, because readers may still be using them. Together they are smaller than the current table.
+//! 3. At least one slot is always free, so probing terminates.
 
 use std::hash::{BuildHasher, Hasher};
 use std::ops::{Deref, DerefMut};
@@ -27,26 +26,26 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
 
 use foldhash::fast::RandomState;
 
-/// Two words; the second is not zero and has at most 24 bits.
+/// A key of two words. The second word must be nonzero and fit in 24 bits.
 pub(super) type SlotKey = [u64; 2];
-/// Two words; the first has at most [`VALUE_BITS`].
+/// A value of two words. The first word must fit in [`VALUE_BITS`] bits.
 pub(super) type SlotValue = [u64; 2];
 
-/// Bits of a slot's second word that belong to the value; the others belong to the key.
+/// Number of bits in a slot's second word that hold the value. The remaining bits hold the key.
 const VALUE_BITS: u32 = 40;
 
-/// Number of slots of the first table: 8 KiB.
+/// Number of slots in the initial table (8 KiB).
 const FIRST: usize = 256;
-/// Largest number of tables, each twice as large as the previous one; the last has room for 20 million entries.
+/// Maximum number of table sizes, each twice the previous size. The largest table holds 20 million entries.
 const LEVELS: usize = 18;
 const ATTEMPTS: usize = 64;
-/// Number of slots that [`SlotsGuard::retain_part`] visits: 128 KiB.
+/// Number of slots that one call of [`SlotsGuard::retain_part`] visits (128 KiB).
 const PART: usize = 4096;
-/// Number of times that [`Slots::retain`] starts again before it keeps the lock until the end.
+/// Number of passes that [`Slots::retain`] attempts before it holds the lock for a whole pass.
 const PASSES: usize = 4;
-/// Largest number of keys in [`Slots::touch`]: source and destination of 16 frames.
+/// Maximum number of keys per call of [`Slots::touch`], enough for the source and destination of 16 frames.
 const TOUCHED: usize = 32;
-/// Number of slots of a large table: 128 KiB.
+/// Number of slots above which a table counts as large (128 KiB).
 const LARGE: usize = 4096;
 
 #[derive(Debug)]
@@ -54,14 +53,15 @@ pub(super) struct Slots<B> {
     levels: [OnceLock<Level>; LEVELS],
     /// Index of the table in use.
     level: AtomicUsize,
-    /// Odd while entries move into a hole; changes with each removal.
+    /// Sequence counter for removals. It is odd while entries are being shifted into a hole.
     moves: AtomicU64,
-    /// Keyed at random, because senders of frames choose the addresses in the table.
+    /// The hasher has a random key, because senders control the addresses in the table.
     hasher: RandomState,
     writers: Mutex<Guarded<B>>,
 }
 
-/// Data under the writers' lock: the number of entries, and the owner's own counts. Not on a cache line that readers use.
+/// The data protected by the writers' lock: the number of entries and the caller's own counters. It is aligned so that it shares
+/// no cache line with data that readers use.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Guarded<B> {
@@ -69,7 +69,7 @@ struct Guarded<B> {
     counts: B,
 }
 
-/// The writers' lock: allows changes, and gives access to the owner's counts.
+/// A guard for the writers' lock. It allows changes to the table and dereferences to the caller's counters.
 #[derive(Debug)]
 pub(super) struct SlotsGuard<'a, B> {
     slots: &'a Slots<B>,
@@ -116,8 +116,8 @@ impl<B> Slots<B> {
         self.lock().get(key)
     }
 
-    /// Loads the slots that [`Slots::find`] will read into the processor's cache, for up to [`TOUCHED`] keys. The reads do not
-    /// depend on each other, so the processor does them at the same time.
+    /// Prefetches the slots for up to [`TOUCHED`] keys into the CPU cache, ahead of [`Slots::find`]. The reads are independent,
+    /// so the CPU performs them in parallel.
     pub(super) fn touch(&self, keys: impl Iterator<Item = SlotKey>) {
         let level = self.current();
         let mut places = [0; TOUCHED];
@@ -130,7 +130,7 @@ impl<B> Slots<B> {
         std::hint::black_box(versions.fold(0, |all, version| all ^ version));
     }
 
-    /// Whether the table is larger than the part that stays in the processor's cache by itself.
+    /// Returns whether the table is too large to stay in the CPU cache.
     pub(super) fn is_large(&self) -> bool {
         self.current().slots.len() > LARGE
     }
@@ -148,9 +148,11 @@ impl<B> Slots<B> {
         Some(SlotsGuard { slots: self, guarded })
     }
 
-    /// Removes the entries that `keep` rejects and returns their number. `keep` updates the owner's counts for them, and may be
-    /// called twice for the same entry. The lock is released now and then; if other writers have moved entries meanwhile, some
-    /// may have been missed, so it starts again.
+    /// Removes the entries that `keep` rejects, and returns their number. `keep` must update the caller's counters for rejected
+    /// entries, and may be called more than once for an entry.
+    ///
+    /// The lock is released periodically. If other writers move entries in the meantime, the scan restarts, because it may have
+    /// missed some.
     pub(super) fn retain(&self, mut keep: impl FnMut(&mut B, SlotKey, SlotValue) -> bool) -> usize {
         let order = || (self.moves.load(Ordering::Relaxed), self.level.load(Ordering::Relaxed));
         let mut gone = 0;
@@ -222,7 +224,7 @@ impl<'a, B> SlotsGuard<'a, B> {
         is_there
     }
 
-    /// Does what [`Slots::retain`] does, without releasing the lock.
+    /// Works like [`Slots::retain`], but never releases the lock.
     fn retain(&mut self, mut keep: impl FnMut(&mut B, SlotKey, SlotValue) -> bool) -> usize {
         let before = self.guarded.len;
         let mut next = Some(0);
@@ -232,8 +234,8 @@ impl<'a, B> SlotsGuard<'a, B> {
         before - self.guarded.len
     }
 
-    /// Does what [`Slots::retain`] does for the next [`PART`] slots, and returns the slot to continue at. The lock may be
-    /// released before that, but other writers may then move entries to slots that were visited already.
+    /// Applies `keep` to the next [`PART`] slots like [`Slots::retain`], and returns the slot at which to continue. If the caller
+    /// releases the lock between calls, other writers may move entries into slots that were already visited.
     pub(super) fn retain_part(
         &mut self,
         from: usize,
@@ -244,7 +246,7 @@ impl<'a, B> SlotsGuard<'a, B> {
         let mut at = from;
         while at < end {
             match slots[at].peek() {
-                // The removal may move another entry here, but none to a visited slot.
+                // Check this slot again, because the removal may shift another entry into it. No entry moves to an earlier slot.
                 Some((key, value)) if !keep(&mut self.guarded.counts, key, value) => self.remove_at(at),
                 _ => at += 1,
             }
@@ -262,7 +264,7 @@ impl<'a, B> SlotsGuard<'a, B> {
         loop {
             at = (at + 1) & level.mask();
             let Some((key, value)) = level.slots[at].peek() else { break };
-            // Not in front of where its probing begins.
+            // Shift the entry only if that does not put it before its home slot.
             if behind(self.slots.hash(key) as usize, at) >= behind(hole, at) {
                 level.slots[hole].write(key, value);
                 hole = at;
@@ -288,7 +290,7 @@ impl<'a, B> SlotsGuard<'a, B> {
 
 #[derive(Debug)]
 struct Level {
-    /// A power of two of them.
+    /// The slots, whose number is a power of two.
     slots: Box<[Slot]>,
 }
 
@@ -301,7 +303,7 @@ impl Level {
         self.slots.len() - 1
     }
 
-    /// Finds a key without the lock.
+    /// Looks up a key without taking the lock.
     fn find(&self, hash: u64, key: SlotKey) -> Result<Option<SlotValue>, BeingWritten> {
         let mut at = hash as usize & self.mask();
         loop {
@@ -316,7 +318,7 @@ impl Level {
         }
     }
 
-    /// The slot of a key, or the free one that it would get. For writers only.
+    /// Returns the slot that holds a key, or the free slot where it would be inserted. The caller must hold the lock.
     fn slot_of(&self, hash: u64, key: SlotKey) -> usize {
         let mut at = hash as usize & self.mask();
         while self.slots[at].peek().is_some_and(|(found, _)| found != key) {
@@ -328,16 +330,16 @@ impl Level {
 
 const FREE: SlotKey = [0; 2];
 
-/// An entry, in half a cache line.
+/// Storage for one entry, the size of half a cache line.
 #[derive(Debug, Default)]
 #[repr(align(32))]
 struct Slot {
-    /// Odd during a write.
+    /// Seqlock counter, which is odd during a write.
     version: AtomicU64,
     words: [AtomicU64; 3],
 }
 
-/// A write has disturbed the read of a slot.
+/// Error returned when a slot was modified while it was being read.
 #[derive(Debug)]
 struct BeingWritten;
 
@@ -351,7 +353,7 @@ impl Slot {
         is_whole.then_some(entry).ok_or(BeingWritten)
     }
 
-    /// Reads the slot with the lock; `None` if it is free.
+    /// Returns the slot's entry, or `None` if the slot is free. The caller must hold the lock.
     fn peek(&self) -> Option<(SlotKey, SlotValue)> {
         Some(self.entry()).filter(|(key, _)| *key != FREE)
     }

@@ -1,11 +1,11 @@
-//! Learned addresses that new tables contradict.
+//! Finds learned MAC addresses that become invalid when the tables change.
 //!
-//! A frame of an endpoint can arrive before the tables that register the endpoint, most often from another host. Then its
-//! address is learned, and would be shown and take room until it ages. The same applies to addresses behind tunnel endpoints
-//! that no longer belong to a network, and to removed networks. Addresses behind a removed port are deleted with the port, see
-//! [`Fdb::forget_port`].
+//! An endpoint's frame can arrive before the tables that register the endpoint, usually from another host. Its address is then
+//! learned, and the entry would be listed and use space until it expires. The same applies to addresses behind tunnel endpoints
+//! that have left a network, and to addresses in removed networks. The addresses of a removed port are deleted by
+//! [`Fdb::forget_port`] instead.
 //!
-//! A worker may still use the old tables for its present burst, so the owner of a [`Stale`] applies it again some time later.
+//! A worker may use the old tables until it finishes its current burst, so the caller must apply a [`Stale`] a second time later.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -15,19 +15,19 @@ use vswitch_proto::id::{MacAddr, Vni};
 use super::fdb::{Fdb, FdbRow, Location};
 use super::tables::{Network, Tables};
 
-/// Largest number of changed addresses in a [`Stale`]; the entries of others remain until they age.
+/// Maximum number of changed addresses in a [`Stale`]. Entries for additional addresses remain until they expire.
 const ADDRESSES_MAX: usize = 65_536;
 
-/// Entries that the forwarding database should no longer hold.
+/// Describes the entries to remove from the forwarding database after a change to the tables.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Stale {
     networks: HashSet<Vni>,
-    /// Tunnel endpoints that a network no longer accepts frames from, or that no longer have endpoints in it.
+    /// Tunnel endpoints that have left a network, because they are not accepted anymore or have no endpoints in it.
     vteps: HashSet<(Vni, IpAddr)>,
-    /// Newly registered addresses with `None`: they are stale wherever they were learned. Unregistered ones with the place that
-    /// they had.
+    /// Addresses whose registration changed. A newly registered address maps to `None`, because it is stale wherever it was
+    /// learned. A deregistered address maps to its former location.
     addresses: HashMap<(Vni, MacAddr), Option<Location>>,
-    /// Whether a node has left the cluster, whose clients may have flows.
+    /// Whether a node has left the cluster, so that the flows of its clients must be removed.
     has_lost_node: bool,
 }
 
@@ -69,7 +69,7 @@ impl Stale {
         }
     }
 
-    /// Adds later changes, which take precedence.
+    /// Merges in later changes, which take precedence.
     pub fn extend(&mut self, later: Stale) {
         self.networks.extend(later.networks);
         self.vteps.extend(later.vteps);
@@ -83,7 +83,7 @@ impl Stale {
         !self.has_lost_node && self.networks.is_empty() && self.vteps.is_empty() && self.addresses.is_empty()
     }
 
-    /// Whether a learned entry should be removed. `tables` are the present ones: an entry that is valid again stays.
+    /// Returns whether a learned entry should be removed. An entry is kept if it is valid again in the current `tables`.
     fn holds(&self, tables: &Tables, row: &FdbRow) -> bool {
         let Some(network) = tables.networks.get(&row.vni) else { return self.networks.contains(&row.vni) };
         let is_behind_gone = match row.location {
@@ -102,7 +102,8 @@ impl Stale {
 }
 
 impl Fdb {
-    /// Removes entries that are stale according to the present tables, and returns their number. Static entries stay.
+    /// Removes the learned entries that are stale according to the current tables, and returns their number. Static entries are
+    /// kept.
     pub fn forget_stale(&self, stale: &Stale, tables: &Tables) -> usize {
         if stale.has_lost_node || !stale.networks.is_empty() {
             self.flows().forget_stale(tables);

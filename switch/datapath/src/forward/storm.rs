@@ -1,17 +1,17 @@
-//! Storm control: drops frames of a port, or of another host, that floods more than its limit allows, and frames for the
-//! gateway over a limit of their own.
+//! Storm control: limits the rate of flooded frames from each port and each remote host. Frames to the gateway have a separate
+//! limit.
 //!
-//! Broadcast, multicast and unknown unicast each take one token per frame, as does a question for a neighbour that the
-//! switch answers; frames for one known receiver take none. The number of receivers does not count here: the workers
+//! Each broadcast, multicast or unknown unicast frame costs one token. So does each ARP request or neighbor solicitation that the
+//! switch answers. Frames to a known receiver cost nothing. The number of receivers is ignored here, because workers separately
 //! charge a port for each copy that they write.
 //!
-//! The token bucket is kept as a virtual schedule (the generic cell rate algorithm, ITU-T I.371 annex A): one instant per
-//! bucket instead of a number of tokens that has to be refilled.
+//! The token bucket uses virtual scheduling (the generic cell rate algorithm, ITU-T I.371 annex A). Each bucket stores one
+//! timestamp instead of a token count that needs refilling.
 //!
-//! # Bounds
-//! There is a bucket for each ingress port, and for each network and tunnel endpoint. A port is read by one worker, so
-//! each worker has buckets of its own without a lock; a tunnel endpoint has one with each worker. When the map grows,
-//! buckets of removed ports and full buckets of tunnel endpoints are deleted from it.
+//! # Limits
+//! There is one bucket per ingress port, and one per network and tunnel endpoint. Each port is read by a single worker, so every
+//! worker keeps its own buckets without a lock. A tunnel endpoint has a separate bucket in each worker. When the map grows, the
+//! buckets of removed ports and the full buckets of tunnel endpoints are deleted.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -28,23 +28,24 @@ use super::verdict::{DropReason, Verdict};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StormLimit {
     pub frames_per_s: NonZeroU32,
-    /// Frames that may come at once after a silence.
+    /// Maximum number of frames in a burst after an idle period.
     pub burst: NonZeroU32,
 }
 
 impl Default for StormLimit {
-    /// 20,000 frames per second and as many at once: far above what a container needs to find hundreds of others, and
-    /// below what a loop or a flooding tool sends.
+    /// Returns a limit of 20,000 frames per second, with a burst of the same size. That is far more than a container needs to
+    /// resolve hundreds of neighbors, and less than a loop or a flooding tool sends.
     fn default() -> StormLimit {
         const FRAMES: NonZeroU32 = NonZeroU32::new(20_000).expect("20,000 is not 0");
         StormLimit { frames_per_s: FRAMES, burst: FRAMES }
     }
 }
 
-/// Limits of one worker; see the module's documentation.
+/// The storm control limits of one worker. See the module documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardConfig {
-    /// Limit on flooded frames and questions for neighbours, per port and per tunnel endpoint of a network.
+    /// Limit on flooded frames and on ARP and neighbor requests that the switch answers, per port and per tunnel endpoint of a
+    /// network.
     pub storm: Option<StormLimit>,
     /// Limit on frames to the gateway, per port.
     pub gateway: Option<StormLimit>,
@@ -56,7 +57,7 @@ impl Default for ForwardConfig {
     }
 }
 
-/// The buckets of the places that one worker reads from.
+/// One worker's token buckets for the ports and tunnel endpoints that it receives from.
 #[derive(Debug)]
 pub(super) struct StormControl {
     storm: Buckets,
@@ -68,7 +69,7 @@ impl StormControl {
         StormControl { storm: Buckets::new(config.storm), gateway: Buckets::new(config.gateway) }
     }
 
-    /// Takes the token that a decision costs. Without one, the verdict becomes a drop.
+    /// Takes a token for a decision that needs one. If the bucket is empty, the verdict becomes a drop.
     #[inline]
     pub(super) fn charge(&mut self, tables: &Tables, decision: &mut Decision<'_>, now: Instant) {
         let (Some(budget), Some(entry)) = (decision.charge, &decision.entry) else { return };
@@ -82,16 +83,16 @@ impl StormControl {
     }
 }
 
-/// Containers behind a tunnel endpoint that may flood at their limit at the same time, before the endpoint's own limit is
-/// reached. Their host limits each of them already, so one of them cannot use up the limit of all.
+/// The limit of a tunnel endpoint, as a multiple of the limit of a port. The remote host already limits each of its containers,
+/// so a single container cannot exhaust the limit for all of them.
 const TUNNEL_PORTS: u32 = 4;
 
 #[derive(Debug)]
 struct Buckets {
     limit: Option<StormLimit>,
-    /// Time at which each bucket is full again. Places without an entry have a full bucket.
+    /// Time at which each bucket is full again. A missing entry means that the bucket is full.
     full_at: HashMap<(Vni, Location), Instant>,
-    /// Number of entries at which useless ones are deleted.
+    /// Map size at which unneeded entries are deleted.
     tidy_at: usize,
 }
 
@@ -102,7 +103,7 @@ impl Buckets {
         Buckets { limit, full_at: HashMap::new(), tidy_at: TIDY_AT_MIN }
     }
 
-    /// Takes a token from the bucket of a place. False if it is empty.
+    /// Takes a token from the bucket of a port or tunnel endpoint. Returns false if the bucket is empty.
     fn admit(&mut self, tables: &Tables, from: (Vni, Location), now: Instant) -> bool {
         let Some(limit) = self.limit else { return true };
         let ports = if matches!(from.1, Location::Vtep(_)) { TUNNEL_PORTS } else { 1 };
@@ -180,7 +181,7 @@ mod tests {
             storm.admit(&tables, at(id), t0);
             assert!(storm.full_at.len() <= TIDY_AT_MIN);
         }
-        // Those that stay keep their debt.
+        // The buckets of remaining ports are not refilled by the cleanup.
         (0..3).for_each(|_| _ = storm.admit(&tables, at(2), t0));
         (20_000..20_100).for_each(|id| _ = storm.admit(&tables, at(id), t0));
         assert!(!storm.admit(&tables, at(2), t0));

@@ -1,6 +1,8 @@
-//! The tables that the control side gives to the data plane: immutable, replaced as a whole, loaded once per burst.
+//! The tables that the control plane publishes to the data plane. They are immutable and replaced as a whole. A worker loads them
+//! once per burst.
 //!
-//! Five look-ups here are most of the cost of forwarding a frame, so the maps have a faster hash than the standard library's.
+//! Five lookups in these tables account for most of the cost of forwarding a frame, so the maps use a faster hash function than
+//! the standard library's.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,36 +21,36 @@ use crate::gateway::egress::{Egress, Outside};
 
 /// A map with a fast keyed hash. Create one with `Map::default()` or `collect()`.
 pub type Map<K, V> = HashMap<K, V, RandomState>;
-/// A set with the same hash.
+/// A set with the same fast hash function as `Map`.
 pub type Set<K> = HashSet<K, RandomState>;
 
-/// First number of a port that stands for a container on another host.
+/// Lowest port ID for proxy ports, which represent containers on other hosts.
 pub const FIRST_REMOTE_PORT: u32 = 1 << 31;
 
-/// First number of a TAP by which workers get frames from other hosts that the kernel has received. They are not ports.
+/// Lowest ID for the TAPs that pass frames from the kernel's VXLAN device to workers. These TAPs are not switch ports.
 pub const FIRST_TUNNEL_TAP: u32 = u32::MAX - 1023;
 
 /// A consistent view of everything the data plane needs to know.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tables {
-    /// Unchanged networks are shared with the previous tables. An overlay network is here while this host has a port in it, or
-    /// serves a published port of a container there.
+    /// The networks by VNI. Unchanged networks are shared with the previous tables. An overlay network is included only while
+    /// this host has a port in it, or serves a published port for one of its containers.
     pub networks: Map<Vni, Arc<Network>>,
-    /// Ports of this host, and those that stand for containers on other hosts whose published ports this host serves.
+    /// The local ports, plus proxy ports for remote containers whose published ports this host serves.
     pub ports: Map<PortId, Port>,
-    /// How the container behind a port resolves names, where that is not the default.
+    /// DNS settings for each port whose container does not use the defaults.
     pub resolvers: Map<PortId, Arc<Resolver>>,
     /// Tunnel endpoints of the cluster's other nodes.
     pub vteps: Set<IpAddr>,
-    /// The nodes among them that look at the marks of routers on the way (RFC 6040). Earlier versions of vswitchd do not.
+    /// The subset of `vteps` that handles ECN marks in the outer header (RFC 6040). Older versions of vswitchd ignore the marks.
     pub marked_vteps: Set<IpAddr>,
-    /// Largest IP packet, with the VLAN tags of its frame, that fits into a packet between hosts, bytes.
+    /// Maximum size of an inner IP packet plus its VLAN tags that fits into a VXLAN packet, in bytes.
     pub tunnel_mtu: u32,
     pub outside: Arc<Outside>,
 }
 
 impl Tables {
-    /// A port together with its network. `None` for a port that does not exist.
+    /// Returns a port and its network, or `None` if the port does not exist.
     #[inline]
     pub fn port(&self, id: PortId) -> Option<(&Port, &Network)> {
         let port = self.ports.get(&id)?;
@@ -56,7 +58,8 @@ impl Tables {
         Some((port, network))
     }
 
-    /// The ports whose forwarding may differ from `old`, including ports that were added or removed. `None` if that is all of them.
+    /// Returns the ports whose forwarding may differ from `old`, including added and removed ports. Returns `None` if all ports
+    /// are affected.
     pub fn changed_ports(&self, old: &Tables) -> Option<Vec<PortId>> {
         if (self.tunnel_mtu, &self.vteps, &self.outside) != (old.tunnel_mtu, &old.vteps, &old.outside) {
             return None;
@@ -74,7 +77,7 @@ impl Tables {
         Some(ports)
     }
 
-    /// The tunnel to the container on another host that a port stands for. `None` for ports of this host.
+    /// Returns the tunnel to the remote container that a proxy port represents, or `None` for a local port.
     #[inline]
     pub fn remote_endpoint(&self, id: PortId) -> Option<Tunnel> {
         if id.0 < FIRST_REMOTE_PORT {
@@ -90,67 +93,66 @@ impl Tables {
         self.ports.get(&id).is_some_and(|port| port.vni == vni)
     }
 
-    /// Whether packets of an overlay network are accepted from this tunnel endpoint: one of a node, or one that the
-    /// network names as a static remote.
+    /// Returns whether an overlay network accepts packets from this tunnel endpoint. It must be a cluster node or one of the
+    /// network's static remotes.
     #[inline]
     pub fn accepts(&self, network: &Network, vtep: IpAddr) -> bool {
         let Some(overlay) = &network.overlay else { return false };
         self.vteps.contains(&vtep) || overlay.static_vteps.binary_search(&vtep).is_ok()
     }
 
-    /// The outer ECN field of a packet to a tunnel endpoint, if the inner one is `ecn` (RFC 6040 section 4.1).
+    /// Returns the outer ECN field for a packet to a tunnel endpoint, given the inner field `ecn` (RFC 6040 section 4.1).
     #[inline]
     pub fn outer_ecn(&self, vtep: IpAddr, ecn: Ecn) -> Ecn {
         if ecn != Ecn::NotEct && self.marked_vteps.contains(&vtep) { ecn } else { Ecn::NotEct }
     }
 
-    /// Whether frames with a VLAN tag pass to and from this tunnel endpoint. The cluster's own always exchange them; a static
-    /// remote is another implementation, which drops them unless it is configured otherwise (RFC 7348 section 6.1).
+    /// Returns whether VLAN-tagged frames may pass to and from this tunnel endpoint. Cluster nodes always support them. A static
+    /// remote runs other software, which drops tagged frames unless configured otherwise (RFC 7348 section 6.1).
     pub fn takes_tags(&self, overlay: &Overlay, vtep: IpAddr) -> bool {
         overlay.inner_vlan || self.vteps.contains(&vtep)
     }
 }
 
-/// One broadcast domain.
+/// The forwarding tables of one network, which is a broadcast domain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Network {
-    /// Ports on this host, ascending.
+    /// The network's local ports, in ascending order.
     pub ports: Vec<PortId>,
-    /// Addresses of registered endpoints; they neither age nor move.
+    /// The port of each registered local MAC address. These entries never expire or move.
     pub endpoints: Map<MacAddr, PortId>,
     pub gateway: Option<Gateway>,
-    /// MAC address of the registered endpoint, on this or another host, that has an IP address. The gateway's
-    /// addresses are not among them.
+    /// The MAC address for each registered IP address, on any host. The gateway's addresses are not included.
     pub neighbors: Map<IpAddr, MacAddr>,
-    /// How strictly sources and claims of addresses are checked (`forward/guard.rs`).
+    /// How strictly source addresses and address claims are checked (see `forward/guard.rs`).
     pub security: PortSecurity,
     pub servers: Servers,
-    /// The part on other hosts; `None` for a network of this host only.
+    /// The network's state for other hosts, or `None` for a single-host network.
     pub overlay: Option<Overlay>,
     pub names: Names,
     pub egress: Egress,
-    /// Port of the host itself, if that is connected to the network. What it gets is in `forward/host_port.rs`.
+    /// The port that connects the host itself to the network, if any. `forward/host_port.rs` filters its frames.
     pub host_port: Option<PortId>,
-    /// Whether workers see all frames, those between registered endpoints of this host included.
+    /// Whether the fast path is disabled, so that all frames pass through workers.
     pub is_slow: bool,
-    /// Whether its members exchange frames with the gateway only.
+    /// Whether the network is isolated, so that its containers cannot exchange frames with each other.
     pub is_isolated: bool,
     pub kind: NetworkKind,
-    /// Whether the kernel may carry its connections to the outside; `None`: as the daemon does by default.
+    /// Whether connections to external hosts may use kernel NAT. `None` selects the daemon's default.
     pub is_translated: Option<bool>,
-    /// Prefixes behind members that forward packets, each with the address of that member.
+    /// The network's static routes, each a prefix and the address of the member that routes it.
     pub routes: Vec<(IpNet, IpAddr)>,
 }
 
 impl Network {
-    /// Whether an endpoint of the network, on this or another host, has this address.
+    /// Returns whether this MAC address is registered to an endpoint of the network on any host.
     #[inline]
     pub(super) fn registers(&self, mac: MacAddr) -> bool {
         self.endpoints.contains_key(&mac)
             || self.overlay.as_ref().is_some_and(|overlay| overlay.remotes.contains_key(&mac))
     }
 
-    /// Whether the endpoint with this MAC address forwards packets from `source`, which is behind it.
+    /// Returns whether the endpoint with this MAC address is the next hop of a route that covers `source`.
     pub(super) fn is_router_for(&self, mac: MacAddr, source: IpAddr) -> bool {
         let leads = |(prefix, router): &(IpNet, IpAddr)| {
             prefix.contains(&source) && self.neighbors.get(router) == Some(&mac)
@@ -166,55 +168,57 @@ impl Network {
     }
 }
 
-/// Names and addresses for the gateway's resolver. Keys are in lower case, since the case of names does not matter.
+/// A network's DNS records for the gateway's resolver. Keys are lowercase, because DNS names are case-insensitive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
-    /// Name of the network, which may follow any of the others after a dot.
+    /// The network's name, which can be used as a domain suffix for container names.
     pub network: Box<str>,
-    /// Names that Docker has for the network on this host, which may follow in the same way.
+    /// Docker's names for the network on this host, which can also be used as domain suffixes.
     pub docker: Vec<Box<str>>,
-    /// A container may have several names, and a name several containers. A name with dots counts only before the network's.
+    /// The addresses for each container name. A container may have several names, and several containers may share a name. A
+    /// dotted name resolves only with the network's suffix.
     pub addresses: HashMap<Box<str>, Vec<IpAddr>>,
-    /// Names with dots that count alone: aliases, which were chosen in place of names of the world, and those of the host.
+    /// Dotted names that resolve without a suffix: aliases that deliberately override public DNS names, and the names of the
+    /// host.
     pub aliases: HashMap<Box<str>, Vec<IpAddr>>,
-    /// Name of the container with an address, a dot and the network's name, in their own case.
+    /// The name for reverse lookups of each address, as `container.network` in its original case.
     pub containers: HashMap<IpAddr, Box<str>>,
-    /// Subnets of the network; no other resolver has names for their addresses.
+    /// The network's subnets. Reverse lookups for their addresses are never forwarded.
     pub subnets: Vec<IpNet>,
 }
 
-/// A container's view of names, beside those of the network that it asks in.
+/// A container's own DNS settings, which supplement the records of the network that it queries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolver {
-    /// The container's other networks, whose names it resolves too.
+    /// The container's other networks, whose names it can also resolve.
     pub others: Vec<Vni>,
-    /// Servers for names of no network; those of this host if there are none.
+    /// Upstream DNS servers for external names. If this is empty, the host's servers are used.
     pub servers: Vec<IpAddr>,
-    /// Whether the container asks no other server than the gateway.
+    /// Whether the gateway is the container's only DNS server.
     pub is_only_server: bool,
-    /// Whether the container's engine has a resolver of its own, which passes queries on to other servers than the gateway.
+    /// Whether the container engine has its own resolver, which forwards queries to servers other than the gateway.
     pub is_relayed: bool,
 }
 
-/// The part of a broadcast domain that is on other hosts.
+/// The state of a network that spans several hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overlay {
     /// This host's own tunnel endpoint.
     pub vtep: IpAddr,
-    /// Registered endpoints on other hosts, each with its tunnel endpoint; they neither age nor move.
+    /// The tunnel endpoint of each MAC address that is registered on another host. These entries never expire or move.
     pub remotes: Map<MacAddr, IpAddr>,
-    /// Ports that stand for registered endpoints on other hosts whose published ports this host serves.
+    /// Proxy ports for remote endpoints whose published ports this host serves.
     pub remote_ports: Map<MacAddr, PortId>,
-    /// Receivers of flooded frames: hosts with endpoints in the network, and static remotes. Ascending, without duplicates and
-    /// without this host.
+    /// The tunnel endpoints that receive flooded frames: other hosts with endpoints in the network, and static remotes. The list
+    /// is sorted and has no duplicates.
     pub flood_vteps: Vec<IpAddr>,
-    /// Tunnel endpoints that are not of this cluster, ascending.
+    /// The static remotes (tunnel endpoints outside the cluster), in ascending order.
     pub static_vteps: Vec<IpAddr>,
-    /// Frames with a VLAN tag pass to and from `static_vteps` too, see [`Tables::takes_tags`].
+    /// Whether VLAN-tagged frames are also exchanged with `static_vteps`. See [`Tables::takes_tags`].
     pub inner_vlan: bool,
 }
 
-/// The switch's own presence in a network.
+/// The addresses of a network's gateway, which the switch itself implements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gateway {
     pub mac: MacAddr,
@@ -235,16 +239,16 @@ impl Gateway {
 pub struct Port {
     pub vni: Vni,
     pub mac: MacAddr,
-    /// Largest IP packet a segment may become, bytes.
+    /// Maximum size of an IP packet after segmentation, in bytes.
     pub mtu: u32,
-    /// Registered address of the endpoint behind it, a copy from [`Network::neighbors`] for quick access.
+    /// The endpoint's registered IPv4 address, copied from [`Network::neighbors`] for quick access.
     pub ipv4: Option<Ipv4Addr>,
-    /// Registered IPv6 address, likewise a copy.
+    /// The endpoint's registered IPv6 address, also copied for quick access.
     pub ipv6: Option<Ipv6Addr>,
 }
 
 impl Port {
-    /// Whether this is a registered address of the endpoint behind it.
+    /// Returns whether `ip` is a registered address of the port's endpoint.
     pub fn has(&self, ip: IpAddr) -> bool {
         match ip {
             IpAddr::V4(ip) => self.ipv4 == Some(ip),

@@ -1,4 +1,4 @@
-//! Each check, each way a destination is found, by hand. Random sequences against a model are in `tests/`.
+//! Example-based tests for each check and each kind of destination lookup. Randomized tests against a model are in `tests/`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU32;
@@ -27,7 +27,7 @@ pub(super) fn network(vni: u32, ports: &[u32]) -> (Vni, Network) {
     (Vni::new(vni).unwrap(), Network { ports, ..Network::default() })
 }
 
-/// The MAC that port `id` is registered with.
+/// Returns the registered MAC address of port `id`.
 fn mac(id: u32) -> MacAddr {
     MacAddr::from_ipv4(Ipv4Addr::from(0xac11_0000 + id))
 }
@@ -80,17 +80,17 @@ fn arp(operation: u8, sender: MacAddr, sender_ip: &str, target_ip: &str) -> Vec<
     [&head[..], &sender.0, &octets(sender_ip), &[0; 6], &octets(target_ip)].concat()
 }
 
-/// A question for a neighbour, to all.
+/// Builds a broadcast ARP request or a multicast neighbor solicitation.
 fn question_from(own: &str, target: &str, sender: MacAddr) -> Vec<u8> {
     raw(MacAddr::BROADCAST, sender, ARP, &arp(1, sender, own, target))
 }
 
-/// The message of the same question in IPv6.
+/// Builds the ICMPv6 message of a neighbor solicitation.
 fn solicitation(target: &str) -> Vec<u8> {
     [&[135, 0, 0, 0, 0, 0, 0, 0], &octets(target)[..]].concat()
 }
 
-/// An IP packet, after its EtherType.
+/// Builds an IP packet, and returns it with its EtherType.
 fn packet(from: &str, to: &str, protocol: u8, message: &[u8]) -> (&'static [u8], Vec<u8>) {
     let addresses = [octets(from), octets(to)].concat();
     if ip(to).is_ipv4() {
@@ -106,7 +106,7 @@ fn packet(from: &str, to: &str, protocol: u8, message: &[u8]) -> (&'static [u8],
     (IPV6, [&head[..], &addresses, message].concat())
 }
 
-/// An IPv4 frame of `packet_bytes` zeros.
+/// Builds an IPv4 frame whose packet consists of `packet_bytes` zeros.
 fn ipv4(destination: MacAddr, source: MacAddr, packet_bytes: usize) -> Vec<u8> {
     raw(destination, source, &[8, 0], &vec![0; packet_bytes])
 }
@@ -123,7 +123,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// Ports 1, 2, 3 in one network and 4, 5 in another.
+    /// Creates a bench with ports 1, 2 and 3 in one network, and ports 4 and 5 in another.
     fn new(storm: Option<StormLimit>) -> Bench {
         let fdb = Arc::new(Fdb::new(FdbConfig::default()));
         Bench {
@@ -196,7 +196,7 @@ fn the_mtu_is_for_packets_not_for_frames() {
 fn gateway_frames_have_their_own_limit() {
     let two = NonZeroU32::new(2).unwrap();
     let limit = Verdict::Drop(DropReason::GatewayLimit);
-    // By its IP address, and by its MAC address as questions for names are.
+    // Address the gateway by IP address (ARP), and by MAC address (as DNS queries do).
     for frame in [arp_request(GATEWAY.ipv4.unwrap()), ipv4(GATEWAY.mac, mac(1), 46)] {
         let mut bench = Bench::new(Some(StormLimit { frames_per_s: two, burst: two }));
         assert_eq!([(); 3].map(|()| bench.send(1, &frame)), [Verdict::Gateway, Verdict::Gateway, limit]);

@@ -1,7 +1,8 @@
-//! The way of one frame, told without sending it anywhere: [`decide`], and what a worker does after it as far as the tables say so.
+//! Predicts the path of a frame without sending it. This runs [`decide`], and then models the worker's later steps as far as the
+//! tables determine them.
 //!
-//! A worker may drop a frame for further reasons, which depend on what it did before: limits on the sender's frames, full queues,
-//! and flows. Nothing here changes any of that.
+//! A real worker may also drop the frame because of its runtime state, such as rate limits, full queues and flows. Tracing does
+//! not change that state.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -28,56 +29,56 @@ use crate::gateway::udp::{Datagram, Ports};
 /// Length of an ICMP echo request without data.
 const ECHO_BYTES: usize = 8;
 
-/// The way of a frame.
+/// The predicted path of a frame.
 #[derive(Debug, Clone)]
 pub struct Trace<'t> {
     pub decision: Decision<'t>,
-    /// How the receiver was found; `None` if it was not looked for.
+    /// How the receiver was found, or `None` if the frame was dropped before the lookup.
     pub found: Option<Found>,
     pub outcome: Outcome,
 }
 
-/// How the receiver of a frame was found, by its MAC address.
+/// The result of looking up a frame's destination MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
-    /// It is the address of the network's gateway.
+    /// The address belongs to the network's gateway.
     Gateway,
-    /// An endpoint is registered with it.
+    /// The address is registered to an endpoint at this location.
     Registered(Location),
-    /// It has a static entry.
+    /// The address has a static entry.
     Static(Location),
-    /// A frame came from there, this long ago.
+    /// The address was learned at this location, and was last seen this long ago.
     Learned(Location, Duration),
-    /// It is a multicast address, or that for broadcasts.
+    /// The address is a multicast or broadcast address.
     Group,
-    /// It does not matter: the network is a wire.
+    /// The address is ignored, because the network is a wire.
     OtherEnd,
     Nowhere,
 }
 
-/// The end of a frame.
+/// The final result of forwarding a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The container behind this port gets it.
+    /// The frame is delivered to the container on this port.
     Delivered(PortId),
-    /// The host with this tunnel endpoint gets it.
+    /// The frame is sent to the host with this tunnel endpoint.
     Tunneled(IpAddr),
     Flooded {
         ports: Vec<PortId>,
         vteps: Vec<IpAddr>,
     },
-    /// The switch or the gateway answers it.
+    /// The switch or the gateway replies to the frame.
     Answered,
-    /// A socket of this host sends its content to this address.
+    /// The packet is sent to this address through the host's NAT gateway.
     Forwarded(IpAddr, Service),
-    /// It goes to the client of a published port, if it belongs to such a flow.
+    /// The packet goes to a client of a published port, provided that it belongs to an existing flow.
     Returned,
-    /// It is kept until the other fragments of its packet have come.
+    /// The packet is a fragment, which is held for reassembly.
     Collected,
     Dropped(DropReason),
 }
 
-/// Finds the way of a frame. Reads only.
+/// Predicts the path of a frame, without side effects.
 pub fn trace<'t>(
     tables: &'t Tables,
     fdb: &Fdb,
@@ -108,14 +109,14 @@ pub fn trace<'t>(
     Trace { decision, found, outcome }
 }
 
-/// Reason why a frame cannot be sent in a tunnel, to whichever host.
+/// Returns the reason why a frame cannot be encapsulated in VXLAN, if there is one.
 pub fn tunnel_refusal(frame: &Frame<'_>) -> Option<DropReason> {
-    /// The frame fits or not in any network.
+    /// Placeholder VNI, because the result does not depend on the network.
     const ANY_NETWORK: Vni = Vni::new(1).expect("1 is a VNI");
     Segmenter::default().encapsulate(ANY_NETWORK, frame, |_| ()).err()
 }
 
-/// Says how the receiver was found, in the order in which [`decide`] looks.
+/// Determines how the receiver was found, using the same lookup order as [`decide`].
 fn find(
     fdb: &Fdb,
     decision: &Decision<'_>,
@@ -153,7 +154,7 @@ fn find(
     })
 }
 
-/// Finds out whether the gateway has an answer to a frame for itself.
+/// Determines whether the gateway would reply to a frame addressed to it.
 fn ask_gateway(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Outcome {
     let mut reply = vec![0; vnet_hdr::HEADER_BYTES + frame.bytes().len() + ANSWER_MARGIN_BYTES];
     let is_answered = gateway::answer(entry.network, frame, &mut reply).is_some()
@@ -161,10 +162,10 @@ fn ask_gateway(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Ou
     if is_answered { Outcome::Answered } else { Outcome::Dropped(DropReason::GatewayUnhandled) }
 }
 
-/// Largest difference between the lengths of the gateway's answer and of the question.
+/// Maximum number of bytes by which the gateway's reply is longer than the request.
 const ANSWER_MARGIN_BYTES: usize = 8;
 
-/// Whether a packet is a query for a name that this host answers, or asks other servers for.
+/// Returns whether a packet is a DNS query that the gateway answers itself or forwards to upstream servers.
 fn is_resolved(tables: &Tables, entry: &EntryPoint<'_>, packet: &Packet<'_>) -> bool {
     let Some(gateway) = entry.network.gateway.filter(|_| packet.segment_bytes.is_none()) else {
         return false;
@@ -183,10 +184,10 @@ fn is_resolved(tables: &Tables, entry: &EntryPoint<'_>, packet: &Packet<'_>) -> 
     }
 }
 
-/// Finds out where a packet goes that leaves its network.
+/// Determines the outcome for a packet that leaves its network.
 ///
 /// # Errors
-/// The reason why it is dropped.
+/// Returns the drop reason if the packet would be dropped.
 fn leave(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<Outcome, DropReason> {
     let packet = Packet::parse(frame).ok_or(DropReason::EgressInvalid)?;
     egress::check_source(entry, packet.source)?;
@@ -242,9 +243,9 @@ fn is_echo_request(packet: &Packet<'_>) -> bool {
         && is_intact
 }
 
-/// Makes the first packet that a container would send to a service: a request for a connection, an empty datagram or a ping. It is a
-/// frame after an empty virtio-net header. In `ends`, the sender has the place of the gateway. A ping has its source port as the
-/// identifier.
+/// Builds the first packet that a container would send to a service: a TCP SYN, an empty UDP datagram or a ping. The frame starts
+/// with an empty virtio-net header. The `gateway` field of `ends` holds the sender's MAC address. For a ping, `source_port` is
+/// the identifier.
 pub fn first_packet(ends: &Envelope, source_port: u16, service: Service) -> Vec<u8> {
     let (protocol, message) = match service {
         Service::Tcp(port) => (PROTOCOL_TCP, connection_request(ends, source_port, port)),
@@ -265,8 +266,8 @@ pub fn first_packet(ends: &Envelope, source_port: u16, service: Service) -> Vec<
     raw
 }
 
-/// Why a worker decides about a frame even where the kernel forwards between its ends (`switch/fastpath`); `None` for ordinary
-/// packets from the port's own addresses, and for all in a wire.
+/// Returns the reason why a frame takes the slow path even if both of its ports use the fast path (`switch/fastpath`). Returns
+/// `None` for ordinary packets from the port's own addresses, and for all frames in a wire.
 pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static str> {
     let Side::Port(_, port) = entry.side else { return None };
     if entry.network.kind == NetworkKind::Wire {
@@ -282,42 +283,43 @@ pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static
     let is_own = source.is_some_and(|ip| own.contains(&ip));
     let dhcp = |at: usize, client: u16| packet.get(at..at + 2) == Some(&client.to_be_bytes());
     match ethernet.ethertype() {
-        _ if frame.is_tagged() => Some("it has a VLAN tag"),
-        _ if ethernet.source() != port.mac => Some("it is not from the port's own MAC address"),
-        ETHERTYPE_ARP => Some("it is ARP"),
-        ETHERTYPE_IPV4 | ETHERTYPE_IPV6 if !is_own => Some("it is not from the port's own IP address"),
-        ETHERTYPE_IPV4 if packet.first() != Some(&0x45) => Some("it has IP options"),
+        _ if frame.is_tagged() => Some("the frame has a VLAN tag"),
+        _ if ethernet.source() != port.mac => Some("the source MAC address is not the port's own"),
+        ETHERTYPE_ARP => Some("the frame is ARP"),
+        ETHERTYPE_IPV4 | ETHERTYPE_IPV6 if !is_own => Some("the source IP address is not the port's own"),
+        ETHERTYPE_IPV4 if packet.first() != Some(&0x45) => Some("the packet has IP options"),
         ETHERTYPE_IPV4 if packet.get(9) == Some(&PROTOCOL_UDP) && dhcp(22, 68) => {
-            Some("it is for a DHCP client")
+            Some("the packet is for a DHCP client")
         }
         ETHERTYPE_IPV6 => match packet.get(6) {
             Some(&PROTOCOL_TCP) => None,
-            Some(&PROTOCOL_UDP) if dhcp(42, 546) => Some("it is for a DHCP client"),
+            Some(&PROTOCOL_UDP) if dhcp(42, 546) => Some("the packet is for a DHCP client"),
             Some(&PROTOCOL_UDP) => None,
             Some(&PROTOCOL_ICMPV6) if !matches!(packet.get(40), Some(133..=137)) => None,
-            Some(&PROTOCOL_ICMPV6) => Some("it is neighbour discovery"),
-            _ => Some("it has extension headers"),
+            Some(&PROTOCOL_ICMPV6) => Some("the packet is IPv6 neighbor discovery"),
+            _ => Some("the packet has IPv6 extension headers"),
         },
         _ => None,
     }
 }
 
-/// As [`closer_look`], for a frame that this host's own port gets. The ports of vswitchd are in the first `guarded` blocks of 256.
+/// Returns the reason why a frame to the host's own port takes the slow path, in addition to [`closer_look`]. The TCP and UDP
+/// ports of vswitchd are below `guarded` times 256.
 pub fn closer_look_for_host(host: &Port, guarded: u16, frame: &Frame<'_>) -> Option<&'static str> {
     let bytes = frame.bytes();
     let headers = Headers::parse(bytes).filter(|headers| {
         [PROTOCOL_TCP, PROTOCOL_UDP].contains(&headers.protocol) && !headers.is_fragment(bytes)
     });
     let Some(headers) = headers else {
-        return Some("this host gets only TCP and whole datagrams from the kernel");
+        return Some("only unfragmented TCP and UDP packets take the fast path to this host");
     };
     let own = [host.ipv4.map(IpAddr::V4), host.ipv6.map(IpAddr::V6)];
     if !own.contains(&Some(headers.ends(bytes)[1])) {
-        return Some("it is not for this host's address in the network");
+        return Some("the destination is not this host's address in the network");
     }
     let block = bytes.get(headers.transport_at + 2);
     let is_guarded = block.is_none_or(|block| u16::from(*block) < guarded);
-    is_guarded.then_some("it is for one of the lower ports of this host, as vswitchd has")
+    is_guarded.then_some("the destination port is in the low range that includes vswitchd's own ports")
 }
 
 fn connection_request(ends: &Envelope, source_port: u16, port: u16) -> Vec<u8> {

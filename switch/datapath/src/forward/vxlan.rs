@@ -16,10 +16,10 @@ use crate::frame::headers::{
 };
 use crate::frame::{Frame, TCP_CHECKSUM_AT, UDP_CHECKSUM_AT};
 
-/// Extracts the inner frame of a datagram from the underlay, with the checks that need no tables.
+/// Extracts the inner frame from a VXLAN datagram, and performs the checks that need no tables.
 ///
-/// VLAN tags are not checked here, since it depends on the sender whether the inner frame may have one. No offload metadata
-/// comes with the frame, so it is complete or corrupt.
+/// VLAN tags are not checked here, because whether they are allowed depends on the sender. The frame has no offload metadata, so
+/// its checksum is treated as complete.
 pub fn decapsulate(datagram: &[u8]) -> Result<(Vni, Frame<'_>), DropReason> {
     let packet = Vxlan::parse(datagram).map_err(|_| DropReason::BadVxlan)?;
     let frame = Frame::complete(packet.inner).map_err(|_| DropReason::BadVxlan)?;
@@ -27,11 +27,13 @@ pub fn decapsulate(datagram: &[u8]) -> Result<(Vni, Frame<'_>), DropReason> {
     Ok((vni, frame))
 }
 
-/// The virtio-net header of an unverified inner frame for a port with this MTU: empty, unless the checksum is partial.
+/// Returns the virtio-net header for delivering an unverified inner frame to a port with this MTU. The header is empty unless the
+/// frame's checksum is partial.
 ///
-/// On a virtual underlay, a kernel leaves the inner checksum of TCP and UDP to a physical interface that does not exist, and a
-/// UDP socket cannot report this. The checksum field then holds the sum of the pseudo-header. If a complete checksum has this
-/// value by chance, completing it again gives the same value. A corrupt one has it as rarely as it verifies.
+/// On a virtual underlay, the sending kernel leaves the inner TCP or UDP checksum to a NIC that does not exist, and a UDP socket
+/// cannot report this. The checksum field then holds the sum of the pseudo-header. If a complete checksum happens to have this
+/// value, completing it again gives the same value. A corrupt packet is no more likely to have this value than to pass
+/// verification.
 pub fn unfinished(frame: &Frame<'_>, mtu: usize) -> VnetHdr {
     let bytes = frame.bytes();
     let Some(vnet) = partial_checksum(bytes) else { return VnetHdr::default() };
@@ -45,13 +47,13 @@ pub fn unfinished(frame: &Frame<'_>, mtu: usize) -> VnetHdr {
     }
 }
 
-/// Completes the virtio-net header of a TCP segment with a partial checksum.
+/// Adds GSO information to the virtio-net header of a TCP segment with a partial checksum.
 ///
-/// Kernels that leave the checksum partial do not cut TSO frames either, and the size of the segments is lost. A frame that
-/// exceeds the MTU gets the segment size that fits it.
+/// A kernel that leaves the checksum partial also leaves TSO frames unsegmented, and their segment size is lost. A frame that
+/// exceeds the MTU is therefore given the largest segment size that fits.
 pub(super) fn uncut_tcp(vnet: VnetHdr, headers: &[u8], payload_bytes: usize, mtu: usize) -> VnetHdr {
     let Some((ethertype, network_at)) = network_header(headers) else { return vnet };
-    // One tag does not count against the MTU, a second one does, as in `Frame::packet_bytes`.
+    // As in `Frame::packet_bytes`, only the second VLAN tag counts against the MTU.
     let second_tag_bytes = (network_at - HEADER_BYTES).saturating_sub(VLAN_TAG_BYTES);
     let header_bytes = headers.len() - network_at + second_tag_bytes;
     let gso_type = if ethertype == ETHERTYPE_IPV6 { GSO_TCPV6 } else { GSO_TCPV4 };
@@ -68,14 +70,17 @@ pub(super) fn uncut_tcp(vnet: VnetHdr, headers: &[u8], payload_bytes: usize, mtu
     }
 }
 
-/// Decapsulates a message that is one datagram with a USO frame inside, though the kernel reports several datagrams.
+/// Decapsulates a received message that the kernel reports as several datagrams, but that is really one datagram containing a USO
+/// frame.
 ///
-/// On a virtual underlay, kernels do not cut USO frames either, and a socket with UDP_GRO reports the inner segment size as the
-/// outer one. Such a message is recognized by its first inner packet, whose header gives exactly the length of the whole
-/// message and whose checksum is partial. No node of the cluster sends packets with a wrong length ([`super::gso`] drops them).
-/// A static remote may forward such packets of its containers, but it puts a VXLAN header in front of each datagram. So if there
-/// is one where the second datagram would begin, there are several, and no sender can claim the datagrams after its own. A
-/// payload with these bytes by chance, 40 matching bits, costs its frame.
+/// On a virtual underlay, the sending kernel leaves USO frames unsegmented, and a socket with UDP_GRO reports the inner segment
+/// size as the outer one. In such a message, the first inner packet has a partial checksum, and its IP length covers exactly the
+/// whole message.
+///
+/// A sender must not be able to swallow later datagrams by stating a false length. Cluster nodes never send such packets
+/// ([`super::gso`] drops them). A static remote might, but it puts a VXLAN header in front of each datagram. So a message counts
+/// as several datagrams if a VXLAN header appears where the second one would start. If a payload matches those 40 bits by chance,
+/// its frame is lost.
 pub fn uncut(message: &[u8], segment_bytes: usize) -> Option<(Vni, Frame<'_>, VnetHdr)> {
     let gso_size = u16::try_from(segment_bytes).ok()?;
     if message.get(segment_bytes..).is_some_and(begins_with_header) {
@@ -91,7 +96,7 @@ pub fn uncut(message: &[u8], segment_bytes: usize) -> Option<(Vni, Frame<'_>, Vn
     (is_whole && is_udp && frame.bytes().len() > header_bytes).then_some((vni, frame, vnet))
 }
 
-/// Whether the bytes begin with a VXLAN header of any network. Senders set the reserved bits to zero (RFC 7348 section 5).
+/// Returns whether the bytes start with a VXLAN header with any VNI. Senders set the reserved bits to zero (RFC 7348 section 5).
 fn begins_with_header(bytes: &[u8]) -> bool {
     matches!(bytes, [8, 0, 0, 0, _, _, _, 0, ..])
 }
@@ -112,13 +117,13 @@ fn partial_checksum(frame: &[u8]) -> Option<VnetHdr> {
     is_partial.then(|| VnetHdr { flags: F_NEEDS_CSUM, csum_start, csum_offset, ..VnetHdr::default() })
 }
 
-/// Hash of a frame's flow: of addresses, protocol and ports; for fragments without the ports, which only the first one has; and
-/// of the MAC addresses for frames other than IP.
+/// Hashes a frame's flow, using its IP addresses, protocol and ports. Fragments are hashed without ports, because only the first
+/// fragment has them. Non-IP frames are hashed by their Ethernet header.
 ///
-/// A UDP flow with both fragmented and unfragmented datagrams therefore has two hashes, as in the kernel's own tunnels: a
-/// datagram of one kind may overtake one of the other.
+/// As in the kernel's own tunnels, fragmented and unfragmented packets of one UDP flow therefore get different hashes, and may be
+/// reordered.
 ///
-/// The hash is not keyed: a sender that provokes collisions only shares a source port with itself.
+/// The hash is not keyed, because a sender that provokes collisions only puts its own flows on the same source port.
 pub fn flow_hash(frame: &[u8]) -> u32 {
     let mut hasher = FixedState::default().build_hasher();
     match Headers::parse(frame) {
@@ -234,7 +239,7 @@ mod tests {
         (14..42).for_each(|n| assert_eq!(vnet(&frame[..n]), VnetHdr::default()));
     }
 
-    /// TCP with a partial checksum and this much payload, over IPv4 without options.
+    /// Builds an IPv4 TCP segment with a partial checksum and the given payload length.
     fn uncut_segment(flags: u8, payload_bytes: usize) -> Vec<u8> {
         let mut frame = ipv4(6, DF, 1, [0x30, 0x39, 0, 80]);
         frame.resize(34 + 20 + payload_bytes, 7);
@@ -298,7 +303,7 @@ mod tests {
         assert!(!is_uncut(&checked, 1000), "a finished checksum");
         let longer = [&message[..], &[0]].concat();
         assert!(!is_uncut(&longer, 1000), "something follows");
-        // The first of several datagrams, whose sender claims those after it, of his network or of another one.
+        // The first of several datagrams states a length that covers the later ones, which are in the same or another network.
         for vni in [0x10, 0x11] {
             let mut forged = message.clone();
             forged[1000..1008].copy_from_slice(&[8, 0, 0, 0, 0, vni, 0, 0]);

@@ -1,8 +1,8 @@
-//! Wires: networks of two ends, where whatever enters one leaves the other.
+//! Wires: point-to-point networks in which every frame that enters one end leaves the other.
 //!
-//! No address is looked at, learned or checked, and nothing is limited but by the settings of the ends' own links. So frames pass that
-//! no bridge forwards, such as those of LLDP, LACP and spanning tree, and frames between ends with the same MAC address. Only an end that
-//! is the host itself gets no more than [elsewhere](super::host_port).
+//! A wire does not inspect, learn or check addresses, and only the link settings of its ends limit its traffic. It therefore
+//! carries frames that a bridge would not forward, such as LLDP, LACP and spanning tree, and works even if both ends have the
+//! same MAC address. If one end is the host itself, the usual [host filter](super::host_port) still applies.
 
 use std::net::IpAddr;
 
@@ -13,13 +13,14 @@ use super::ingress::{EntryPoint, Ingress, Side};
 use super::tables::Tables;
 use super::verdict::{DropReason, Verdict};
 
-/// The verdict on frames from a port that is an end of a wire, unless the host may not have them; `None` for any other port.
+/// Returns the verdict for frames from a port that is an end of a wire, or `None` for any other port. The filter for frames to
+/// the host is not applied.
 pub fn wire_verdict(tables: &Tables, port: PortId) -> Option<Verdict> {
     let entry = EntryPoint::find(tables, Ingress::Port(port)).ok()?;
     (entry.network.kind == NetworkKind::Wire).then(|| other_end(tables, &entry))
 }
 
-/// The verdict on a frame in a wire, unless its receiver is the host, which does not get all.
+/// Returns the verdict for a frame in a wire. The caller must apply the host filter if the receiver is the host.
 #[inline]
 pub(super) fn other_end(tables: &Tables, entry: &EntryPoint<'_>) -> Verdict {
     let network = entry.network;

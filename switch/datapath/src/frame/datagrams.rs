@@ -1,14 +1,15 @@
-//! UDP datagrams that are sent together to one tunnel endpoint.
+//! Batches of UDP datagrams that are sent to one tunnel endpoint in a single call.
 
 use std::io::IoSlice;
 
-/// Largest number of UDP datagrams in one send (UDP_MAX_SEGMENTS of include/linux/udp.h before Linux 6.9, which doubled it).
+/// Maximum number of UDP datagrams per send (UDP_MAX_SEGMENTS in include/linux/udp.h before Linux 6.9, which doubled it).
 pub const DATAGRAMS_MAX: usize = 64;
 
-/// Largest number of bytes in one send without UDP headers: the payload of one IPv4 packet without options.
+/// Maximum number of payload bytes per send, which is the largest UDP payload of an IPv4 packet without options.
 pub const SEND_BYTES_MAX: usize = 65_507;
 
-/// UDP datagrams of the same length, but for the last, which may be shorter. Their bytes are gathered from pieces.
+/// A batch of UDP datagrams, stored as slices for a gathering write. All have the same length, except that the last may be
+/// shorter.
 #[derive(Debug, Clone, Copy)]
 pub struct Datagrams<'a> {
     slices: &'a [IoSlice<'a>],
@@ -23,7 +24,7 @@ impl<'a> Datagrams<'a> {
         Datagrams { slices, slices_each: slices.len().max(1), bytes_each: bytes, bytes }
     }
 
-    /// Several datagrams of two slices each.
+    /// Creates a batch in which each datagram consists of two slices.
     pub fn pairs(slices: &'a [IoSlice<'a>]) -> Datagrams<'a> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
         let bytes_each = slices.iter().take(2).map(|slice| slice.len()).sum();
@@ -34,12 +35,12 @@ impl<'a> Datagrams<'a> {
         self.slices.len().div_ceil(self.slices_each)
     }
 
-    /// Length of all datagrams together.
+    /// Returns the total length of all datagrams.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Length of each datagram but the last.
+    /// Returns the length of each datagram except the last.
     pub fn bytes_each(&self) -> usize {
         self.bytes_each
     }

@@ -1,4 +1,5 @@
-//! Positions of the headers in a frame. Bounds are checked here once: every offset in [`Headers`] is inside the frame.
+//! Locates the IP and transport headers in a frame. Bounds are checked once here, so every offset in [`Headers`] is inside the
+//! frame.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -13,24 +14,24 @@ pub const UDP_HEADER_BYTES: usize = 8;
 
 pub const VLAN_TAG_BYTES: usize = 4;
 
-/// Largest number of extension headers that are skipped. Linux accepts one of each kind it knows, which is fewer.
+/// Maximum number of IPv6 extension headers to skip. Linux accepts fewer, namely one of each kind that it knows.
 const IPV6_EXTENSIONS_MAX: usize = 8;
 
-/// The headers of an IP packet after at most two VLAN tags.
+/// The header positions of an IP packet in a frame with at most two VLAN tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Headers {
     pub is_ipv6: bool,
-    /// Start of the IP header, bytes from the start of the frame.
+    /// Offset of the IP header from the start of the frame.
     pub network_at: usize,
     pub protocol: u8,
-    /// Start of the transport header, after IP's options or extensions; at most the frame's length.
+    /// Offset of the transport header, after any IP options or extension headers. It never exceeds the frame's length.
     pub transport_at: usize,
-    /// Whether there is a routing header, so that the destination address is not the final one.
+    /// Whether the packet has an IPv6 routing header, which means that its destination address is not the final one.
     pub is_routed: bool,
 }
 
 impl Headers {
-    /// Finds the headers; `None` for a frame without a complete IP header. The transport header is not checked.
+    /// Locates the headers, or returns `None` if the frame has no complete IP header. The transport header is not validated.
     pub fn parse(frame: &[u8]) -> Option<Headers> {
         let (ethertype, network_at) = network_header(frame)?;
         let packet = frame.get(network_at..)?;
@@ -45,7 +46,7 @@ impl Headers {
         fits.then_some(Headers { is_ipv6, network_at, protocol, transport_at, is_routed })
     }
 
-    /// Length of the IP packet according to its header, which may be more than there is.
+    /// Returns the packet length stated in the IP header, which may exceed the bytes in the frame.
     pub fn packet_bytes(&self, frame: &[u8]) -> usize {
         let ip = &frame[self.network_at..];
         let length = |at: usize| usize::from(u16::from_be_bytes([ip[at], ip[at + 1]]));
@@ -55,11 +56,11 @@ impl Headers {
     pub fn is_fragment(&self, frame: &[u8]) -> bool {
         const IPV6_FRAGMENT: u8 = 44;
         let ip = &frame[self.network_at..];
-        // More fragments, or an offset.
+        // An IPv4 fragment has the More Fragments flag or a nonzero offset.
         if self.is_ipv6 { self.protocol == IPV6_FRAGMENT } else { ip[6] & 0x3f != 0 || ip[7] != 0 }
     }
 
-    /// Source and destination address, next to each other.
+    /// Returns the source and destination IP addresses as one slice.
     pub fn addresses<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
         let addresses = if self.is_ipv6 { 8..IPV6_HEADER_BYTES } else { 12..IPV4_HEADER_BYTES_MIN };
         &frame[self.network_at + addresses.start..self.network_at + addresses.end]
@@ -81,7 +82,7 @@ pub(super) fn is_vlan(ethertype: u16) -> bool {
     matches!(ethertype, ethernet::ETHERTYPE_VLAN | ethernet::ETHERTYPE_QINQ)
 }
 
-/// The EtherType after up to two VLAN tags, and the start of the header that it names.
+/// Skips up to two VLAN tags, and returns the EtherType and the offset of the network header.
 pub fn network_header(frame: &[u8]) -> Option<(u16, usize)> {
     let mut at = ethernet::HEADER_BYTES;
     for _ in 0..3 {
@@ -94,7 +95,7 @@ pub fn network_header(frame: &[u8]) -> Option<(u16, usize)> {
     None
 }
 
-/// The IPv4 counterpart of [`ipv6_headers`]. IPv4 has no routing header (RFC 791 section 3.1).
+/// Parses an IPv4 header, with the same result as [`ipv6_headers`]. IPv4 has no routing header (RFC 791 section 3.1).
 fn ipv4_header(packet: &[u8]) -> Option<(u8, usize, bool)> {
     let header = packet.first_chunk::<IPV4_HEADER_BYTES_MIN>()?;
     let bytes = usize::from(header[0] & 0x0f) * 4;
@@ -102,8 +103,8 @@ fn ipv4_header(packet: &[u8]) -> Option<(u8, usize, bool)> {
     fits.then_some((header[9], bytes, false))
 }
 
-/// Protocol, length of the header with its extensions, and whether one is a routing header (RFC 8200 section 4). A
-/// fragment header is not skipped, so the protocol of a fragment is that of the extension.
+/// Parses an IPv6 header and its extension headers (RFC 8200 section 4). Returns the protocol, the total header length, and
+/// whether there is a routing header. A fragment header is not skipped, but returned as the protocol.
 fn ipv6_headers(packet: &[u8]) -> Option<(u8, usize, bool)> {
     const HOP_BY_HOP: u8 = 0;
     const ROUTING: u8 = 43;
@@ -128,7 +129,7 @@ fn ipv6_headers(packet: &[u8]) -> Option<(u8, usize, bool)> {
     None
 }
 
-/// Header length from the data offset (RFC 9293 section 3.1).
+/// Returns the length of a TCP header from its data offset field (RFC 9293 section 3.1).
 pub fn tcp_header_bytes(transport: &[u8]) -> Option<usize> {
     let header = transport.first_chunk::<TCP_HEADER_BYTES_MIN>()?;
     let bytes = usize::from(header[12] >> 4) * 4;

@@ -1,37 +1,39 @@
-//! Datagrams by which the nodes of a cluster try the network between them.
+//! Probe packets that cluster nodes send to test the underlay network between them.
 //!
-//! They are VXLAN for network 0, which does not exist: no receiver passes them on, and all but the nodes of a cluster drop them.
+//! A probe is a VXLAN packet with the VNI 0, which no network uses. Receivers therefore never forward it, and anything other than
+//! a cluster node drops it.
 
 use vswitch_proto::id::NodeId;
 use vswitch_proto::wire::vxlan;
 
-/// Shortest frame, with the fields of [`Probe`].
+/// Minimum length of a probe frame, which holds the fields of [`Probe`].
 const FRAME_BYTES_MIN: usize = BEGIN.len() + 16;
 
-/// Position of a byte that is 1 if the kernel's VXLAN device has sent the frame.
+/// Offset of a byte that is 1 if the frame was sent through the kernel's VXLAN device.
 const DEVICE_AT: usize = FRAME_BYTES_MIN;
 
-/// Position in a frame for the VXLAN device of what that is told about its way. Receivers ignore it.
+/// Offset in a probe frame of the destination and flow hash for the kernel's VXLAN device. Receivers ignore these bytes.
 pub const WAY_AT: usize = 40;
 
-/// The I flag, which marks a valid network.
+/// VXLAN header with the VNI 0 and the I flag, which marks the VNI as valid.
 const HEADER: [u8; vxlan::HEADER_BYTES] = [8, 0, 0, 0, 0, 0, 0, 0];
 
-/// Two addresses that no interface has, the second type for local experiments (IEEE 802 section 9.2.4), and a mark.
+/// Start of every probe frame: two unused MAC addresses, Local Experimental EtherType 2 (IEEE 802 section 9.2.4), and a magic
+/// string.
 const BEGIN: [u8; 22] = *b"\x02\0\0\0\0\x01\x02\0\0\0\0\x02\x88\xb6vswprobe";
 
-/// A datagram's content.
+/// The contents of a probe packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Probe {
-    /// Random number that its receivers are asked for.
+    /// Random ID of the test run, used to query the receivers for the probes that arrived.
     pub trial: u64,
     pub sender: NodeId,
-    /// Whether the kernel's VXLAN device has sent it, as it sends the frames of the fast path.
+    /// Whether the probe was sent through the kernel's VXLAN device, like the frames of the fast path.
     pub is_by_device: bool,
 }
 
 impl Probe {
-    /// Makes a frame of this length, if that is enough for its fields.
+    /// Builds a probe frame that is padded to at least `bytes` bytes.
     pub fn to_frame(self, bytes: usize) -> Vec<u8> {
         let fields = [self.trial.to_be_bytes(), self.sender.0.to_be_bytes()].concat();
         let mut frame = [&BEGIN[..], &fields, &[u8::from(self.is_by_device)]].concat();
@@ -39,12 +41,12 @@ impl Probe {
         frame
     }
 
-    /// Makes a datagram with a frame of this length, without the headers of UDP and IP.
+    /// Builds the UDP payload of a probe: a VXLAN header and a frame of `frame_bytes` bytes.
     pub fn to_datagram(self, frame_bytes: usize) -> Vec<u8> {
         [&HEADER[..], &self.to_frame(frame_bytes)].concat()
     }
 
-    /// Reads a frame for network 0.
+    /// Parses the inner frame of a VXLAN packet with the VNI 0 as a probe.
     pub fn read(frame: &[u8]) -> Option<Probe> {
         let (trial, rest) = frame.strip_prefix(&BEGIN)?.split_first_chunk()?;
         let sender = NodeId(u64::from_be_bytes(*rest.first_chunk()?));

@@ -1,4 +1,4 @@
-//! One line about a frame, for people. It has addresses and kinds, and nothing of what the packet carries.
+//! One-line, human-readable summaries of frames. A summary shows addresses and protocols, but no payload.
 
 use std::fmt::{self, Display, Formatter};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,7 +11,7 @@ use super::headers::{Headers, PROTOCOL_TCP, PROTOCOL_UDP, network_header};
 const PROTOCOL_ICMP: u8 = 1;
 const PROTOCOL_ICMPV6: u8 = 58;
 
-/// A frame, or its beginning, whose [`Display`] is the line.
+/// Wraps a frame, which may be truncated, so that [`Display`] prints its summary.
 #[derive(Debug, Clone, Copy)]
 pub struct Summary<'a>(pub &'a [u8]);
 
@@ -60,7 +60,7 @@ fn at(ip: IpAddr, port: u16) -> std::net::SocketAddr {
     std::net::SocketAddr::new(ip, port)
 }
 
-/// Flags of a TCP header that say what a segment is for.
+/// Formats the TCP flags SYN, FIN, RST and ACK.
 struct Flags(u8);
 
 impl Display for Flags {
@@ -77,9 +77,9 @@ fn icmp(f: &mut Formatter<'_>, message: &[u8], from: IpAddr, to: IpAddr) -> fmt:
     let kind = message.first().copied();
     let name = match (from.is_ipv4(), kind) {
         (true, Some(8)) | (false, Some(128)) => "ping",
-        (true, Some(0)) | (false, Some(129)) => "answer to a ping",
+        (true, Some(0)) | (false, Some(129)) => "ping reply",
         (true, Some(3 | 11 | 12)) | (false, Some(1..=4)) => "ICMP error",
-        (false, Some(133..=137)) => "neighbour discovery",
+        (false, Some(133..=137)) => "neighbor discovery",
         _ => "ICMP",
     };
     write!(f, "{name} from {from} to {to}")
@@ -106,7 +106,7 @@ mod tests {
 
     fn summary(parts: &[&[u8]]) -> String {
         let frame = [&[&ADDRESSES[..]], parts].concat().concat();
-        // Whatever is cut off, there is a line.
+        // Every truncated frame still produces a summary.
         (0..frame.len()).for_each(|end| assert!(!Summary(&frame[..end]).to_string().is_empty()));
         Summary(&frame).to_string()
     }

@@ -1,7 +1,7 @@
-//! Frames from other hosts that the kernel has taken out of their tunnel, and that a worker decides about.
+//! The format in which the fast path passes decapsulated VXLAN frames to a worker.
 //!
-//! Each comes after a prefix that names its origin, and the prefix begins as a frame does: where the kernel has a VLAN tag beside
-//! the frame, it writes the tag after the two addresses of what it takes for one.
+//! Each frame has a prefix that identifies its origin. The prefix starts like an Ethernet header. If the frame has a VLAN tag in
+//! its metadata, the kernel therefore inserts the tag 12 bytes into the prefix.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,22 +12,23 @@ use super::headers::{VLAN_TAG_BYTES, is_vlan};
 
 pub const PREFIX_BYTES: usize = ORIGIN_AT + 32;
 pub const ETHERTYPE_AT: usize = 12;
-/// One for local experiments (IEEE 802 section 9.2.4), which no frame on a wire has here.
+/// EtherType of the prefix. It is reserved for local experiments (IEEE 802 section 9.2.4), so real frames here do not use it.
 pub const ETHERTYPE: u16 = 0x88b5;
-/// Offset of the origin: the VNI in four bytes, the tunnel endpoint in 16, eight unused ones, and 1 for IPv6 or 0 for IPv4, whose
-/// address is a number of four bytes. Numbers are in the machine's byte order.
+/// Offset of the origin in the prefix. The origin consists of the VNI (4 bytes), the tunnel endpoint (16 bytes), 8 unused bytes,
+/// and a word that is 1 for IPv6 or 0 for IPv4. An IPv4 address is stored as a `u32`. Numbers are in native byte order.
 pub const ORIGIN_AT: usize = 16;
 
-/// A network together with the tunnel endpoint of another host.
+/// Identifies a VXLAN tunnel by its network and the other host's tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tunnel {
     pub vni: Vni,
     pub vtep: IpAddr,
 }
 
-/// Reads the origin of a frame from a TAP, and writes the frame to `restored`, as if it had come without a prefix: after its
-/// virtio-net header, and with its VLAN tag. Returns its network, which is missing for network 0, and the tunnel endpoint that it came
-/// from. `None` if there is no such prefix.
+/// Strips the origin prefix from a frame read from a TAP, and writes the virtio-net header and the original frame, with its VLAN
+/// tag, to `restored`.
+///
+/// Returns the VNI (`None` for the VNI 0) and the tunnel endpoint that sent the frame. Returns `None` if the prefix is missing.
 pub fn restore(raw: &[u8], restored: &mut Vec<u8>) -> Option<(Option<Vni>, IpAddr)> {
     let (vnet, frame) = raw.split_first_chunk::<{ vnet_hdr::HEADER_BYTES }>()?;
     let ethertype =
@@ -52,9 +53,9 @@ pub fn restore(raw: &[u8], restored: &mut Vec<u8>) -> Option<(Option<Vni>, IpAdd
     Some((Vni::new(word(0)?), vtep))
 }
 
-/// A virtio-net header whose positions count from the end of the prefix.
+/// Adjusts the offsets in a virtio-net header for the removal of the prefix.
 fn without_prefix(mut vnet: [u8; vnet_hdr::HEADER_BYTES]) -> [u8; vnet_hdr::HEADER_BYTES] {
-    /// Positions of `hdr_len` and `csum_start`.
+    /// Offsets of `hdr_len` and `csum_start`.
     const COUNTED: [usize; 2] = [2, 6];
     for at in COUNTED {
         let before = u16::from_le_bytes([vnet[at], vnet[at + 1]]);
@@ -70,7 +71,7 @@ mod tests {
 
     const VTEP: [u8; 4] = [10, 8, 0, 2];
 
-    /// A TCP segment with a partial checksum, and perhaps a tag, as the kernel writes it.
+    /// Builds a prefixed TCP segment as the kernel writes it, with a partial checksum and an optional VLAN tag.
     fn raw(tag: &[u8], is_ipv6: u32) -> Vec<u8> {
         let checksum_at = (PREFIX_BYTES + tag.len() + 34) as u16;
         let mut raw = vec![vnet_hdr::F_NEEDS_CSUM, 0, 0, 0, 0, 0];

@@ -1,4 +1,4 @@
-//! Clients of published ports, as containers see them.
+//! Chooses the source address under which a container sees the clients of its published ports.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,17 +6,17 @@ use vswitch_proto::id::PortId;
 
 use crate::forward::tables::{FIRST_REMOTE_PORT, Network, Tables};
 
-/// Addresses of packets between a container and a client of its published port.
+/// The addresses used in packets between a container and a client of its published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientAddresses {
-    /// The client's own address, or the gateway's.
+    /// The client's own address, or the gateway's address if the container could not reply to the client directly.
     pub client: IpAddr,
     pub container: IpAddr,
 }
 
 impl ClientAddresses {
-    /// Chooses the addresses for the container behind the port `to`. The gateway stands for a client that the container cannot
-    /// answer. `None` if the container, or the network, has no address for that.
+    /// Chooses the addresses for a client of the container on port `to`. If the container could not reply to the client's
+    /// address, the gateway's address is used instead. Returns `None` if the container or the gateway has no suitable address.
     pub fn new(client: IpAddr, to: PortId, tables: &Tables) -> Option<ClientAddresses> {
         let (port, network) = tables.port(to)?;
         let ipv4 = port.ipv4.map(IpAddr::V4);
@@ -32,33 +32,33 @@ impl ClientAddresses {
     }
 }
 
-/// A container of this host that is a client of a published port.
+/// A container on this host that connects to a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalClient {
     pub port: PortId,
     pub address: SocketAddr,
 }
 
-/// Path of replies to a [`LocalClient`] at its own address.
+/// The path that replies take to a [`LocalClient`] that appears under its own address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyPath {
     /// Replies go to the gateway, as to any other client.
     Routed,
-    /// Replies go to the client's interface, since both containers are in one network. The switch has to take them out on the
-    /// way.
+    /// Replies are addressed directly to the client, because both containers are in the same network. The switch must intercept
+    /// them.
     Direct,
 }
 
 impl LocalClient {
-    /// Chooses the addresses of packets to the container behind the port `to`. `None` if that cannot answer to the client's own
-    /// address. Then the client is treated as the host, whose socket it uses.
+    /// Chooses the addresses for this client's packets to the container on port `to`. Returns `None` if that container cannot
+    /// reply to the client's own address. The client then appears as the host, whose socket it uses.
     pub fn addresses_for(&self, to: PortId, tables: &Tables) -> Option<(ClientAddresses, ReplyPath)> {
         let (port, network) = tables.port(to)?;
         let client = self.address.ip();
         let container = if client.is_ipv4() { port.ipv4.map(IpAddr::V4) } else { port.ipv6.map(IpAddr::V6) }?;
         let seen = ClientAddresses { client, container };
         if tables.is_member(port.vni, self.port) {
-            // The server's kernel drops packets from its own address, and containers of an isolated network cannot answer each
+            // The server's kernel drops packets from its own address, and containers in an isolated network cannot reply to each
             // other.
             let is_found = client != container && !network.is_isolated;
             return is_found.then_some((seen, ReplyPath::Direct));
@@ -67,11 +67,11 @@ impl LocalClient {
     }
 }
 
-/// Whether the container behind a port sends to this address by way of the gateway: none of its interfaces is in the address's
-/// subnet.
+/// Returns whether the container on port `to` reaches `client` through the gateway, which is true unless one of its interfaces is
+/// in the client's subnet.
 fn is_routed(client: IpAddr, to: PortId, tables: &Tables) -> bool {
     if to.0 >= FIRST_REMOTE_PORT {
-        // It is on another host, so that only the networks that it may be in are known.
+        // The container is on another host and its networks are unknown, so check the subnets of all networks.
         return !tables.outside.subnets.contains(client);
     }
     let has = |network: &Network| network.names.subnets.iter().any(|subnet| subnet.contains(&client));
@@ -95,7 +95,7 @@ mod tests {
     use crate::forward::tables::{Gateway, Port, Resolver};
     use crate::gateway::egress::Outside;
 
-    /// A network with a subnet and a gateway of each family.
+    /// Builds a dual-stack network with a gateway.
     fn network(subnets: [&str; 2], ipv4: &str, ipv6: &str) -> Network {
         let mut network = Network::default();
         network.names.subnets = subnets.map(|subnet| subnet.parse().unwrap()).to_vec();

@@ -1,27 +1,29 @@
-//! Rules on what containers may reach beyond their network.
+//! The egress policy, which controls the destinations that containers may reach outside their network.
 //!
-//! A flow out of a network is a socket of this host, so it could reach whatever the host reaches: its own services, other
-//! networks' gateways, the metadata service of a cloud. [`reach`] says for each flow whether it may begin, and where the host
-//! connects to. The rules, in this order:
+//! An outbound flow uses a socket on this host. Without a policy, it could reach anything that the host can, including the host's
+//! own services, the gateways of other networks, and a cloud's metadata service. For each flow, [`reach`] decides whether it is
+//! allowed and which address the host connects to. It applies these rules in order:
 //!
-//! 1. Networks that are internal, or whose egress is off, have no way out.
-//! 2. Never: unspecified, loopback, IPv6 link-local, multicast and broadcast addresses.
-//! 3. Only if a network's allow list has an entry just for it: IPv4 link-local addresses, and the other addresses at which
-//!    clouds serve credentials to their machines.
-//! 4. Never: subnets of any network of this host and of the cluster, the own one included. Its containers are reached through
-//!    the switch, and others' not at all.
-//! 5. Never: the UDP port of tunnel endpoints, at any address. The datagram would come from this host's address, and another node
-//!    may have more addresses than this one knows: it would take the datagram for a frame of any network. So it would an answer to a
-//!    client of a published port, and no such client has that port.
-//! 6. Never: the ports of vswitchd on this host and on the cluster's other nodes.
-//! 7. Not: the deny lists of this host and of the network, and whatever an allow list does not name.
+//! 1. Internal networks and networks with egress turned off have no outbound access.
+//! 2. Unspecified, loopback, IPv6 link-local, multicast and broadcast addresses are always blocked.
+//! 3. IPv4 link-local addresses and other cloud metadata addresses are blocked, unless the network's allow list names them
+//!    specifically.
+//! 4. The subnets of all networks on this host and in the cluster are always blocked, including the sender's own. Containers in
+//!    the same network are reached through the switch, and containers in other networks are not reachable.
+//! 5. The VXLAN UDP port is always blocked, at any address. Another node may have addresses that this node does not know. It
+//!    would accept a UDP packet from this host as a VXLAN frame for any network. For the same reason, clients of published ports
+//!    may not use that port as their source port.
+//! 6. The ports of vswitchd on this host and on other cluster nodes are always blocked.
+//! 7. Destinations on the host's or the network's deny list are blocked. If there is an allow list, so is everything that it
+//!    omits.
 //!
-//! An IPv6 address that translators or tunnels turn into an IPv4 address must pass for both.
+//! If an IPv6 address embeds an IPv4 address for a translator or tunnel, both addresses must pass.
 //!
-//! # Services of this host
-//! The gateway's own address stands for this host. A connection to one of the host's addresses reaches the services that
-//! listen on this address or on all, but none that listen on loopback only. On a host that has no other address,
-//! [`ANY_LISTENER`] does the same. Networks with [`Egress::loopback`] reach the loopback address itself.
+//! # Services on this host
+//! The gateway's address is an alias for this host. A connection to it goes to one of the host's addresses, so it reaches
+//! services that listen on that address or on all addresses, but not those that listen only on loopback. If the host has only
+//! loopback addresses, [`ANY_LISTENER`] has the same effect. Networks with [`Egress::loopback`] reach the loopback address
+//! itself.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -38,11 +40,11 @@ mod tests;
 
 pub use prefixes::Prefixes;
 
-/// A loopback address that no service has to itself, so that a connection to it reaches those that listen on all addresses.
+/// A loopback address that no service binds to, so that a connection to it reaches only services that listen on all addresses.
 pub const ANY_LISTENER: Ipv4Addr = Ipv4Addr::new(127, 86, 83, 87);
 
-/// Addresses at which clouds serve their machines' credentials, beside 169.254.0.0/16, by the documentation of AWS, Google,
-/// Oracle, Scaleway, Akamai, Alibaba and Azure.
+/// Addresses of cloud metadata services outside 169.254.0.0/16, taken from the documentation of AWS, Google, Oracle, Scaleway,
+/// Akamai, Alibaba and Azure.
 const METADATA_IPV4: [Ipv4Addr; 3] =
     [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
 const METADATA_IPV6: [Ipv6Addr; 5] = [
@@ -53,22 +55,23 @@ const METADATA_IPV6: [Ipv6Addr; 5] = [
     Ipv6Addr::new(0xfd00, 0x100, 0, 0, 0, 0, 0x100, 0x200),
 ];
 
-/// A network's own rules.
+/// The egress rules of one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Egress {
-    /// Whether the network has no way out: it is internal, or `vswitch.egress=off`. Names are not forwarded either.
+    /// Whether outbound traffic is disabled, because the network is internal or has `vswitch.egress=off`. DNS queries are not
+    /// forwarded either.
     pub is_off: bool,
     /// Whether the gateway's address leads to services on the host's loopback interface.
     pub loopback: bool,
-    /// The only destinations that may be reached; `None` for all.
+    /// The allowed destinations, or `None` to allow all destinations.
     allow: Option<Prefixes>,
-    /// Metadata addresses that the allow list names.
+    /// The cloud metadata addresses that the allow list names explicitly.
     metadata: Prefixes,
     deny: Prefixes,
 }
 
 impl Egress {
-    /// Rules with an allow list, which is without effect if it is empty, and a deny list.
+    /// Creates the rules from an allow list and a deny list. An empty allow list imposes no restriction.
     pub fn new(is_off: bool, loopback: bool, allow: &[IpNet], deny: &[IpNet]) -> Egress {
         let is_metadata = |prefix: &&IpNet| is_metadata(prefix.network()) && is_metadata(prefix.broadcast());
         Egress {
@@ -81,12 +84,12 @@ impl Egress {
     }
 }
 
-/// Service at a destination.
+/// The protocol and destination port of an outbound flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Service {
     Tcp(u16),
     Udp(u16),
-    /// Answers to pings.
+    /// ICMP echo (ping).
     Echo,
 }
 
@@ -99,33 +102,34 @@ impl Service {
     }
 }
 
-/// This host and its cluster, as containers of all networks see them.
+/// The facts about this host and its cluster that the egress policy of every network needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outside {
-    /// Subnets of all networks, on this host and in the cluster, and those of this host's interfaces in networks without any.
+    /// The subnets of all networks on this host and in the cluster. For networks without subnets, this includes the subnets of
+    /// the host's own interfaces in them.
     pub subnets: Prefixes,
     /// Destinations that no container may reach.
     pub deny: Prefixes,
     /// All addresses of this host.
     pub host: Prefixes,
-    /// Addresses of the interfaces that this host itself has in networks, each with its subnet and the interface's MAC address.
+    /// The MAC address and the IP address with prefix of each interface that connects this host to a network.
     pub on_ports: Vec<(MacAddr, IpNet)>,
-    /// Addresses of the cluster's other nodes, and of other tunnel endpoints.
+    /// Addresses of the other cluster nodes and of other tunnel endpoints.
     pub peers: Prefixes,
-    /// Ports of vswitchd on this host and its peers.
+    /// The ports that vswitchd listens on, on this host and on its peers.
     pub own_ports: Vec<u16>,
-    /// UDP port of all tunnel endpoints of the cluster.
+    /// The UDP port that all cluster nodes use for VXLAN.
     pub vxlan_port: u16,
-    /// Addresses of this host that the gateway's own ones stand for; never loopback addresses.
+    /// The host addresses that connections to a gateway's address are sent to. They are never loopback addresses.
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
 }
 
-/// Finds the address to which the host connects for a container that sends to `destination`; it is of the same family. To
-/// be called for each new flow, and for each new destination of a socket that serves several.
+/// Applies the egress policy to `destination`, and returns the address that the host must connect to, in the same address family.
+/// Call this for each new flow, and for each new destination of a socket that serves several.
 ///
 /// # Errors
-/// The reason why the destination is forbidden.
+/// Returns the drop reason if the destination is blocked.
 pub fn reach(
     tables: &Tables,
     network: &Network,
@@ -161,16 +165,16 @@ pub fn reach(
     }
 }
 
-/// Address that a socket is bound to before it connects to `address`. Otherwise the kernel would choose 127.0.0.1, which some
-/// services trust.
+/// Returns the address to bind a socket to before connecting to `address`, if one is needed. For `ANY_LISTENER`, the kernel would
+/// otherwise choose 127.0.0.1, which some services trust.
 pub fn source_for(address: IpAddr) -> Option<IpAddr> {
     (address == ANY_LISTENER).then_some(address)
 }
 
-/// Checks that a packet out of the network comes from an address of the network (BCP 38).
+/// Checks that an outbound packet has a source address in its own network (BCP 38).
 ///
 /// # Errors
-/// The reason to drop it.
+/// Returns the drop reason if it does not.
 #[inline]
 pub fn check_source(entry: &EntryPoint<'_>, source: IpAddr) -> Result<(), DropReason> {
     let is_own = match entry.side {
@@ -180,15 +184,15 @@ pub fn check_source(entry: &EntryPoint<'_>, source: IpAddr) -> Result<(), DropRe
     if is_own { Ok(()) } else { Err(DropReason::EgressSource) }
 }
 
-/// Whether no rule of any network opens these addresses.
+/// Returns whether all addresses of a prefix are reserved, so that no allow list can make them reachable.
 pub fn is_never_reached(prefix: &IpNet) -> bool {
-    // Shorter prefixes begin and end in different ranges.
+    // A shorter prefix could start and end in two different reserved ranges.
     let prefix_len_min = if prefix.addr().is_ipv4() { 4 } else { 8 };
     let ends = [prefix.network(), prefix.broadcast()];
     prefix.prefix_len() >= prefix_len_min && ends.into_iter().all(is_reserved)
 }
 
-/// Whether `address` may belong to a host of the subnet.
+/// Returns whether `address` is a usable host address in the subnet.
 fn is_host(subnet: &IpNet, address: IpAddr) -> bool {
     let is_broadcast = address.is_ipv4() && address == subnet.broadcast();
     subnet.contains(&address) && address != subnet.network() && !is_broadcast
@@ -200,34 +204,34 @@ impl Outside {
         address.is_loopback() || self.host.contains(address)
     }
 
-    /// Whether packets from this address may come from containers: this host's or another node's.
+    /// Returns whether the address belongs to this host or another node, so that packets from it may originate from containers.
     pub fn is_node(&self, address: IpAddr) -> bool {
         self.is_host(address) || self.peers.contains(address)
     }
 
-    /// Whether vswitchd has this port, here or on another node.
+    /// Returns whether vswitchd listens on this port, on this host or on another node.
     pub fn is_own_port(&self, port: u16) -> bool {
         self.own_ports.contains(&port)
     }
 
-    /// Whether tunnel endpoints may receive on a UDP port: those of the own cluster, and on the usual port those of the cluster
-    /// that another daemon of this host is in.
+    /// Returns whether a UDP port may be in use for VXLAN. That covers this cluster's port, and the standard port, which another
+    /// daemon on this host may use for its own cluster.
     pub fn is_tunnel_port(&self, port: u16) -> bool {
         [self.vxlan_port, vxlan::PORT].contains(&port)
     }
 
-    /// Address of this host that the gateway's `own` one stands for.
+    /// Returns the host address to connect to in place of `own`, an address of the gateway.
     fn stand_in(&self, own: IpAddr, loopback: bool) -> Result<IpAddr, DropReason> {
         match own {
             IpAddr::V4(_) if loopback => Ok(Ipv4Addr::LOCALHOST.into()),
             IpAddr::V6(_) if loopback => Ok(Ipv6Addr::LOCALHOST.into()),
             IpAddr::V4(_) => Ok(self.ipv4.unwrap_or(ANY_LISTENER).into()),
-            // There is one IPv6 loopback address only.
+            // IPv6 has only one loopback address, so it has no equivalent of `ANY_LISTENER`.
             IpAddr::V6(_) => self.ipv6.map(IpAddr::V6).ok_or(DropReason::EgressUnreachable),
         }
     }
 
-    /// Checks an address by the networks and services that have it.
+    /// Rejects reserved addresses, metadata addresses that are not allowed, and addresses in the subnet of any network.
     fn check_place(&self, egress: &Egress, address: IpAddr) -> Result<(), DropReason> {
         let is_open = || egress.metadata.contains(address);
         if is_reserved(address) {
@@ -239,7 +243,7 @@ impl Outside {
         if self.subnets.contains(address) { Err(DropReason::EgressIsolated) } else { Ok(()) }
     }
 
-    /// Checks an address by the deny lists and by the ports of vswitchd.
+    /// Rejects the ports of vswitchd and the addresses on a deny list.
     fn check_rules(&self, egress: &Egress, address: IpAddr, service: Service) -> Result<(), DropReason> {
         let is_own = service.port().is_some_and(|port| self.is_own_port(port));
         let is_tunnel = matches!(service, Service::Udp(port) if self.is_tunnel_port(port));
@@ -251,44 +255,44 @@ impl Outside {
     }
 }
 
-/// Whether an address is of no single host, or means the host that connects to it.
+/// Returns whether an address is reserved, because it does not identify a single host or refers to the local host.
 fn is_reserved(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => matches!(ip.octets(), [0 | 127 | 224..=239, ..] | [255, 255, 255, 255]),
-        // The first 16 bits are zero in `::`, `::1` and three forms of IPv4 addresses that are on no wire (RFC 4291 section
-        // 2.5.5, RFC 2765 section 2.1): the kernel connects to the IPv4 address.
+        // The first 16 bits are zero in `::`, in `::1`, and in three forms of embedded IPv4 address that never appear on a link
+        // (RFC 4291 section 2.5.5, RFC 2765 section 2.1). For those, the kernel connects to the IPv4 address.
         IpAddr::V6(ip) => matches!(ip.segments()[0], 0 | 0xfe80..=0xfebf | 0xff00..=0xffff),
     }
 }
 
-/// Whether a cloud may serve credentials at this address.
+/// Returns whether a cloud metadata service may use this address.
 fn is_metadata(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => ip.is_link_local() || METADATA_IPV4.contains(&ip),
-        // AWS has a whole prefix.
+        // AWS uses a whole prefix.
         IpAddr::V6(ip) => matches!(ip.segments(), [0xfd00, 0xec2, ..]) || METADATA_IPV6.contains(&ip),
     }
 }
 
-/// IPv4 addresses that translators and tunnels may turn an IPv6 address into.
+/// Returns the IPv4 addresses that a translator or tunnel might extract from an IPv6 address.
 fn embedded(ip: Ipv6Addr) -> [Option<Ipv4Addr>; 4] {
     let octets = ip.octets();
-    // Zeros do not stand for an address: packets for 0.0.0.0/8 are not forwarded.
+    // Ignore results in 0.0.0.0/8, because packets to them are never forwarded.
     let at = |places: [usize; 4]| {
         Some(Ipv4Addr::from(places.map(|place| octets[place]))).filter(|ip| ip.octets()[0] != 0)
     };
     const LAST: [usize; 4] = [12, 13, 14, 15];
-    // ISATAP (RFC 5214 section 6.1) has it in the last half, after any prefix.
+    // ISATAP (RFC 5214 section 6.1) embeds the address in the interface ID, under any prefix.
     let isatap = matches!(octets[8..12], [0 | 2, 0, 0x5e, 0xfe]);
     let isatap = if isatap { at(LAST) } else { None };
     match ip.segments() {
         // NAT64 (RFC 6052 section 2.1).
         [0x64, 0xff9b, 0, 0, 0, 0, ..] => [at(LAST), None, None, None],
-        // NAT64 in one site, with a prefix of 48, 56, 64 or 96 bits (RFC 8215, RFC 6052 section 2.2).
+        // Local-use NAT64, with a prefix of 48, 56, 64 or 96 bits (RFC 8215, RFC 6052 section 2.2).
         [0x64, 0xff9b, 1, ..] => [at([6, 7, 9, 10]), at([7, 9, 10, 11]), at([9, 10, 11, 12]), at(LAST)],
         // 6to4 (RFC 3056 section 2).
         [0x2002, ..] => [at([2, 3, 4, 5]), isatap, None, None],
-        // Teredo (RFC 4380 section 4): its server, and the client with all bits inverted.
+        // Teredo (RFC 4380 section 4) embeds the server's address, and the client's address with all bits inverted.
         [0x2001, 0, ..] => {
             let client = Ipv4Addr::from_bits(!(ip.to_bits() as u32));
             [at([4, 5, 6, 7]), Some(client).filter(|ip| ip.octets()[0] != 0), isatap, None]

@@ -1,16 +1,17 @@
-//! Fragments of IP packets (RFC 791 section 3.2, RFC 8200 section 4.5): reassembly of packets from containers, and headers of
-//! fragments to containers.
+//! IP fragmentation (RFC 791 section 3.2, RFC 8200 section 4.5): reassembles packets from containers, and fragments packets to
+//! containers.
 //!
-//! Flows need whole packets, since only the first fragment has the ports. Reassembly is done for packets that the gateway
-//! carries; between containers, fragments pass as they are.
+//! NAT needs whole packets, because only the first fragment contains the ports. Only packets that pass through the gateway are
+//! reassembled. Fragments between containers are forwarded unchanged.
 //!
-//! # Bounds
-//! Each container may have [`PACKETS_PER_PORT_MAX`] incomplete packets, and all together [`PACKETS_MAX`], so the memory is at
-//! most [`PACKETS_MAX`] times the longest packet. The oldest one gives way, and none is kept for longer than [`TIMEOUT`].
+//! # Limits
+//! There are at most [`PACKETS_PER_PORT_MAX`] incomplete packets per container and [`PACKETS_MAX`] in total, so the memory use is
+//! at most [`PACKETS_MAX`] times the maximum packet size. When a limit is reached, the oldest packet is evicted. A packet expires
+//! after [`TIMEOUT`].
 //!
 //! # Overlaps
-//! A packet whose fragments overlap is discarded, with the fragments that still come (RFC 5722). Repetitions of the same bytes
-//! are ignored, as RFC 8200 allows. Linux treats IPv4 and IPv6 alike in this.
+//! If fragments overlap, the packet is discarded, along with any of its fragments that arrive later (RFC 5722). Exact duplicates
+//! are ignored, as RFC 8200 allows. Linux applies the same rules to both IPv4 and IPv6.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -28,15 +29,15 @@ pub const PACKETS_PER_PORT_MAX: usize = 16;
 
 pub const PACKETS_MAX: usize = 64;
 
-/// Time after which a packet is given up.
+/// Time after which an incomplete packet is discarded.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Most gaps between the fragments of a packet. In order there is one at most.
+/// Maximum number of disjoint byte ranges in an incomplete packet. Fragments that arrive in order form a single range.
 const RUNS_MAX: usize = 64;
 
 const EXTENSION_BYTES: usize = 8;
 
-/// Largest length of the headers of a fragment, virtio-net and Ethernet included.
+/// Maximum length of a fragment's headers, including the virtio-net and Ethernet headers.
 pub const HEADERS_MAX: usize =
     vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES + IPV6_HEADER_BYTES + EXTENSION_BYTES;
 
@@ -54,29 +55,29 @@ struct PacketKey {
     id: u32,
 }
 
-/// A packet of which fragments are missing, or a place for one.
+/// A reassembly buffer for one packet.
 #[derive(Debug)]
 struct Incomplete {
-    /// `None` for an unused place, whose memory serves the next packet.
+    /// The packet being reassembled, or `None` if the buffer is free for reuse.
     key: Option<PacketKey>,
     began: Instant,
     mac: MacAddr,
     hops: u8,
-    /// Room for headers, and the payload after it.
+    /// Space for the headers, followed by the payload.
     bytes: Vec<u8>,
-    /// Parts of the payload that have come, ascending, with gaps between them.
+    /// The payload ranges received so far. They are sorted, and adjacent ranges are merged.
     runs: Vec<Range<usize>>,
-    /// Length of the payload, known from the last fragment.
+    /// Total length of the payload, known once the last fragment has arrived.
     total_bytes: Option<usize>,
-    /// Whether it has been discarded. It stays to recognize the fragments that still come.
+    /// Whether the packet was discarded. The entry is kept so that its remaining fragments are dropped too.
     is_void: bool,
 }
 
 impl Reassembler {
-    /// Takes a container's fragment. Returns the packet that it completes.
+    /// Adds a fragment from a container. Returns the reassembled packet if the fragment completes it.
     ///
     /// # Errors
-    /// The reason why the packet is discarded.
+    /// Returns the drop reason if the packet is discarded.
     pub fn take<'a>(
         &'a mut self,
         port: PortId,
@@ -84,7 +85,7 @@ impl Reassembler {
         now: Instant,
     ) -> Result<Option<Packet<'a>>, DropReason> {
         let fragment = match packet.fragment {
-            // A fragment that is the whole packet belongs to no other one (RFC 6946).
+            // An atomic fragment is processed on its own (RFC 6946).
             None | Some(Fragment { offset: 0, more: false, .. }) => {
                 return Ok(Some(Packet { fragment: None, ..*packet }));
             }
@@ -114,7 +115,7 @@ impl Reassembler {
         Ok(Some(Packet { may_fragment: true, ..whole }))
     }
 
-    /// Position of a packet, or of one that gives way to it.
+    /// Returns the index of the buffer for a packet. A new packet gets a free buffer or evicts the oldest packet.
     fn slot(&mut self, key: PacketKey, now: Instant) -> usize {
         let packets = &mut self.packets;
         for packet in packets.iter_mut() {
@@ -169,7 +170,8 @@ impl Incomplete {
         self.runs.clear();
     }
 
-    /// Adds a fragment; the payload begins at `payload_at` in the memory. False if it does not fit the others.
+    /// Copies a fragment into the buffer, where the payload starts at `payload_at`. Returns false if the fragment is invalid or
+    /// conflicts with earlier fragments.
     fn add(&mut self, payload_at: usize, fragment: Fragment, payload: &[u8]) -> bool {
         let start = fragment.offset;
         let end = fragment.offset + payload.len();
@@ -187,7 +189,7 @@ impl Incomplete {
             (None, false) => self.total_bytes = Some(end),
             _ => {}
         }
-        // The first part that ends where this one begins, or later.
+        // Find the first range that ends at or after the start of this fragment.
         let first = self.runs.partition_point(|run| run.end < start);
         let overlapped = self.runs[first..].iter().find(|run| run.start < end && start < run.end);
         if let Some(run) = overlapped {
@@ -211,7 +213,7 @@ impl Incomplete {
     }
 }
 
-/// Parts of a transport message that is too long for the container's MTU, each with its place in the packet.
+/// Splits a transport message that exceeds the container's MTU. Returns each fragment with its byte range in the message.
 pub fn parts(
     ends: &Envelope,
     message_bytes: usize,

@@ -1,11 +1,11 @@
-//! ICMP errors to containers, about packets that do not reach their destination.
+//! Generates ICMP errors for containers whose packets cannot be delivered.
 //!
-//! [`error`] writes a message of ICMP (RFC 792) or ICMPv6 (RFC 4443) that quotes the packet, so that the container's kernel
-//! finds the socket that sent it. A packet that was sent earlier is restored by [`Packet::recall`].
+//! [`error`] writes an ICMP (RFC 792) or ICMPv6 (RFC 4443) message that quotes the packet, so that the container's kernel can
+//! find the sending socket. If the packet was sent earlier, [`Packet::recall`] reconstructs it.
 //!
-//! Some packets must never be answered with an error, or errors would multiply (RFC 1812 section 4.3.2.7, RFC 4443 section 2.4
-//! (e)): errors themselves, packets to several receivers or from an address that is not one host's, and fragments but the first.
-//! [`IcmpRateLimit`] limits the number of errors for the others.
+//! To prevent error storms, some packets never trigger an error (RFC 1812 section 4.3.2.7, RFC 4443 section 2.4 (e)). These are
+//! ICMP errors, multicast and broadcast packets, packets without a valid unicast source, and fragments after the first.
+//! [`IcmpRateLimit`] limits the rate of all other errors.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -21,32 +21,32 @@ mod outbound;
 
 pub use outbound::{ContainerError, Quote, is_error};
 
-/// Largest packet with an error: that of ICMP (RFC 1812 section 4.3.2.3), and that of ICMPv6, which is the smallest MTU of IPv6
-/// (RFC 4443 section 2.4 (c)).
+/// Maximum size of an error packet for ICMP (RFC 1812 section 4.3.2.3) and for ICMPv6, where it is the minimum IPv6 MTU (RFC 4443
+/// section 2.4 (c)).
 const ERROR_BYTES_MAX: (usize, usize) = (576, 1280);
 
-/// Largest result of [`error`].
+/// Maximum number of bytes that [`error`] writes.
 pub const ROOM_BYTES: usize = vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES + ERROR_BYTES_MAX.1;
 
-/// Length of the header of an error; the quoted packet follows.
+/// Length of the header of an ICMP error, which precedes the quoted packet.
 pub const HEADER_BYTES: usize = 8;
 
 /// The reason why a packet does not reach its destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Problem {
-    /// This host has no route.
+    /// This host has no route to the destination.
     NetUnreachable,
     HostUnreachable,
     PortUnreachable,
-    /// A rule forbids it.
+    /// The egress policy blocks the packet.
     Prohibited,
-    /// It is larger than the MTU of the path, and must not be sent in fragments.
+    /// The packet exceeds the path MTU and must not be fragmented.
     TooBig {
         mtu: u32,
     },
-    /// Its time to live, or hop limit, has run out.
+    /// The packet's TTL or hop limit has run out.
     Expired,
-    /// A router or host beyond the gateway has sent this error: its type, its code, and the four bytes after its checksum.
+    /// An error relayed from an external router or host, with its type, its code, and the four bytes after its checksum.
     Relayed {
         kind: u8,
         code: u8,
@@ -55,7 +55,7 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// The error that tells a container about a dropped packet; `None` for drops that it is not told about.
+    /// Returns the ICMP error to send to a container for a drop reason, or `None` if the drop is silent.
     pub fn of(reason: DropReason) -> Option<Problem> {
         match reason {
             DropReason::EgressOff
@@ -68,7 +68,8 @@ impl Problem {
         }
     }
 
-    /// Type, code and the four bytes after the checksum. `None` for a relayed message that is not an error.
+    /// Returns the ICMP type, the code, and the four bytes after the checksum. Returns `None` for a relayed message that is not
+    /// an error.
     fn message(self, is_ipv6: bool) -> Option<(u8, u8, u32)> {
         let (v4, v6) = match self {
             Problem::NetUnreachable => ((3, 0, 0), (1, 0, 0)),
@@ -86,10 +87,10 @@ impl Problem {
     }
 }
 
-/// Writes an error about a container's packet, after an empty virtio-net header, and returns its length. It comes from
-/// `reporter` through the gateway with the MAC address `gateway`.
+/// Writes an ICMP error about a container's packet, preceded by an empty virtio-net header, and returns its length. The error has
+/// the source IP address `reporter` and the source MAC address `gateway`.
 ///
-/// `None` for a packet that must not be answered with an error, and if `room` is too small; [`ROOM_BYTES`] are enough.
+/// Returns `None` if the packet must not trigger an error or `room` is too small. [`ROOM_BYTES`] is always enough.
 pub fn error(
     packet: &Packet<'_>,
     gateway: MacAddr,
@@ -100,7 +101,7 @@ pub fn error(
     may_be_answered(packet).then(|| write_error(packet, gateway, reporter, problem, room))?
 }
 
-/// Like [`error`], but for a packet from any address.
+/// Writes an ICMP error like [`error`], without checking whether the packet may trigger one.
 fn write_error(
     packet: &Packet<'_>,
     gateway: MacAddr,
@@ -129,7 +130,7 @@ fn write_error(
     message[2..4].fill(0);
     message[4..8].copy_from_slice(&rest.to_be_bytes());
     message[HEADER_BYTES..].copy_from_slice(&packet.bytes[..quoted_bytes]);
-    // Only ICMPv6 covers the addresses (RFC 4443 section 2.3).
+    // Only the ICMPv6 checksum includes a pseudo-header (RFC 4443 section 2.3).
     let sum = if is_ipv6 { ends.pseudo_header(protocol, message_bytes) } else { Sum::default() };
     let checksum = sum.bytes(message).checksum();
     message[2..4].copy_from_slice(&checksum.to_be_bytes());
@@ -150,40 +151,41 @@ fn may_be_answered(packet: &Packet<'_>) -> bool {
     };
     let is_first = packet.fragment.is_none_or(|fragment| fragment.offset == 0);
     let is_query = match (packet.protocol, packet.transport.first()) {
-        // Echo, and what RFC 792 and RFC 950 have beside errors.
+        // Echo and the other query types of RFC 792 and RFC 950.
         (PROTOCOL_ICMP, kind) => matches!(kind, Some(0 | 8 | 13..=18)),
-        // RFC 4443 section 2.1: the upper half are informational messages. A redirect is not answered either.
+        // Types from 128 up are informational (RFC 4443 section 2.1). Redirects (137) must not trigger an error.
         (PROTOCOL_ICMPV6, kind) => matches!(kind, Some(128..=136 | 138..)),
         _ => true,
     };
     has_one_end_each && is_first && is_query
 }
 
-/// Whether an address is that of one host (RFC 1122 section 3.2.1.3).
+/// Returns whether an address identifies a single host (RFC 1122 section 3.2.1.3).
 fn is_host(source: Ipv4Addr) -> bool {
     let [first, ..] = source.octets();
     (1..224).contains(&first) && !source.is_loopback()
 }
 
-/// Limit on errors to one container (RFC 1812 section 4.3.2.8), a virtual schedule as that of storm control.
+/// Rate limiter for the ICMP errors sent to one container (RFC 1812 section 4.3.2.8). It uses the same algorithm as storm
+/// control.
 #[derive(Debug, Clone, Copy)]
 pub struct IcmpRateLimit {
-    /// Time at which as many as possible may be sent at once again.
+    /// Time at which the token bucket is full again.
     full_at: Instant,
 }
 
 impl IcmpRateLimit {
-    /// Time between errors in the long run: 1,000 per second, as in Linux (`icmp_msgs_per_sec`).
+    /// Average interval between errors. This allows 1,000 per second, as Linux does (`icmp_msgs_per_sec`).
     const INTERVAL: Duration = Duration::from_millis(1);
 
-    /// Errors that may be sent at once: enough for a program that tries all ports or hops in parallel.
+    /// Maximum number of errors in a burst, enough for a program that probes many ports or hops in parallel.
     const BURST: u32 = 128;
 
     pub fn new(now: Instant) -> IcmpRateLimit {
         IcmpRateLimit { full_at: now }
     }
 
-    /// Whether another error may be sent; counts it if so.
+    /// Returns whether another error may be sent, and if so, takes a token.
     pub fn admit(&mut self, now: Instant) -> bool {
         let begin = self.full_at.max(now);
         let is_within = begin - now < IcmpRateLimit::INTERVAL * IcmpRateLimit::BURST;

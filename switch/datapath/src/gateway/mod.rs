@@ -1,27 +1,27 @@
-//! The gateway of a network: answers ARP, neighbour discovery and ping at its address, and resolves names.
+//! The gateway of a network, which replies to ARP, neighbor discovery, ping and DNS at its own address.
 //!
-//! [`answer`] takes a frame with the verdict [`Gateway`](crate::forward::Verdict::Gateway) and writes the frame that goes back to
-//! its sender. It answers (RFC 826, RFC 4861 section 7.2, RFC 792 and 4443):
+//! [`answer`] takes a frame with the verdict [`Gateway`](crate::forward::Verdict::Gateway) and writes the reply to its sender. It
+//! replies to these requests (RFC 826, RFC 4861 section 7.2, RFC 792 and RFC 4443):
 //!
-//! - ARP requests for the gateway's IPv4 address;
-//! - neighbour solicitations for its IPv6 address, as a router, which is all that a default route via that address needs;
-//! - echo requests to either address.
+//! - ARP requests for the gateway's IPv4 address.
+//! - Neighbor solicitations for its IPv6 address. The reply has the router flag, which is all that a default route needs.
+//! - Echo requests to either address.
 //!
-//! DNS queries are the business of [`dns`]: other servers may have to be asked before there is an answer.
+//! DNS queries are handled by [`dns`], because they may have to be forwarded to upstream servers.
 //!
-//! The answer to a container's duplicate check (RFC 5227 section 2.1, RFC 4862 section 5.4) defends the gateway's address. An
-//! announcement of that address is dropped by port security before.
+//! The gateway defends its address by replying to duplicate address probes (RFC 5227 section 2.1, RFC 4862 section 5.4). Port
+//! security drops announcements of that address before they get here.
 //!
-//! The gateway has no state and sends nothing by itself. It answers a frame with at most one frame, to the same container; storm
-//! control limits the rate.
+//! This code is stateless and never sends unsolicited frames. Each request gets at most one reply, which goes to the same
+//! container. Storm control limits the rate.
 //!
-//! # Limits
-//! Frames with a VLAN tag are not answered, and fragments not here: they are treated as packets that leave the network, whose
-//! sockets need them whole ([`fragments`]).
+//! # Limitations
+//! VLAN-tagged frames get no reply. Fragments are not handled here, but take the path of outbound packets, which includes
+//! reassembly ([`fragments`]).
 //!
 //! # Checksums
-//! Checksums of requests are verified. A frame with a partial checksum was never on a wire; it is accepted only if its offload
-//! metadata names exactly the checksum field that would have been verified. Checksums of answers are always complete.
+//! The checksums of requests are verified. A frame with a partial checksum has never crossed a physical link. It is accepted only
+//! if its offload metadata points to the checksum field that would otherwise be verified. Replies always have complete checksums.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -47,7 +47,7 @@ pub mod packet;
 pub mod tcp;
 pub mod udp;
 
-/// Hop limit of neighbour discovery, which proves that no router has forwarded the message (RFC 4861 section 7.1.1).
+/// Hop limit of neighbor discovery messages, which proves that no router has forwarded them (RFC 4861 section 7.1.1).
 const NDISC_HOP_LIMIT: u8 = 255;
 const ECHO_HOP_LIMIT: u8 = 64;
 
@@ -57,9 +57,9 @@ const ALL_NODES_MAC: MacAddr = MacAddr([0x33, 0x33, 0, 0, 0, 1]);
 /// Offset of the checksum in an ICMP or ICMPv6 message.
 const ICMP_CHECKSUM_AT: usize = 2;
 
-/// Writes the gateway's answer to `frame`, after an empty virtio-net header, and returns its length.
+/// Writes the gateway's reply to `frame`, preceded by an empty virtio-net header, and returns its length.
 ///
-/// `None` if there is no answer or `reply` is too small. The length of the longest frame plus 8 bytes is enough.
+/// Returns `None` if there is no reply or the buffer is too small. The maximum frame length plus 8 bytes is always enough.
 pub fn answer(network: &Network, frame: &Frame<'_>, reply: &mut [u8]) -> Option<usize> {
     let gateway = network.gateway.as_ref()?;
     let source = frame.ethernet().source();
@@ -74,8 +74,8 @@ pub fn answer(network: &Network, frame: &Frame<'_>, reply: &mut [u8]) -> Option<
     }
 }
 
-/// Whether a frame for the gateway's MAC address is a packet to another address, or to a service of this host. All others are
-/// questions that [`answer`] knows: ARP, ICMP and DNS to the gateway's own address.
+/// Returns whether a frame sent to the gateway's MAC address must be routed to another address or to a service on this host. The
+/// remaining frames are requests to the gateway itself: ARP, ICMP and DNS.
 pub fn is_transit(gateway: &Gateway, frame: &Frame<'_>) -> bool {
     let Some(headers) = Headers::parse(frame.bytes()) else { return false };
     let addresses = headers.addresses(frame.bytes());
@@ -86,16 +86,16 @@ pub fn is_transit(gateway: &Gateway, frame: &Frame<'_>) -> bool {
     let is_question = match headers.protocol {
         PROTOCOL_TCP => false,
         PROTOCOL_UDP => port() == Some(&dns::PORT.to_be_bytes()),
-        // An error can be about a client for which the gateway's address stands in.
+        // An ICMP error may concern a client that appears under the gateway's address.
         packet::PROTOCOL_ICMP | packet::PROTOCOL_ICMPV6 => !frame
             .bytes()
             .get(headers.transport_at)
             .is_some_and(|kind| icmp::is_error(*kind, headers.is_ipv6)),
         _ => true,
     };
-    // Fragments have to be put together first, which the uplink does.
+    // Fragments need reassembly, which the NAT gateway performs.
     let is_question = is_question && !headers.is_fragment(frame.bytes());
-    // Multicast is neighbour discovery; link-local addresses are never routed.
+    // IPv6 multicast is neighbor discovery, and link-local addresses are never routed.
     let is_local = matches!(destination, [0xff, ..] | [0xfe, 0x80..=0xbf, ..]) && headers.is_ipv6;
     !(is_own && is_question || is_local)
 }
@@ -209,8 +209,8 @@ fn answer_ipv6(gateway: &Gateway, frame: &Frame<'_>, reply: &mut [u8]) -> Option
     }
 }
 
-/// Writes a neighbour advertisement (RFC 4861 section 7.2.4). A container that probes for duplicates has no address yet: it gets
-/// the advertisement with the address of all nodes.
+/// Writes a neighbor advertisement (RFC 4861 section 7.2.4). A container that is probing for duplicates has no address yet, so
+/// its reply is sent to the all-nodes address.
 fn advertise(gateway: &Gateway, mac: MacAddr, asker: Ipv6Addr, reply: &mut [u8]) -> Option<usize> {
     let probe = asker.is_unspecified();
     let mut flags = NdiscNeighborFlags::ROUTER | NdiscNeighborFlags::OVERRIDE;
@@ -244,7 +244,8 @@ fn emit_icmpv6(
     Some(total)
 }
 
-/// Writes the virtio-net and Ethernet headers; returns zeroed room for exactly `payload_bytes`, and the total length.
+/// Writes the virtio-net and Ethernet headers. Returns a zeroed slice of exactly `payload_bytes` for the payload, and the total
+/// length.
 fn begin(
     reply: &mut [u8],
     from: MacAddr,
@@ -261,8 +262,8 @@ fn begin(
     Some((&mut bytes[ethernet::HEADER_BYTES..], total))
 }
 
-/// Whether to verify the checksum of the payload at `payload_at` in the frame, whose checksum field is at `field_at` in it: yes
-/// if it is complete, no if it is partial. `None` if the offload metadata names another field.
+/// Decides whether to verify a checksum: a complete checksum is verified, and a partial one is not. The checksum field is
+/// `field_at` bytes into the payload at `payload_at`. Returns `None` if the offload metadata points to a different field.
 fn checksum_to_verify(frame: &Frame<'_>, payload_at: usize, field_at: usize) -> Option<Checksum> {
     let vnet = frame.vnet();
     if !vnet.needs_csum() {
@@ -272,13 +273,13 @@ fn checksum_to_verify(frame: &Frame<'_>, payload_at: usize, field_at: usize) -> 
     (partial_at == (payload_at, field_at)).then_some(Checksum::None)
 }
 
-/// Whether an address is a valid source (RFC 1122 section 3.2.1.3).
+/// Returns whether an IPv4 address is valid as a source address (RFC 1122 section 3.2.1.3).
 fn is_valid_ipv4(source: Ipv4Addr, gateway: Ipv4Addr) -> bool {
     let is_invalid = source.is_unspecified() || source.is_multicast() || source.is_broadcast();
     !is_invalid && !source.is_loopback() && source != gateway
 }
 
-/// Whether an address is the gateway's own or its solicited-node multicast address (RFC 4291 section 2.7.1).
+/// Returns whether `destination` is the gateway's address or its solicited-node multicast address (RFC 4291 section 2.7.1).
 fn is_solicited(destination: Ipv6Addr, gateway: Ipv6Addr) -> bool {
     let [.., a, b, c] = gateway.octets();
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c];

@@ -1,4 +1,4 @@
-//! IP packets between a container and what is beyond its network.
+//! Parses and builds the IP packets that a container exchanges with external hosts.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,7 +13,7 @@ pub const PROTOCOL_ICMP: u8 = 1;
 pub const PROTOCOL_ICMPV6: u8 = 58;
 pub(super) const PROTOCOL_FRAGMENT: u8 = 44;
 
-/// Hops that a packet to a container may take, and that one from a container has left at least (RFC 1700).
+/// The default TTL or hop limit (RFC 1700). Packets to containers are sent with this value.
 pub const HOPS: u8 = 64;
 
 #[derive(Debug, Clone, Copy)]
@@ -22,38 +22,39 @@ pub struct Packet<'a> {
     pub mac: MacAddr,
     pub source: IpAddr,
     pub destination: IpAddr,
-    /// Protocol of `transport` (IANA's protocol numbers).
+    /// IANA protocol number of `transport`.
     pub protocol: u8,
     /// Time to live (IPv4) or hop limit (IPv6).
     pub hops: u8,
-    /// The whole packet, from its IP header on.
+    /// The whole packet, starting at its IP header.
     pub bytes: &'a [u8],
-    /// Transport header with its payload; for a fragment, its part of these.
+    /// The transport header and payload, or the part of them that is in this fragment.
     pub transport: &'a [u8],
     pub fragment: Option<Fragment>,
-    /// Payload of each segment in bytes, if the packet stands for several.
+    /// Number of payload bytes per segment, if this is a GSO packet.
     pub segment_bytes: Option<u16>,
-    /// Whether the checksum in the transport header is only that of the pseudo-header.
+    /// Whether the transport checksum is partial, covering only the pseudo-header.
     pub has_partial_checksum: bool,
-    /// Whether it may be sent on in fragments: it came in fragments, or is IPv4 without Don't Fragment.
+    /// Whether the packet may be fragmented when it is forwarded. This is true if it arrived in fragments, or is IPv4 without
+    /// Don't Fragment.
     pub may_fragment: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fragment {
     pub id: u32,
-    /// Offset of its first byte in the packet's payload.
+    /// Byte offset of the fragment within the payload of the original packet.
     pub offset: usize,
     pub more: bool,
 }
 
 impl<'a> Packet<'a> {
-    /// Parses the IP header of a frame. `None` for frames with a VLAN tag, and if the header is not valid.
+    /// Parses the IP header of a frame. Returns `None` if the frame has a VLAN tag or the header is invalid.
     pub fn parse(frame: &Frame<'a>) -> Option<Packet<'a>> {
         let headers = Headers::parse(frame.bytes()).filter(|_| !frame.is_tagged())?;
         let packet = frame.bytes().get(headers.network_at..)?;
         let bytes = packet.get(..headers.packet_bytes(frame.bytes())).filter(|_| !frame.vnet().is_gso());
-        // The length field of a segmented packet may be that of one segment, or zero.
+        // In a GSO packet, the length field may be zero or the length of one segment.
         let bytes = bytes.or_else(|| frame.vnet().is_gso().then_some(packet))?;
         let mut transport = bytes.get(headers.transport_at - headers.network_at..)?;
         let mut protocol = headers.protocol;
@@ -105,18 +106,18 @@ impl<'a> Packet<'a> {
         })
     }
 
-    /// Restores a packet that a container has sent earlier, for an error about it: from the ends of packets in the opposite
-    /// direction and the beginning of its transport message.
+    /// Reconstructs a packet that a container sent earlier, so that an ICMP error can quote it. `answer` holds the addresses of
+    /// the reply direction, and `transport` is the start of the packet's transport message.
     ///
     /// # Panics
-    /// If `room` is too small for the message at [`Envelope::transport_at`].
+    /// Panics if `room` is too small to hold the message at [`Envelope::transport_at`].
     pub fn recall(answer: &Envelope, protocol: u8, transport: &[u8], room: &'a mut [u8]) -> Packet<'a> {
         room[answer.transport_at()..][..transport.len()].copy_from_slice(transport);
         Packet::restore(answer, protocol, HOPS, transport.len(), room)
     }
 
-    /// Puts an IP header before a transport message that a container has sent. The message is in `room`, after
-    /// [`Envelope::transport_at`]; `answer` has the ends of packets in the opposite direction.
+    /// Prepends an IP header to a transport message that a container sent. The message must be in `room` at the offset
+    /// [`Envelope::transport_at`]. `answer` holds the addresses of the reply direction.
     pub(super) fn restore(
         answer: &Envelope,
         protocol: u8,
@@ -145,7 +146,8 @@ impl<'a> Packet<'a> {
         }
     }
 
-    /// Whether the transport checksum is right. A partial one belongs to a packet that was never on a wire.
+    /// Returns whether the transport checksum is valid. A partial checksum counts as valid, because such a packet has never
+    /// crossed a physical link.
     pub fn is_intact(&self) -> bool {
         self.has_partial_checksum
             || self.pseudo_header(self.protocol, self.transport.len()).bytes(self.transport).is_intact()
@@ -156,8 +158,8 @@ impl<'a> Packet<'a> {
     }
 }
 
-/// Whether the options of an IPv4 header (RFC 791 section 3.1) name further hops. Such packets are to be dropped (RFC 7126
-/// sections 4.3 and 4.4), like those whose options cannot be read.
+/// Returns whether IPv4 options (RFC 791 section 3.1) contain a source route or are malformed. Such packets must be dropped (RFC
+/// 7126 sections 4.3 and 4.4).
 fn has_source_route(mut options: &[u8]) -> bool {
     const END: u8 = 0;
     const NO_OPERATION: u8 = 1;
@@ -176,7 +178,7 @@ fn has_source_route(mut options: &[u8]) -> bool {
     }
 }
 
-/// Sum of the pseudo-header of a transport message of `bytes` bytes.
+/// Returns the sum of the pseudo-header for a transport message of `bytes` bytes.
 pub fn pseudo_header(source: IpAddr, destination: IpAddr, protocol: u8, bytes: usize) -> Sum {
     let mut addresses = [0; 32];
     let length = match (source, destination) {
@@ -190,13 +192,13 @@ pub fn pseudo_header(source: IpAddr, destination: IpAddr, protocol: u8, bytes: u
             addresses[4..8].copy_from_slice(&destination.octets());
             8
         }
-        // No packet has addresses of two families.
+        // A packet never mixes IPv4 and IPv6 addresses.
         _ => 0,
     };
     Sum::pseudo_header(&addresses[..length], protocol, bytes)
 }
 
-/// Ends of a packet to a container.
+/// The MAC and IP addresses of a packet from the gateway to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Envelope {
     /// MAC address of the network's gateway.
@@ -208,17 +210,17 @@ pub struct Envelope {
 }
 
 impl Envelope {
-    /// Position of the transport header after the virtio-net, Ethernet and IP headers.
+    /// Returns the offset of the transport header, which follows the virtio-net, Ethernet and IP headers.
     pub fn transport_at(&self) -> usize {
         let ip = if self.destination.is_ipv4() { IPV4_HEADER_BYTES_MIN } else { IPV6_HEADER_BYTES };
         vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES + ip
     }
 
-    /// Writes the Ethernet and IP headers of a packet with a transport message of `transport_bytes` bytes. The virtio-net
-    /// header before them is left to the caller.
+    /// Writes the Ethernet and IP headers for a transport message of `transport_bytes` bytes. The caller must write the
+    /// virtio-net header that precedes them.
     ///
     /// # Panics
-    /// If `room` is shorter than [`Self::transport_at`].
+    /// Panics if `room` is shorter than [`Self::transport_at`].
     pub fn write(&self, room: &mut [u8], protocol: u8, hops: u8, transport_bytes: usize) {
         let ethernet = &mut room[vnet_hdr::HEADER_BYTES..self.transport_at()];
         ethernet[..6].copy_from_slice(&self.container.0);
@@ -231,7 +233,7 @@ impl Envelope {
                 ip[0] = 0x45;
                 let bytes = IPV4_HEADER_BYTES_MIN + transport_bytes;
                 ip[2..4].copy_from_slice(&(bytes as u16).to_be_bytes());
-                // Don't Fragment, with which the identification may be zero (RFC 6864 section 4.1).
+                // Set Don't Fragment, which allows the IP ID to be zero (RFC 6864 section 4.1).
                 ip[6] = 0x40;
                 (ip[8], ip[9]) = (hops, protocol);
                 ip[12..16].copy_from_slice(&source.octets());

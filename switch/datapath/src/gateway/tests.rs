@@ -1,4 +1,5 @@
-//! Requests and answers as literal bytes; checksums computed by hand where they are new.
+//! Tests the gateway with requests and replies written as literal bytes. Checksums are computed independently of the code under
+//! test.
 
 use super::*;
 
@@ -11,7 +12,7 @@ fn network() -> Network {
     Network { gateway: Some(Gateway { mac, ipv4, ipv6 }), ..Network::default() }
 }
 
-/// The answer without its virtio-net header, which must be empty.
+/// Returns the gateway's reply without its virtio-net header, which must be empty.
 fn ask_with(vnet: [u8; 12], frame: &[u8]) -> Option<Vec<u8>> {
     let raw = [&vnet, frame].concat();
     let mut reply = vec![0xee; raw.len() + 8];
@@ -25,7 +26,7 @@ fn ask(frame: &[u8]) -> Option<Vec<u8>> {
     ask_with(NOTHING, frame)
 }
 
-/// `bytes` with one of them changed.
+/// Returns a copy of `bytes` with one byte changed.
 fn with(bytes: &[u8], at: usize, value: u8) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     assert_ne!(bytes[at], value);
@@ -58,7 +59,7 @@ fn an_arp_request_is_answered() {
 
 #[test]
 fn the_ipv4_address_is_defended() {
-    // RFC 5227: a probe has no sender address, an announcement has the claimed one.
+    // A probe has no sender address, and an announcement has the claimed address as its sender (RFC 5227).
     let mut probe = ARP_REQUEST;
     probe[28..32].fill(0);
     let answer = ask(&probe).unwrap();
@@ -110,7 +111,8 @@ fn a_ping_is_answered() {
     assert_eq!(ask(&padded).unwrap(), expected, "padding is not echoed");
 }
 
-/// Fills in a checksum, by RFC 1071 and not by the code under test. `start` is the sum of what the frame does not have.
+/// Fills in a checksum (RFC 1071) independently of the code under test. `start` is the sum of any pseudo-header fields that are
+/// not in the frame.
 fn with_checksum(mut frame: Vec<u8>, field: usize, summed: std::ops::Range<usize>, start: u32) -> Vec<u8> {
     frame[field..field + 2].fill(0);
     let words = frame[summed].chunks(2);
@@ -192,12 +194,12 @@ const SOLICITATION: [u8; 86] = [
     0x60, 0, 0, 0, 0, 32, 58, 255, // IPv6
     0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, // from fd00::2
     0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, 1, // to ff02::1:ff00:1
-    135, 0, 0, 0, 0, 0, 0, 0, // neighbour solicitation, checksum to be filled in
+    135, 0, 0, 0, 0, 0, 0, 0, // neighbor solicitation, checksum to be filled in
     0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, // for fd00::1
     1, 1, 2, 0x42, 172, 17, 0, 2, // source link-layer address
 ];
 
-/// Fills in the ICMPv6 checksum (RFC 8200 section 8.1), not by the code under test.
+/// Fills in the ICMPv6 checksum (RFC 8200 section 8.1) independently of the code under test.
 fn with_icmpv6_checksum(frame: Vec<u8>) -> Vec<u8> {
     let end = frame.len();
     with_checksum(frame, 56, 22..end, end as u32 - 54 + 58)
@@ -218,7 +220,7 @@ fn a_neighbour_solicitation_is_answered() {
     let request = with_icmpv6_checksum(SOLICITATION.to_vec());
     assert_eq!(ask(&request).unwrap(), with_icmpv6_checksum(expected.to_vec()));
 
-    // Neighbour unreachability detection asks the gateway alone, mostly without the option.
+    // Neighbor unreachability detection sends a unicast solicitation, usually without the link-layer address option.
     let mut unicast = request[..78].to_vec();
     unicast[..6].copy_from_slice(&[2, 0x42, 172, 17, 0, 1]);
     unicast[19] = 24;
@@ -229,7 +231,7 @@ fn a_neighbour_solicitation_is_answered() {
 
 #[test]
 fn the_ipv6_address_is_defended() {
-    // RFC 4862 section 5.4.2: from the unspecified address, without the option.
+    // A duplicate address probe has an unspecified source and no link-layer address option (RFC 4862 section 5.4.2).
     let mut probe = SOLICITATION[..78].to_vec();
     probe[19] = 24;
     probe[22..38].fill(0);

@@ -1,11 +1,12 @@
-//! UDP between containers and what is beyond their network.
+//! Userspace NAT for UDP between containers and external hosts.
 //!
-//! A container's port has one socket of this host, whatever it sends to (endpoint-independent mapping, RFC 4787 section 4.1), so
-//! that peers which learn its address from a third party can use it. [`Peers`] has the hosts that it has sent to; datagrams of
-//! others are dropped (address-dependent filtering, RFC 4787 section 5).
+//! Each UDP port of a container maps to one host socket for all destinations (endpoint-independent mapping, RFC 4787 section
+//! 4.1). A peer that learns this address from a third party can therefore use it. [`Peers`] records the hosts that the port has
+//! sent to, and datagrams from other hosts are dropped (address-dependent filtering, RFC 4787 section 5).
 //!
-//! A published port has the socket that its clients send to. [`Clients`] has the address of this host that each has used, which
-//! answers must come from, and stands in for clients whose own address would not lead back to the gateway.
+//! A published port has one socket that all of its clients send to. [`Clients`] records which host address each client used,
+//! because replies must come from that address. It also assigns a gateway port to each client whose own address the container
+//! would not route through the gateway.
 
 use std::hash::BuildHasher;
 use std::net::{IpAddr, SocketAddr};
@@ -19,11 +20,11 @@ use crate::frame::UDP_CHECKSUM_AT;
 use crate::frame::headers::{IPV6_HEADER_BYTES, PROTOCOL_UDP, UDP_HEADER_BYTES};
 use crate::recent::Recent;
 
-/// Largest length of the headers of a datagram to a container, virtio-net and Ethernet included.
+/// Maximum length of the headers of a UDP datagram to a container, including the virtio-net and Ethernet headers.
 pub const HEADERS_MAX: usize =
     vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES + IPV6_HEADER_BYTES + UDP_HEADER_BYTES;
 
-/// A datagram from a container, or several that were not segmented yet.
+/// A UDP datagram from a container, or a GSO packet that contains several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Datagram<'a> {
     pub source: u16,
@@ -32,16 +33,16 @@ pub struct Datagram<'a> {
 }
 
 impl<'a> Datagram<'a> {
-    /// Reads the transport message of a whole packet. `None` if its length or its checksum is wrong.
+    /// Parses the UDP header of an unfragmented packet. Returns `None` if the length or the checksum is wrong.
     pub fn parse(packet: &Packet<'a>) -> Option<Datagram<'a>> {
         let header = packet.transport.first_chunk::<UDP_HEADER_BYTES>()?;
         let number = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-        // Segments get their lengths and checksums later.
+        // In a GSO packet, the lengths and checksums are filled in only during segmentation.
         let bytes =
             if packet.segment_bytes.is_some() { packet.transport.len() } else { usize::from(number(4)) };
         let datagram = packet.transport.get(..bytes)?;
         let payload = datagram.get(UDP_HEADER_BYTES..)?;
-        // No checksum, which only IPv4 allows (RFC 768, RFC 8200 section 8.1).
+        // Zero means that there is no checksum, which only IPv4 allows (RFC 768, RFC 8200 section 8.1).
         let has_none = packet.source.is_ipv4() && number(UDP_CHECKSUM_AT.into()) == 0;
         let is_intact = packet.has_partial_checksum || has_none || {
             let pseudo = pseudo_header(packet.source, packet.destination, PROTOCOL_UDP, bytes);
@@ -58,7 +59,7 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// The UDP header of a datagram with this payload; its checksum is complete.
+    /// Builds the UDP header for this payload, with a complete checksum.
     pub fn header(self, ends: &Envelope, payload: &[u8]) -> [u8; UDP_HEADER_BYTES] {
         let bytes = UDP_HEADER_BYTES + payload.len();
         let mut header = self.unsummed(bytes);
@@ -67,8 +68,8 @@ impl Ports {
         header
     }
 
-    /// Writes all headers of a datagram to a container, or of several of `segment_bytes` bytes each, and returns their length. The
-    /// container's kernel completes the checksum.
+    /// Writes all headers of a UDP datagram to a container, and returns their length. If `segment_bytes` is set, the frame is a
+    /// GSO frame with that segment size. The checksum is left partial.
     pub fn write_headers(
         self,
         ends: &Envelope,
@@ -106,16 +107,16 @@ impl Ports {
     }
 }
 
-/// Most hosts that a container's port may exchange datagrams with at the same time.
+/// Maximum number of remote peers that one UDP port of a container may exchange datagrams with at a time.
 const PEERS_MAX: usize = 512;
 
-/// Remote ends that a container's port has sent to lately, each as a hash of its address: a stranger passes with a probability
-/// of one in 2^23 at most.
+/// The remote peers that a container's UDP port has recently sent to. Only hashes of their addresses are stored, so an unknown
+/// peer is accepted with a probability of at most 1 in 2^23.
 #[derive(Debug, Default)]
 pub struct Peers {
     hasher: RandomState,
     hashes: Vec<u32>,
-    /// Position of the one that the next replaces, once there are as many as there may be.
+    /// Index of the oldest entry, which is replaced next when the list is full.
     oldest: usize,
 }
 
@@ -142,38 +143,38 @@ impl Peers {
     }
 }
 
-/// Most clients in each generation.
+/// Maximum number of clients per generation of the cache.
 const GENERATION_MAX: usize = 2048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Client {
     pub address: SocketAddr,
-    /// Address of this host that it sends to; `None` if the kernel does not tell.
+    /// The host address that the client sends to, or `None` if the kernel does not report it.
     pub local: Option<IpAddr>,
     pub socket: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VisibleAs {
-    /// This one; usually the client's own.
+    /// The container sees the client under this address, which is usually the client's own.
     Address(SocketAddr),
-    /// A port of the gateway, at this address.
+    /// The container sees the client under this gateway address, with an assigned port.
     Gateway(IpAddr),
 }
 
-/// Clients of a published port, by the address that the container sees.
+/// The UDP clients of a published port, keyed by the address that the container sees.
 #[derive(Debug, Default)]
 pub struct Clients {
     clients: Recent<SocketAddr, Client, GENERATION_MAX>,
-    /// Ports of the gateway that stand for clients.
+    /// The gateway port assigned to each client that appears under the gateway's address.
     ports: Recent<SocketAddr, u16, GENERATION_MAX>,
 }
 
-/// Number of ports that are tried for a client before another one gives way.
+/// Number of gateway ports to try for a client before another client is evicted.
 const PORTS_TRIED: u16 = 32;
 
 impl Clients {
-    /// Notes a client that has sent something, and returns the address that the container sees.
+    /// Records a datagram from a client, and returns the source address that the container sees.
     pub fn admit(&mut self, client: Client, visible_as: VisibleAs) -> SocketAddr {
         let seen = match visible_as {
             VisibleAs::Gateway(gateway) => SocketAddr::new(gateway, self.port(client.address, gateway)),
@@ -185,12 +186,12 @@ impl Clients {
         seen
     }
 
-    /// The client that the container sees at this address.
+    /// Returns the client that the container sees under this address.
     pub fn find(&mut self, seen: SocketAddr) -> Option<Client> {
         self.clients.get(seen)
     }
 
-    /// The gateway's port that stands for a client: if possible the one that it had, or the number of its own.
+    /// Assigns a gateway port to a client. It prefers the client's previous gateway port, and then the client's own port number.
     fn port(&mut self, address: SocketAddr, gateway: IpAddr) -> u16 {
         let mut holder = |port| self.clients.get(SocketAddr::new(gateway, port)).map(|client| client.address);
         if let Some(port) = self.ports.get(address)
@@ -201,7 +202,7 @@ impl Clients {
         let mut candidates =
             (0..PORTS_TRIED).map(|step| address.port().wrapping_add(step.wrapping_mul(2039)).max(1));
         let port = candidates.clone().find(|&port| holder(port).is_none_or(|other| other == address));
-        // A busy port gives way; its client gets another one.
+        // If all candidates are in use, take over the last one. Its previous client is assigned a new port later.
         let port = port.or_else(|| candidates.next_back()).unwrap_or(1);
         self.ports.insert(address, port);
         port

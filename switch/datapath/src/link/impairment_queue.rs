@@ -1,16 +1,18 @@
-//! Impairment of the frames from one interface: which are lost or changed, and when the others are passed on.
+//! Link impairment for the frames from one interface: decides which frames are lost or corrupted, and when the others are
+//! released.
 //!
 //! # Theory of operation
-//! Each frame meets, in this order: loss, corruption, the wait for the rate, delay with jitter. The rate is that of a line, not
-//! a token bucket: a frame begins when the one before it has left. Frames stay in order, so a frame with less jitter waits for the
-//! one before it.
+//! Each frame goes through these stages in order: loss, corruption, rate limiting, and delay with jitter. The rate limit models a
+//! serial line instead of a token bucket, so a frame starts transmitting when the previous frame has finished. Frames are never
+//! reordered. A frame with less jitter waits for the frame before it.
 //!
-//! All random choices about a frame follow from the seed and the frame's number (SplitMix64; Steele, Lea and Flood, 2014). So the
-//! same frames are lost whatever else is set.
+//! All random choices for a frame are derived from the seed and the frame's sequence number (SplitMix64; Steele, Lea and Flood,
+//! 2014). A given seed therefore loses the same frames regardless of the other settings.
 //!
-//! # Bounds
-//! Frames wait for the rate for at most [`LINE_WAIT_MAX`], or 64 KiB of them. All frames of a queue take at most
-//! [`PIECES_MAX`] pieces of memory, and those of all queues what [`FrameMemory`] has. What exceeds this is dropped.
+//! # Limits
+//! The backlog for the rate limit holds at most [`LINE_WAIT_MAX`] worth of frames or 64 KiB, whichever is larger. One queue uses
+//! at most [`PIECES_MAX`] memory chunks, and all queues share the budget of a [`FrameMemory`]. Frames beyond these limits are
+//! dropped.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -22,88 +24,88 @@ use vswitch_proto::wire::vnet_hdr;
 use crate::forward::DropReason;
 use crate::frame;
 
-/// Longest time that frames wait for the rate, unless they are fewer than [`LINE_BYTES_MIN`].
+/// Maximum time that a frame waits for the rate limit, unless the backlog is smaller than [`LINE_BYTES_MIN`].
 const LINE_WAIT_MAX: Duration = Duration::from_millis(50);
 
-/// Bytes that may wait for the rate however long that takes.
+/// Backlog that is always allowed, in bytes, regardless of how long it takes to send.
 const LINE_BYTES_MIN: u64 = 64 << 10;
 
-/// Size of a piece of memory, which holds at least three of the longest frames.
+/// Size of a memory chunk, which holds at least three frames of the maximum size.
 const PIECE_BYTES: usize = 256 << 10;
 const _: () = assert!(PIECE_BYTES >= 3 * frame::BUFFER_BYTES);
 
-/// Most frames in a piece, whose places take memory too.
+/// Maximum number of frames per chunk. This limits the memory used for their metadata.
 const PIECE_FRAMES_MAX: usize = 2048;
 
-/// Most pieces of one queue: 32 MiB.
+/// Maximum number of chunks per queue (32 MiB).
 const PIECES_MAX: usize = 128;
 
-/// Most pieces that are kept while no frame is in them.
+/// Maximum number of empty chunks that are kept for reuse.
 const SPARE_MAX: usize = 4;
 
-/// Random numbers of each frame.
+/// Number of random values drawn for each frame.
 const DRAWS: u64 = 4;
 
 const MILLION: u128 = 1_000_000;
 const NS_PER_S: u64 = 1_000_000_000;
 
-/// Memory for the held frames of several queues.
+/// A memory pool for queued frames, shared by several queues.
 #[derive(Debug)]
 pub struct FrameMemory {
-    /// Pieces that may still be allocated.
+    /// Number of chunks that may still be allocated.
     left: usize,
     spare: Vec<Piece>,
 }
 
-/// Frames that lie one after the other.
+/// A memory chunk that stores frames back to back.
 #[derive(Debug, Default)]
 struct Piece {
     bytes: Vec<u8>,
     frames: Vec<Place>,
-    /// Number of frames that are gone.
+    /// Number of frames in this chunk that were already released.
     released: usize,
 }
 
-/// Place of a held frame within its piece.
+/// The position and timing of a queued frame within its chunk.
 #[derive(Debug, Clone, Copy)]
 struct Place {
     begin: usize,
     end: usize,
-    /// Time at which the line had sent it.
+    /// Time at which the simulated line finishes sending the frame.
     sent_at: Instant,
     release_at: Instant,
     is_queued: bool,
 }
 
-/// Frame that waits for its release.
+/// A queued frame that is waiting for its release time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Held<'a> {
-    /// The frame after its virtio-net header.
+    /// The frame, preceded by its virtio-net header.
     pub raw: &'a [u8],
-    /// Time at which the line had sent it, from when on its delay counts.
+    /// Time at which the simulated line finishes sending the frame. The delay starts at this time.
     pub sent_at: Instant,
     pub release_at: Instant,
-    /// Whether it had to wait for the frame before it to leave.
+    /// Whether the frame had to wait for the line to finish the previous frame.
     pub is_queued: bool,
 }
 
-/// Queue of the frames from one interface.
+/// Applies an impairment to the frames from one interface, and holds them until they are due.
 #[derive(Debug)]
 pub struct ImpairmentQueue {
     impairment: Impairment,
-    /// Number of frames so far, lost ones included.
+    /// Number of frames seen so far, including lost frames.
     frames: u64,
-    /// Time at which the line has sent all frames.
+    /// Time at which the simulated line finishes sending all queued frames.
     free_at: Instant,
-    /// Rest of the last division by the rate, in billionths of a bit.
+    /// Remainder of the last division by the rate, in billionths of a bit.
     rest: u64,
-    /// Release of the last frame, which no later one precedes.
+    /// Release time of the newest frame. Later frames are never released before it.
     last_release: Instant,
     pieces: VecDeque<Piece>,
 }
 
 impl FrameMemory {
-    /// Memory of this size, which is allocated as it is needed.
+    /// Creates a pool with a budget of `bytes`. The memory is allocated on demand.
     pub fn new(bytes: usize) -> FrameMemory {
         FrameMemory { left: bytes / PIECE_BYTES, spare: Vec::new() }
     }
@@ -138,15 +140,15 @@ impl ImpairmentQueue {
         &self.impairment
     }
 
-    /// Replaces the impairment for later frames, and begins its random choices anew. Frames stay in order.
+    /// Replaces the impairment for future frames and restarts the random sequence. Frames stay in order.
     pub fn set(&mut self, impairment: Impairment) {
         (self.impairment, self.frames) = (impairment, 0);
     }
 
-    /// Takes a frame after its virtio-net header, and returns whether a bit of it was changed.
+    /// Queues a frame, which starts with its virtio-net header. Returns whether one of its bits was corrupted.
     ///
     /// # Errors
-    /// The reason why it is dropped.
+    /// Returns the drop reason if the frame is lost or the queue is full.
     pub fn take(&mut self, raw: &[u8], now: Instant, memory: &mut FrameMemory) -> Result<bool, DropReason> {
         let draws = self.frames.wrapping_mul(DRAWS);
         let draw = |n: u64| random(self.impairment.seed, draws.wrapping_add(n));
@@ -180,13 +182,13 @@ impl ImpairmentQueue {
         Ok(is_changed)
     }
 
-    /// Longest time that frames wait for the rate.
+    /// Returns the maximum time that a frame may wait for the rate limit.
     fn wait_max(&self) -> Duration {
         let bits_ns = 8 * LINE_BYTES_MIN * NS_PER_S;
         LINE_WAIT_MAX.max(Duration::from_nanos(bits_ns / self.impairment.bits_per_s.max(1)))
     }
 
-    /// Has the line send a frame, and returns when that is done.
+    /// Schedules a frame on the simulated line, and returns the time at which it finishes sending.
     fn send(&mut self, bytes: usize, now: Instant) -> Instant {
         let bits_per_s = u128::from(self.impairment.bits_per_s);
         if bits_per_s == 0 {
@@ -201,7 +203,7 @@ impl ImpairmentQueue {
         self.free_at
     }
 
-    /// Delay of a frame: the mean, and up to the jitter more or less.
+    /// Returns the delay for a frame: the mean delay, plus or minus a random amount up to the jitter.
     fn delay(&self, random: u64) -> Duration {
         let Impairment { delay_us, jitter_us, .. } = self.impairment;
         let jitter_ns = jitter_us * 1_000;
@@ -209,7 +211,7 @@ impl ImpairmentQueue {
         Duration::from_nanos(least_ns + below(random, 2 * jitter_ns + 1))
     }
 
-    /// The next frame to be released.
+    /// Returns the next frame to be released.
     pub fn first(&self) -> Option<Held<'_>> {
         let piece = self.pieces.front()?;
         let &Place { begin, end, sent_at, release_at, is_queued } = piece.frames.get(piece.released)?;
@@ -237,7 +239,7 @@ impl Piece {
     }
 }
 
-/// The random number at a position of the sequence that a seed begins.
+/// Returns the random number at `position` in the sequence for `seed`.
 fn random(seed: u64, position: u64) -> u64 {
     let mut number = seed.wrapping_add(position.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -245,18 +247,18 @@ fn random(seed: u64, position: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-/// A random number below a limit.
+/// Scales a random number to the range `0..limit`.
 fn below(random: u64, limit: u64) -> u64 {
     ((u128::from(random) * u128::from(limit)) >> 64) as u64
 }
 
-/// Whether something happens that does so in this many cases of a million.
+/// Returns true with a probability of `ppm` parts per million.
 fn happens(random: u64, ppm: u32) -> bool {
     (u128::from(random) * MILLION) >> 64 < u128::from(ppm)
 }
 
-/// Changes a bit after the Ethernet header. Returns false for a frame without one, or whose checksum is yet to be computed: its
-/// receiver would not notice.
+/// Flips one bit after the Ethernet header, and returns whether it did. A frame is left unchanged if it has no payload, or if its
+/// checksum is still partial, because the receiver would not detect the error.
 fn corrupt(raw: &mut [u8], random: u64) -> bool {
     let Some((header, frame)) = raw.split_at_mut_checked(vnet_hdr::HEADER_BYTES) else { return false };
     let Some(payload) = frame.get_mut(ethernet::HEADER_BYTES..).filter(|payload| !payload.is_empty()) else {
@@ -265,7 +267,7 @@ fn corrupt(raw: &mut [u8], random: u64) -> bool {
     if header[0] & vnet_hdr::F_NEEDS_CSUM != 0 {
         return false;
     }
-    // Its receiver has to verify the checksum itself.
+    // Clear the flags, so that the receiver verifies the checksum itself.
     header[0] = 0;
     let bit = below(random, 8 * payload.len() as u64) as usize;
     payload[bit / 8] ^= 1 << (bit % 8);

@@ -187,7 +187,7 @@ fn congestion_marks_survive() {
     let mut frames = segments_of(&Whole { flags: ACK, ..whole.clone() });
     frames[1] = changed(&frames[1], |frame| frame[47] |= CWR);
     assert_eq!(sizes(&coalesce(&frames)), [1, 2]);
-    // A segment that was marked in transit (RFC 3168 section 5.3) differs from its neighbours.
+    // A segment that was marked in transit (RFC 3168 section 5.3) differs from its neighbors.
     let mut frames = segments_of(&Whole { tos: 2, ..whole });
     frames[1] = changed(&frames[1], |frame| frame[15] |= 1);
     let written = coalesce(&frames);
@@ -286,7 +286,7 @@ fn segment_with_a_partial_checksum_is_not_merged() {
 fn unmergeable_frame_keeps_its_place_in_the_flow() {
     let whole = Whole { flags: ACK, payload: vec![7; 4 * 1398], ..Whole::tcp(0) };
     let mut frames = segments_of(&whole);
-    // An acknowledgement without data and a fragment in the middle of a flow.
+    // An acknowledgment without data and a fragment in the middle of a flow.
     let mut ack = segments_of(&Whole { payload: vec![], flags: ACK, ..whole.clone() })[0].clone();
     ack = changed(&ack, |frame| frame[45] ^= 1);
     let mut fragment = frames[2].clone();
@@ -365,7 +365,7 @@ proptest! {
             };
             if *fate == 19 {
                 let bit = at.index(frame.len() * 8);
-                // Not in the EtherType: another protocol could overtake.
+                // Leave the EtherType intact, because a frame of another protocol could overtake the flow.
                 if bit / 8 > 13 {
                     frame[bit / 8] ^= 1 << (bit % 8);
                 }

@@ -77,13 +77,13 @@ fn an_interface_hands_over_what_leaves_in_one_send() {
 
 #[test]
 fn plain_frame_is_sent_unchanged() {
-    // Unchanged.
+    // A frame without offloads is sent unchanged.
     let plain = [&[0; 12][..], &[2; 12], &[8, 6], &[7; 28]].concat();
     let (datagrams, groups) = cut(&plain);
     assert_eq!(groups, [1]);
     assert_eq!(datagrams[0], [&[8, 0, 0, 0, 0, 0x10, 1, 0], &plain[12..]].concat());
 
-    // With a completed checksum, and odd lengths.
+    // A partial checksum is completed, even for odd lengths.
     for (is_udp, is_ipv6, bytes) in
         [(false, false, 1000), (true, false, 999), (false, true, 77), (true, true, 1)]
     {
@@ -99,7 +99,8 @@ fn plain_frame_is_sent_unchanged() {
     }
 }
 
-/// In UDP, zero means that there is no checksum (RFC 768). In TCP it is a value, and all ones are not (RFC 1624 section 3).
+/// A UDP checksum of zero means "no checksum" (RFC 768), so it is sent as all ones. In TCP, zero is valid and all ones is not
+/// (RFC 1624 section 3).
 #[test]
 fn a_checksum_of_zero_is_written_as_all_ones_only_in_udp() {
     for (is_udp, checksum_at, written) in [(true, 34 + 6, [0xff, 0xff]), (false, 34 + 16, [0, 0])] {
@@ -127,7 +128,7 @@ fn each_segment_has_the_tags_of_its_frame() {
         let (untagged, groups) = cut(&raw);
         for tags in [&[0x81, 0, 0, 5][..], &[0x88, 0xa8, 0, 6, 0x81, 0, 0, 7]] {
             let mut tagged = insert(raw.clone(), 12 + ADDRESS_BYTES, tags);
-            // The start of the checksum.
+            // Adjust `csum_start` for the tags.
             tagged[6] += tags.len() as u8;
             let insert = |datagram| insert(datagram, VXLAN_BYTES + ADDRESS_BYTES, tags);
             let expected: Vec<Vec<u8>> = untagged.iter().cloned().map(insert).collect();

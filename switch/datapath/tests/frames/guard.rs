@@ -36,7 +36,7 @@ fn mac(n: u8) -> MacAddr {
     MacAddr([2, 0x42, 10, 0, 0, n])
 }
 
-/// IPv4 address of a number; `None` is the unspecified address.
+/// Returns test IPv4 address number `n`, or the unspecified address for `None`.
 fn ipv4(n: Option<u8>) -> [u8; 4] {
     n.map_or([0; 4], |n| [10, 0, 0, 10 + n])
 }
@@ -155,7 +155,7 @@ fn rules() -> impl Strategy<Value = Rules> {
     )
 }
 
-/// GuardModel that collects the violations of a frame.
+/// The reference model, which collects the violations of a frame.
 struct GuardModel {
     rules: Rules,
     from: From,

@@ -337,8 +337,7 @@ fn two_hundred_hosts_ping_and_run_tcp_beside_another_network() {
         }
     }
     let counts = &networks.counts;
-    // Each host resolves a peer and the gateway with ARP and neighbour discovery, and pings the gateway
-    // twice.
+    // Each host resolves a peer and the gateway with ARP and neighbor discovery, and pings the gateway twice.
     assert!(counts.gateway >= 208 * 4, "{} for the gateway", counts.gateway);
     assert!(counts.flooded >= 208 * 2, "{} flooded", counts.flooded);
     assert!(counts.unicast >= 208 * TCP_BYTES / MTU, "{} to one port", counts.unicast);

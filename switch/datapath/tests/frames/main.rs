@@ -1,5 +1,5 @@
-//! Frames through the datapath, against models and simulated hosts. All are in one program, since each further one takes as long to
-//! link; only the count of allocations needs an allocator of its own.
+//! Tests the datapath against models and simulated hosts. The tests share one binary to save link time. Only the allocation test
+//! is separate, because it needs its own allocator.
 
 mod coalesce;
 mod gso;

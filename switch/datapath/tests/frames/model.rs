@@ -36,7 +36,7 @@ fn vni(n: u32) -> Vni {
     Vni::new(n + 1).unwrap()
 }
 
-/// MAC address of a number. There are few, so that they collide; the last ones are the gateway, broadcast,
+/// Returns test MAC address number `n`. There are only a few, so that they collide. The last ones are the gateway, broadcast,
 /// zero and a link-local group address.
 fn mac(n: u8) -> MacAddr {
     match n {

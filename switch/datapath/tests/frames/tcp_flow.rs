@@ -8,7 +8,7 @@ use vswitch_datapath::gateway::tcp::segment::{ACK, FIN, RST, SYN, Segment};
 
 use crate::tcp_world::{self, Faults, Plan, World};
 
-/// All combinations of address family and direction of opening.
+/// Returns a plan for each combination of IP version and connection direction.
 fn plans() -> impl Iterator<Item = Plan> {
     [(false, false), (false, true), (true, false), (true, true)]
         .into_iter()
@@ -28,7 +28,7 @@ fn both_ends_may_close_at_once() {
         let mut world = World::new(Plan { up_bytes: 0, down_bytes: 0, closes: false, ..plan });
         world.run_until("the flow opens", |world| world.container.state() == State::Established);
         world.pass(Duration::from_millis(10));
-        // The next step polls the container, which closes, and then the socket, whose end is there as well.
+        // In the next step, the container closes, and then the socket reports EOF as well.
         world.plan.closes = true;
         world.run_to_the_end();
     }
@@ -81,7 +81,7 @@ fn a_reset_of_either_end_reaches_the_other() {
     }
 }
 
-/// A server that answers and closes before it has read everything resets the connection after its answer.
+/// A server that replies and closes without reading everything sends a reset after its reply. The reply must still arrive.
 #[test]
 fn data_before_a_reset_arrives() {
     let mut world =
@@ -124,7 +124,7 @@ fn the_same_ports_serve_again_at_once() {
             });
             assert_eq!(world.container.received_bytes, 1000, "round {round}");
             assert_eq!((world.socket.taken_bytes, world.begun), (1000, round));
-            // This ends its TIME-WAIT, of which the gateway knows nothing.
+            // This ends the container's TIME-WAIT state without the gateway noticing.
             world.container.socket().abort();
             world.container.connect(tcp_world::remote(false).ip());
         }
@@ -159,7 +159,7 @@ fn an_idle_flow_ends_after_five_days_and_a_half_closed_one_after_two_hours() {
     assert_eq!(world.end, Some(false), "what the socket has taken is still delivered");
 }
 
-/// The container's stack gives up when nothing has answered its data or its probes for a minute.
+/// The container's stack times out if its data or keepalive probes go unanswered for a minute.
 #[test]
 fn a_container_learns_that_the_remote_end_is_gone() {
     for (up_bytes, probes) in [(0, true), (5000, false), (1, false)] {
@@ -205,7 +205,8 @@ fn a_container_that_asks_is_answered_for_a_remote_end_that_is_there() {
     }
 }
 
-/// RFC 5961: who guesses the addresses and ports, but not the sequence numbers, can neither end a flow nor add to it.
+/// An attacker who guesses the addresses and ports, but not the sequence numbers, can neither reset a connection nor inject data
+/// (RFC 5961).
 #[test]
 fn segments_outside_of_the_window_change_nothing() {
     let plan = Plan { up_bytes: 0, down_bytes: 0, closes: false, probes: false, ..Plan::default() };
@@ -252,10 +253,10 @@ proptest! {
         (queue_bytes, send_queue_bytes) in (1000usize..100_000, 1000usize..100_000),
     ) {
         let faults = Faults { lost, doubled, delayed };
-        // The container's stack forgets its timer when it gets a packet after the other end's FIN. So that must not come
-        // first, or nothing of the container may be lost then; here an overtaken packet is lost as well.
+        // smoltcp cancels its retransmission timer when it receives a packet after the peer's FIN. If that FIN comes first, none
+        // of the container's packets may be lost. Reordering counts as loss here.
         let faults_up = if container_waits { Faults { doubled, ..Faults::default() } } else { faults };
-        // A window at a time.
+        // Limit the transfer size, because only one window is sent per round trip.
         let (up_bytes, down_bytes) = (up_bytes.min(200 * send_buffer), down_bytes.min(200 * receive_buffer));
         let mut world = World::new(Plan {
             seed, is_ipv6, is_published, up_bytes, down_bytes, faults, faults_up, receive_buffer, send_buffer, speed, queue_bytes,

@@ -33,7 +33,7 @@ fn entry_time_is_refreshed_once_per_second() {
     assert_eq!(age_after(ms(0), ms(400)), Some(ms(400)));
     assert_eq!(age_after(ms(999), ms(999)), Some(ms(999)));
     assert_eq!(age_after(ms(1000), ms(1000)), Some(ms(0)));
-    // A worker whose burst began earlier does not turn it back.
+    // A worker with an older timestamp does not move the entry's time backward.
     assert_eq!(age_after(ms(0), ms(1001)), Some(ms(1)));
 }
 
@@ -74,7 +74,7 @@ fn without_an_age_nothing_is_learned() {
     assert_eq!(location_of(&fdb, 1, instant()), Some(AT_2));
 }
 
-/// Threads learn, move, flush and sweep the same few addresses; the books must balance when they are done.
+/// Several threads learn, move, flush and sweep the same few addresses. Afterward, the counts must match the entries.
 #[test]
 fn counts_survive_concurrent_changes() {
     let (fdb, t0) = (&Fdb::new(SMALL), instant());
@@ -122,13 +122,13 @@ fn address_behind_a_tunnel_endpoint_is_learned() {
     assert_eq!((fdb.forget_port(P1), fdb.flush(None)), (1, 3));
 }
 
-/// Numbers for IPv6 tunnel endpoints are used up: nothing is learned behind another one, and what was known stays.
+/// When the numbers for IPv6 tunnel endpoints run out, nothing is learned at a new endpoint, and existing entries are kept.
 #[test]
 fn tunnel_endpoint_without_a_number_is_refused() {
     let room = vteps::VTEPS_MAX + 2;
     let (fdb, t0) = (Fdb::new(FdbConfig { capacity: room, capacity_per_port: room, ..SMALL }), instant());
     let vtep = |at: usize| Location::Vtep(std::net::Ipv6Addr::from_bits(0xfd00 << 112 | at as u128).into());
-    // One address moves from endpoint to endpoint; each of these keeps its number.
+    // One address moves through many tunnel endpoints, each of which uses up a number.
     (0..vteps::VTEPS_MAX).for_each(|at| fdb.learn(vni(1), mac(0), vtep(at), t0));
     let (last, numberless) = (vtep(vteps::VTEPS_MAX - 1), vtep(vteps::VTEPS_MAX));
     assert_eq!((location_of(&fdb, 0, t0), fdb.stats().refused), (Some(last), 0));

@@ -1,8 +1,8 @@
-//! Numbers for IPv6 tunnel endpoints, whose addresses are too long for an entry of the database.
+//! Assigns numbers to IPv6 tunnel endpoints, because their addresses do not fit in a database entry.
 //!
-//! A number is never reused, since a reader may hold it, so they can run out after [`VTEPS_MAX`] different addresses in the life
-//! of a process. Only endpoints that the tables accept get one: nodes of the cluster and static remotes, of which there are at
-//! most half as many at a time.
+//! A number is never reused, because a reader may still hold it. The numbers therefore run out after [`VTEPS_MAX`] distinct
+//! addresses in the lifetime of the process. Only the tunnel endpoints in the tables (cluster nodes and static remotes) get a
+//! number, and at most half that many exist at a time.
 
 use std::collections::HashMap;
 use std::net::Ipv6Addr;
@@ -15,7 +15,7 @@ const CHUNK: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Vteps {
-    /// Addresses by number, in chunks; read without a lock.
+    /// The addresses indexed by number, allocated in chunks. Reading them takes no lock.
     addresses: [OnceLock<Box<[OnceLock<Ipv6Addr>; CHUNK]>>; CHUNKS],
     numbers: Mutex<HashMap<Ipv6Addr, u32>>,
 }
@@ -27,7 +27,7 @@ impl Default for Vteps {
 }
 
 impl Vteps {
-    /// The number of an address, a new one if it has none; `None` if there are none left.
+    /// Returns the number of an address, assigning a new one if necessary. Returns `None` if all numbers are used up.
     pub(super) fn number(&self, vtep: Ipv6Addr) -> Option<u32> {
         let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(&number) = numbers.get(&vtep) {
@@ -43,10 +43,10 @@ impl Vteps {
         Some(at as u32)
     }
 
-    /// The address with a number.
+    /// Returns the address that has the given number.
     ///
     /// # Panics
-    /// If [`Vteps::number`] has not returned this number.
+    /// Panics if the number was not returned by [`Vteps::number`].
     pub(super) fn get(&self, number: u32) -> Ipv6Addr {
         let at = number as usize;
         let address = self.addresses[at / CHUNK].get().and_then(|chunk| chunk[at % CHUNK].get());

@@ -18,7 +18,7 @@ struct World {
     now: Instant,
 }
 
-/// A frame without virtio-net header.
+/// Builds a frame without a virtio-net header.
 fn packet(
     builder: etherparse::PacketBuilderStep<IpHeaders>,
     flags: Option<u8>,
@@ -69,12 +69,12 @@ impl World {
         EntryPoint { vni: self.port.vni, network: &self.network, side }
     }
 
-    /// A client sends something by a node.
+    /// Simulates a packet from a client that is relayed by a node.
     fn ask(&self, node: usize, number: u32, flags: Option<u8>) {
         self.receive(node, packet(ip(client(number), CONTAINER), flags, (number % 60_000) as u16 + 1, false));
     }
 
-    /// Returns a frame from a node as the container gets it.
+    /// Passes in a frame from a node, and returns it as the container receives it.
     fn receive(&self, node: usize, bytes: Vec<u8>) -> Vec<u8> {
         self.pass(&self.entry(Side::Tunnel(NODES[node].into())), bytes)
     }
@@ -97,7 +97,7 @@ impl World {
         port
     }
 
-    /// Number of the node that an answer goes to.
+    /// Returns the index of the node that the container's reply is sent to.
     fn answer(&self, number: u32, flags: Option<u8>) -> Option<usize> {
         let bytes = packet(ip(CONTAINER, client(number)), flags, (number % 60_000) as u16 + 1, true);
         self.send(&bytes)
@@ -107,7 +107,7 @@ impl World {
         self.forward(bytes).map(|(node, _)| node)
     }
 
-    /// The node that gets a frame of the container, and the frame as that node gets it.
+    /// Forwards a frame from the container. Returns the receiving node and the frame as that node receives it.
     fn forward(&self, bytes: &[u8]) -> Option<(usize, Vec<u8>)> {
         let frame = Frame::complete(bytes).unwrap();
         let vtep = self.flows().find(self.port.vni, &frame, self.now)?;
@@ -148,16 +148,16 @@ fn ended_connection_frees_its_entry() {
         world.ask(0, number, Some(SYN));
         world.ask(0, number, Some(flags));
         assert!(world.flows().lock().open.is_empty());
-        // What is still on its way arrives, and does not open it again.
+        // Packets that are still in flight are delivered, but do not reopen the connection.
         world.ask(0, number, Some(0));
         assert_eq!(world.answer(number, Some(0)), Some(0));
         assert!(world.flows().lock().open.is_empty());
     }
-    // The container may be the first to end it.
+    // The container may also close the connection first.
     world.ask(0, 3, Some(SYN));
     assert_eq!(world.answer(3, Some(FIN)), Some(0));
     assert!(world.flows().lock().open.is_empty());
-    // Once it is over, the same ports may begin another one, by another node.
+    // After the connection has closed, the same ports can be reused through another node.
     world.ask(0, 3, Some(FIN));
     world.wait(LINGER);
     world.ask(1, 3, Some(SYN));

@@ -1,4 +1,4 @@
-//! Skips VLAN tags and extension headers in the way in which receivers do.
+//! Skips VLAN tags and IPv6 extension headers in the same way as a receiving host.
 
 use std::net::Ipv6Addr;
 
@@ -7,13 +7,13 @@ use vswitch_proto::wire::ethernet::{ETHERTYPE_QINQ, ETHERTYPE_VLAN, Ethernet};
 
 use crate::frame::headers::{IPV6_HEADER_BYTES, PROTOCOL_UDP};
 
-/// Largest number of VLAN tags that are skipped. The kernel removes any number of tags with VLAN 0.
+/// Maximum number of VLAN tags to skip. The kernel strips any number of tags with the VLAN ID 0.
 const TAGS_MAX: usize = 8;
 
-/// Largest number of IPv6 extension headers that are skipped. Senders use one of each kind.
+/// Maximum number of IPv6 extension headers to skip. Normal senders use at most one of each kind.
 const EXTENSIONS_MAX: usize = 16;
 
-/// Smallest part of a message in its first fragment (RFC 8200 section 4.5: fragments are multiples of 8).
+/// Minimum number of upper-layer bytes in a first fragment. Fragment sizes are multiples of 8 (RFC 8200 section 4.5).
 const MESSAGE_BYTES_MIN: usize = 8;
 
 const HOP_BY_HOP: u8 = 0;
@@ -22,7 +22,7 @@ const FRAGMENT: u8 = 44;
 const AUTHENTICATION: u8 = 51;
 const DESTINATION: u8 = 60;
 
-/// The EtherType after all VLAN tags, and the payload. `None` if there are too many tags.
+/// Skips all VLAN tags, and returns the EtherType and the payload. Returns `None` if there are too many tags.
 pub(super) fn untagged<'a>(frame: &Ethernet<'a>) -> Option<(u16, &'a [u8])> {
     let mut ethertype = frame.ethertype();
     let mut payload = frame.payload();
@@ -30,7 +30,7 @@ pub(super) fn untagged<'a>(frame: &Ethernet<'a>) -> Option<(u16, &'a [u8])> {
         if !matches!(ethertype, ETHERTYPE_VLAN | ETHERTYPE_QINQ) {
             return Some((ethertype, payload));
         }
-        // A tag that is cut off has no frame after it.
+        // A truncated tag is not followed by a packet.
         let Some((&[_, _, high, low], rest)) = payload.split_first_chunk() else { return Some((0, &[])) };
         ethertype = u16::from_be_bytes([high, low]);
         payload = rest;
@@ -52,19 +52,20 @@ pub(super) enum Upper<'a> {
         message: &'a [u8],
         is_fragment: bool,
     },
-    /// A fragment other than the first one, without the beginning of the message.
+    /// A fragment after the first, which has no upper-layer header.
     LaterFragment,
-    /// The beginning of the message cannot be found.
+    /// The upper-layer header cannot be found.
     Hidden,
 }
 
 impl<'a> Ipv6<'a> {
-    /// `None` for a packet without a whole header.
+    /// Parses an IPv6 packet, or returns `None` if its fixed header is truncated.
     pub(super) fn parse(packet: &'a [u8]) -> Option<Ipv6<'a>> {
         let header = packet.first_chunk::<IPV6_HEADER_BYTES>()?;
         let source = Ipv6Addr::from(*header[8..].first_chunk::<16>()?);
         let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
-        // Zero stands for a length that an option says (RFC 2675); without that option the kernel cuts nothing off.
+        // Zero means that the length is in a jumbo option (RFC 2675). If that option is missing, the kernel does not trim the
+        // packet.
         let is_unknown = length == 0 && header[6] == HOP_BY_HOP;
         let end = if is_unknown { packet.len() } else { packet.len().min(IPV6_HEADER_BYTES + length) };
         Some(Ipv6 { source, upper: upper(&packet[..end], header[6]) })
@@ -105,8 +106,8 @@ pub(super) const SOURCE_LINK_LAYER: u8 = 1;
 /// Type of the option with the target's link-layer address.
 pub(super) const TARGET_LINK_LAYER: u8 = 2;
 
-/// Iterator over the options of a neighbour discovery message (RFC 4861 section 4.6): type, and the first six bytes as a MAC
-/// address, whatever the type is.
+/// Iterator over the options of a neighbor discovery message (RFC 4861 section 4.6). It yields each option's type and its first
+/// six data bytes as a MAC address, regardless of the type.
 #[derive(Debug, Clone)]
 pub(super) struct Options<'a>(pub(super) &'a [u8]);
 

@@ -13,12 +13,12 @@ impl<B> SlotsGuard<'_, B> {
     }
 }
 
-/// The second word has all bits that it may have.
+/// Returns a key that uses all permitted bits of its second word.
 fn key(number: u64) -> SlotKey {
     [number, (1 << 24) - 1]
 }
 
-/// A value of two equal words, so that a torn one shows.
+/// Returns a value with two equal words, so that a torn read is detectable.
 fn value(number: u64) -> SlotValue {
     [number; 2]
 }
@@ -33,7 +33,7 @@ fn sorted(slots: &Slots<()>) -> Vec<(SlotKey, SlotValue)> {
 enum Change {
     Set(u64, u64),
     Remove(u64),
-    /// All whose number leaves this rest.
+    /// Removes all entries whose number has this remainder.
     RemoveSome(u64),
 }
 
@@ -46,7 +46,7 @@ fn change() -> impl Strategy<Value = Change> {
 }
 
 proptest! {
-    /// Beside the standard library's map, through growth and removals.
+    /// Compares the table with the standard library's map while it grows and entries are removed.
     #[test]
     fn random_changes_give_the_same_as_a_hash_map(changes in proptest::collection::vec(change(), 1..1500)) {
         let (slots, mut model) = (Slots::<()>::new(), HashMap::new());
@@ -79,7 +79,8 @@ proptest! {
     }
 }
 
-/// Entries that cross the end of the table, which a random hash rarely makes: whole clusters are emptied in any order.
+/// Tests clusters that wrap around the end of the table, which a random hash rarely produces. Each cluster is emptied in varying
+/// order.
 #[test]
 fn removal_closes_holes_across_the_end_of_the_table() {
     let slots = Slots::<()>::new();
@@ -115,12 +116,12 @@ fn outgrown_tables_hold_less_than_the_newest() {
     assert_eq!(slots.levels.iter().filter(|level| level.get().is_some()).count(), filled, "nothing grew");
 }
 
-/// Readers beside a writer that adds and removes around entries which stay: those are always found, with a value
-/// that was written in one piece, while the table grows and holes close.
+/// Runs readers while a writer adds and removes other entries. The permanent entries must always be found with untorn values,
+/// even while the table grows and entries shift.
 #[test]
 fn kept_keys_are_found_during_removals() {
     const STAY: u64 = 60;
-    /// Also if the writer fails.
+    /// Signals completion when dropped, even if the writer panics.
     struct Done<'a>(&'a AtomicBool);
     impl Drop for Done<'_> {
         fn drop(&mut self) {
@@ -163,7 +164,7 @@ fn kept_keys_are_found_during_removals() {
     assert_eq!(sorted(slots).len(), STAY as usize);
 }
 
-/// Others remove, add and make the table grow between the parts.
+/// Other threads remove entries, add entries and grow the table whenever `retain` releases the lock.
 #[test]
 fn retain_removes_every_unwanted_entry() {
     const OTHERS: u64 = 20_000;
@@ -196,7 +197,7 @@ fn retain_removes_every_unwanted_entry() {
     });
 }
 
-/// A reader whose writer is at the very slot waits for it, however long it takes.
+/// A reader waits for a writer that is modifying the same slot, no matter how long that takes.
 #[test]
 fn a_reader_waits_for_a_writer_that_was_interrupted() {
     let slots = &Slots::<()>::new();
@@ -212,7 +213,7 @@ fn a_reader_waits_for_a_writer_that_was_interrupted() {
             slots.find(key(7))
         });
         begun.wait();
-        // So that the reader, mostly, has given up trying before the writer goes on.
+        // Give the reader time to exhaust its retries before the writer continues.
         (0..1000).for_each(|_| thread::yield_now());
         slot.words[1].fetch_add(1, Ordering::Relaxed);
         slot.words[2].store(2, Ordering::Relaxed);

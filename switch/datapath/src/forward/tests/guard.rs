@@ -1,5 +1,5 @@
-//! Guards on frames that hide their claims, and changes of what is registered. `tests/frames/guard.rs` has random claims of
-//! every kind, from ports and from tunnels, against a model.
+//! Tests port security with frames that hide their claims, and with changing registrations. `tests/frames/guard.rs` compares
+//! random claims from ports and tunnels with a model.
 
 use super::overlay::{NODE, remote};
 use super::*;
@@ -8,7 +8,7 @@ use super::*;
 const FLOATING: &str = "10.0.0.99";
 const FLOATING_V6: &str = "fd00::99";
 
-/// The bench of the overlay tests, with addresses of both families for ports 1 and 2.
+/// Creates the bench of the overlay tests, with IPv4 and IPv6 addresses for ports 1 and 2.
 fn bench() -> Bench {
     let mut bench = super::overlay::bench(None);
     bench.network(|network| network.overlay.as_mut().unwrap().inner_vlan = true);
@@ -26,7 +26,7 @@ impl Bench {
         change(Arc::make_mut(self.tables.networks.get_mut(&Vni::new(1).unwrap()).unwrap()));
     }
 
-    /// The verdict on a frame from port 2, the attacker's, with its own MAC address or another.
+    /// Returns the verdict for a frame from port 2, the attacker, with the given source MAC address.
     fn attack(&mut self, source: MacAddr, ethertype: &[u8], payload: &[u8]) -> Verdict {
         self.send(2, &raw(mac(1), source, ethertype, payload))
     }
@@ -44,7 +44,7 @@ fn udp(to: u16) -> Vec<u8> {
     [&[0, 67], &to.to_be_bytes()[..], &[0, 12, 0, 0], b"data"].concat()
 }
 
-/// A neighbour advertisement, with the option for the target's MAC address.
+/// Builds a neighbor advertisement, optionally with a target link-layer address option.
 fn advertisement(target: &str, option: Option<MacAddr>) -> Vec<u8> {
     let option = option.map(|mac| [&[2, 1], &mac.0[..]].concat()).unwrap_or_default();
     [&[136, 0, 0, 0, 0x20, 0, 0, 0], &octets(target)[..], &option].concat()
@@ -80,7 +80,7 @@ fn claims_behind_tags_are_found() {
     assert_eq!(bench.attack(mac(2), &tagged(9, 0), &claim), dropped(DropReason::GuardHeaders));
     let qinq = [&[0x88, 0xa8, 0, 7], &tagged(1, 5)[..]].concat();
     assert_eq!(bench.attack(mac(2), &qinq, &claim), dropped(DropReason::GuardArp));
-    // Token ring's hardware type, which the kernel takes on Ethernet, too.
+    // The kernel also accepts the Token Ring hardware type on Ethernet.
     let mut claim = claim;
     claim[1] = 6;
     assert_eq!(bench.attack(mac(2), ARP, &claim), dropped(DropReason::GuardArp));
@@ -124,10 +124,10 @@ fn claims_behind_extension_headers_and_in_fragments_are_found() {
         assert_eq!(sent(extension, &[&options(ICMPV6), &own]), passes);
     }
     assert_eq!(sent(51, &[&[ICMPV6, 1, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1], &claim]), guarded);
-    // Sixteen headers and one more.
+    // One extension header more than the limit of 16.
     assert_eq!(sent(60, &[&options(60).repeat(15), &options(ICMPV6), &claim]), guarded);
     assert_eq!(sent(60, &[&options(60).repeat(16), &options(ICMPV6), &claim]), hidden);
-    // All neighbour discovery in fragments, whatever it says.
+    // Fragmented neighbor discovery is dropped regardless of its contents.
     for message in [&claim, &own] {
         assert_eq!(sent(44, &[&fragment(ICMPV6, 0, 1), message]), guarded);
         assert_eq!(sent(44, &[&fragment(ICMPV6, 0, 0), message]), guarded);
@@ -139,7 +139,7 @@ fn claims_behind_extension_headers_and_in_fragments_are_found() {
     assert_eq!(sent(44, &[&fragment(ICMPV6, 3, 1), &claim]), passes, "a later fragment says nothing");
     assert_eq!(sent(44, &[&fragment(UDP, 0, 1), &udp(53)]), passes);
     assert_eq!(sent(44, &[&fragment(ICMPV6, 0, 1), &[128; 8]]), passes, "a large ping");
-    // What is after the end of the packet is cut off by its receiver.
+    // Receivers ignore any bytes after the end of the packet.
     let mut padded = ipv6_packet("fd00::b", 44, &[&fragment(60, 0, 1)[..], &options(ICMPV6)].concat());
     padded.extend([128; 8]);
     assert_eq!(bench.attack(mac(2), IPV6, &padded), hidden);
@@ -159,7 +159,7 @@ fn probes_for_registered_addresses_are_answered_for_their_owner() {
     for (target, owner) in [("fd00::a", mac(1)), ("fd00::9", remote(1))] {
         assert_eq!(bench.send(2, &probe_v6(target)), Verdict::Neighbor(owner));
     }
-    // The same in a network of this host only, where questions that claim nothing reach the owner.
+    // Repeat this in a single-host network, where ordinary requests reach the owner.
     bench.network(|network| network.overlay = None);
     assert_eq!(bench.send(2, &probe("10.0.0.1")), Verdict::Neighbor(mac(1)));
     assert_eq!(bench.send(2, &probe_v6("fd00::a")), Verdict::Neighbor(mac(1)));
@@ -174,12 +174,12 @@ fn probes_for_registered_addresses_are_answered_for_their_owner() {
     let tagged =
         raw(MacAddr::BROADCAST, mac(2), &[0x81, 0, 0, 0, 8, 6], &arp(1, mac(2), "0.0.0.0", "10.0.0.1"));
     assert_eq!(bench.send(2, &tagged), dropped(DropReason::GuardArp));
-    // The gateway answers for itself.
+    // The gateway defends its own address.
     let gateway = GATEWAY.ipv4.unwrap().to_string();
     assert_eq!(bench.send(2, &probe(&gateway)), Verdict::Gateway);
 }
 
-/// Keepalived moves an address, VRRP with a virtual MAC address, and a container that bridges others.
+/// Covers keepalived moving an IP address, VRRP with a virtual MAC address, and a container that acts as a bridge.
 #[test]
 fn unregistered_address_may_move() {
     let mut bench = bench();
@@ -210,7 +210,7 @@ fn addresses_can_be_claimed_once_they_are_released() {
     assert_eq!(bench.attack(mac(2), ARP, &claim), dropped(DropReason::GuardArp));
     bench.network(|network| _ = network.neighbors.remove(&ip("10.0.1.1")));
     assert_eq!(bench.attack(mac(2), ARP, &claim), Verdict::Port(PortId(1)));
-    // Leased to another endpoint: that one may use it at once, and the former owner no longer.
+    // Once the address is allocated to another endpoint, only the new owner may use it.
     bench.network(|network| _ = network.neighbors.insert(ip("10.0.1.1"), mac(1)));
     assert_eq!(bench.attack(mac(2), ARP, &claim), dropped(DropReason::GuardArp));
     let of_new = raw(mac(2), mac(1), ARP, &arp(2, mac(1), "10.0.1.1", "10.0.0.2"));

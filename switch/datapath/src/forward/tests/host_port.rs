@@ -13,7 +13,7 @@ const HOST_IPV6: &str = "fd00::3";
 const GIVEN: Verdict = Verdict::Port(HOST);
 const REFUSED: Verdict = Verdict::Drop(DropReason::GuardHost);
 
-/// The bench of the overlay tests, in which port 3 is the host's, and vswitchd has the TCP port 7946 and the UDP port 4790.
+/// Creates the bench of the overlay tests, with the host on port 3. vswitchd uses TCP port 7946 and UDP port 4790.
 fn bench() -> Bench {
     let mut bench = super::overlay::bench(None);
     let network = Arc::make_mut(bench.tables.networks.get_mut(&Vni::new(1).unwrap()).unwrap());
@@ -26,12 +26,12 @@ fn bench() -> Bench {
     bench
 }
 
-/// The start of a segment or datagram to a port.
+/// Builds the start of a TCP or UDP header with the given destination port.
 fn ports(to: u16) -> Vec<u8> {
     [&[0x9c, 0x40][..], &to.to_be_bytes(), &[0; 16]].concat()
 }
 
-/// A packet of port 1 to the host's MAC address, or to all.
+/// Builds a frame from port 1 to the given MAC address.
 fn frame(to_mac: MacAddr, (ethertype, packet): (&[u8], Vec<u8>)) -> Vec<u8> {
     raw(to_mac, mac(1), ethertype, &packet)
 }
@@ -58,7 +58,7 @@ fn services_of_the_host_are_reached_and_those_of_vswitchd_are_not() {
             (UDP, 53, GIVEN),
             (TCP, 7946, REFUSED),
             (UDP, 7946, REFUSED),
-            // Another daemon of this host may have the usual port.
+            // Another daemon on this host may use the standard VXLAN port.
             (UDP, 4789, REFUSED),
             (UDP, 4790, REFUSED),
             (TCP, 4789, GIVEN),
@@ -91,7 +91,7 @@ fn other_addresses_are_not_reached_through_the_host() {
         for protocol in [TCP, UDP, 1, 58] {
             let packet = to_host(to, protocol, &ports(80));
             assert_eq!(bench.send(1, &packet), REFUSED, "{to} {protocol}");
-            // The kernel takes packets for its other addresses also from broadcast frames.
+            // The kernel accepts packets for its other addresses even in broadcast frames.
             let to_all = [&packet[..12], &[0xff; 6], &packet[18..]].concat();
             assert!(!floods_to_host(&bench, &to_all), "{to} {protocol}");
         }
@@ -156,7 +156,7 @@ fn broadcast_and_multicast_reach_no_port_of_vswitchd() {
 fn fragments_tags_options_and_tunnels_do_not_evade_the_host_guard() {
     let mut bench = bench();
     let mut fragment = to_host(HOST_IPV4, UDP, &ports(4789));
-    // The virtio-net header, Ethernet's, and the place of IPv4's flags.
+    // The IPv4 flags follow the virtio-net header, the Ethernet header and six bytes of the IP header.
     let flags = 12 + 14 + 6;
     fragment[flags] = 0x20;
     assert_eq!(bench.send(1, &fragment), REFUSED, "the first one has the port");
@@ -181,7 +181,7 @@ fn fragments_tags_options_and_tunnels_do_not_evade_the_host_guard() {
         assert!(!floods_to_host(&bench, &to_all), "{tag:02x?}");
     }
 
-    // A source route leads on from the host, and a router's alert is for it.
+    // A source route would forward the packet through the host, and the host would process a router alert.
     let mut routed = to_host(HOST_IPV4, UDP, &[&[131, 7, 4, 192, 0, 2, 1, 0][..], &ports(53)].concat());
     routed[12 + 14] = 0x47;
     assert_eq!(bench.send(1, &routed), REFUSED);
@@ -221,7 +221,7 @@ fn frames_from_other_hosts_pass_the_same_host_guard() {
         [(HOST_IPV4, 53, GIVEN), (HOST_IPV4, 4789, REFUSED), ("192.0.2.1", 53, REFUSED)]
     {
         assert_eq!(bench.arrive(1, NODE, &from_remote(to, port)), expected, "{to} {port}");
-        // As if it answered a client that has connected to the other node, whose gateway stands for the client.
+        // The packet imitates a reply to a client of the other node that appears under the gateway's address.
         let (ethertype, packet) = packet("10.0.255.1", to, TCP, &ports(if port == 53 { 80 } else { 7946 }));
         let carried = raw(mac(3), GATEWAY.mac, ethertype, &packet);
         assert_eq!(bench.arrive(1, NODE, &carried), expected, "{to} {port}");

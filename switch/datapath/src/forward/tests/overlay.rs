@@ -1,4 +1,4 @@
-//! Tunnels: what enters from one, what goes into one, and what is answered on behalf of an endpoint behind one.
+//! Tests frames from and to tunnels, and proxy replies on behalf of remote endpoints.
 
 use super::*;
 use crate::forward::tables::Overlay;
@@ -6,12 +6,13 @@ use crate::forward::tables::Overlay;
 pub(super) const NODE: &str = "10.8.0.2";
 pub(super) const STATIC: &str = "10.8.0.9";
 
-/// Behind the other node.
+/// Returns the MAC address of an endpoint on the other node.
 pub(super) fn remote(n: u8) -> MacAddr {
     MacAddr([0x02, 0x42, 10, 0, 1, n])
 }
 
-/// Network 1 of [`Bench`] spans this host, a node and a static remote; the address of a remote is its MAC's last bytes.
+/// Creates a [`Bench`] whose network 1 spans this host, another node and a static remote. The IP address of a remote endpoint
+/// ends with the last bytes of its MAC address.
 pub(super) fn bench(storm: Option<StormLimit>) -> Bench {
     let mut bench = Bench::new(storm);
     bench.tables.vteps = [ip(NODE)].into_iter().collect();
@@ -43,7 +44,7 @@ impl Bench {
     }
 }
 
-/// A question for a neighbour from port 1.
+/// Builds an ARP request or neighbor solicitation from port 1.
 fn question(target: &str, sender: MacAddr) -> Vec<u8> {
     question_from("10.0.0.1", target, sender)
 }
@@ -71,7 +72,7 @@ fn registered_remotes_are_reached_through_their_tunnel() {
     let mut bench = bench(None);
     assert_eq!(bench.unicast(1, mac(1), remote(1)), Verdict::Tunnel(ip(NODE)));
     assert_eq!(bench.unicast(4, mac(4), remote(1)), Verdict::Flood, "in its network only");
-    // Neither a port nor another host draws the address away.
+    // Neither a local port nor another host can take over the address.
     bench.unicast(2, remote(1), mac(1));
     bench.arrive(1, STATIC, &ipv4(mac(1), remote(1), 46));
     assert!(bench.fdb.is_empty());
@@ -134,7 +135,7 @@ fn tagged_frame_to_a_static_remote_needs_inner_vlan() {
     for tags in [VLAN, QINQ] {
         let mut bench = bench(None);
         let tagged = |destination, source| raw(destination, source, tags, &[0; 46]);
-        // Behind the static remote, by what was learned.
+        // This address is learned behind the static remote.
         bench.arrive(1, STATIC, &ipv4(mac(1), stranger(7), 46));
         assert_eq!(bench.send(1, &tagged(remote(1), mac(1))), Verdict::Tunnel(ip(NODE)));
         assert_eq!(bench.send(1, &tagged(stranger(7), mac(1))), dropped);
@@ -174,7 +175,7 @@ fn request_for_a_registered_neighbour_is_answered() {
         "it answers itself"
     );
 
-    // Announced, or looked for twice, by its owner: all may hear it. Looked for by another endpoint: the owner's answer.
+    // The owner's own announcement or probe is flooded. A probe from another endpoint is answered on behalf of the owner.
     assert_eq!(bench.send(1, &question("10.0.0.1", mac(1))), Verdict::Flood);
     let probe = question_from("0.0.0.0", "10.0.0.1", mac(3));
     assert_eq!(bench.send(3, &probe), Verdict::Neighbor(mac(1)));
@@ -203,18 +204,18 @@ fn storms_from_tunnels_are_limited_by_their_sender() {
     let two = NonZeroU32::new(2).unwrap();
     let mut bench = bench(Some(StormLimit { frames_per_s: two, burst: two }));
     let broadcast = ipv4(MacAddr::BROADCAST, remote(1), 46);
-    // More than one container there may use up its own limit.
+    // A tunnel endpoint's limit allows several of its containers to flood at their own limits.
     (0..8).for_each(|_| assert_eq!(bench.arrive(1, NODE, &broadcast), Verdict::Flood));
     assert_eq!(bench.arrive(1, NODE, &broadcast), Verdict::Drop(DropReason::StormControl));
     let other = ipv4(MacAddr::BROADCAST, stranger(8), 46);
     assert_eq!(bench.arrive(1, STATIC, &other), Verdict::Flood, "the other has its own limit");
     assert_eq!(bench.arrive(1, NODE, &ipv4(mac(1), remote(1), 46)), Verdict::Port(PortId(1)));
-    // Answers cost the port that asks.
+    // Proxy replies are charged to the requesting port.
     let ask = question("10.0.1.1", mac(1));
     assert_eq!([(); 3].map(|()| bench.send(1, &ask) == Verdict::Neighbor(remote(1))), [true, true, false]);
 }
 
-/// A TCP segment between ports 40,000 of a client and 80 of a container.
+/// Builds a TCP segment between a client's port 40,000 and a container's port 80.
 fn segment(to: MacAddr, from: MacAddr, [source, destination]: [&str; 2], is_answer: bool) -> Vec<u8> {
     let [client, container] = [40_000_u16.to_be_bytes(), 80_u16.to_be_bytes()];
     let ports = if is_answer { [container, client] } else { [client, container] }.concat();
@@ -238,7 +239,7 @@ fn answers_go_back_to_the_node_that_the_client_has_connected_to() {
     bench.now += Duration::from_secs(24 * 3600);
     assert_eq!(bench.send(1, &answer), Verdict::Tunnel(ip(NODE)), "after a day without a packet");
 
-    // The other end: the packet of a container whose port this host serves, and of one whose it does not.
+    // On the accepting node, compare replies from a container whose port this host publishes and from one whose port it does not.
     let far = segment(GATEWAY.mac, remote(2), ["10.0.1.2", client], true);
     assert_eq!(bench.arrive(1, NODE, &far), Verdict::Uplink);
     let stray = segment(GATEWAY.mac, remote(1), ["10.0.1.1", client], true);
@@ -254,13 +255,13 @@ fn members_of_an_isolated_network_reach_the_gateway_only() {
     network.is_isolated = true;
     let isolated = Verdict::Drop(DropReason::Isolated);
     let group = MacAddr([0x33, 0x33, 0, 0, 0, 1]);
-    // Registered here and elsewhere, itself, unknown, broadcast, multicast.
+    // The destinations are a local endpoint, a remote endpoint, the sender itself, an unknown address, broadcast and multicast.
     for to in [mac(2), remote(1), mac(1), stranger(8), MacAddr::BROADCAST, group] {
         assert_eq!(bench.unicast(1, mac(1), to), isolated, "{to}");
         let tagged = raw(to, mac(1), &[0x81, 0, 0, 5, 8, 0], &[0; 46]);
         assert_eq!(bench.send(1, &tagged), isolated, "{to} with a tag");
     }
-    // A host has sent this through a tunnel although it should not.
+    // Another host sends these frames through the tunnel in violation of the isolation.
     for (from, vtep) in [(remote(1), NODE), (stranger(8), STATIC)] {
         for to in [mac(1), MacAddr::BROADCAST] {
             assert_eq!(bench.arrive(1, vtep, &ipv4(to, from, 46)), isolated);
@@ -271,7 +272,7 @@ fn members_of_an_isolated_network_reach_the_gateway_only() {
     for other in ["10.0.0.2", "10.0.1.1", "10.0.0.77"] {
         assert_eq!(bench.send(1, &question(other, mac(1))), isolated, "{other}");
     }
-    // A taken address is noticed, and its owner's MAC address is not told.
+    // A probe reveals that an address is taken, but not the owner's MAC address.
     let probe = |target: &str| question_from("0.0.0.0", target, mac(1));
     for other in ["10.0.0.2", "10.0.1.1"] {
         assert_eq!(bench.send(1, &probe(other)), Verdict::Neighbor(GATEWAY.mac), "{other}");

@@ -1,4 +1,4 @@
-//! Entries that the database forgets when tables change.
+//! Tests which database entries are removed when the tables change.
 
 use super::overlay::{NODE, STATIC, bench, remote};
 use super::*;
@@ -6,7 +6,7 @@ use crate::forward::fdb::Location;
 use crate::forward::stale::Stale;
 
 impl Bench {
-    /// Changes the tables and has the database forget what that makes stale.
+    /// Changes the tables, and removes the database entries that become stale.
     fn change(&mut self, change: impl FnOnce(&mut Tables)) -> usize {
         let before = self.tables.clone();
         change(&mut self.tables);
@@ -47,7 +47,7 @@ fn late_frame_of_a_removed_endpoint_leaves_no_entry() {
     let mut bench = bench(None);
     let before = bench.tables.clone();
     assert_eq!(bench.change(|tables| _ = overlay(tables).remotes.remove(&remote(1))), 0);
-    // Of the burst that was under way, and of another endpoint that uses the address now.
+    // One entry is learned by a burst that was in progress, and one from another endpoint that has taken over the address.
     bench.learn(remote(1), behind(NODE));
     let stale = Stale::between(&before, &bench.tables);
     assert_eq!(bench.fdb.forget_stale(&stale, &bench.tables), 1);
@@ -60,7 +60,7 @@ fn late_frame_of_a_removed_endpoint_leaves_no_entry() {
 fn removed_tunnel_endpoint_loses_its_learned_addresses() {
     let nested = stranger(7);
     for change in [
-        // The node leaves the cluster; it no longer has endpoints in the network; the network is no longer here.
+        // The cases: the node leaves the cluster, the node loses its last endpoint in the network, and the network is removed.
         (|tables: &mut Tables| _ = tables.vteps.remove(&ip(NODE))) as fn(&mut Tables),
         |tables| overlay(tables).flood_vteps.retain(|vtep| *vtep != ip(NODE)),
         |tables| _ = tables.networks.remove(&Vni::new(1).unwrap()),

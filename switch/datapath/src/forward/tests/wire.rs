@@ -1,4 +1,4 @@
-//! Wires, and networks without addresses that have more than two ends.
+//! Tests wires, and networks without addresses that have more than two members.
 
 use super::overlay::NODE;
 use super::*;
@@ -7,7 +7,7 @@ use crate::forward::wire_verdict;
 use crate::gateway::egress::Outside;
 use vswitch_proto::command::NetworkKind;
 
-/// Network 2 of [`Bench`], with the ports 4 and 5, is of this kind.
+/// Creates a [`Bench`] whose network 2, with ports 4 and 5, has the given kind.
 fn bench(kind: NetworkKind) -> Bench {
     let mut bench = Bench::new(Some(StormLimit { frames_per_s: NonZeroU32::MIN, burst: NonZeroU32::MIN }));
     change(&mut bench, |network| (network.kind, network.gateway) = (kind, None));
@@ -18,12 +18,12 @@ fn change(bench: &mut Bench, change: impl FnOnce(&mut Network)) {
     change(Arc::make_mut(bench.tables.networks.get_mut(&Vni::new(2).unwrap()).unwrap()));
 }
 
-/// Frames that no bridge forwards, or only some.
+/// Returns frames that most or all bridges would not forward.
 fn odd_frames() -> Vec<Vec<u8>> {
     let link_local =
         (0..=0x0f).map(|last| raw(MacAddr([1, 0x80, 0xc2, 0, 0, last]), mac(4), &[0x88, 0xcc], &[0; 46]));
     let tagged = raw(mac(5), mac(4), &[0x88, 0xa8, 0, 6, 0x81, 0, 0, 5, 8, 0], &[0; 46]);
-    // A virtual router's address, which both ends have.
+    // Both ends use the same VRRP virtual MAC address.
     let shared = MacAddr([0, 0, 0x5e, 0, 1, 7]);
     let from_group = ipv4(mac(5), MacAddr([1, 0, 0x5e, 0, 0, 1]), 46);
     let jumbo = ipv4(mac(5), mac(4), 9500);

@@ -1,8 +1,8 @@
-//! Responses of other servers, kept for as long as their records live.
+//! Caches the responses of upstream DNS servers for their TTL.
 //!
-//! # Bounds
-//! There are two generations. When the younger one is full, it replaces the older one. A response that is used moves to the
-//! younger one, so what is in use stays.
+//! # Limits
+//! The cache has two generations. When the young generation is full, it replaces the old one. A cache hit moves the response to
+//! the young generation, so responses that are in use are not evicted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,22 +17,22 @@ use super::lookup::Servers;
 use super::question::{Question, is_failure, is_truncated};
 
 const GENERATION_BYTES: usize = 1 << 20;
-/// Memory that an entry takes beside its question and response, about.
+/// Approximate memory overhead of an entry, in addition to its question and response.
 const ENTRY_BYTES: usize = 200;
-/// Longest response that is kept: others are rare, and would displace many.
+/// Maximum size of a cached response. Larger responses are rare and would evict many others.
 const RESPONSE_BYTES_MAX: usize = 4096;
-/// Longest time that a response is kept, whatever its records say.
+/// Maximum time to cache a response, in seconds, regardless of its TTL.
 const AGE_MAX: u32 = 3600;
 
-/// Time for which a failure is kept, the shortest that RFC 9520 section 3.2 allows. C libraries repeat a failed question at
-/// once, and would wait for the silent servers again.
+/// How long a failure is cached, which is the minimum that RFC 9520 section 3.2 allows. C libraries retry a failed query
+/// immediately, and would otherwise wait for the unresponsive servers again.
 const FAILURE: Duration = Duration::from_secs(1);
 
 const SOA: u16 = 6;
 const OPT: u16 = 41;
 const ANY: u16 = 255;
 
-/// Key of a response: the question, who was asked, and how.
+/// Cache key of a response: the question, the upstream servers and the transport.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct QuestionKey {
     pub question: Question,
@@ -52,14 +52,14 @@ type Generation = HashMap<Arc<QuestionKey>, CachedResponse, RandomState>;
 #[derive(Debug)]
 struct CachedResponse {
     response: Box<[u8]>,
-    /// Offsets of the times to live in the response.
+    /// Offsets of the TTL fields in the response.
     ttls: Box<[u16]>,
     at: Instant,
     expires: Instant,
 }
 
 impl Cache {
-    /// A response that is still valid, with the times that its records have left.
+    /// Returns an unexpired response, with its TTLs reduced by the time spent in the cache.
     pub fn get(&mut self, key: &QuestionKey, now: Instant) -> Option<Vec<u8>> {
         if let Some((key, entry)) = self.old.remove_entry(key) {
             self.insert(key, entry);
@@ -75,7 +75,7 @@ impl Cache {
         Some(response)
     }
 
-    /// Keeps a response, if it may be repeated to others and for some time.
+    /// Caches a response, unless it is too large, specific to one client, or has no positive TTL.
     pub fn put(&mut self, key: Arc<QuestionKey>, response: &[u8], now: Instant) {
         if key.question.has_options() || response.len() > RESPONSE_BYTES_MAX {
             return;
@@ -88,7 +88,7 @@ impl Cache {
         self.insert(key, CachedResponse { response: response.into(), ttls: ttls.into(), at: now, expires });
     }
 
-    /// Keeps the response to a question that no server could answer.
+    /// Caches the failure response for a question that no server could answer.
     pub fn put_failure(&mut self, key: Arc<QuestionKey>, response: &[u8], now: Instant) {
         self.insert(
             key,
@@ -107,8 +107,8 @@ impl Cache {
     }
 }
 
-/// Seconds for which a response is valid, and the offsets of its records' times to live. `None` if it is not a final answer, or
-/// does not say for how long it is valid: a denial does by the zone's SOA record (RFC 2308 section 5).
+/// Returns how many seconds a response may be cached, and the offsets of its TTL fields. Returns `None` if the response is not a
+/// final answer or has no lifetime. A negative response takes its lifetime from the zone's SOA record (RFC 2308 section 5).
 fn lifetime(question: &Question, response: &[u8]) -> Option<(u32, Vec<u16>)> {
     if is_truncated(response) || is_failure(response) {
         return None;
@@ -134,7 +134,7 @@ fn lifetime(question: &Question, response: &[u8]) -> Option<(u32, Vec<u16>)> {
         let data = parser.peek(data_bytes).ok()?;
         let is_answer = index < answers.into();
         if rtype == OPT {
-            // Its options are for one client.
+            // EDNS options are specific to one client, so a response with options is not cached.
             (data_bytes == 0).then_some(())?;
         } else {
             ttls.push(u16::try_from(ttl_at).ok()?);
@@ -194,7 +194,7 @@ mod tests {
         response
     }
 
-    /// Seconds for which a response is kept, found by trying.
+    /// Returns the last second at which a response is still in the cache, found by probing.
     fn kept(response: &[u8]) -> Option<u64> {
         let mut cache = Cache::default();
         let now = Instant::now();

@@ -1,12 +1,12 @@
-//! The course of one lookup: which server is asked when, and whose response counts.
+//! The state machine for one upstream DNS lookup. It decides when to query each server and which response to use.
 //!
-//! The response is the one that the host's own resolver would return. That asks its servers one after the other (resolv.conf(5)),
-//! so a later one is only believed if the earlier ones have failed, or were silent for the time that the host gives them. For
-//! example, the first may be that of a company, which knows names that a public one denies.
+//! The result matches what the host's own resolver would return. That resolver queries its servers in order (resolv.conf(5)), so
+//! a later server's response is used only if all earlier servers have failed or timed out. For example, the first server may be a
+//! corporate server that knows names for which a public server returns NXDOMAIN.
 //!
-//! In contrast to the host, the next server is asked early, and its response is kept until it counts. So a dead server costs the
-//! time that the host gives it, and not that of the others in addition. A server that was [`Silent`] in an earlier lookup has
-//! less time. To learn that it has woken up, a lookup goes on listening for a while after it has told its clients.
+//! Unlike the host's resolver, a lookup queries the next server early and holds its response until it is needed. The timeouts of
+//! several dead servers therefore overlap instead of adding up. A server that was [`Silent`] in an earlier lookup gets a shorter
+//! timeout. To notice when such a server recovers, a lookup keeps listening for a while after it has replied to its clients.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -14,32 +14,32 @@ use std::time::{Duration, Instant};
 
 use super::question::is_failure;
 
-/// Time after which the next server is asked too.
+/// Delay before the next server is also queried.
 const HEAD_START: Duration = Duration::from_millis(300);
-/// Time after which a server is asked again: a datagram may have been lost.
+/// Interval at which a query to a server is retransmitted, in case a packet was lost.
 const ROUND: Duration = Duration::from_millis(1500);
-/// Time after which a client is told of a failure: resolvers in containers give up, or repeat a query, after five seconds.
+/// Time after which the client receives a failure. Resolvers in containers give up or retry after five seconds.
 const TIME_MAX: Duration = Duration::from_millis(4500);
-/// Servers asked about one question (`MAXNS` in resolv.conf(5)).
+/// Maximum number of servers to query per lookup (`MAXNS` in resolv.conf(5)).
 pub const SERVERS_MAX: usize = 3;
-/// Time that a host gives a server, unless its resolv.conf(5) says another one.
+/// Default timeout per server, used unless the host's resolv.conf(5) sets another.
 const HOST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time that a server has which was silent lately.
+/// Timeout for a server that recently failed to respond.
 const SILENT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which a server that was silent has less.
+/// How long an unresponsive server keeps the shorter timeout.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// Servers for names of no network, and how they are asked.
+/// The upstream DNS servers for external names, and the settings for querying them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Servers {
-    /// Addresses in the order in which they are asked.
+    /// The servers' addresses, in the order in which they are queried.
     pub addresses: Vec<SocketAddr>,
-    /// Time that each has for its response.
+    /// How long to wait for each server's response.
     pub timeout: Duration,
-    /// Whether each lookup begins with another one.
+    /// Whether each lookup starts with a randomly chosen server (`options rotate`).
     pub rotates: bool,
-    /// Number that changes whenever they may know other names than before.
+    /// A counter that changes whenever the servers' answers may have changed, which invalidates cached responses.
     pub epoch: u64,
 }
 
@@ -68,7 +68,7 @@ pub struct Lookup {
     servers: Vec<AskedServer>,
     epoch: u64,
     began: Instant,
-    /// The server that is asked again over TCP. The others wait meanwhile.
+    /// The server that the query is being retried with over TCP. The other servers are not queried in the meantime.
     transfer: Option<SocketAddr>,
     is_repeated: bool,
 }
@@ -76,27 +76,27 @@ pub struct Lookup {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct AskedServer {
     address: SocketAddr,
-    /// Time in which no later server is believed.
+    /// How long to wait for this server before using a later server's response.
     timeout: Duration,
     was_silent: bool,
-    /// Age of the lookup when the server was last asked.
+    /// Time of the last query to this server, relative to the start of the lookup.
     asked_at: Option<Duration>,
     state: State,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
-    /// It may still respond.
+    /// The server may still respond.
     Open,
     Answered(Vec<u8>),
-    /// It has said, or its host has, that it cannot answer.
+    /// The server returned a failure, or its host reported an error.
     Failed,
-    /// This host can send nothing to the server, which counts as if it were not in the list.
+    /// This host cannot send to the server, so the server is treated as if it were not in the list.
     Unreachable,
 }
 
 impl Lookup {
-    /// A lookup that asks these servers. `draw` is a random number.
+    /// Starts a lookup with the given servers. `draw` is a random number that selects the first server if they rotate.
     pub fn new(servers: &Servers, silent: &Silent, draw: usize, now: Instant) -> Lookup {
         let asked = |address: &SocketAddr| {
             let was_silent = silent.has(*address, servers.epoch, now);
@@ -111,7 +111,7 @@ impl Lookup {
         Lookup { servers: asked, epoch: servers.epoch, began: now, transfer: None, is_repeated: false }
     }
 
-    /// The next step. To be called until it is not [`LookupAction::Ask`].
+    /// Returns the next action. Call this repeatedly for as long as it returns [`LookupAction::Ask`].
     pub fn next(&mut self, now: Instant) -> LookupAction {
         let age = now.saturating_duration_since(self.began);
         if let Some(server) = self.transfer {
@@ -132,7 +132,7 @@ impl Lookup {
         for server in &mut self.servers {
             match server.state {
                 State::Open => {}
-                // Those after it have nothing to say.
+                // Later servers do not matter, because this response takes precedence.
                 State::Answered(_) => break,
                 State::Failed | State::Unreachable => continue,
             }
@@ -150,7 +150,7 @@ impl Lookup {
         LookupAction::Wait(self.began + until)
     }
 
-    /// The response that counts: that of the first server that has one, if no earlier one has time left for its own.
+    /// Returns the response of the first server that has answered, provided that all earlier servers have failed or timed out.
     pub fn response(&self, now: Instant) -> Option<(SocketAddr, &[u8])> {
         let age = now.saturating_duration_since(self.began);
         for server in &self.servers {
@@ -182,7 +182,7 @@ impl Lookup {
         }
     }
 
-    /// Notes that nothing can be sent to a server.
+    /// Marks a server as unreachable, because a query could not be sent to it.
     pub fn skip(&mut self, server: SocketAddr) {
         self.set(server, State::Unreachable);
     }
@@ -199,15 +199,15 @@ impl Lookup {
         self.servers.iter_mut().for_each(|server| server.asked_at = None);
     }
 
-    /// Goes on with a connection to the server whose response counts, for which the time begins anew.
+    /// Switches the lookup to a TCP connection to the server whose response was selected, and restarts the timeout.
     pub fn transfer(&mut self, server: SocketAddr, now: Instant) {
         (self.transfer, self.began) = (Some(server), now);
         let asked = self.servers.iter_mut().filter(|asked| asked.address == server);
         asked.for_each(|asked| asked.state = State::Open);
     }
 
-    /// Goes on after the clients were told that no server has answered: they repeat their queries, and a slow server may answer
-    /// meanwhile. `false` if that is useless, or was done before.
+    /// Restarts the lookup after its clients have received a failure, because they will retry and a slow server may still
+    /// respond. Returns false if no server can still respond or the lookup was already restarted.
     pub fn repeat(&mut self, now: Instant) -> bool {
         let may_repeat = !self.is_repeated && self.is_open();
         if may_repeat {
@@ -221,14 +221,15 @@ impl Lookup {
         self.servers.iter().any(|asked| asked.address == server && asked.asked_at.is_some())
     }
 
-    /// Whether a server is the first that can be reached. Only its responses may be repeated later: those of others count as long
-    /// as the first one does not answer.
+    /// Returns whether a server is the first reachable one. Only its responses may be cached, because the others are valid only
+    /// while it does not respond.
     pub fn is_first(&self, server: SocketAddr) -> bool {
         let first = self.servers.iter().find(|asked| asked.state != State::Unreachable);
         first.is_some_and(|first| first.address == server)
     }
 
-    /// Time until which to listen for servers that come before `answered`. `None` if that is over, or there are none.
+    /// Returns how long to keep listening for the servers that precede `answered`. Returns `None` if none of them is pending or
+    /// the time is up.
     pub fn listens_until(&self, answered: SocketAddr, now: Instant) -> Option<Instant> {
         let mut earlier = self.servers.iter().take_while(|asked| asked.address != answered);
         let until = self.began + TIME_MAX;
@@ -236,7 +237,8 @@ impl Lookup {
     }
 }
 
-/// Servers that did not answer lately. They have less time for a while, so that only one lookup waits long for a dead one.
+/// The DNS servers that recently failed to respond. They get a shorter timeout for a while, so that a dead server delays only one
+/// lookup by the full timeout.
 #[derive(Debug, Default)]
 pub struct Silent {
     until: HashMap<SocketAddr, Instant>,
@@ -248,7 +250,7 @@ impl Silent {
         self.epoch == epoch && self.until.get(&server).is_some_and(|until| *until > now)
     }
 
-    /// Notes who has answered in a lookup, and who has not in the time that the host gives it.
+    /// Records which servers responded in a lookup and which timed out.
     pub fn note(&mut self, lookup: &Lookup, now: Instant) {
         if self.epoch != lookup.epoch {
             (self.epoch, self.until) = (lookup.epoch, HashMap::new());
@@ -286,7 +288,7 @@ mod tests {
         Lookup::new(&servers(count), &Silent::default(), 0, now)
     }
 
-    /// A response with this code that says who gave it.
+    /// Builds a response with the given code, using the server's number as its ID.
     fn response(n: u8, code: u8) -> Vec<u8> {
         vec![0, n, 0x81, 0x80 | code, 0, 1, 0, 1, 0, 0, 0, 0]
     }
@@ -295,7 +297,7 @@ mod tests {
         Duration::from_millis(count)
     }
 
-    /// Times in milliseconds at which servers are asked, and at which the lookup ends.
+    /// Returns the times, in milliseconds, at which each server is queried and at which the lookup gives up.
     fn course(lookup: &mut Lookup, began: Instant) -> Vec<(u128, Option<SocketAddr>)> {
         let mut now = began;
         let mut course = Vec::new();
@@ -315,10 +317,10 @@ mod tests {
         }
     }
 
-    /// A server's response: its delay in milliseconds after the first query, and its code. `None` for silence.
+    /// A simulated server's delay in milliseconds and its response code, or `None` if it does not respond.
     type Answer = Option<(u64, u8)>;
 
-    /// The server whose response a client gets, and when, in milliseconds.
+    /// Returns the time in milliseconds at which the client gets a response, and the server that provided it.
     fn outcome(
         servers: &Servers,
         silent: &mut Silent,
@@ -380,11 +382,11 @@ mod tests {
         const OK: u8 = 0;
         let answer = |delay, code| Some((delay, code));
         for (answers, expected) in [
-            // A later server's denial and its address come earlier, and do not count.
+            // A later server's response arrives first, but is ignored, whether it is NXDOMAIN or an address.
             (&[answer(400, OK), answer(10, DENIAL)][..], Some((400, 1))),
             (&[answer(4000, DENIAL), answer(10, OK)], Some((4000, 1))),
             (&[answer(10, DENIAL), answer(10, OK)], Some((10, 1))),
-            // After a failure the next one is asked at once, and has its whole time.
+            // After a failure, the next server is queried immediately and gets its full timeout.
             (&[answer(10, REFUSAL), answer(4000, OK)], Some((4010, 2))),
             (&[answer(500, REFUSAL), answer(10, OK)], Some((500, 2))),
             (&[None, answer(10, DENIAL)], Some((4500, 2))),
@@ -409,7 +411,7 @@ mod tests {
         let mut silent = Silent::default();
         outcome(&impatient, &mut silent, &[None, Some((10, 0))], Instant::now());
         assert!(silent.has(server(1), 0, Instant::now()), "a client that asks again over TCP waits less");
-        // If no other server has answered by then, the first one still may.
+        // If no other server has responded by the timeout, a late response from the first server is still used.
         let alone = outcome(&impatient, &mut Silent::default(), &[Some((2000, 0)), None], Instant::now());
         assert_eq!(alone, Some((2000, 1)));
     }

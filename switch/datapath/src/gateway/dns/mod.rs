@@ -1,34 +1,35 @@
-//! Resolver of a network (RFC 1035): names and addresses of the network's containers.
+//! The gateway's DNS server (RFC 1035), which resolves the names and addresses of containers.
 //!
-//! A query has one question, for a name. The response has the name's addresses; or no records, if it has none of that
-//! family; or says that the name does not exist. Only below the networks' own names, and for addresses of their subnets, is it
-//! known what does not exist. Addresses may move at any time, so records are valid for `TTL` only.
+//! A query contains one question. The response has the name's addresses, or no records if the name has no address of that family,
+//! or NXDOMAIN. The server is authoritative only for names under a network's domain and for addresses in a network's subnets.
+//! Addresses may move at any time, so records have a short `TTL`.
 //!
-//! The names of all networks of a container are resolved for it, whichever of their gateways it asks.
+//! A container can resolve the names of all its networks through the gateway of any of them.
 //!
-//! # Names with dots
-//! A dotted name could shadow a real DNS name, so it resolves only below the network's own name, unless the tables list it as an
-//! alias. They do so for all dotted names except those of pods. An alias has addresses only, so other
-//! records are those of the world; and another server that is asked for it gives its own answer. Some engines have a resolver
-//! that passes queries on to such servers, and cannot ask the gateway first. For their containers it makes no difference which
-//! server is asked.
+//! # Dotted names
+//! A dotted name could shadow a real DNS name, so it resolves only under the network's domain, unless the tables list it as an
+//! alias. The tables list all dotted names as aliases, except the names of pods. An alias overrides only address records, so
+//! other record types come from public DNS.
 //!
-//! # Other names
-//! All others are [`Foreign`](Answer::Foreign): servers beyond the networks may know them. A [`Question`] is what these are
-//! asked, a [`Lookup`] says which of them and when, and a [`Cache`] keeps their responses.
+//! A query for an alias that is sent to another server gets that server's response. The exception is containers whose engine has
+//! its own resolver, which forwards queries to other servers and cannot query the gateway first. For those containers, aliases
+//! resolve regardless of the server.
 //!
-//! Without a way out there is no such server, and the response depends on whether the client has another one to ask. A refusal
-//! makes Docker's own resolver ask its next server; so does, with some engines, a denial without authority. But programs with
-//! musl ignore refusals and wait until they time out. So queries to the gateway itself are refused only if their clients may
-//! have other servers. A query for a name of one label to another server, which cannot be reached from here, is answered with
-//! "no such name".
+//! # External names
+//! All other names are [`Foreign`](Answer::Foreign), and are forwarded to upstream servers. A [`Question`] is the forwarded
+//! query, a [`Lookup`] decides which server to query and when, and a [`Cache`] stores the responses.
 //!
-//! # Order and size
-//! All addresses of a name are in the response, as far as they fit, and each response begins with another one. Which one
-//! follows from the query's id and source port, which clients draw at random, so no state is needed. A response fits into 512
-//! bytes, or what the client accepts according to EDNS (RFC 6891), at most [`EDNS_BYTES_MAX`]. Where addresses are left out, it
-//! is marked as truncated (`TC`), and clients that need all repeat the query over TCP. A response in the name of another server
-//! is not: that server would not know the name.
+//! A network without outbound access has no upstream servers, so the response depends on whether the client can try another
+//! server. REFUSED makes Docker's embedded resolver try its next server, and with some engines so does a non-authoritative
+//! NXDOMAIN. However, musl ignores REFUSED and waits for its timeout. The gateway therefore returns REFUSED only to clients that
+//! may have other servers. A single-label query to another server, which is unreachable from such a network, gets NXDOMAIN.
+//!
+//! # Record order and response size
+//! A response contains as many of the name's addresses as fit, in rotating order. The first address is chosen from the query's ID
+//! and source port, which clients randomize, so the rotation needs no state. A response is limited to 512 bytes, or to the
+//! client's EDNS size (RFC 6891) up to [`EDNS_BYTES_MAX`]. If addresses are omitted, the response is marked as truncated (`TC`),
+//! so that the client can retry over TCP. A response sent on behalf of another server is never marked as truncated, because that
+//! server would not know the name.
 
 use std::hash::BuildHasher;
 use std::net::IpAddr;
@@ -58,17 +59,17 @@ mod reverse;
 
 pub const PORT: u16 = 53;
 
-/// Names of this host, whose addresses are those of the gateway. No other server has names below `internal`.
+/// DNS names for this host, which resolve to the gateway's addresses. The `internal` domain does not exist in public DNS.
 pub const HOST_NAMES: [&str; 2] = ["host.vswitch.internal", "host.docker.internal"];
 
 const TTL: Ttl = Ttl::from_secs(5);
 
 const HEADER_BYTES: usize = 12;
-/// Longest response to a client that does not say what it accepts (RFC 1035 section 4.2.1).
+/// Maximum size of a UDP response to a client without EDNS (RFC 1035 section 4.2.1).
 const PLAIN_BYTES_MAX: usize = 512;
-/// Longest response to any client: one packet on every link that IPv6 allows.
+/// Maximum size of any UDP response. It fits into one packet at the minimum IPv6 MTU.
 pub const EDNS_BYTES_MAX: usize = 1232;
-/// Longest message over TCP (RFC 1035 section 4.2.2).
+/// Maximum size of a message over TCP (RFC 1035 section 4.2.2).
 const STREAM_BYTES_MAX: usize = 65_535;
 /// Length of an OPT record without options.
 const OPT_BYTES: usize = 11;
@@ -85,21 +86,21 @@ pub enum Transport {
     Tcp,
 }
 
-/// The names that a container can resolve.
+/// The DNS names that a container can resolve, and the settings that affect its queries.
 #[derive(Debug, Clone)]
 pub struct Scope<'a> {
-    /// Names of the network whose gateway was asked, then those of the container's other networks.
+    /// The records of the network that the query was sent in, followed by those of the container's other networks.
     pub names: Vec<&'a Names>,
     pub server: Server,
-    /// Whether servers beyond the networks can be asked for other names.
+    /// Whether queries for external names can reach upstream servers.
     pub has_way_out: bool,
-    /// Whether the container asks no other server than the gateway.
+    /// Whether the gateway is the container's only DNS server.
     pub is_only_server: bool,
-    /// Whether a resolver of the container's engine passes queries on to other servers.
+    /// Whether the container engine has its own resolver, which forwards queries to other servers.
     pub is_relayed: bool,
 }
 
-/// A DNS message with the facts about its datagram that the response depends on.
+/// A DNS query, with the transport details that affect the response.
 #[derive(Debug, Clone, Copy)]
 pub struct Query<'a> {
     pub transport: Transport,
@@ -110,22 +111,22 @@ pub struct Query<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     Response(Vec<u8>),
-    /// Only servers beyond the networks can answer. A name that `is_alias` exists, whatever they say.
+    /// The query must be forwarded to upstream servers. If `is_alias` is true, the name exists even if they return NXDOMAIN.
     Foreign {
         is_alias: bool,
     },
 }
 
 impl<'a> Scope<'a> {
-    /// Names for the container behind a port that asks `server`.
+    /// Builds the scope for a query that the container at `entry` sends to `server`.
     pub fn new(tables: &'a Tables, entry: &EntryPoint<'a>, server: Server) -> Scope<'a> {
         let resolver = resolver(tables, entry);
         let is_host = entry.port().is_some() && entry.port() == entry.network.host_port;
         let has_way_out = match server {
-            // Its own servers have sent the question here.
+            // The host's own resolver sent the query here, so forwarding it would loop.
             _ if is_host => false,
             Server::Gateway => way_out(tables, entry).is_some(),
-            // The query itself leaves through this network, if at all.
+            // The query is addressed to another server, so it can only leave through this network.
             Server::Elsewhere => !entry.network.egress.is_off,
         };
         Scope {
@@ -137,14 +138,14 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Whether an alias with dots is meant, and not the name that the server which is asked has.
+    /// Returns whether dotted aliases override the response of the server that the query is addressed to.
     fn means_aliases(&self) -> bool {
         self.server == Server::Gateway || self.is_relayed || !self.has_way_out
     }
 }
 
-/// Servers that are asked for names of no network: those that the container was given, as far as it may reach them, or else
-/// those of this host.
+/// Returns the upstream DNS servers for a container. These are its configured servers that the egress policy allows, or the
+/// host's servers if none are configured.
 pub fn servers(tables: &Tables, entry: &EntryPoint<'_>, of_host: &Arc<Servers>) -> Arc<Servers> {
     match (resolver(tables, entry), way_out(tables, entry)) {
         (Some(resolver), Some(network)) if !resolver.servers.is_empty() => {
@@ -160,13 +161,13 @@ fn resolver<'a>(tables: &'a Tables, entry: &EntryPoint<'_>) -> Option<&'a Resolv
     tables.resolvers.get(&entry.port()?).map(AsRef::as_ref)
 }
 
-/// Networks of the container that asks, beginning with the one in which it does.
+/// Returns the querying container's networks, starting with the network that the query was sent in.
 fn networks<'a>(tables: &'a Tables, entry: &EntryPoint<'a>) -> impl Iterator<Item = &'a Network> {
     let others = resolver(tables, entry).into_iter().flat_map(|resolver| &resolver.others);
     [entry.network].into_iter().chain(others.filter_map(|vni| Some(&**tables.networks.get(vni)?)))
 }
 
-/// The first network of the container that has a way out.
+/// Returns the container's first network that has outbound access.
 fn way_out<'a>(tables: &'a Tables, entry: &EntryPoint<'a>) -> Option<&'a Network> {
     networks(tables, entry).find(|network| !network.egress.is_off)
 }
@@ -174,26 +175,26 @@ fn way_out<'a>(tables: &'a Tables, entry: &EntryPoint<'a>) -> Option<&'a Network
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Resolved<'a> {
     Addresses(&'a [IpAddr]),
-    /// Addresses of an alias that may have other records in the world.
+    /// The addresses of an alias, which may have other record types in public DNS.
     Alias(&'a [IpAddr]),
-    /// Name of the container with the address that the name stands for.
+    /// The container name for a reverse lookup.
     Container(&'a str),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Missing {
     Absent,
-    /// It belongs to none of the networks.
+    /// The name does not belong to any of the container's networks.
     Foreign,
 }
 
-/// Returns the answer to a query; `None` for messages that get none.
+/// Resolves a query, or returns `None` if the message must be ignored.
 pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
     let message = Message::from_octets(query.message).ok()?;
     let header = message.header();
     let question = message.sole_question().ok()?;
     let is_query = !header.qr() && header.opcode() == Opcode::QUERY;
-    // A compressed name could only point into the header.
+    // Reject a compressed name, which could only point into the header.
     let name = question.qname().as_flat_slice()?;
     let is_plain = query.message[HEADER_BYTES..].starts_with(name);
     if !is_query || !is_plain {
@@ -205,7 +206,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
     let is_ours = match found {
         Ok(Resolved::Alias(_)) => [Rtype::A, Rtype::AAAA, Rtype::ANY].contains(&question.qtype()),
         Ok(_) => true,
-        // A network may have the name of a top-level domain. Only the addresses of its subnets surely belong to no other server.
+        // A network's name may also be a real top-level domain, so only reverse lookups in its subnets are never forwarded.
         Err(Missing::Absent) => reverse::address(&name).is_some(),
         Err(Missing::Foreign) => false,
     };
@@ -231,7 +232,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
             Ok(Resolved::Addresses(addresses) | Resolved::Alias(addresses)) => {
                 let first = FixedState::default().hash_one((header.id(), query.source_port));
                 let is_whole = push_addresses(&mut response, &question, addresses, first);
-                // Only the gateway itself can be asked again over TCP.
+                // A retry over TCP works only if the query was addressed to the gateway itself.
                 response.header_mut().set_tc(!is_whole && scope.server == Server::Gateway);
             }
             Ok(Resolved::Container(name)) => push_name(&mut response, &question, name),
@@ -255,7 +256,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
 }
 
 impl Scope<'_> {
-    /// Code of the response for a name that is of no network, where no other server can be reached.
+    /// Returns the response code for an external name when no upstream server is reachable.
     fn refusal(&self, name: &str) -> Rcode {
         let is_denied = match self.server {
             Server::Gateway => self.is_only_server,
@@ -268,8 +269,8 @@ impl Scope<'_> {
 type Response = AnswerBuilder<StaticCompressor<Vec<u8>>>;
 type AskedQuestion<'a> = domain::base::Question<ParsedName<&'a [u8]>>;
 
-/// Adds the addresses of the requested family, as many as fit, beginning with the one that `first` selects. Returns whether all
-/// do.
+/// Adds as many addresses of the requested family as fit, starting with the one that `first` selects. Returns whether all of them
+/// fit.
 fn push_addresses(
     response: &mut Response,
     question: &AskedQuestion<'_>,
@@ -295,15 +296,15 @@ fn push_addresses(
     true
 }
 
-/// Adds the name of a container, if that is requested and the name fits into a record, which not every name does.
+/// Adds a PTR record with a container's name, if the query asks for one and the name is a valid DNS name.
 fn push_name(response: &mut Response, question: &AskedQuestion<'_>, name: &str) {
     if let (Rtype::PTR, Ok(name)) = (question.qtype(), Name::<Vec<u8>>::from_str(name)) {
-        // Without room there is no record, as with addresses.
+        // If the record does not fit, it is omitted, as with addresses.
         let _ = response.push((question.qname(), TTL, Ptr::new(name)));
     }
 }
 
-/// A name in lower case, with dots between its labels; `None` if it is not text.
+/// Converts a DNS name to lowercase dotted text. Returns `None` if it is not valid UTF-8.
 fn text(name: &ParsedName<&[u8]>) -> Option<String> {
     let mut text = String::new();
     for label in name.iter_labels().filter(|label| !label.is_root()) {
@@ -316,7 +317,7 @@ fn text(name: &ParsedName<&[u8]>) -> Option<String> {
     Some(text)
 }
 
-/// Looks up a name in lower case.
+/// Looks up a name, which must be lowercase.
 fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
     let networks = &scope.names;
     let absent_if = |is_ours: bool| Err(if is_ours { Missing::Absent } else { Missing::Foreign });
@@ -345,7 +346,7 @@ fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
     absent_if(is_ours)
 }
 
-/// The part of a name before the network's name and a dot.
+/// Strips the suffix `.network` from a name, or returns `None` if the name has a different suffix.
 fn below<'a>(name: &'a str, network: &str) -> Option<&'a str> {
     name.strip_suffix(network)?.strip_suffix('.')
 }

@@ -1,16 +1,16 @@
-//! Queries for names that no network has, in the form in which other servers are asked.
+//! DNS queries for external names, normalized for forwarding to upstream servers.
 
 use std::ops::Range;
 
 use super::{EDNS_BYTES_MAX, HEADER_BYTES, PLAIN_BYTES_MAX, Transport};
 
-/// Longest name (RFC 1035 section 2.3.4).
+/// Maximum length of a DNS name (RFC 1035 section 2.3.4).
 const NAME_BYTES_MAX: usize = 255;
 const LABEL_BYTES_MAX: u8 = 63;
-/// Type and class after the name.
+/// Length of the type and class fields that follow the name.
 const KIND_BYTES: usize = 4;
 
-/// Flags that a client decides: recursion desired, and in the next byte authentic data and checking disabled.
+/// Masks for the header flags that are copied from the client: RD in the first byte, and AD and CD in the second.
 const CLIENT_FLAGS: [u8; 2] = [0x01, 0x30];
 const IS_RESPONSE: u8 = 0x80;
 const OPCODE: u8 = 0x78;
@@ -20,27 +20,27 @@ const RECURSION_AVAILABLE: u8 = 0x80;
 const CHECKING_DISABLED: u8 = 0x10;
 const CODE: u8 = 0x0f;
 
-/// A query without what differs between clients that ask for the same thing: its id, and the case of its name.
+/// A normalized DNS query, with a zero ID and a lowercase name, so that equal queries from different clients compare equal.
 ///
-/// The rest is as the client sent it, EDNS options included, since a forwarder must not change them (RFC 6891 section 6.2.6).
-/// Only the length of the response is limited to what is answered to a client in one packet.
+/// The rest is kept as the client sent it, including EDNS options, which a forwarder must not change (RFC 6891 section 6.2.6).
+/// Only the EDNS payload size is clamped to what the gateway sends in one packet.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Question {
     message: Box<[u8]>,
     name_bytes: usize,
 }
 
-/// The part of a client's query that its response repeats.
+/// The client-specific parts of a query, which are restored in the response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Asker {
     id: [u8; 2],
-    /// The name in the case in which the client wrote it.
+    /// The name with the client's original capitalization.
     name: Box<[u8]>,
-    /// Whether the name exists, whatever other servers say.
+    /// Whether the name is a container alias, so that it exists even if upstream servers return NXDOMAIN.
     is_alias: bool,
 }
 
-/// Code of a response (RFC 1035 section 4.1.1).
+/// A DNS response code (RFC 1035 section 4.1.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Code(pub(super) u8);
 
@@ -55,8 +55,8 @@ impl Code {
 }
 
 impl Question {
-    /// Parses a query with one question and at most an OPT record after it. `None` for all others, such as signed ones, which
-    /// cannot be forwarded with another id, and very long ones.
+    /// Parses a query with one question and an optional OPT record. Returns `None` for any other message, including oversized
+    /// queries and signed queries, whose ID cannot be changed.
     pub fn parse(query: &[u8]) -> Option<(Question, Asker)> {
         if query.len() > super::EDNS_BYTES_MAX {
             return None;
@@ -80,7 +80,7 @@ impl Question {
         }
         let name = &mut question[HEADER_BYTES..HEADER_BYTES + name_bytes];
         let asker = Asker { id, name: (&*name).into(), is_alias: false };
-        // The lengths between the labels are smaller than any letter.
+        // This leaves the label lengths intact, because they are below the ASCII letters.
         name.make_ascii_lowercase();
         Some((Question { message, name_bytes }, asker))
     }
@@ -110,18 +110,18 @@ impl Question {
         response
     }
 
-    /// The response that says that no server could answer.
+    /// Builds a SERVFAIL response.
     pub fn failure(&self) -> Vec<u8> {
         self.empty_response(Code::SERVER_FAILURE)
     }
 
-    /// Longest response over UDP that clients with this question accept.
+    /// Returns the maximum size of a UDP response that this query allows.
     fn bytes_max(&self) -> usize {
         let size = self.message.get(self.end() + 3..self.end() + 5);
         size.map_or(PLAIN_BYTES_MAX, |size| usize::from(u16::from_be_bytes([size[0], size[1]])))
     }
 
-    /// Whether the response may depend on more than the question: on options that the client has sent along.
+    /// Returns whether the query has EDNS options, which may affect the response.
     pub(super) fn has_options(&self) -> bool {
         self.message.len() > self.end() + super::OPT_BYTES
     }
@@ -131,7 +131,7 @@ impl Question {
         u16::from_be_bytes([self.message[at], self.message[at + 1]])
     }
 
-    /// End of the question in the query and in each response.
+    /// Returns the offset at which the question section ends, in both the query and its responses.
     pub(super) fn end(&self) -> usize {
         self.kind().end
     }
@@ -147,15 +147,14 @@ impl Question {
 }
 
 impl Asker {
-    /// Marks the question as one for the alias of a container. If another server knows no such name, the answer is that the
-    /// name has no such records: a client that is told of a missing name may conclude that it has no addresses either (RFC
-    /// 8020).
+    /// Marks the query as being for a container alias. An upstream NXDOMAIN is then changed to an empty NOERROR response, because
+    /// the client could otherwise conclude that the name has no addresses either (RFC 8020).
     pub fn of_alias(self) -> Asker {
         Asker { is_alias: true, ..self }
     }
 
-    /// Turns a response to `question` into the one for this client. Over UDP, a response that is longer than the client
-    /// accepts is replaced by one that tells it to ask over TCP.
+    /// Adapts a response to `question` for this client. A UDP response that exceeds the client's size limit is replaced by an
+    /// empty, truncated response, so that the client retries over TCP.
     pub fn address(&self, question: &Question, mut response: Vec<u8>, transport: Transport) -> Vec<u8> {
         if transport == Transport::Udp && response.len() > question.bytes_max() {
             response = question.empty_response(Code::NO_ERROR);
@@ -170,8 +169,8 @@ impl Asker {
     }
 }
 
-/// Whether a server could not answer, so that another one may. As for C libraries, this includes a server that neither has the
-/// zone nor looks further, and says so by an empty response (`send_dg` in glibc).
+/// Returns whether a response is a failure, so that the next server should be tried. As in C libraries, this includes an empty
+/// response from a server that is neither authoritative nor recursive (`send_dg` in glibc).
 pub fn is_failure(response: &[u8]) -> bool {
     let is_empty = || response.get(6..8) == Some(&[0, 0]) && response.get(10..12) == Some(&[0, 0]);
     let says = |at: usize, flag: u8| response.get(at).is_some_and(|flags| flags & flag != 0);
@@ -191,7 +190,7 @@ pub fn is_truncated(response: &[u8]) -> bool {
     response.get(2).is_some_and(|flags| flags & IS_TRUNCATED != 0)
 }
 
-/// Length of a name without compression.
+/// Returns the length of the uncompressed DNS name at the start of `from`.
 fn name_bytes(from: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {
@@ -203,10 +202,11 @@ fn name_bytes(from: &[u8]) -> Option<usize> {
     }
 }
 
-/// Limits the length of responses that an OPT record asks for. `None` if the bytes are not exactly one such record.
+/// Clamps the UDP payload size in an OPT record. Returns `None` unless `record` is exactly one OPT record.
 fn limit_response(record: &mut [u8]) -> Option<()> {
     let (fixed, options) = record.split_first_chunk_mut::<{ super::OPT_BYTES }>()?;
-    // The root's name, the type, the size, the extended code with version and flags, and the length of the options.
+    // The fields are the root name, the type, the payload size, the extended code with version and flags, and the length of the
+    // options.
     let [0, 0, 41, size @ .., _, _, _, _, high, low] = fixed else { return None };
     let asked = usize::from(u16::from_be_bytes(*size));
     *size = (asked.clamp(PLAIN_BYTES_MAX, EDNS_BYTES_MAX) as u16).to_be_bytes();
@@ -219,7 +219,7 @@ mod tests {
 
     const PLAIN: &[u8] = b"\xab\xcd\x01\x20\0\x01\0\0\0\0\0\0\x03wWw\x07Example\0\0\x41\0\x01";
 
-    /// The query with an OPT record of this size, the flag DO and these options.
+    /// Appends an OPT record with the given payload size, the DO flag and the given options to a query.
     fn with_edns(query: &[u8], size: u16, options: &[u8]) -> Vec<u8> {
         let mut query = query.to_vec();
         query[11] = 1;

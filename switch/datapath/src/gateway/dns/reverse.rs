@@ -1,14 +1,14 @@
-//! Names that stand for addresses (RFC 1035 section 3.5, RFC 3596 section 2.5).
+//! Parses the names used for reverse DNS lookups (RFC 1035 section 3.5, RFC 3596 section 2.5).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 const IPV4_SUFFIX: &str = ".in-addr.arpa";
 const IPV6_SUFFIX: &str = ".ip6.arpa";
 
-/// The address that a name below `in-addr.arpa` or `ip6.arpa` stands for, in lower case.
+/// Returns the address encoded in a lowercase name under `in-addr.arpa` or `ip6.arpa`.
 pub fn address(name: &str) -> Option<IpAddr> {
     if let Some(digits) = name.strip_suffix(IPV4_SUFFIX) {
-        // The parser takes no leading zeros, so each address has one name.
+        // The parser rejects leading zeros, so each address has exactly one name.
         let ip: Ipv4Addr = digits.parse().ok()?;
         let [a, b, c, d] = ip.octets();
         return Some(Ipv4Addr::new(d, c, b, a).into());

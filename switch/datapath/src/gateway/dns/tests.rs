@@ -38,7 +38,7 @@ fn query(name: &str, kind: u16) -> Vec<u8> {
     bytes
 }
 
-/// The query with an OPT record of this size and version.
+/// Appends an OPT record with the given payload size and EDNS version to a query.
 fn with_edns(mut query: Vec<u8>, bytes_max: u16, version: u8) -> Vec<u8> {
     query[11] = 1;
     query.extend([0, 0, 41]);
@@ -47,7 +47,7 @@ fn with_edns(mut query: Vec<u8>, bytes_max: u16, version: u8) -> Vec<u8> {
     query
 }
 
-/// The scope of a container in one network without a way out.
+/// Returns the scope of a container in a single network without outbound access.
 fn scope(names: &Names, server: Server) -> Scope<'_> {
     Scope { names: vec![names], server, has_way_out: false, is_only_server: false, is_relayed: false }
 }
@@ -68,7 +68,7 @@ fn ask(names: &Names, server: Server, message: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Flags and the number of answers.
+/// Sends a query, and returns the response's flags and its number of answers.
 fn told_by(server: Server, name: &str, kind: u16) -> ([u8; 2], u8) {
     let reply = ask(&names(), server, &query(name, kind)).unwrap();
     assert_eq!(reply[..2], [0xab, 0xcd]);
@@ -79,7 +79,7 @@ fn told(name: &str, kind: u16) -> ([u8; 2], u8) {
     told_by(Server::Gateway, name, kind)
 }
 
-/// The addresses of an answer to `question`, in order.
+/// Returns the addresses in the response to `question`, in order.
 fn addresses(reply: &[u8], question: &[u8]) -> Vec<IpAddr> {
     let count = usize::from(u16::from_be_bytes([reply[6], reply[7]]));
     let mut at = question.len();
@@ -124,7 +124,7 @@ fn missing_name_below_the_network_is_denied() {
     assert_eq!(told("blue", TYPE_A), ([0x81, 5], 0));
 }
 
-/// Names of another network, in which `web` is another container.
+/// Returns the records of a second network, in which `web` is a different container.
 fn red() -> Names {
     let addresses: Vec<(Box<str>, Vec<IpAddr>)> = vec![
         ("web".into(), vec!["10.0.1.2".parse().unwrap()]),
@@ -195,7 +195,7 @@ fn other_servers_are_asked_for_other_names_only() {
     }
 }
 
-/// Answer about a name: the last byte of its address, no records, or that another server knows.
+/// The result of a query: the last byte of the address, no records, or forwarding to an upstream server.
 #[derive(Debug, PartialEq)]
 enum Told {
     Address(u8),
@@ -294,7 +294,7 @@ fn names_that_fit_no_record_are_left_out() {
     }
 }
 
-/// Twelve containers, each with both families.
+/// Returns records for `count` containers that share one name, each with an IPv4 and an IPv6 address.
 fn many(count: u8) -> Names {
     let ips = |n: u8| [IpAddr::from([10, 0, 1, n]), format!("fd00::{n:x}").parse().unwrap()];
     Names { addresses: [("many".into(), (1..=count).flat_map(ips).collect())].into(), ..names() }
@@ -303,7 +303,7 @@ fn many(count: u8) -> Names {
 #[test]
 fn an_alias_of_twelve_has_all_addresses_in_changing_order() {
     for kind in [TYPE_A, TYPE_AAAA] {
-        // Ids as a resolver draws them, counted up, and always the same with other source ports.
+        // Try random IDs, sequential IDs, and a constant ID with varying source ports.
         let random = |n: u16| (n.wrapping_mul(40_503) ^ 0x5a5a, 40_000);
         for asked in [random, |n| (n, 40_000), |n| (7, 32_768 + n)] {
             let mut first = BTreeSet::new();
@@ -345,7 +345,7 @@ fn an_answer_is_as_long_as_the_client_takes() {
             }
         }
     }
-    // All of them come up in the end.
+    // Every address eventually appears in a response.
     let mut seen = BTreeSet::new();
     for id in 0..2000u16 {
         let mut question = query("many", TYPE_A);
@@ -361,7 +361,7 @@ fn unknown_edns_version_is_refused() {
     let reply = ask(&names(), Server::Gateway, &with_edns(question.clone(), 1232, 1)).unwrap();
     assert_eq!((reply[3] & 0xf, reply[7], reply[11]), (0, 0, 1));
     assert_eq!(reply[question.len() + 5], 1, "the upper part of BADVERS");
-    // Half a record is invalid.
+    // A truncated OPT record is invalid.
     let cut = with_edns(question.clone(), 1232, 0);
     for length in question.len()..cut.len() {
         let reply = ask(&names(), Server::Gateway, &cut[..length]).unwrap();

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// A set of addresses. A look-up takes a binary search, however many prefixes there are.
+/// A set of IP addresses. A lookup is a single binary search, so it stays fast with many prefixes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Prefixes {
-    /// First and last address of each range, ascending; no two ranges overlap.
+    /// The first and last address of each range. The ranges are sorted and do not overlap.
     ipv4: Vec<(u32, u32)>,
     ipv6: Vec<(u128, u128)>,
 }
@@ -40,7 +40,7 @@ impl FromIterator<IpNet> for Prefixes {
     }
 }
 
-/// Puts overlapping ranges together.
+/// Sorts ranges and merges those that overlap.
 fn merged<T: Ord + Copy>(mut ranges: Vec<(T, T)>) -> Vec<(T, T)> {
     ranges.sort_unstable();
     ranges.dedup_by(|next, range| {

@@ -1,4 +1,4 @@
-//! The policy against tables of addresses, and against a model of lists and linear searches.
+//! Tests the egress policy with tables of addresses, and against a simple model that uses linear searches.
 
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ fn reach_in(tables: &Tables, destination: IpAddr, port: u16) -> Result<IpAddr, D
     reach(tables, network, destination, Service::Tcp(port))
 }
 
-/// Result for port 80 in a network with these lists.
+/// Applies the policy to port 80 of a destination, in a network with the given allow and deny lists.
 fn listed(allow: &[&str], deny: &[&str], destination: &str) -> Result<IpAddr, DropReason> {
     let egress = Egress::new(false, false, &nets(allow), &nets(deny));
     reach_in(&tables(outside(), egress), ip(destination), 80)
@@ -103,7 +103,7 @@ fn reserved_addresses_are_never_reached() {
                 "64:ff9b:1::127.0.0.1",
                 "2002:7f00:1::1",
                 "2001:0:7f00:1::",
-                // The client 127.0.0.1, inverted.
+                // The Teredo client address is 127.0.0.1 with its bits inverted.
                 "2001:0:808:808::80ff:fffe",
                 "2001:db8:1:2:0:5efe:127.0.0.1",
                 "2001:db8:1:2:200:5efe:127.0.0.1",
@@ -212,7 +212,7 @@ fn allow_and_deny_lists_restrict_destinations() {
     assert_eq!(listed(&["8.8.0.0/16"], &["8.8.8.0/24"], "8.8.8.8"), denied);
     assert_eq!(listed(&[], &["8.8.8.0/24"], "64:ff9b::8.8.8.8"), denied);
     assert_eq!(listed(&["203.0.113.0/24"], &[], "203.0.113.7"), denied, "the daemon's list holds");
-    // Services of this host, by either address.
+    // The host's services can be allowed by the gateway's address or by the host's address.
     assert_eq!(listed(&["8.8.8.8"], &[], "10.0.0.1"), denied);
     assert_eq!(listed(&["10.0.0.1"], &[], "10.0.0.1"), Ok(ip("192.168.5.5")));
     assert_eq!(listed(&["192.168.5.5"], &[], "10.0.0.1"), Ok(ip("192.168.5.5")));
@@ -229,7 +229,7 @@ fn metadata_service_needs_an_entry_of_its_own() {
     assert_eq!(listed(&["0.0.0.0/0", service], &[], "169.254.169.253"), denied);
     assert_eq!(listed(&["169.254.0.0/16"], &["169.254.169.254"], service), denied);
     assert_eq!(listed(&["fd00:ec2::/32"], &[], "fd00:ec2::254"), Ok(ip("fd00:ec2::254")));
-    // No list opens anything else.
+    // An allow list cannot unblock any other reserved address.
     assert_eq!(listed(&["127.0.0.1"], &[], "127.0.0.1"), Err(DropReason::EgressReserved));
     assert_eq!(listed(&["10.0.1.2"], &[], "10.0.1.2"), Err(DropReason::EgressIsolated));
 }
@@ -276,7 +276,7 @@ fn sources_are_of_the_own_network() {
     }
 }
 
-/// A prefix of some length, mostly of a few addresses so that prefixes meet.
+/// Generates prefixes of any length, mostly from a few base addresses so that they overlap.
 fn prefix() -> impl Strategy<Value = IpNet> {
     let ipv4 = (0..64u32, 24..=32u8)
         .prop_map(|(low, length)| IpNet::new(Ipv4Addr::from_bits(0x0909_0900 | low).into(), length).unwrap());
@@ -292,7 +292,7 @@ fn near(address: u32) -> [IpAddr; 2] {
     ]
 }
 
-/// Ways to write an IPv4 address as an IPv6 one that leads there.
+/// Returns the IPv6 addresses that embed an IPv4 address and lead to it.
 fn forms(ip: Ipv4Addr) -> [Ipv6Addr; 12] {
     let bits = u128::from(ip.to_bits());
     let [a, b, c, d] = ip.octets().map(u128::from);
@@ -304,7 +304,7 @@ fn forms(ip: Ipv4Addr) -> [Ipv6Addr; 12] {
         Ipv6Addr::from_bits(0xffff << 48 | bits),
         Ipv6Addr::from_bits(nat64("64:ff9b::") | bits),
         Ipv6Addr::from_bits(site | bits),
-        // With prefixes of 48, 56 and 64 bits, around the octet that is zero.
+        // With prefixes of 48, 56 and 64 bits, the embedded address skips the reserved zero octet.
         Ipv6Addr::from_bits(site | a << 72 | b << 64 | c << 48 | d << 40),
         Ipv6Addr::from_bits(site | a << 64 | b << 48 | c << 40 | d << 32),
         Ipv6Addr::from_bits(site | bits << 24),

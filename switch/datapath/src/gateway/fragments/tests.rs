@@ -1,4 +1,4 @@
-//! Fragments written here are put together here; etherparse reads what a container gets.
+//! Round-trip tests for fragmentation and reassembly. etherparse independently checks the frames that a container receives.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,7 +12,7 @@ const CONTAINER: MacAddr = MacAddr([2, 0x42, 172, 17, 0, 2]);
 const GATEWAY: MacAddr = MacAddr([2, 0x42, 172, 17, 0, 1]);
 const UDP: u8 = 17;
 
-/// Ends of packets from the container.
+/// Returns the addresses of packets from the container.
 fn ends(is_ipv6: bool) -> Envelope {
     let (source, destination) =
         if is_ipv6 { ("fd00::2", "2001:db8::9") } else { ("172.17.0.2", "192.0.2.9") };
@@ -31,7 +31,7 @@ fn start() -> Instant {
     Instant::now()
 }
 
-/// Transport message of the packet that a fragment completes.
+/// Adds a fragment, and returns the transport message if the packet is then complete.
 fn take(
     reassembler: &mut Reassembler,
     port: u32,
@@ -73,7 +73,7 @@ proptest! {
         let frames = cut(&ends, &message, mtu, 7);
         prop_assert!(frames.iter().all(|frame| frame.len() <= 26 + mtu));
         let mut reassembler = Reassembler::default();
-        // At first some in any order, with repetitions, then all that were missing.
+        // First send some fragments in random order with duplicates, and then all missing fragments.
         let mut sent = HashSet::new();
         let all = order.iter().map(|index| index.index(frames.len())).chain(0..frames.len());
         for index in all {
@@ -87,7 +87,7 @@ proptest! {
         prop_assert_eq!(sent.len(), frames.len());
     }
 
-    /// Whatever comes: a packet is complete only if each of its bytes has had one value.
+    /// For any sequence of fragments, a packet is reassembled only if no byte was received with two different values.
     #[test]
     fn overlapping_fragment_never_replaces_bytes(
         is_ipv6: bool,
@@ -200,7 +200,7 @@ fn incomplete_packets_are_bounded() {
     let mut reassembler = Reassembler::default();
     let later = |id: u32| now + Duration::from_millis(id.into());
 
-    // One container begins more than it may, and loses its own.
+    // A container that exceeds its limit loses only its own incomplete packets.
     assert_eq!(take(&mut reassembler, 2, &begin(1), now), Ok(None));
     for id in 1..=17 {
         assert_eq!(take(&mut reassembler, 1, &begin(id), later(id)), Ok(None));

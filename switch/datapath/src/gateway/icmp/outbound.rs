@@ -1,8 +1,8 @@
-//! ICMP errors that a container sends about a TCP or UDP packet from outside its network, for example because the port is closed.
+//! Handles ICMP errors that a container sends about an inbound TCP or UDP packet, for example because the port is closed.
 //!
-//! The gateway never forwards such a message as it is. It reads the type and the quoted packet ([`ContainerError::parse`]), looks up
-//! the flow, and writes a new message with the addresses that the remote end knows ([`ContainerError::translate`]), as RFC 5508
-//! section 4.2.2 describes.
+//! The gateway never forwards such a message unchanged. It reads the type and the quoted packet ([`ContainerError::parse`]) and
+//! looks up the flow. It then writes a new message with the addresses that the remote peer knows ([`ContainerError::translate`]),
+//! as described in RFC 5508 section 4.2.2.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,7 +14,7 @@ use super::{HEADER_BYTES, Problem, ROOM_BYTES, write_error};
 use crate::frame::headers::{IPV4_HEADER_BYTES_MIN, IPV6_HEADER_BYTES, PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::gateway::packet::{Envelope, PROTOCOL_FRAGMENT, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 
-/// Minimum number of transport bytes in a quote (RFC 792): the ports, and the sequence number of TCP.
+/// Minimum number of transport bytes that an error quotes (RFC 792). They cover the ports and the TCP sequence number.
 const QUOTED_BYTES_MIN: usize = 8;
 
 /// Maximum number of transport bytes that a translated error quotes.
@@ -39,7 +39,8 @@ pub struct Quote<'a> {
 }
 
 impl<'a> Quote<'a> {
-    /// Returns `None` unless `error` is an ICMP error that is addressed to the sender of the TCP or UDP packet that it quotes.
+    /// Parses the quoted packet. Returns `None` unless `error` is an ICMP error that quotes a TCP or UDP packet and is addressed
+    /// to that packet's sender.
     pub fn parse(error: &Packet<'a>) -> Option<Quote<'a>> {
         let is_ipv6 = error.source.is_ipv6();
         let (header, quoted) = error.transport.split_first_chunk::<HEADER_BYTES>()?;
@@ -60,7 +61,7 @@ impl<'a> Quote<'a> {
     }
 }
 
-/// Protocol, addresses and payload of a quoted IPv4 packet. `None` for a fragment without the transport header.
+/// Returns the protocol, addresses and payload of a quoted IPv4 packet, or `None` for a fragment without the transport header.
 fn ipv4(quoted: &[u8]) -> Option<(u8, [IpAddr; 2], &[u8])> {
     let header = quoted.first_chunk::<IPV4_HEADER_BYTES_MIN>()?;
     let header_bytes = usize::from(header[0] & 0x0f) * 4;
@@ -72,7 +73,8 @@ fn ipv4(quoted: &[u8]) -> Option<(u8, [IpAddr; 2], &[u8])> {
     Some((header[9], [address(12)?, address(16)?], quoted.get(header_bytes..)?))
 }
 
-/// The IPv6 counterpart of [`ipv4`]. The gateway sends no other extension header than that of a fragment.
+/// Parses a quoted IPv6 packet like [`ipv4`]. Only the fragment header is skipped, because the gateway sends no other extension
+/// headers.
 fn ipv6(quoted: &[u8]) -> Option<(u8, [IpAddr; 2], &[u8])> {
     let (header, payload) = quoted.split_first_chunk::<IPV6_HEADER_BYTES>()?;
     let address = |at: usize| Some(IpAddr::from(*header.get(at..)?.first_chunk::<16>()?));
@@ -89,16 +91,16 @@ fn ipv6(quoted: &[u8]) -> Option<(u8, [IpAddr; 2], &[u8])> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ContainerError<'a> {
     pub problem: Problem,
-    /// The packet that the container received: its source is the remote end.
+    /// The quoted packet, which the container received from the remote peer.
     pub quote: Quote<'a>,
 }
 
 impl<'a> ContainerError<'a> {
-    /// Accepts "destination unreachable", "packet too big" and "time exceeded" with a valid checksum.
+    /// Parses a "destination unreachable", "packet too big" or "time exceeded" message with a valid checksum.
     pub fn parse(packet: &Packet<'a>) -> Option<ContainerError<'a>> {
         let quote = Quote::parse(packet)?;
         let is_ipv6 = packet.source.is_ipv6();
-        // Only the checksum of ICMPv6 covers the addresses.
+        // Only the ICMPv6 checksum includes a pseudo-header.
         let is_intact = if is_ipv6 {
             packet.is_intact()
         } else {
@@ -114,9 +116,10 @@ impl<'a> ContainerError<'a> {
         is_intact.then_some(ContainerError { problem, quote })
     }
 
-    /// Writes the IP packet that reports this error to `remote`, about a packet that `remote` sent to `host`.
+    /// Writes the IP packet that reports this error to `remote`, quoting a packet that `remote` sent to `host`.
     ///
-    /// If these use another IP version than the container, the error becomes "port unreachable", and "packet too big" yields `None`.
+    /// If `remote` and the container use different IP versions, "packet too big" yields `None` and other errors become "port
+    /// unreachable".
     pub fn translate<'r>(
         &self,
         host: SocketAddr,

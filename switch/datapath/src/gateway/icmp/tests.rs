@@ -1,4 +1,4 @@
-//! Errors are read by smoltcp, which verifies every length and checksum.
+//! Tests the generated ICMP errors by parsing them with smoltcp, which verifies every length and checksum.
 
 use etherparse::PacketBuilder;
 use smoltcp::phy::ChecksumCapabilities;
@@ -28,7 +28,7 @@ fn udp_v6(payload: &[u8]) -> Vec<u8> {
     raw
 }
 
-/// The error frame about `raw` from the gateway, without its virtio-net header.
+/// Returns the gateway's ICMP error for `raw`, without its virtio-net header.
 fn answer(raw: &[u8], problem: Problem) -> Option<Vec<u8>> {
     let frame = Frame::parse(raw).unwrap();
     let packet = Packet::parse(&frame).unwrap();
@@ -116,7 +116,7 @@ fn as_much_is_quoted_as_an_error_may_have() {
     assert_eq!(to(&mut [0; ROOM_BYTES]), Some(ROOM_BYTES));
 }
 
-/// `raw` with these bytes of the IPv4 packet changed, and a right header checksum.
+/// Returns `raw` with the given bytes of the IPv4 packet changed and the header checksum updated.
 fn changed(raw: &[u8], changes: &[(usize, u8)]) -> Vec<u8> {
     let mut raw = raw.to_vec();
     changes.iter().for_each(|(at, value)| raw[26 + at] = *value);
@@ -193,7 +193,7 @@ fn errors_are_limited() {
     assert_eq!((0..1000).filter(|_| rate.admit(later + Duration::from_secs(9))).count(), 128);
 }
 
-/// A container's ICMP error of this type, code and last header bytes to `to`, about a datagram from 192.0.2.9:4000 to its port 53.
+/// Builds an ICMP error from a container to `to`. It quotes a UDP datagram from 192.0.2.9:4000 to the container's port 53.
 fn from_container(to: [u8; 4], kind: u8, code: u8, rest: [u8; 4]) -> Vec<u8> {
     let mut quoted = Vec::new();
     PacketBuilder::ipv4([192, 0, 2, 9], [172, 17, 0, 2], 64)

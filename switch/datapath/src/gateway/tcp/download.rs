@@ -1,67 +1,67 @@
-//! Data from the host's socket to a container.
+//! The download direction of a proxied TCP connection, from the host socket to the container.
 
 use std::time::Instant;
 
 use super::retransmission::RetransmissionTimer;
 use super::segment::{SYN, Segment, Seq};
 
-/// Largest payload of a frame: an IPv6 packet of 65,535 bytes without its headers.
+/// Maximum payload of one frame: 65,535 bytes minus the IPv6 and TCP headers.
 const COPY_BYTES_MAX: u32 = 65_475;
 
-/// Smallest segment that is written, whatever the container asks for (`tcp_min_snd_mss` of Linux).
+/// Minimum MSS, regardless of what the container advertises (`tcp_min_snd_mss` in Linux).
 const MSS_MIN: u16 = 48;
 
-/// Segment size of a container that names none (RFC 9293 section 3.7.1).
+/// Default MSS for a container that does not advertise one (RFC 9293 section 3.7.1).
 const MSS_DEFAULT: u16 = 536;
 
-/// Acknowledged bytes that are removed from the socket at once. Each removal makes the kernel run the remote sender, if that is
-/// on this host, so there should not be many.
+/// Number of acknowledged bytes to collect before removing them from the socket. If the sender is on this host, each removal runs
+/// its TCP code, so removals are batched.
 const DISCARD_BYTES: u32 = 128 << 10;
 
-/// Largest congestion window. A container on this host is behind no network: its own window is the limit, until a packet is
-/// lost.
+/// Maximum and initial congestion window. There is no real network between the switch and a local container, so only the
+/// container's receive window limits sending until a packet is lost.
 const CONGESTION_MAX: u32 = 1 << 24;
 
 const DUPLICATES: u8 = 3;
 
-/// The sender of the host's data. The data stays in the socket's queue until it is acknowledged, so a retransmission is another
-/// copy from there.
+/// The TCP sender toward the container. Data stays in the socket's receive queue until the container acknowledges it, so a
+/// retransmission copies it from there again.
 #[derive(Debug, Clone)]
 pub(super) struct Download {
-    /// Number of the first byte in the socket's queue.
+    /// Sequence number of the first byte in the socket's receive queue.
     base: Seq,
-    /// The first byte that is not acknowledged.
+    /// Sequence number of the first unacknowledged byte.
     pub(super) unacknowledged: Seq,
-    /// The next byte to be sent. After a loss it goes back.
+    /// Sequence number of the next byte to send. It moves back after a loss.
     pub(super) next: Seq,
-    /// End of what was ever sent.
+    /// Sequence number that follows the highest byte ever sent.
     pub(super) sent: Seq,
-    /// End of the container's window.
+    /// Right edge of the container's receive window.
     edge: Seq,
     window_max: u32,
-    /// Sequence and acknowledgement number of the segment that set `edge` (RFC 9293 section 3.10.7.4).
+    /// Sequence and acknowledgment numbers of the segment that last updated `edge` (RFC 9293 section 3.10.7.4).
     updated_by: (Seq, Seq),
     scale: u8,
     pub(super) mss: u16,
-    /// Whether the container accepts selective acknowledgements.
+    /// Whether the container accepts selective acknowledgments.
     pub(super) permits_sack: bool,
-    /// Number of the FIN, when the end of the socket's data is known.
+    /// Sequence number of the FIN, known once the socket has reached the end of its data.
     end: Option<Seq>,
-    /// Whether the socket may have data that was not sent.
+    /// Whether the socket may hold data that has not been sent yet.
     pub(super) is_readable: bool,
-    /// Whether the container's window has to be asked for.
+    /// Whether a zero window probe must be sent to the container.
     pub(super) owes_probe: bool,
     duplicates: u8,
     congestion: u32,
     congestion_max: u32,
     threshold: u32,
-    /// End of what was sent when a loss was noticed. There is no other loss before that is acknowledged (RFC 6582).
+    /// Value of `sent` when the last loss was detected. No new loss recovery starts until it is acknowledged (RFC 6582).
     recovery: Seq,
     pub(super) timer: RetransmissionTimer,
 }
 
 impl Download {
-    /// Begins with a SYN of this number. `mss`: largest segment that fits the container's interface.
+    /// Creates a sender with the initial sequence number `syn`. `mss` is the largest segment that fits the container's interface.
     pub(super) fn new(syn: Seq, mss: u16) -> Download {
         Download {
             base: syn + 1,
@@ -101,12 +101,13 @@ impl Download {
         self.updated_by = (syn.seq, self.unacknowledged);
     }
 
-    /// Whether an acknowledgement is for something that was sent, and not too old (RFC 5961 section 5.2).
+    /// Returns whether an acknowledgment number is acceptable: it covers only data that was sent, and is not too old (RFC 5961
+    /// section 5.2).
     pub(super) fn accepts_ack(&self, ack: Seq) -> bool {
         !ack.is_after(self.sent) && self.unacknowledged.since(ack) <= self.window_max
     }
 
-    /// Handles the acknowledgement and the window of a segment that is in order.
+    /// Processes the acknowledgment number and the window of an acceptable segment.
     pub(super) fn take(&mut self, segment: &Segment, units: u32, now: Instant) {
         let ack = segment.ack;
         let edge_before = self.edge;
@@ -139,12 +140,12 @@ impl Download {
             }
         }
         if self.unacknowledged == self.sent && self.edge.is_after(edge_before) {
-            // The window may have been closed.
+            // The window has opened, so stop any zero window probes.
             self.timer.restart(true, now);
         }
     }
 
-    /// Begins again with the first byte, or the SYN, that is not acknowledged.
+    /// Rewinds to the first unacknowledged byte, or to the SYN, for retransmission.
     pub(super) fn repeat(&mut self) {
         self.next = self.unacknowledged;
         self.timer.repeat();
@@ -174,12 +175,12 @@ impl Download {
         self.edge.since(self.next).min(congested.since(self.next))
     }
 
-    /// Whether everything before the FIN was sent.
+    /// Returns whether all data before the FIN has been sent.
     pub(super) fn is_at_end(&self) -> bool {
         self.end.is_some_and(|end| !end.is_after(self.next))
     }
 
-    /// The next part of the socket's queue to be written: its offset there, and its largest length.
+    /// Returns the next range to send from the socket's receive queue, as an offset and a maximum length.
     pub(super) fn next_copy(&self) -> Option<(u32, u32)> {
         let is_repeated = self.sent.is_after(self.next);
         if self.is_at_end() || !(is_repeated || self.is_readable) {
@@ -187,11 +188,11 @@ impl Download {
         }
         let room = self.room().min(COPY_BYTES_MAX);
         let mss = u32::from(self.mss);
-        // With something outstanding, a window smaller than a segment can wait for more (RFC 9293 section 3.8.6.2.1).
+        // While data is in flight, wait until the window fits a full segment (RFC 9293 section 3.8.6.2.1).
         if room == 0 || room < mss && self.next != self.unacknowledged {
             return None;
         }
-        // No short segment before the last one.
+        // Round down to full segments, so that only the last segment of the data is short.
         let bytes = if room > mss { room - room % mss } else { room };
         Some((self.next.since(self.base), bytes))
     }
@@ -200,7 +201,7 @@ impl Download {
         self.end.unwrap_or(self.sent).is_after(self.unacknowledged)
     }
 
-    /// Takes the FIN for acknowledged.
+    /// Treats the FIN as acknowledged.
     pub(super) fn complete(&mut self) {
         if let Some(end) = self.end {
             self.unacknowledged = end + 1;
@@ -214,12 +215,12 @@ impl Download {
         self.sent != self.unacknowledged
     }
 
-    /// Whether it is the FIN's turn.
+    /// Returns whether the FIN can be sent now.
     pub(super) fn owes_fin(&self) -> bool {
         self.end == Some(self.next) && self.room() > 0
     }
 
-    /// Starts the timer if only the container's window prevents sending.
+    /// Starts the timer for zero window probes if only the container's window prevents sending.
     pub(super) fn wait(&mut self, now: Instant) {
         let has_more = self.is_readable && !self.is_at_end() || self.end == Some(self.next);
         if has_more && self.room() == 0 && self.unacknowledged == self.sent {
@@ -231,7 +232,7 @@ impl Download {
         self.next == self.sent
     }
 
-    /// Notes that payload, a SYN or a FIN was sent.
+    /// Records that `units` sequence numbers were sent, as payload, a SYN or a FIN.
     pub(super) fn advance(&mut self, units: u32, now: Instant) {
         let is_new = self.is_new();
         self.next = self.next + units;
@@ -239,7 +240,7 @@ impl Download {
         self.timer.sent(self.next, is_new, now);
     }
 
-    /// Notes that the socket's data ends with what was sent.
+    /// Records that the socket has no more data beyond what was already sent.
     pub(super) fn finish(&mut self) {
         self.end = self.end.or(Some(self.sent));
         self.is_readable = false;
@@ -254,16 +255,16 @@ impl Download {
         self.end.is_some_and(|end| self.unacknowledged.is_after(end))
     }
 
-    /// Whether there is nothing to send, to repeat or to remove from the socket.
+    /// Returns whether there is nothing to send, to retransmit or to remove from the socket.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_readable && !self.is_outstanding() && self.base == self.unacknowledged && self.end.is_none()
     }
 
-    /// Removes from the books, and returns, the number of bytes that the socket need not keep any longer.
+    /// Returns the number of acknowledged bytes that the caller must now remove from the socket, and advances `base` past them.
     pub(super) fn discard(&mut self) -> Option<u32> {
         let queued = self.end.unwrap_or(self.sent).since(self.base);
         let done = self.unacknowledged.since(self.base).min(queued);
-        // The remote sender must not wait for room while most of the queue is done with.
+        // Also discard once half of the queue is acknowledged, so that the remote sender does not stall on a full buffer.
         let is_worth_it = done >= DISCARD_BYTES || 2 * done >= queued;
         (done > 0 && is_worth_it).then(|| {
             self.base = self.base + done;

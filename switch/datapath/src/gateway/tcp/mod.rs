@@ -1,26 +1,28 @@
-//! TCP flows between containers and sockets of the host.
+//! Userspace NAT for TCP: proxies a container's connection through a host socket.
 //!
 //! # Theory of operation
-//! There is no TCP stack here. A [`Machine`] mirrors the sequence numbers of one flow: those of the container stand for what the
-//! host's socket has taken, and those that the container sees stand for positions in the socket's receive queue. Data is never
-//! buffered. What the container sends is acknowledged once the socket has it, or for its last byte when the remote end has it
-//! ([`peer_liveness`]). What the host receives stays in the socket until the container has acknowledged it, so a retransmission
-//! is another copy from there.
+//! This is not a full TCP stack, and it never buffers data. A [`Machine`] maps the sequence numbers of one connection onto the
+//! host socket. The container's sequence numbers count the bytes that the socket has accepted. The sequence numbers sent to the
+//! container are positions in the socket's receive queue.
 //!
-//! The machine does no I/O. Segments go in by [`Machine::take`], and [`Machine::next`] returns what is to be done, until that is
-//! [`Action::Wait`]. The caller does each step and reports the result where the step says so.
+//! Data from the container is acknowledged once the socket has accepted it, except that the last byte may wait for the remote
+//! peer's acknowledgment ([`peer_liveness`]). Data from the remote peer stays in the socket until the container acknowledges it,
+//! so a retransmission copies it from the socket again.
+//!
+//! The machine does no I/O. The caller passes segments to [`Machine::take`], and calls [`Machine::next`] for actions until it
+//! returns [`Action::Wait`]. The caller performs each action, and reports the result if the action requires it.
 //!
 //! ```text
 //! container ── segment ──> take ── payload ──> socket      accept
 //! container <── segment ── next: Copy <─peek── socket      copied, or drain
 //! ```
 //!
-//! A container's SYN is answered only when the host is connected, and a refused connection is refused. Both ends may close their
-//! direction, or reset the flow, and the other end sees the same.
+//! A container's SYN is answered only after the host socket has connected, so a refused connection is also refused for the
+//! container. A half-close or a reset from either side is passed on to the other side.
 //!
-//! # Limits
-//! Timestamps are not negotiated. The gateway sends selective acknowledgements (see [`reorder`]) but ignores the container's: after a
-//! loss it sends everything again from the first unacknowledged byte. Urgent data is delivered in line.
+//! # Limitations
+//! Timestamps are not negotiated. The gateway sends selective acknowledgments (see [`reorder`]) but ignores those from the
+//! container. After a loss, it retransmits everything from the first unacknowledged byte. Urgent data is delivered inline.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -39,25 +41,26 @@ mod retransmission;
 pub mod segment;
 mod upload;
 
-/// Idle time after which an open flow ends, as in Linux's connection tracking.
+/// Idle timeout of an established connection, the same as in Linux conntrack.
 pub const IDLE_MAX: Duration = Duration::from_secs(5 * 24 * 3600);
 
-/// Idle time after which a flow ends if one of its directions has. No open flow may end earlier (RFC 5382 section 5).
+/// Idle timeout of a half-closed connection. It is also the minimum idle time before an established connection may be evicted
+/// (RFC 5382 section 5).
 pub const HALF_CLOSED_MAX: Duration = Duration::from_secs(2 * 3600 + 4 * 60);
 
-/// Idle time after which such a flow may give way to another one: the shortest of a flow that is closing (RFC 5382 section 5).
+/// Minimum idle time before a half-closed connection may be evicted to make space for a new one (RFC 5382 section 5).
 pub const CLOSING_MIN: Duration = Duration::from_secs(4 * 60);
 
-/// Time for which the container may repeat its FIN.
+/// How long a closed connection is kept, so that a retransmitted FIN from the container can be acknowledged.
 const TIME_WAIT: Duration = Duration::from_secs(2);
 
-/// Time-outs without any packet from the container after which a flow is given up.
+/// Number of consecutive retransmission timeouts after which a connection is aborted.
 const TIMEOUTS_MAX: u8 = 10;
 
-/// Time-outs after which a SYN is given up, as in Linux (`tcp_synack_retries`).
+/// Number of retransmission timeouts after which a handshake is aborted, as in Linux (`tcp_synack_retries`).
 const SYN_TIMEOUTS_MAX: u8 = 5;
 
-/// Shortest time between two answers to segments that are out of place, so that two ends never answer each other for ever.
+/// Minimum interval between challenge ACKs, which prevents an endless exchange of ACKs.
 const CHALLENGE_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
@@ -65,13 +68,13 @@ pub struct Machine {
     state: TcpState,
     upload: Upload,
     download: Download,
-    /// Whether the remote end has closed its direction: nothing comes after what the socket has.
+    /// Whether the remote peer has sent its FIN, so that the socket will receive no more data.
     is_final: bool,
-    /// Whether the host's socket has an error after the data that it still has.
+    /// Whether the socket has a pending error, which follows the data still in its queue.
     is_broken: bool,
-    /// Whether the socket knows that the container sends no more.
+    /// Whether the socket was shut down for writing after the container's FIN.
     is_shut: bool,
-    /// Whether the container has seen the acknowledgement of its FIN.
+    /// Whether the container has seen the acknowledgment of its FIN.
     is_fin_acknowledged: bool,
     peer_liveness: PeerLiveness,
     nagle: NagleDetector,
@@ -82,16 +85,17 @@ pub struct Machine {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TcpState {
-    /// The container has sent a SYN, and the host's socket connects.
+    /// The container has sent a SYN, and the host socket is connecting.
     Connecting,
-    /// The host is connected, and the container gets a SYN with an acknowledgement.
+    /// The host socket is connected, and a SYN-ACK is being sent to the container.
     SynReceived,
-    /// The host has accepted a connection, and the container gets a SYN.
+    /// The host has accepted a connection, and a SYN is being sent to the container.
     SynSent,
     Established,
-    /// Both directions have ended; the container may not know.
+    /// Both directions are closed, but the container may not have received the last ACK.
     TimeWait,
-    /// `tells`: the container still has to get a reset. `aborts`: so has the remote end.
+    /// The connection is over. `tells` means that the container must still be sent a reset, and `aborts` means that the remote
+    /// peer must.
     Closed {
         tells: bool,
         aborts: bool,
@@ -104,36 +108,37 @@ pub enum Action {
     Wait,
     /// Write a segment without payload to the container.
     Write(Segment),
-    /// Copy at most `bytes` bytes from the socket's receive queue, from `offset` on, and write them to the container after the
-    /// segment's header. In between call [`Machine::copied`], or [`Machine::drain`] if there are none.
+    /// Peek at most `bytes` bytes at `offset` in the socket's receive queue, and send them to the container with the header
+    /// `segment`. Before sending, call [`Machine::copied`], or [`Machine::drain`] if there was no data.
     Copy { segment: Segment, offset: u32, bytes: u32 },
     /// Remove this number of bytes from the beginning of the socket's receive queue.
     Discard(u32),
-    /// End the sending direction of the socket.
+    /// Shut down the socket for writing.
     Shut,
-    /// Check whether the remote end has given this evidence, and call [`Machine::peer_responded`] if so.
+    /// Check whether the remote peer has shown the requested sign of life, and if so, call [`Machine::peer_responded`].
     CheckPeer(PeerCheck),
-    /// Close the socket. The flow still answers the container.
+    /// Close the socket, but keep the flow so that it can still reply to the container.
     Close,
-    /// Forget the flow, and close its socket. `aborts`: so that the remote end gets a reset.
+    /// Remove the flow and close its socket. If `aborts` is true, close the socket with a reset.
     End { aborts: bool },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Taken {
-    /// This part of the payload is for the socket: call [`Machine::accept`]. Empty if there is none.
+    /// Write this range of the payload to the socket, and then call [`Machine::accept`]. The range may be empty.
     Payload(Range<usize>),
     Refused(Segment),
-    /// The container has begun another connection from the same port. This flow is over; the segment begins the next one.
+    /// The container has opened a new connection from the same port. The caller must replace this flow with a new one for the
+    /// segment.
     Renewed,
 }
 
-/// State of the host's socket at an offset of its queue where there is no data.
+/// The reason why a read from the host socket returned no data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Drained {
-    /// No more data yet; more makes an event.
+    /// No data is available yet. New data will trigger an event.
     Empty,
-    /// The end of the remote end's data.
+    /// The remote peer has closed its direction (EOF).
     End,
     Error,
 }
@@ -141,14 +146,15 @@ pub enum Drained {
 const NOTHING: Taken = Taken::Payload(0..0);
 
 impl Machine {
-    /// A flow that a container begins with this SYN. `mss`: largest segment for the container's interface.
+    /// Creates the state for an outbound connection from the container's SYN. `mss` is the largest segment that fits the
+    /// container's interface.
     pub fn from_container(syn: &Segment, first: Seq, mss: u16, now: Instant) -> Machine {
         let mut download = Download::new(first, mss);
         download.adopt_options(syn);
         Machine::new(TcpState::Connecting, Upload::new(syn.seq + 1, syn.scale.is_some()), download, now)
     }
 
-    /// A flow that the host has accepted for a container.
+    /// Creates the state for an inbound connection that the host has accepted for a container.
     pub fn to_container(first: Seq, mss: u16, now: Instant) -> Machine {
         Machine::new(TcpState::SynSent, Upload::new(Seq(0), true), Download::new(first, mss), now)
     }
@@ -169,12 +175,12 @@ impl Machine {
         }
     }
 
-    /// Limits the data that is sent to the container and not acknowledged, bytes.
+    /// Limits the number of unacknowledged bytes in flight to the container.
     pub fn limit(&mut self, outstanding_max: u32) {
         self.download.limit(outstanding_max);
     }
 
-    /// Lowers the size of segments to the container, and retransmits those that were too large (RFC 1191).
+    /// Lowers the MSS toward the container, and retransmits the segments that were too large (RFC 1191).
     pub fn lower_mss(&mut self, mss: u16) {
         if self.state == TcpState::Established && mss < self.download.mss {
             self.download.mss = mss;
@@ -182,19 +188,19 @@ impl Machine {
         }
     }
 
-    /// Notes that the host's socket is connected.
+    /// Records that the host socket has connected.
     pub fn connected(&mut self) {
         if self.state == TcpState::Connecting {
             self.state = TcpState::SynReceived;
         }
     }
 
-    /// Handles a segment of the container, which came as `parts` segments.
+    /// Processes a segment from the container. For a GSO frame, `parts` is its number of segments.
     pub fn take(&mut self, segment: &Segment, payload_bytes: usize, parts: usize, now: Instant) -> Taken {
         match self.state {
             TcpState::Connecting => self.take_while_connecting(segment),
             TcpState::SynSent => self.take_in_syn_sent(segment, payload_bytes, now),
-            // An earlier number is that of a late duplicate.
+            // A SYN with an earlier sequence number would be a delayed duplicate.
             TcpState::TimeWait if segment.has(SYN) && segment.seq.is_after(self.upload.next) => {
                 Taken::Renewed
             }
@@ -208,7 +214,7 @@ impl Machine {
     fn take_while_connecting(&mut self, segment: &Segment) -> Taken {
         let is_known = segment.seq + 1 == self.upload.next;
         match segment.flags & (SYN | RST) {
-            // A repeated SYN.
+            // The container has retransmitted its SYN.
             SYN if is_known => NOTHING,
             SYN => Taken::Renewed,
             RST if segment.seq == self.upload.next => self.end(false, true),
@@ -216,12 +222,12 @@ impl Machine {
         }
     }
 
-    /// Takes a segment in the state SYN-SENT (RFC 9293 section 3.10.7.3).
+    /// Processes a segment in the SYN-SENT state (RFC 9293 section 3.10.7.3).
     fn take_in_syn_sent(&mut self, segment: &Segment, payload_bytes: usize, now: Instant) -> Taken {
         let is_answer = segment.has(ACK) && segment.ack == self.download.sent && self.has_sent_syn();
         if segment.has(ACK) && !is_answer {
-            // From an earlier connection that only the container remembers. It forgets that now, so the SYN is repeated at once,
-            // unless that did not help.
+            // The ACK belongs to an old connection that only the container remembers. The reset clears that state, so retransmit
+            // the SYN immediately, but only the first time.
             if self.challenged_at.replace(now).is_none() {
                 self.download.repeat();
             }
@@ -239,7 +245,7 @@ impl Machine {
                 self.download.take(segment, 1, now);
                 self.upload.owes_ack = true;
             } else {
-                // Both have called each other: the SYN is sent again, with an acknowledgement.
+                // Simultaneous open: send the SYN again as a SYN-ACK.
                 self.state = TcpState::SynReceived;
                 self.download.repeat();
             }
@@ -251,7 +257,7 @@ impl Machine {
         self.download.sent != self.download.unacknowledged
     }
 
-    /// Takes a segment of an open connection (RFC 9293 section 3.10.7.4), with the stricter checks of RFC 5961.
+    /// Processes a segment of a synchronized connection (RFC 9293 section 3.10.7.4), with the stricter checks of RFC 5961.
     fn take_in_order(
         &mut self,
         segment: &Segment,
@@ -262,8 +268,8 @@ impl Machine {
         let units = segment.units(payload_bytes);
         let expected = self.upload.next;
         let edge = self.upload.edge.or_later(expected);
-        // A keep-alive probe, a question for the window (RFC 9293 section 3.8.4), or the last byte again. A remote end that has
-        // closed its window is there, and is not asked.
+        // Detect a keepalive probe (RFC 9293 section 3.8.4), a window probe, or a retransmission of the last byte. If the socket
+        // is full, the remote peer has closed its window, so it is alive and need not be checked.
         let is_probe = segment.seq + 1 == expected && payload_bytes <= 1 && segment.flags & !PSH == ACK;
         let is_probe = is_probe && self.state == TcpState::Established && !self.upload.is_held;
         if is_probe {
@@ -278,7 +284,7 @@ impl Machine {
         if segment.has(RST) {
             if segment.seq == expected {
                 if self.has_all() && self.state == TcpState::Established {
-                    // The container has forgotten the flow, but not taken anything back.
+                    // The container has dropped its state after all data was delivered, so treat this as a normal close.
                     self.download.complete();
                     return NOTHING;
                 }
@@ -316,12 +322,12 @@ impl Machine {
         Taken::Payload(new)
     }
 
-    /// Whether each end has all data of the other, and knows that there is no more; but for the acknowledgement of the last FIN.
+    /// Returns whether both sides have received all data and a FIN, so that at most the final ACK is missing.
     fn has_all(&self) -> bool {
         self.upload.has_ended && self.download.is_at_end() && !self.download.has_outstanding_data()
     }
 
-    /// Answers a segment that is out of place with the present state, so that an honest container corrects itself.
+    /// Schedules a challenge ACK for an unacceptable segment, so that a legitimate sender can resynchronize.
     fn challenge(&mut self, is_data: bool, now: Instant) {
         let is_due = self.challenged_at.is_none_or(|at| now.saturating_duration_since(at) >= CHALLENGE_PAUSE);
         if is_due || is_data {
@@ -330,8 +336,8 @@ impl Machine {
         }
     }
 
-    /// Notes that the socket has taken this number of payload bytes, in order. `is_held`: it is full, and the caller keeps some
-    /// of these bytes for it, until [`Machine::release`].
+    /// Records that the socket has accepted `bytes` bytes of in-order payload. `is_held` means that the socket is full, and that
+    /// the caller buffers some of these bytes until it calls [`Machine::release`].
     pub fn accept(&mut self, bytes: usize, is_held: bool) {
         self.upload.accept(bytes, is_held);
         if bytes > 0 {
@@ -341,17 +347,17 @@ impl Machine {
         }
     }
 
-    /// Tells the container that data is missing before segments that the caller has queued.
+    /// Schedules a duplicate ACK, to report that data is missing before the segments that the caller has queued.
     pub fn report_gap(&mut self) {
         self.upload.report_gap(1);
     }
 
-    /// Whether acknowledgements may carry SACK blocks.
+    /// Returns whether acknowledgments may carry SACK blocks.
     pub fn permits_sack(&self) -> bool {
         self.download.permits_sack
     }
 
-    /// Notes evidence of the remote end that the container waits for.
+    /// Records a sign of life from the remote peer, which releases any acknowledgment that was withheld from the container.
     pub fn peer_responded(&mut self) {
         if let Some(is_probed) = self.peer_liveness.end() {
             self.nagle.confirm();
@@ -359,41 +365,41 @@ impl Machine {
         }
     }
 
-    /// Notes that the socket has taken all that was held.
+    /// Records that the socket has accepted all data that the caller was buffering.
     pub fn release(&mut self, now: Instant) {
         self.active_at = now;
         self.upload.release();
     }
 
-    /// Whether the container should get an acknowledgement before its next packets are read.
+    /// Returns whether an ACK should be sent before reading more packets from the container.
     pub fn is_urgent(&self) -> bool {
         self.upload.is_urgent()
     }
 
-    /// Whether there is nothing to do but to acknowledge data, which may be done later, for more data at once.
+    /// Returns whether the only pending work is an ACK, which can be delayed to cover more data.
     pub fn may_delay_ack(&self) -> bool {
         self.state == TcpState::Established && self.upload.may_delay_ack() && self.download.is_idle()
     }
 
-    /// Notes that the socket may have something to read. `is_final`: the remote end has closed its direction. `is_broken`: there
-    /// is an error.
+    /// Records that the socket may be readable. `is_final` means that the remote peer has sent its FIN, and `is_broken` means
+    /// that the socket has an error.
     pub fn note_readable(&mut self, is_final: bool, is_broken: bool) {
         self.is_final |= is_final;
         self.is_broken |= is_broken;
         self.download.is_readable |= !self.download.has_ended();
     }
 
-    /// Ends the flow after an error of the socket. The container gets a reset.
+    /// Aborts the connection after a socket error, and sends a reset to the container.
     pub fn fail(&mut self) {
         self.end(true, true);
     }
 
-    /// Ends the flow without a reset for the container.
+    /// Aborts the connection without sending a reset to the container.
     pub fn abandon(&mut self) {
         self.end(false, true);
     }
 
-    /// Number of the container's SYN, while nothing but that has come.
+    /// Returns the sequence number of the container's SYN. The result is valid only until the container sends data.
     pub fn syn(&self) -> Seq {
         Seq(self.upload.next.0.wrapping_sub(1))
     }
@@ -405,7 +411,7 @@ impl Machine {
         NOTHING
     }
 
-    /// Returns what is to be done next.
+    /// Returns the next action that the caller must perform.
     pub fn next(&mut self, now: Instant) -> Action {
         match self.state {
             TcpState::Connecting => Action::Wait,
@@ -466,7 +472,7 @@ impl Machine {
             return Action::Copy { segment, offset, bytes };
         }
         if self.is_broken && !self.download.is_outstanding() {
-            // What the container has no room for would have been lost with the connection.
+            // Data that does not fit in the container's window is dropped, as it would be on a direct connection that is reset.
             self.end(true, true);
             return self.next(now);
         }
@@ -476,7 +482,7 @@ impl Machine {
             return Action::Write(fin);
         }
         if std::mem::take(&mut self.download.owes_probe) {
-            // A byte that the container has already: it answers with its window.
+            // Use a sequence number that the container has already acknowledged, so that it replies with its current window.
             let seq = Seq(self.download.unacknowledged.0.wrapping_sub(1));
             return Action::Write(self.upload.acknowledge(seq, 0));
         }
@@ -494,8 +500,8 @@ impl Machine {
         Action::Write(segment)
     }
 
-    /// Notes that a [`Action::Copy`] finds this number of bytes, more than 0, and completes the flags of its segment. `is_all`:
-    /// the socket had no more, and more makes an event.
+    /// Records that an [`Action::Copy`] read `bytes` bytes (more than 0), and sets the remaining flags of its segment. `is_all`
+    /// means that the socket had no more data, and that new data will trigger an event.
     pub fn copied(&mut self, segment: &mut Segment, bytes: usize, is_all: bool, now: Instant) {
         self.active_at = now;
         if self.download.is_new() {
@@ -523,17 +529,17 @@ impl Machine {
         }
     }
 
-    /// Notes that a FIN is sent.
+    /// Records that a FIN was sent to the container.
     fn fin_sent(&mut self, now: Instant) {
         self.is_fin_acknowledged = self.upload.has_ended;
         self.upload.ack_sent();
         self.download.advance(1, now);
     }
 
-    /// Notes that there was nothing at the offset of a [`Action::Copy`].
+    /// Records that an [`Action::Copy`] found no data at its offset.
     pub fn drain(&mut self, drained: Drained) {
         match drained {
-            // An error is reported by one call only, which may have been another one.
+            // A socket reports an error only once, and another call may have consumed it.
             _ if self.is_broken => self.fail(),
             Drained::Error => self.fail(),
             Drained::Empty if !self.is_final => self.download.is_readable = false,
@@ -541,7 +547,7 @@ impl Machine {
         }
     }
 
-    /// Time at which [`Machine::expire`] has something to do, unless there is a packet or an event before.
+    /// Returns the time at which [`Machine::expire`] must be called, unless a packet or an event arrives first.
     pub fn deadline(&self) -> Option<Instant> {
         let idle = match self.state {
             TcpState::Connecting | TcpState::Closed { .. } => return None,
@@ -551,15 +557,15 @@ impl Machine {
         idle.into_iter().chain(self.download.timer.deadline).chain(self.peer_liveness.deadline()).min()
     }
 
-    /// Time at which the flow ends if there are no more packets. `None` while the socket still has to take data: then it is for
-    /// the host's kernel to find out that the remote end is gone.
+    /// Returns the time at which the idle timeout expires. Returns `None` while data is waiting for the socket, because the
+    /// host's kernel then detects a dead peer.
     fn idle_until(&self) -> Option<Instant> {
         let is_half_closed = self.upload.has_ended || self.download.has_ended();
         let idle_max = if is_half_closed { HALF_CLOSED_MAX } else { IDLE_MAX };
         (!self.upload.is_held).then(|| self.active_at + idle_max)
     }
 
-    /// Handles the time. Too early a call does nothing.
+    /// Processes any expired timers. Calling this before the deadline does nothing.
     pub fn expire(&mut self, now: Instant) {
         match self.state {
             TcpState::Connecting | TcpState::Closed { .. } => {}
@@ -574,7 +580,8 @@ impl Machine {
                 if self.download.timer.timeouts > timeouts_max
                     || self.idle_until().is_some_and(|until| until <= now)
                 {
-                    // The host's kernel still delivers what the socket took before the container's end.
+                    // If the container has already sent its FIN, close gracefully, so that the host's kernel delivers the
+                    // remaining data.
                     self.end(true, !self.is_shut);
                 }
             }
@@ -594,17 +601,18 @@ impl Machine {
         self.download.mss
     }
 
-    /// The next numbers that are expected: of the container's data, and of its acknowledgements.
+    /// Returns the next sequence number expected from the container, and the acknowledgment number that covers everything sent to
+    /// it.
     pub fn position(&self) -> (Seq, Seq) {
         (self.upload.next, self.download.sent)
     }
 
-    /// Whether the host's socket still connects.
+    /// Returns whether the host socket is still connecting.
     pub fn is_connecting(&self) -> bool {
         self.state == TcpState::Connecting
     }
 
-    /// Whether the two ends have not found each other yet.
+    /// Returns whether the handshake is still in progress.
     pub fn is_opening(&self) -> bool {
         matches!(self.state, TcpState::Connecting | TcpState::SynReceived | TcpState::SynSent)
     }
@@ -613,7 +621,7 @@ impl Machine {
         matches!(self.state, TcpState::TimeWait | TcpState::Closed { .. })
     }
 
-    /// Whether the flow may give way to another one where there are too many.
+    /// Returns whether the connection may be evicted when the flow limit is reached.
     pub fn may_yield(&self, now: Instant) -> bool {
         let idle = now.saturating_duration_since(self.active_at);
         match self.state {

@@ -1,46 +1,47 @@
-//! Detection of Nagle's algorithm in a container, which decides whether an acknowledgement may be withheld.
+//! Detects whether a container uses Nagle's algorithm, which determines whether an ACK may be withheld.
 //!
-//! A container with Nagle's algorithm (RFC 9293 section 3.7.4) does not send a small piece of data while another one is not
-//! acknowledged. So the second part of a request would wait for the remote end, which may take its time with an
-//! acknowledgement. But a container that waits for the response after each piece loses nothing, nor does one that has switched
-//! the algorithm off. A flow that turns out to wait gets all its acknowledgements at once from then on.
+//! With Nagle's algorithm (RFC 9293 section 3.7.4), a container does not send a small write while an earlier one is
+//! unacknowledged. Withholding the ACK would then delay the second part of a request until the remote peer's ACK arrives, which
+//! may itself be delayed. Withholding is harmless if the container waits for a response after each write, or has disabled the
+//! algorithm. Once a connection is seen to wait for ACKs, all of its data is acknowledged immediately.
 
 use std::time::{Duration, Instant};
 
-/// Requests of one piece after which the next one is expected to be of one piece, too. Those that set up TLS are fewer.
+/// Number of single-write requests after which the next request is assumed to be a single write too. A TLS handshake has fewer
+/// than this.
 const REQUESTS: u8 = 4;
 
-/// Time without data after which the remote end may be gone, so that its answer is worth a delay.
+/// Idle time after which the remote peer might have disappeared, so that waiting for its ACK is worth the delay.
 const IDLE: Duration = Duration::from_millis(10);
 
-/// Whether a container waits for acknowledgements between small writes, as far as it is known.
+/// The detector's current knowledge of whether a container waits for an ACK between small writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteHabit {
-    /// It has sent this number of requests of one piece each.
+    /// The behavior is not known yet. The container has sent this many consecutive single-write requests.
     Unknown(u8),
-    /// It sends on while a small piece is not acknowledged.
+    /// The container keeps sending while a small write is unacknowledged.
     SendsOn,
     Waits,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SmallPiece {
-    /// There was none since the last data of the remote end.
+    /// There was no small write since the remote peer last sent data.
     None,
     Acknowledged,
     Withheld,
-    /// It was withheld for a while.
+    /// The ACK for the last small write was withheld, and released when the remote peer acknowledged the data.
     Confirmed,
 }
 
-/// Sizes and times of a container's writes, from which the detector tells whether it waits.
+/// Infers from the sizes and timing of a container's writes whether it waits for ACKs.
 #[derive(Debug, Clone)]
 pub(super) struct NagleDetector {
     habit: WriteHabit,
     last: SmallPiece,
-    /// Whether there was more than one piece since the last data of the remote end.
+    /// Whether the container has made more than one small write since the remote peer last sent data.
     is_several: bool,
-    /// Whether the present piece began after a pause.
+    /// Whether the current write began after an idle period.
     was_idle: bool,
     /// Time of the last data in either direction.
     at: Instant,
@@ -57,14 +58,14 @@ impl NagleDetector {
         }
     }
 
-    /// Notes data of the container. `is_small`: its last segment is not full, so a piece ends here. Returns whether to withhold
-    /// the acknowledgement.
+    /// Records data from the container, and returns whether to withhold the ACK. `is_small` means that the last segment is not
+    /// full, which marks the end of a write.
     pub(super) fn send(&mut self, is_small: bool, now: Instant) -> bool {
         self.was_idle |= now.saturating_duration_since(self.at) >= IDLE;
         self.at = now;
         if !is_small {
             if self.habit != WriteHabit::SendsOn && self.last == SmallPiece::Withheld {
-                // It is acknowledged together with this data.
+                // The ACK for this data also covers the withheld byte.
                 self.last = SmallPiece::Acknowledged;
             }
             return self.habit == WriteHabit::SendsOn;
@@ -85,14 +86,14 @@ impl NagleDetector {
         withholds
     }
 
-    /// Notes that the remote end has acknowledged all.
+    /// Records that the remote peer has acknowledged all data.
     pub(super) fn confirm(&mut self) {
         if self.last == SmallPiece::Withheld {
             self.last = SmallPiece::Confirmed;
         }
     }
 
-    /// Notes new data of the remote end.
+    /// Records new data from the remote peer.
     pub(super) fn respond(&mut self, now: Instant) {
         self.at = now;
         if let (WriteHabit::Unknown(requests), true) = (self.habit, self.last != SmallPiece::None) {
@@ -107,7 +108,8 @@ impl NagleDetector {
 mod tests {
     use super::*;
 
-    /// Sends requests of so many small pieces, each with a response. Returns for each piece whether it was withheld.
+    /// Simulates requests with the given numbers of small writes, each followed by a response. Returns whether the ACK for each
+    /// write was withheld.
     fn requests(nagle: &mut NagleDetector, pieces: &[usize], now: Instant) -> Vec<bool> {
         let mut withheld = vec![];
         for count in pieces {
@@ -122,7 +124,7 @@ mod tests {
         let now = Instant::now();
         let mut nagle = NagleDetector::new(now);
         assert_eq!(requests(&mut nagle, &[1; 6], now), [false, false, false, false, true, true]);
-        // The next request has two pieces, and the second one waited for the acknowledgement of the first.
+        // The next request has two writes, and the second write waits for the ACK of the first.
         assert!(nagle.send(true, now));
         nagle.confirm();
         assert!(!nagle.send(true, now));
@@ -142,7 +144,7 @@ mod tests {
         let now = Instant::now();
         let mut nagle = NagleDetector::new(now);
         assert!(!nagle.send(false, now + IDLE) && nagle.send(true, now + IDLE), "only its end is withheld");
-        // The next one begins with a full segment, whose acknowledgement includes that end.
+        // The next write starts with a full segment, whose ACK also covers the end of the previous write.
         assert!(!nagle.send(false, now + IDLE) && !nagle.send(true, now + IDLE));
         assert_eq!(nagle.habit, WriteHabit::Unknown(0));
     }

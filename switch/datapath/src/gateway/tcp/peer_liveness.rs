@@ -1,35 +1,34 @@
-//! Checks whether the remote end is still there, on which acknowledgements to the container depend.
+//! Makes the gateway's ACKs to a container depend on whether the remote peer is still alive.
 //!
-//! A container's own settings say when it takes the other end for gone: after so many keep-alive probes without an answer, or
-//! when data is not acknowledged for so long (SO_KEEPALIVE and TCP_USER_TIMEOUT, tcp(7)). They would be without effect if the
-//! gateway answered for a remote end that is not there. So a probe is answered when the remote end has given a sign of life.
-//! And of a request, the last byte is acknowledged only with the remote end's next acknowledgement, unless the container may
-//! wait for that before it sends more (`nagle.rs`). If there is none for a second, nothing more is acknowledged.
+//! A container detects a dead peer through unanswered keepalive probes or unacknowledged data (SO_KEEPALIVE and TCP_USER_TIMEOUT
+//! in tcp(7)). Neither would work if the gateway replied on behalf of a dead peer. So the gateway answers a probe only after the
+//! peer has shown a sign of life. It also acknowledges the last byte of a request only after the peer's next ACK, unless that
+//! could stall the container (see `nagle.rs`). If the peer sends no ACK for one second, the gateway stops acknowledging data.
 
 use std::time::{Duration, Instant};
 
-/// Time before the first look for an acknowledgement. Most responses come earlier and make it unnecessary; a container repeats
-/// what is not acknowledged after 200 ms. Later looks follow when half of the time that has passed has passed again.
+/// Minimum and maximum delay between checks for the peer's ACK. Most responses arrive before the first check, and a container
+/// retransmits only after 200 ms. Each later delay is half of the time waited so far.
 const PAUSE_MIN: Duration = Duration::from_millis(40);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Time after which the remote end is taken for silent: more than a round trip around the earth.
+/// Time after which the remote peer counts as unresponsive. It is longer than a round trip around the earth.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Evidence {
-    /// An acknowledgement of data that the socket has.
+    /// The peer must acknowledge the data that was written to the socket.
     Acknowledgement,
     AnyPacket,
 }
 
-/// A check of the remote end, see [`super::Action::CheckPeer`].
+/// A request to check whether the remote peer is alive. See [`super::Action::CheckPeer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerCheck {
     pub evidence: Evidence,
-    /// Whether the container has just asked, so that the remote end is to be asked, too.
+    /// Whether the container has just sent a probe, so that the remote peer must be probed too.
     pub is_new: bool,
-    /// Time from which on packets of the remote end count.
+    /// Only packets received from the peer after this time count as a sign of life.
     pub since: Instant,
 }
 
@@ -44,7 +43,7 @@ struct OpenCheck {
 }
 
 impl PeerLiveness {
-    /// Begins to wait for an acknowledgement of data that the socket has got.
+    /// Starts waiting for the peer to acknowledge data that was written to the socket.
     pub(super) fn expect_acknowledgement(&mut self, now: Instant) {
         if !self.is_about_data() {
             let is_probed = self.0.is_some();
@@ -53,10 +52,10 @@ impl PeerLiveness {
         }
     }
 
-    /// Begins to wait for any packet of the remote end, for which the container has asked, or asks again.
+    /// Handles a keepalive probe from the container by waiting for any packet from the remote peer.
     pub(super) fn probe(&mut self, now: Instant) {
         match &mut self.0 {
-            // The host's socket repeats the data, which serves as a probe.
+            // The host socket is retransmitting the data, which serves as a probe.
             Some(open) if open.check.evidence == Evidence::Acknowledgement => open.is_probed = true,
             Some(open) => (open.check.is_new, open.next_at) = (true, now),
             None => {
@@ -66,7 +65,7 @@ impl PeerLiveness {
         }
     }
 
-    /// Ends the check. Returns whether the container has sent a probe, if there was a check.
+    /// Finishes the current check. Returns whether the container sent a probe during it, or `None` if no check was running.
     pub(super) fn end(&mut self) -> Option<bool> {
         self.0.take().map(|open| open.is_probed)
     }
@@ -80,7 +79,7 @@ impl PeerLiveness {
         self.is_about_data() && self.0.as_ref().is_some_and(waits)
     }
 
-    /// The check, if its time has come.
+    /// Returns the pending check if it is due, and schedules the next attempt.
     pub(super) fn next(&mut self, now: Instant) -> Option<PeerCheck> {
         let open = self.0.as_mut().filter(|open| open.next_at <= now)?;
         let waited = now.saturating_duration_since(open.check.since);
@@ -90,7 +89,7 @@ impl PeerLiveness {
         Some(check)
     }
 
-    /// Time of the next look for an answer.
+    /// Returns the time of the next check.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.0.as_ref().map(|open| open.next_at)
     }

@@ -1,39 +1,40 @@
-//! Segments from a container that have arrived after a gap.
+//! Queues TCP segments from a container that arrive out of order.
 //!
-//! The missing segments may only be late: a container's kernel can send for one connection from two CPUs, and a veth pair has a
-//! queue for each of them. They then follow within microseconds, and reporting the gap would cause needless retransmissions. So a
-//! gap is reported only after a millisecond. By then the segments have been dropped, usually by a rate limit or an impairment, and
-//! selective acknowledgements let the container retransmit just these, without waiting for its retransmission timeout.
+//! The missing segments may only be delayed, because a container's kernel can send one connection's packets from two CPUs, and a
+//! veth pair has a queue per CPU. Such segments arrive within microseconds, and reporting the gap would cause needless
+//! retransmissions. A gap is therefore reported only after a millisecond. By then the segments have been dropped, usually by a
+//! rate limit or an impairment. Selective acknowledgments let the container retransmit only those segments, without waiting for
+//! its retransmission timeout.
 
 use std::time::{Duration, Instant};
 
 use super::segment::{RST, SYN, SackBlocks, Segment, Seq};
 
-/// Most memory for the segments of a flow, bytes: as much as its window allows.
+/// Maximum memory for the queued segments of one connection, in bytes. It equals the maximum receive window.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Most segments of a flow. A container may send them as short as it likes.
+/// Maximum number of queued segments per connection, because a container can send arbitrarily small segments.
 const SEGMENTS_MAX: usize = 256;
 
-/// Approximate memory of a segment besides its payload.
+/// Approximate memory overhead of a queued segment, in addition to its payload.
 const SEGMENT_BYTES: usize = 128;
 
-/// Time after which the missing segments are taken for lost.
+/// Time after which the missing segments are considered lost.
 const TIMEOUT: Duration = Duration::from_millis(1);
 
-/// Segments that wait for earlier ones.
+/// The out-of-order segments of one connection, which wait for the gap before them to be filled.
 #[derive(Debug, Default)]
 pub struct ReorderQueue {
-    /// In the order of their arrival.
+    /// The queued segments, in order of arrival.
     segments: Vec<QueuedSegment>,
     bytes: usize,
-    /// Time of the first segment after the gap.
+    /// Arrival time of the first segment after the gap.
     since: Option<Instant>,
-    /// Whether the sender has been told about the gap.
+    /// Whether the gap has been reported to the sender.
     is_reported: bool,
 }
 
-/// A segment that has come too early, or a frame that stands for several.
+/// A segment or GSO frame that arrived out of order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueuedSegment {
     pub segment: Segment,
@@ -42,8 +43,8 @@ pub struct QueuedSegment {
 }
 
 impl ReorderQueue {
-    /// Keeps a segment, which came as `parts` segments, if it is later than the one that is `expected`. Returns false if it has
-    /// to be handled at once: it is not early, or the sender should hear of the gap.
+    /// Queues a segment if it starts after the `expected` sequence number. `parts` is its number of GSO segments. Returns false
+    /// if the caller must process the segment now, because it was not queued or because the gap must be reported.
     pub fn keep(
         &mut self,
         segment: &Segment,
@@ -67,7 +68,7 @@ impl ReorderQueue {
         !self.is_reported
     }
 
-    /// Time at which the gap has to be reported even if no further segment arrives.
+    /// Returns the time at which the gap must be reported, even if no further segment arrives.
     pub fn deadline(&self) -> Option<Instant> {
         self.since.filter(|_| !self.is_reported).map(|since| since + TIMEOUT)
     }
@@ -79,7 +80,8 @@ impl ReorderQueue {
         is_due
     }
 
-    /// The contiguous ranges that are queued, the most recently extended one first. Empty until the gap is reported.
+    /// Returns the queued ranges as SACK blocks, with the most recently extended range first. The result is empty until the gap
+    /// is reported.
     pub fn sack_blocks(&self, expected: Seq) -> SackBlocks {
         let mut blocks = SackBlocks::default();
         if !self.is_reported {

@@ -1,13 +1,13 @@
-//! Retransmission timer (RFC 6298). It is lazy: a deadline that has passed is compared with the flow's state only then.
+//! The retransmission timer (RFC 6298). It is lazy: the connection's state is examined only once the deadline has passed.
 
 use std::time::{Duration, Instant};
 
 use super::segment::Seq;
 
-/// Time-out before the round trip is known.
+/// Initial timeout, used until the round-trip time has been measured.
 const TIMEOUT_FIRST: Duration = Duration::from_secs(1);
 
-/// Smallest time-out, as in Linux: containers may delay acknowledgements by 40 ms and more.
+/// Minimum timeout, the same as in Linux. Containers may delay ACKs by 40 ms or more.
 const TIMEOUT_MIN: Duration = Duration::from_millis(200);
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -15,13 +15,13 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default)]
 pub(super) struct RetransmissionTimer {
     pub(super) deadline: Option<Instant>,
-    /// Smoothed round trip and its variation, microseconds; 0 if none was measured.
+    /// Smoothed round-trip time and its variation, in microseconds. They are 0 until the first measurement.
     round_trip: u32,
     variation: u32,
-    /// A byte whose round trip is measured, and when it was sent. Never one that was repeated (Karn's algorithm).
+    /// The sequence number being timed, and when it was sent. Retransmitted data is never timed (Karn's algorithm).
     timed: Option<(Seq, Instant)>,
     doublings: u8,
-    /// Number of time-outs since the container's last packet.
+    /// Number of timeouts since the last packet from the container.
     pub(super) timeouts: u8,
 }
 
@@ -34,7 +34,7 @@ impl RetransmissionTimer {
         (estimate.max(TIMEOUT_MIN) * (1 << self.doublings.min(9))).min(TIMEOUT_MAX)
     }
 
-    /// Notes that all up to `end` was sent; `is_new`: for the first time.
+    /// Records that data up to `end` was sent. `is_new` is false for a retransmission.
     pub(super) fn sent(&mut self, end: Seq, is_new: bool, now: Instant) {
         if is_new && self.timed.is_none() {
             self.timed = Some((end, now));
@@ -42,14 +42,14 @@ impl RetransmissionTimer {
         self.start(now);
     }
 
-    /// Starts the timer unless it runs.
+    /// Starts the timer if it is not already running.
     pub(super) fn start(&mut self, now: Instant) {
         if self.deadline.is_none() {
             self.deadline = Some(now + self.timeout());
         }
     }
 
-    /// Notes that new data was acknowledged. `is_all`: nothing is outstanding.
+    /// Records that new data was acknowledged. `is_all` means that no data remains in flight.
     pub(super) fn acknowledged(&mut self, ack: Seq, is_all: bool, now: Instant) {
         if let Some((seq, sent_at)) = self.timed
             && !seq.is_after(ack)
@@ -60,7 +60,7 @@ impl RetransmissionTimer {
         self.restart(is_all, now);
     }
 
-    /// Starts the timer anew with an undoubled time-out; stops it if `is_idle`.
+    /// Resets the backoff and restarts the timer, or stops the timer if `is_idle` is true.
     pub(super) fn restart(&mut self, is_idle: bool, now: Instant) {
         self.doublings = 0;
         self.deadline = (!is_idle).then(|| now + self.timeout());
@@ -70,7 +70,7 @@ impl RetransmissionTimer {
         self.timeouts = 0;
     }
 
-    /// Whether the timer has expired. It then starts again with a doubled time-out.
+    /// Returns whether the timer has expired, and if so, restarts it with twice the timeout.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         let has_expired = self.deadline.is_some_and(|deadline| deadline <= now);
         if has_expired {
@@ -82,7 +82,7 @@ impl RetransmissionTimer {
         has_expired
     }
 
-    /// Forgets what is measured, since it is sent again.
+    /// Cancels the round-trip measurement, because the timed data is being retransmitted.
     pub(super) fn repeat(&mut self) {
         self.timed = None;
     }

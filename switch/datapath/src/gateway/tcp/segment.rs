@@ -1,4 +1,4 @@
-//! TCP segments as the gateway reads and writes them (RFC 9293 section 3.1).
+//! Parses and builds the gateway's TCP segments (RFC 9293 section 3.1).
 
 use std::ops::Add;
 
@@ -16,10 +16,10 @@ pub const RST: u8 = 4;
 pub const PSH: u8 = 8;
 pub const ACK: u8 = 16;
 
-/// Largest window scale (RFC 7323 section 2.3).
+/// Maximum window scale (RFC 7323 section 2.3).
 const SCALE_MAX: u8 = 14;
 
-/// Room for the options of a SYN: the largest segment, the window scale and "SACK permitted", four bytes each with padding.
+/// Length of the options in a SYN. MSS, window scale and "SACK permitted" take four bytes each, including padding.
 const SYN_OPTION_BYTES: usize = 12;
 
 /// Maximum number of blocks in a SACK option (RFC 2018 section 3).
@@ -29,7 +29,7 @@ const SACK_BLOCKS_MAX: usize = 4;
 const SACK_HEADER_BYTES: usize = 4;
 const SACK_BLOCK_BYTES: usize = 8;
 
-/// Kinds of options.
+/// TCP option kinds.
 const NO_OPERATION: u8 = 1;
 const MSS: u8 = 2;
 const WINDOW_SCALE: u8 = 3;
@@ -45,7 +45,7 @@ impl Seq {
         self.0.wrapping_sub(other.0) as i32 > 0
     }
 
-    /// Distance from `earlier`; 0 if that is not earlier.
+    /// Returns the distance from `earlier` to this sequence number, or 0 if `earlier` is not before it.
     pub fn since(self, earlier: Seq) -> u32 {
         if self.is_after(earlier) { self.0.wrapping_sub(earlier.0) } else { 0 }
     }
@@ -64,10 +64,10 @@ impl Add<u32> for Seq {
     }
 }
 
-/// Ranges of data that have arrived after a gap, for a selective acknowledgement (SACK, RFC 2018).
+/// The ranges of data that arrived after a gap, for a selective acknowledgment (SACK, RFC 2018).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SackBlocks {
-    /// The first sequence number of each block, and the one after its last.
+    /// The start (inclusive) and end (exclusive) of each block.
     blocks: [(Seq, Seq); SACK_BLOCKS_MAX],
     count: u8,
 }
@@ -77,7 +77,7 @@ impl SackBlocks {
         &self.blocks[..self.count.into()]
     }
 
-    /// Adds a block unless it is there already or there is no room.
+    /// Adds a block, unless it is already present or the list is full.
     pub fn add(&mut self, block: (Seq, Seq)) {
         if usize::from(self.count) < SACK_BLOCKS_MAX && !self.as_slice().contains(&block) {
             self.blocks[usize::from(self.count)] = block;
@@ -93,23 +93,23 @@ impl SackBlocks {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Segment {
     pub seq: Seq,
-    /// Valid with the flag [`ACK`].
+    /// The acknowledgment number, which is valid only if the [`ACK`] flag is set.
     pub ack: Seq,
     pub flags: u8,
-    /// The window as it is in the header, without the scale.
+    /// The window field of the header, before scaling.
     pub window: u16,
-    /// Largest segment that the sender takes, of a SYN.
+    /// The MSS option of a SYN.
     pub mss: Option<u16>,
-    /// Window scale, of a SYN.
+    /// The window scale option of a SYN.
     pub scale: Option<u8>,
-    /// Whether the sender of a SYN accepts selective acknowledgements.
+    /// Whether the sender of a SYN accepts selective acknowledgments.
     pub permits_sack: bool,
-    /// Selective acknowledgements to send. Those of a container are not read.
+    /// The SACK blocks to send. SACK blocks from a container are not parsed.
     pub sack: SackBlocks,
 }
 
 impl Segment {
-    /// Splits a TCP message into header and payload. `None` if the header is not complete.
+    /// Parses a TCP header, and returns it together with the payload. Returns `None` if the header is truncated.
     pub fn parse(transport: &[u8]) -> Option<(Segment, &[u8])> {
         let (raw, payload) = transport.split_at(tcp_header_bytes(transport)?);
         let (header, mut options) = raw.split_first_chunk::<TCP_HEADER_BYTES_MIN>()?;
@@ -138,7 +138,7 @@ impl Segment {
         self.flags & flag != 0
     }
 
-    /// Length in sequence numbers, of which SYN and FIN take one each.
+    /// Returns the segment's length in sequence space, where SYN and FIN each count as one.
     pub fn units(&self, payload_bytes: usize) -> u32 {
         payload_bytes as u32 + u32::from(self.has(SYN)) + u32::from(self.has(FIN))
     }
@@ -147,8 +147,8 @@ impl Segment {
         TCP_HEADER_BYTES_MIN + if self.has(SYN) { SYN_OPTION_BYTES } else { self.sack.option_bytes() }
     }
 
-    /// The reset with which a segment that belongs to no connection is answered; a reset has no answer (RFC 9293 section
-    /// 3.10.7.1).
+    /// Returns the reset to send if this segment belongs to no connection, or `None` if the segment is itself a reset (RFC 9293
+    /// section 3.10.7.1).
     pub fn refusal(&self, payload_bytes: usize) -> Option<Segment> {
         let refusal = if self.has(ACK) {
             Segment { seq: self.ack, flags: RST, ..Segment::default() }
@@ -189,7 +189,7 @@ impl Segment {
     }
 }
 
-/// Addresses of the packets that one flow sends to its container.
+/// The addresses and ports of the packets that one connection sends to its container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TcpAddresses {
     pub envelope: Envelope,
@@ -198,16 +198,16 @@ pub struct TcpAddresses {
 }
 
 impl TcpAddresses {
-    /// Position of the payload in a frame with its virtio-net header.
+    /// Returns the offset of the payload in a frame, counting the virtio-net header.
     pub fn payload_at(&self, segment: &Segment) -> usize {
         self.envelope.transport_at() + segment.header_bytes()
     }
 
-    /// Writes all headers of a frame before `payload_bytes` bytes of payload, which the receiving kernel cuts into segments of
-    /// `mss` bytes. The checksum of TCP is left to it as well.
+    /// Writes all headers of a frame with `payload_bytes` bytes of payload. A payload larger than `mss` makes it a GSO frame. The
+    /// TCP checksum is left partial.
     ///
     /// # Panics
-    /// If `room` is shorter than [`Self::payload_at`].
+    /// Panics if `room` is shorter than [`Self::payload_at`].
     pub fn write(&self, segment: &Segment, payload_bytes: usize, mss: u16, room: &mut [u8]) {
         let transport_at = self.envelope.transport_at();
         let header_bytes = segment.header_bytes();
@@ -219,11 +219,11 @@ impl TcpAddresses {
         self.write_around(header_bytes, payload_bytes, mss, room);
     }
 
-    /// Writes a frame with another host's segment, which keeps its options. Returns the length of the frame. `mss` is the largest payload
-    /// of a segment without options.
+    /// Writes a frame that forwards a remote peer's segment with its options intact, and returns the frame's length. `mss` is the
+    /// maximum payload of a segment without options.
     ///
     /// # Panics
-    /// If [`Segment::parse`] refuses the segment, or `room` is too short for it.
+    /// Panics if [`Segment::parse`] would reject the segment, or if `room` is too short.
     pub fn write_forwarded(&self, transport: &[u8], mss: u16, room: &mut [u8]) -> usize {
         let transport_at = self.envelope.transport_at();
         let header_bytes = usize::from(transport[12] >> 4) * 4;
@@ -234,7 +234,7 @@ impl TcpAddresses {
         transport_at + transport.len()
     }
 
-    /// Writes the headers that precede a TCP header, and its partial checksum.
+    /// Writes the virtio-net, Ethernet and IP headers, and the partial TCP checksum.
     fn write_around(&self, header_bytes: usize, payload_bytes: usize, mss: u16, room: &mut [u8]) {
         let transport_at = self.envelope.transport_at();
         let transport_bytes = header_bytes + payload_bytes;
@@ -262,13 +262,13 @@ impl TcpAddresses {
     }
 }
 
-/// Largest payload of a segment in packets of `mtu` bytes.
+/// Returns the maximum segment size (MSS) for an MTU.
 pub fn mss(mtu: u32, is_ipv6: bool) -> u16 {
     let headers = TCP_HEADER_BYTES_MIN as u32 + if is_ipv6 { 40 } else { 20 };
     u16::try_from(mtu.saturating_sub(headers)).unwrap_or(u16::MAX)
 }
 
-/// Longest frame without payload.
+/// Maximum length of a frame without payload.
 pub const HEADERS_BYTES_MAX: usize = vnet_hdr::HEADER_BYTES
     + ethernet::HEADER_BYTES
     + 40

@@ -1,51 +1,52 @@
-//! Data from a container to the host's socket, and its acknowledgement.
+//! The upload direction of a proxied TCP connection, from the container to the host socket.
 
 use std::ops::Range;
 
 use super::segment::{ACK, FIN, Segment, Seq};
 
-/// Window before the first data, which the unscaled field of a SYN can hold.
+/// Initial and minimum receive window. It fits in the unscaled window field of a SYN.
 const WINDOW_MIN: u32 = 0xffff;
 
-/// Largest window. More does not make a flow on one host faster.
+/// Maximum receive window. A larger window does not increase the throughput within one host.
 const WINDOW_MAX: u32 = 1 << 20;
 
-/// Shift of the windows that containers get, for [`WINDOW_MAX`] and more.
+/// Window scale advertised to containers, which is large enough for [`WINDOW_MAX`].
 pub(super) const SCALE: u8 = 7;
 
-/// Number of duplicate acknowledgements that make a sender repeat a segment (RFC 5681 section 3.2).
+/// Number of duplicate ACKs that trigger a fast retransmit (RFC 5681 section 3.2).
 const DUPLICATES: u8 = 3;
 
-/// The receiver of a container's data. It keeps none: data is acknowledged when the host's socket has taken it, or when the
-/// caller holds it back because the socket is full.
+/// The TCP receiver for a container's data. It buffers nothing. Data is acknowledged once the host socket has accepted it, or
+/// once the caller has buffered it because the socket is full.
 #[derive(Debug, Clone)]
 pub(super) struct Upload {
     pub(super) next: Seq,
-    /// End of the window, which never moves back.
+    /// Right edge of the receive window, which never moves back.
     pub(super) edge: Seq,
     acknowledged: Seq,
-    /// Number that was acknowledged last, which is smaller if the last byte was withheld.
+    /// The last acknowledgment number sent. It is lower than `acknowledged` if the last byte was withheld.
     last_ack: Seq,
-    /// Whether the last byte is acknowledged only when the remote end has confirmed it.
+    /// Whether the ACK for the last byte is being withheld until the remote peer acknowledges the data.
     pub(super) is_unconfirmed: bool,
-    /// Whether the remote end has stopped to acknowledge data.
+    /// Whether the remote peer has stopped acknowledging data.
     pub(super) is_peer_silent: bool,
-    /// Size of the window while the socket takes all. It grows with the data that passes, and shrinks when the socket is full.
+    /// Size of the receive window. It grows as data passes through, and shrinks when the socket is full.
     window: u32,
-    /// Bytes taken since the window has grown.
+    /// Number of bytes accepted since the window was last resized.
     taken: u32,
     scale: u8,
-    /// Number of the container's FIN, as soon as all before it has been seen.
+    /// Sequence number of the container's FIN, known once all data before it has arrived.
     fin: Option<Seq>,
     pub(super) has_ended: bool,
-    /// Whether the caller holds data that the socket did not take.
+    /// Whether the caller is buffering data that the socket did not accept.
     pub(super) is_held: bool,
     pub(super) owes_ack: bool,
     pub(super) duplicates: u8,
 }
 
 impl Upload {
-    /// Begins with the byte after a SYN. `scales`: the container knows scaled windows.
+    /// Creates a receiver that expects `next`, the sequence number after the SYN. `scales` is true if the container supports
+    /// window scaling.
     pub(super) fn new(next: Seq, scales: bool) -> Upload {
         Upload {
             next,
@@ -65,12 +66,12 @@ impl Upload {
         }
     }
 
-    /// Whether the container knows scaled windows.
+    /// Returns whether the container supports window scaling.
     pub(super) fn scales(&self) -> bool {
         self.scale > 0
     }
 
-    /// The part of a payload that is new and in order. `parts`: number of segments that the payload came in.
+    /// Returns the range of a segment's payload that is new and in order. `parts` is its number of GSO segments.
     pub(super) fn admit(&mut self, segment: &Segment, payload_bytes: usize, parts: usize) -> Range<usize> {
         if segment.units(payload_bytes) == 0 {
             return 0..0;
@@ -94,13 +95,13 @@ impl Upload {
         new
     }
 
-    /// Schedules a duplicate acknowledgement for each of this many segments after a gap, up to the number that signals a loss.
+    /// Schedules one duplicate ACK for each of `parts` out-of-order segments, up to the number that triggers a fast retransmit.
     pub(super) fn report_gap(&mut self, parts: usize) {
         let parts = parts.min(DUPLICATES.into()) as u8;
         self.duplicates = (self.duplicates + parts).min(DUPLICATES);
     }
 
-    /// Notes that new bytes were given to the socket, or are held by the caller.
+    /// Records that new bytes were written to the socket or buffered by the caller.
     pub(super) fn accept(&mut self, bytes: usize, is_held: bool) {
         self.next = self.next + bytes as u32;
         self.taken += bytes as u32;
@@ -115,16 +116,18 @@ impl Upload {
         self.end_if_complete();
     }
 
-    /// Notes that the remote end has confirmed what it got, or is there at least. Returns whether the container waits for that.
+    /// Records that the remote peer has acknowledged data or is at least alive. Returns whether an ACK was being withheld from
+    /// the container.
     pub(super) fn confirm(&mut self) -> bool {
         let was_silent = std::mem::take(&mut self.is_peer_silent);
         std::mem::take(&mut self.is_unconfirmed) || was_silent
     }
 
-    /// Notes that the socket has taken what was held.
+    /// Records that the socket has accepted the data that the caller was buffering.
     pub(super) fn release(&mut self) {
         self.is_held = false;
-        // The window was not moved meanwhile. Without further data it does not matter, and the container may be gone.
+        // Send a window update, because the window did not advance in the meantime. After a FIN it is unnecessary, and the
+        // container may have exited.
         self.owes_ack |= !self.has_ended;
     }
 
@@ -135,29 +138,30 @@ impl Upload {
         }
     }
 
-    /// Whether the container has used up so much of its window that the acknowledgement should not wait.
+    /// Returns whether the container has used so much of its window that the ACK should not be delayed.
     pub(super) fn is_urgent(&self) -> bool {
         self.owes_ack && self.next.since(self.acknowledged) >= self.window / 4
     }
 
-    /// Whether the acknowledgement may wait for more data.
+    /// Returns whether the ACK may be delayed until more data arrives.
     pub(super) fn may_delay_ack(&self) -> bool {
         self.owes_ack && self.duplicates == 0 && !self.is_held && !self.has_ended
     }
 
-    /// Makes a segment that acknowledges the container's data, but for what has to wait, and opens the window unless data is
-    /// held. `seq` is the segment's own number.
+    /// Builds a segment with the sequence number `seq` that acknowledges the container's data, except for any withheld bytes. It
+    /// also advances the window, unless the socket is full.
     pub(super) fn acknowledge(&mut self, seq: Seq, flags: u8) -> Segment {
         if !self.is_held && !self.has_ended && !self.is_peer_silent {
             self.edge = self.edge.or_later(self.next + self.window);
         }
         self.last_ack = self.ack_number();
-        // Rounded down: the container never sees more than it may send.
+        // Round down, so that the container never sees a larger window than it may use.
         let window = u16::try_from(self.edge.since(self.last_ack) >> self.scale).unwrap_or(u16::MAX);
         Segment { seq, ack: self.last_ack, flags: flags | ACK, window, ..Segment::default() }
     }
 
-    /// The number to acknowledge. The container has to know of its end, and of a window that is closed for long.
+    /// Returns the acknowledgment number to send. Nothing is withheld after the container's FIN, or while the window is closed
+    /// because the socket is full.
     fn ack_number(&self) -> Seq {
         match (self.is_peer_silent, self.is_unconfirmed) {
             _ if self.has_ended || self.is_held => self.next,
@@ -167,7 +171,7 @@ impl Upload {
         }
     }
 
-    /// Notes that a segment with the present acknowledgement is sent.
+    /// Records that the current acknowledgment was sent.
     pub(super) fn ack_sent(&mut self) {
         self.acknowledged = self.next;
         self.owes_ack = false;

@@ -10,7 +10,7 @@ use crate::frame::Frame;
 const CONTAINER: MacAddr = MacAddr([2, 0x42, 172, 17, 0, 2]);
 const GATEWAY: MacAddr = MacAddr([2, 0x42, 172, 17, 0, 1]);
 
-/// Parses a datagram from the container; `change` may damage it.
+/// Parses a datagram from the container after `change` has had a chance to corrupt it.
 fn parse(is_ipv6: bool, payload: &[u8], change: impl Fn(&mut [u8])) -> Option<(u16, u16, Vec<u8>)> {
     let builder = PacketBuilder::ethernet2(CONTAINER.0, GATEWAY.0);
     let mut raw = vec![0; 12];
@@ -22,7 +22,7 @@ fn parse(is_ipv6: bool, payload: &[u8], change: impl Fn(&mut [u8])) -> Option<(u
         let packet = builder.ipv4([172, 17, 0, 2], [192, 0, 2, 9], 64).udp(4000, 53);
         packet.write(&mut raw, payload).unwrap();
     }
-    // Padding, as on a wire.
+    // Add Ethernet padding.
     raw.extend([0xaa; 10]);
     change(&mut raw[26 + if is_ipv6 { 40 } else { 20 }..]);
     let frame = Frame::parse(&raw).unwrap();
@@ -64,7 +64,7 @@ proptest! {
 
         let frame = Frame::parse(&raw).unwrap();
         prop_assert!(frame.vnet().needs_csum() && !frame.vnet().is_gso());
-        // The kernel puts the complete checksum where the metadata says.
+        // Complete the checksum at the offset in the metadata, as the kernel would.
         let (start, offset) = (usize::from(frame.vnet().csum_start), usize::from(frame.vnet().csum_offset));
         let mut finished = raw[12..].to_vec();
         let sum = vswitch_proto::wire::checksum::Sum::default().bytes(&finished[start..]);
@@ -137,7 +137,7 @@ fn clients_are_seen_at_their_own_address_or_at_the_gateways() {
     assert_eq!(clients.find(far.address), Some(far));
     assert_eq!(clients.find("192.0.2.1:1000".parse().unwrap()), None);
 
-    // It uses another address of this host from now on.
+    // The client switches to another address of this host.
     let moved = Client { local: Some(host(10)), ..far };
     clients.admit(moved, VisibleAs::Address(moved.address));
     assert_eq!(clients.find(far.address), Some(moved));

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A frame of this length with a number in it.
+/// Builds a frame of the given length that contains `number`.
 fn frame(number: usize, bytes: usize) -> Vec<u8> {
     let mut raw = vec![0; vnet_hdr::HEADER_BYTES + bytes.max(ethernet::HEADER_BYTES + 8)];
     let end = raw.len();
@@ -10,7 +10,7 @@ fn frame(number: usize, bytes: usize) -> Vec<u8> {
     raw
 }
 
-/// Numbers of the frames that a queue loses, of this many, one each millisecond.
+/// Sends `count` frames, one per millisecond, and returns the numbers of the lost frames.
 fn lost(impairment: Impairment, count: usize) -> Vec<usize> {
     let (mut now, mut memory) = (Instant::now(), FrameMemory::new(1 << 30));
     let mut queue = ImpairmentQueue::new(impairment, now);
@@ -25,14 +25,14 @@ fn lost(impairment: Impairment, count: usize) -> Vec<usize> {
     lost
 }
 
-/// A line whose times are exact: in nanoseconds multiplied by its rate.
+/// An exact model of the simulated line. Times are in nanoseconds multiplied by the rate, which avoids rounding.
 struct Line {
     bits_per_s: u128,
     free_at: u128,
 }
 
 impl Line {
-    /// The nanosecond in which a frame has left, unless too many wait before it.
+    /// Returns the time in nanoseconds at which a frame finishes sending, or `None` if the backlog is too long.
     fn send(&mut self, bytes: usize, now_ns: u64) -> Option<u64> {
         if self.bits_per_s == 0 {
             return Some(now_ns);
@@ -62,7 +62,8 @@ prop_compose! {
 }
 
 proptest! {
-    /// Every frame is lost by its number, refused by a full line, or comes out in order, in its time and but for a bit the same.
+    /// Each frame is either lost according to its number, dropped because the backlog is full, or released in order and on time
+    /// with at most one bit changed.
     #[test]
     fn a_queue_does_what_its_parts_do(
         impairment in impairments(),
@@ -104,7 +105,7 @@ proptest! {
         prop_assert_eq!(queue.first(), None);
     }
 
-    /// The memory of all queues together has a bound, and all of it can be used again.
+    /// The total memory of all queues is limited, and all of it can be reused.
     #[test]
     fn memory_is_bounded(frames in prop::collection::vec((0..3_usize, 0..65_000_usize), 1..300)) {
         const PIECES: usize = 10;

@@ -1,4 +1,4 @@
-//! A container with a TCP stack of its own (smoltcp), on a wire that loses, repeats and delays packets.
+//! A simulated container with its own TCP stack (smoltcp), on a link that drops, duplicates and delays packets.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use super::{
     CONTAINER_MAC, CONTAINER_PORT, Dice, Faults, GATEWAYS, MTU, Plan, container_ip, pattern, remote,
 };
 
-/// Frames in one direction, each with the time at which it arrives.
+/// The frames in flight in one direction, each with its arrival time.
 #[derive(Default)]
 pub struct Wire(Vec<(i64, Vec<u8>)>);
 
@@ -90,7 +90,7 @@ pub struct Container {
     interface: Interface,
     sockets: SocketSet<'static>,
     handle: SocketHandle,
-    /// Bytes of the present connection.
+    /// Number of bytes sent on the current connection.
     pub sent_bytes: usize,
     pub received_bytes: usize,
     has_closed: bool,
@@ -144,7 +144,7 @@ impl Container {
         self.interface.poll_at(now, &self.sockets)
     }
 
-    /// Sends and receives what the plan says. `reads`: whether the program reads now.
+    /// Sends and receives data according to the plan. `reads` selects whether the application reads in this step.
     pub fn poll(&mut self, plan: &Plan, reads: bool, now: Instant) {
         self.interface.poll(now, &mut self.link, &mut self.sockets);
         let socket = self.sockets.get_mut::<tcp::Socket<'_>>(self.handle);

@@ -1,4 +1,4 @@
-//! A TCP socket of the host, simulated, with a remote end that sends and receives at a given speed.
+//! A simulated host TCP socket, whose remote peer sends and receives at a given rate.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use vswitch_datapath::gateway::tcp::Drained;
 
 use super::{Plan, pattern};
 
-/// The kernel's part: a receive queue and a send queue.
+/// A simulated kernel socket with a receive queue and a send queue.
 #[derive(Default)]
 pub struct Socket {
     /// Received data that was not removed yet.
@@ -17,19 +17,19 @@ pub struct Socket {
     pub taken_bytes: usize,
     /// Whether the remote end has closed its direction.
     pub has_ended: bool,
-    /// Whether the sending direction was ended.
+    /// Whether the socket was shut down for writing.
     pub is_shut: bool,
     pub is_broken: bool,
-    /// Number of questions whether the remote end is there.
+    /// Number of liveness probes sent to the remote peer.
     pub asked: usize,
-    /// Whether there is no answer to them.
+    /// Whether the remote peer has stopped responding.
     pub is_silent: bool,
-    /// Number of bytes that were not removed before the socket was closed; a kernel answers them with a reset.
+    /// Number of unread bytes when the socket was closed. A real kernel sends a reset if there are any.
     pub left_bytes: Option<usize>,
 }
 
 impl Socket {
-    /// Lets the remote end work for a millisecond. Returns whether there is an event.
+    /// Simulates the remote peer for one millisecond. Returns whether the socket has an event.
     pub fn tick(&mut self, plan: &Plan) -> bool {
         self.unsent_bytes = self.unsent_bytes.saturating_sub(plan.speed);
         let room = plan.queue_bytes.saturating_sub(self.queue.len());
@@ -56,7 +56,7 @@ impl Socket {
         self.queue.drain(..bytes);
     }
 
-    /// Takes as many bytes as there is room for.
+    /// Accepts as many bytes as fit in the send queue.
     pub fn send(&mut self, plan: &Plan, data: &[u8]) -> usize {
         assert!(!self.is_shut, "data after the end");
         let bytes = data.len().min(plan.send_queue_bytes.saturating_sub(self.unsent_bytes));

@@ -1,4 +1,4 @@
-//! A container, the gateway's [`Machine`] for one flow, and a socket of the host, in simulated time.
+//! Simulates a container, the gateway's [`Machine`] for one connection, and a host socket, using virtual time.
 
 #![allow(dead_code, reason = "each test file uses only a part")]
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
@@ -72,12 +72,12 @@ impl Dice {
     }
 }
 
-/// Parts of the packets in each direction that something happens to, in percent.
+/// The percentages of packets in one direction that are affected by each kind of fault.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Faults {
     pub lost: u8,
     pub doubled: u8,
-    /// Packets that come up to 20 ms later, so that others overtake them.
+    /// Percentage of packets that are delayed by up to 20 ms, so that others overtake them.
     pub delayed: u8,
 }
 
@@ -85,18 +85,18 @@ pub struct Faults {
 pub struct Plan {
     pub seed: u64,
     pub is_ipv6: bool,
-    /// The remote end opens the connection, to a published port.
+    /// Whether the remote peer opens the connection, as a client of a published port.
     pub is_published: bool,
     pub up_bytes: usize,
     pub down_bytes: usize,
-    /// Faults on the way to the container.
+    /// Faults for packets to the container.
     pub faults: Faults,
-    /// Faults on the way from it.
+    /// Faults for packets from the container.
     pub faults_up: Faults,
-    /// Sizes of the container's buffers. The first one is its largest window.
+    /// Sizes of the container's receive and send buffers. The receive buffer determines its maximum window.
     pub receive_buffer: usize,
     pub send_buffer: usize,
-    /// Bytes that the remote end sends and receives in a millisecond.
+    /// Number of bytes that the remote peer sends and receives per millisecond.
     pub speed: usize,
     /// Sizes of the queues of the host's socket.
     pub queue_bytes: usize,
@@ -105,10 +105,10 @@ pub struct Plan {
     pub container_waits: bool,
     /// Whether the remote end closes its direction only after the container.
     pub remote_waits: bool,
-    /// Whether both ends close their direction when they have sent all.
+    /// Whether each side closes its direction after sending all of its data.
     pub closes: bool,
-    /// The container sends a probe every second while nothing else is sent. Its stack has no other way to learn of a window whose
-    /// announcement was lost.
+    /// Whether the container sends a probe every second while idle. Its stack has no other way to recover from a lost window
+    /// update.
     pub probes: bool,
 }
 
@@ -142,13 +142,13 @@ pub struct World {
     pub machine: Option<Machine>,
     /// Whether the flow ended with a reset to the remote end; `None` if it has not ended.
     pub end: Option<bool>,
-    /// Number of flows that the container has begun.
+    /// Number of connections that the container has opened.
     pub begun: usize,
     /// Whether the container's program reads.
     pub reads: bool,
     /// Whether the host's socket connects at once.
     pub connects: bool,
-    /// Largest number of bytes that the socket did not take at once.
+    /// Highest number of bytes that were buffered because the socket was full.
     pub held_bytes_max: usize,
     held: Vec<u8>,
     to_container: Wire,
@@ -201,7 +201,7 @@ impl World {
         smoltcp::time::Instant::from_millis(self.elapsed.as_millis() as i64)
     }
 
-    /// A sequence number shortly before they wrap.
+    /// Returns an initial sequence number shortly before the wraparound.
     fn first(&mut self) -> Seq {
         Seq(u32::MAX - self.dice.below(100_000))
     }
@@ -218,7 +218,7 @@ impl World {
         self.run_until("time passes", |world| world.elapsed >= end);
     }
 
-    /// Does all that happens in the next millisecond in which something does.
+    /// Advances to the next millisecond in which something happens, and processes its events.
     fn step(&mut self) {
         let now = self.container_now();
         while let Some(frame) = self.to_container.take(now) {
@@ -244,7 +244,7 @@ impl World {
         self.elapsed += pause;
     }
 
-    /// Time until something happens, at least a millisecond.
+    /// Returns the time until the next event, at least one millisecond.
     fn pause(&mut self, is_busy: bool) -> Duration {
         let now = self.container_now();
         let tick = Duration::from_millis(1);
@@ -318,7 +318,7 @@ impl World {
         self.begun += 1;
     }
 
-    /// Gives the socket what it had no room for.
+    /// Writes buffered data to the socket.
     fn flush(&mut self) {
         if self.held.is_empty() {
             return;
@@ -362,7 +362,7 @@ impl World {
         }
     }
 
-    /// Writes a frame for the container, which gets its segments one by one.
+    /// Builds a frame for the container, and delivers its segments one by one.
     fn write(&mut self, segment: &Segment, payload: &[u8]) {
         // smoltcp 0.12 panics with an overflow when it builds a SACK block near the wraparound of sequence numbers.
         let segment = &Segment { permits_sack: false, ..*segment };
@@ -398,7 +398,7 @@ impl World {
         self.run_until("the flow ends", |world| world.end.is_some());
         let sent = (self.container.received_bytes, self.socket.taken_bytes);
         assert_eq!(sent, (self.plan.down_bytes, self.plan.up_bytes), "{:?}", self.plan);
-        // The container's stack forgets a flow after some seconds, in which all of its last acknowledgements may be lost.
+        // The container's stack drops its state after a few seconds, and all of its final ACKs may be lost during that time.
         let may_be_reset = self.plan.faults_up.lost > 0;
         assert!(self.end == Some(false) || may_be_reset, "the remote end got a reset: {:?}", self.plan);
         assert!(self.socket.is_shut && self.socket.has_ended);
