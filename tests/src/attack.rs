@@ -1,5 +1,5 @@
-//! Containers that attack the switch: each sends one kind of traffic that costs the switch more than the
-//! sender, without a pause, until it is stopped.
+//! Containers that attack the switch. Each attacker continuously sends one kind of traffic that is more expensive for the switch
+//! than for the sender, until it is stopped.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
@@ -23,12 +23,12 @@ use crate::packet::{self, ETHERTYPE, Packet};
 /// Bytes per read and write of a TCP attack.
 const TAKEN_BYTES: usize = 1 << 16;
 
-/// Delay after a failed send, for an attacker that fills its own kernel's buffers.
+/// Delay after a failed send. A send fails when the attacker has filled its own kernel buffers.
 const PAUSE: Duration = Duration::from_micros(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attack {
-    /// No attack: a TCP socket that sends as fast as it can, as a baseline.
+    /// The baseline, not an attack: a TCP socket that sends as fast as it can.
     Tcp,
     /// A packet socket with PACKET_VNET_HDR that sends 60 kB of TCP in one-byte segments, which no TCP stack
     /// produces.
@@ -37,7 +37,7 @@ pub enum Attack {
     SegmentedUdp,
     /// A TCP socket with the smallest segment size that the kernel allows.
     SmallTcp,
-    /// Small datagrams to one receiver.
+    /// Small UDP datagrams to one receiver.
     Datagrams,
     Broadcast,
     Multicast,
@@ -46,7 +46,7 @@ pub enum Attack {
     Names,
     /// ARP requests for the gateway's IPv4 address.
     Arp,
-    /// Neighbour solicitations for the gateway's IPv6 address.
+    /// Neighbor solicitations for the gateway's IPv6 address.
     NeighborDiscovery,
 }
 
@@ -79,7 +79,7 @@ pub struct Parties {
 }
 
 impl Parties {
-    /// Looks up the addresses of both containers, whose networks have IPv6.
+    /// Looks up the addresses of both containers. Their networks must have IPv6 enabled.
     pub fn of(from: Endpoint<'_>, to: Endpoint<'_>) -> Parties {
         let [own, peer] = [from, to].map(|end| end.lab.endpoint(end.container, end.network));
         Parties {
@@ -101,7 +101,7 @@ pub struct Attacker {
 }
 
 impl Attacker {
-    /// Starts an attack from `eth0` of one namespace on `eth0` of the other.
+    /// Starts an attack from `eth0` in the namespace `from` against `eth0` in the namespace `to`.
     pub fn start(attack: Attack, parties: &Parties, from: &Path, to: &Path) -> Attacker {
         let stop = Arc::new(AtomicBool::new(false));
         let mut attacker = Attacker { stop: Arc::clone(&stop), threads: Vec::new() };
@@ -134,7 +134,7 @@ impl Attacker {
         attacker
     }
 
-    /// Calls each function repeatedly in a thread of its own. `false` means that it had no effect.
+    /// Calls each function repeatedly in its own thread. A function returns `false` if the call had no effect.
     pub fn repeating(calls: Vec<Box<dyn FnMut() -> bool + Send>>) -> Attacker {
         let mut attacker = Attacker { stop: Arc::new(AtomicBool::new(false)), threads: Vec::new() };
         calls.into_iter().for_each(|call| attacker.repeat(call));
@@ -215,7 +215,7 @@ fn frame(attack: Attack, parties: &Parties) -> Vec<u8> {
     }
 }
 
-/// Builds a neighbour solicitation (RFC 4861 section 4.3) to the gateway's solicited-node address.
+/// Builds a neighbor solicitation (RFC 4861 section 4.3) to the gateway's solicited-node address.
 fn solicitation(parties: &Parties) -> Vec<u8> {
     let target = parties.gateway_v6.octets();
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, target[13], target[14], target[15]];
@@ -228,7 +228,7 @@ fn solicitation(parties: &Parties) -> Vec<u8> {
     packet::frame(destination, parties.mac, ETHERTYPE_IPV6, &[&header[..], &addresses, &message].concat())
 }
 
-/// Builds a TCP frame after a virtio-net header.
+/// Builds a TCP frame, preceded by a virtio-net header.
 fn segments(parties: &Parties) -> Vec<u8> {
     const PAYLOAD_BYTES: usize = 60_000;
     const TCP_BYTES: usize = 20;
@@ -240,8 +240,8 @@ fn segments(parties: &Parties) -> Vec<u8> {
     ip[10..12].copy_from_slice(&sum.to_be_bytes());
     let tcp = [0x9c, 0x40, 0, 9, 0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 1, 0, 0, 0, 0, 0];
     let payload = [&ip[..], &tcp, &[7; PAYLOAD_BYTES]].concat();
-    // VIRTIO_NET_HDR_F_NEEDS_CSUM, VIRTIO_NET_HDR_GSO_TCPV4, header length, segment size, start and offset of
-    // the checksum. Packet sockets use the header of ten bytes.
+    // The fields are VIRTIO_NET_HDR_F_NEEDS_CSUM, VIRTIO_NET_HDR_GSO_TCPV4, header length, segment size, checksum start and
+    // checksum offset. Packet sockets use the 10-byte header.
     let vnet = [1, 1, 54, 0, 1, 0, 34, 0, 16, 0];
     [&vnet[..], &packet::frame(parties.peer_mac, parties.mac, ETHERTYPE_IPV4, &payload)].concat()
 }

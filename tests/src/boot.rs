@@ -1,8 +1,8 @@
-//! A machine that loses its power and boots again, reproducible from a seed.
+//! A machine that loses power and reboots. Its behavior is reproducible from a seed.
 //!
-//! Only the disk outlives a power cut, here the daemon's data directory, as it was when all processes ended at once. Everything
-//! else is new after a boot: the boot id, process ids, mounts, namespaces and interfaces. The ids of former processes belong to
-//! [strangers](../bin/strangers.rs), which the daemon may not kill.
+//! Only the disk survives a power cut. It holds the daemon's data directory as it was at the moment all processes were killed.
+//! Everything else is new after a boot: the boot ID, pids, mounts, namespaces and interfaces. The pids from the previous boot are
+//! reused by [unrelated processes](../bin/strangers.rs), which the daemon must not kill.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,10 +23,10 @@ use crate::{Host, Lab};
 
 pub mod runtimes;
 
-/// Ids that a machine has given to the processes of its start before the daemon, at most.
+/// Maximum number of pids that a machine uses up during boot, before the daemon starts.
 const FIRST_PIDS: u32 = 20_000;
 
-/// Directory of the disk for the data of an ordinary user's daemon, which makes it.
+/// Data directory of a rootless daemon, relative to the disk. The daemon creates it.
 pub const USERS_DATA: &str = "home/data";
 
 /// A machine with a disk.
@@ -41,11 +41,11 @@ pub struct Machine {
 
 struct Running {
     strangers: Option<Process>,
-    /// Dropped last, when none of its processes is left.
+    /// The machine and its daemon. This field is dropped last, after the other processes on the machine have exited.
     lab: Lab,
 }
 
-/// The power of a machine, to be cut off while the machine is used.
+/// Handle for cutting a machine's power while the machine is in use.
 #[derive(Debug, Clone)]
 pub struct Power {
     first_process: Pid,
@@ -53,23 +53,23 @@ pub struct Power {
 }
 
 impl Power {
-    /// Ends all processes at once, without a signal that they could notice.
+    /// Kills all processes at once, without a signal that they could handle.
     pub fn cut(&self) {
         self.is_off.store(true, Ordering::SeqCst);
-        // The kernel ends the others with it.
+        // When pid 1 dies, the kernel kills all other processes.
         kill(self.first_process, Signal::SIGKILL).expect("the machine runs");
     }
 
-    /// Whether a command may have failed because of that.
+    /// Whether the power was cut, which may explain why a command failed.
     pub fn is_off(&self) -> bool {
         self.is_off.load(Ordering::SeqCst)
     }
 }
 
 impl Machine {
-    /// Boots a new machine, whose daemons have these arguments. None is started yet.
+    /// Boots a new machine without starting a daemon. Daemons that are started later get `arguments`.
     pub fn new(seed: u64, arguments: &[&str]) -> Machine {
-        // The machine sees this directory of the real one.
+        // The test machine shares this directory with the real machine.
         let disk = tempfile::Builder::new().prefix("vswitch-boot-").tempdir_in("/var/tmp");
         let arguments = arguments.iter().map(|&argument| argument.into()).collect();
         let mut machine = Machine {
@@ -83,17 +83,17 @@ impl Machine {
         machine
     }
 
-    /// The machine, with its daemon if that was started.
+    /// Returns the machine, including its daemon if one was started.
     pub fn lab(&mut self) -> &mut Lab {
         &mut self.running.as_mut().expect("the machine runs").lab
     }
 
-    /// The power of the machine until its next boot.
+    /// Returns a handle for cutting the power. It is valid until the next boot.
     pub fn power(&mut self) -> Power {
         Power { first_process: Pid::from_raw(self.lab().pid() as i32), is_off: Arc::default() }
     }
 
-    /// Boots, after a power cut if there was none.
+    /// Cuts the power if it is still on, and boots the machine again.
     pub fn reboot(&mut self) {
         if let Some(mut running) = self.running.take() {
             running.lab.cut_power();
@@ -136,10 +136,10 @@ impl Machine {
         self.running = Some(Running { strangers, lab: Lab::without_daemon(host, &arguments) });
     }
 
-    /// Checks that no process was killed that has the id of a former one.
+    /// Checks that none of the processes that reuse a pid from the previous boot was killed.
     ///
     /// # Panics
-    /// If one was.
+    /// If such a process was killed.
     pub fn assert_strangers_live(&mut self) {
         let running = self.running.as_mut().expect("the machine runs");
         if let Some(strangers) = &mut running.strangers {
@@ -148,7 +148,7 @@ impl Machine {
         }
     }
 
-    /// Directory of the disk, which is made if it is missing. It has the same path on the machine.
+    /// Returns the path of a directory on the disk, and creates the directory if needed. The path is the same inside the machine.
     pub fn disk(&self, name: &str) -> PathBuf {
         let path = self.disk.path().join(name);
         fs::create_dir_all(&path).expect("the disk is writable");
@@ -164,7 +164,7 @@ impl Drop for Machine {
     }
 }
 
-/// Ids of the processes that the files on the disk tell of: of daemons, and of containers with their shims.
+/// Returns the pids that are recorded on the disk: those of daemons, containers and shims.
 fn former_processes(disk: &Path) -> BTreeSet<u32> {
     let directories = fs::read_dir(disk.join("containers")).into_iter().flatten().flatten();
     let statuses = directories.filter_map(|entry| fs::read(entry.path().join("shim.json")).ok());
@@ -173,6 +173,6 @@ fn former_processes(disk: &Path) -> BTreeSet<u32> {
         |status: Value| ["shim_pid", "init_pid"].map(|key| status[key].as_u64().unwrap_or_default() as u32);
     let daemon = fs::read_to_string(disk.join("lock")).ok().and_then(|pid| pid.trim().parse().ok());
     let all = statuses.flat_map(pids).chain(daemon);
-    // The lowest ones are taken already.
+    // The lowest pids are already in use.
     all.filter(|pid| *pid > 300).collect()
 }

@@ -1,14 +1,14 @@
-//! Name resolution by C libraries: glibc's, which most hosts have, and musl's, which many containers have.
+//! Name resolution through two C libraries: glibc, which most hosts use, and musl, which many containers use.
 
 use std::collections::BTreeMap;
 
 use crate::process::Output;
 use crate::{Host, Lab};
 
-/// A program that resolves its arguments.
+/// C source of a program that resolves the names given as arguments.
 const SOURCE: &str = include_str!("resolve.c");
 
-/// Directory of the programs, on a machine and in its containers.
+/// Directory that contains the compiled programs, both on the machine and in its containers.
 const PROGRAMS: &str = "/tmp/c-libraries";
 
 /// A C library.
@@ -18,7 +18,7 @@ pub enum CLibrary {
     Musl,
 }
 
-/// Results of names: the addresses in their order, `none` or `failure`.
+/// Lookup result for each name: the addresses in the order returned, `none` or `failure`.
 pub type Resolved = BTreeMap<String, String>;
 
 impl CLibrary {
@@ -26,7 +26,7 @@ impl CLibrary {
         format!("{PROGRAMS}/{self:?}")
     }
 
-    /// Resolves names on a machine itself.
+    /// Resolves names on the machine itself, outside any container.
     pub fn on_host(self, host: &Host, names: &[&str]) -> Resolved {
         read(&host.run(&[&[&*self.program()], names].concat()))
     }
@@ -37,13 +37,13 @@ impl CLibrary {
     }
 }
 
-/// Flag of `run` that gives a container the programs.
+/// Flag for `run` that mounts the compiled programs into a container.
 pub const VOLUME: &str = "--volume=/tmp/c-libraries:/tmp/c-libraries:ro";
 
 /// Compiles the programs on a machine.
 pub fn install(host: &Host) {
     host.sh(&format!("mkdir -p {PROGRAMS}"));
-    // Containers have the host's glibc.
+    // Containers use the host's glibc, so only the musl program is linked statically.
     for (library, compiler) in [(CLibrary::Glibc, &["cc"][..]), (CLibrary::Musl, &["musl-gcc", "-static"])] {
         let program = library.program();
         let command = [compiler, &["-x", "c", "-o", &program, "-"]].concat();

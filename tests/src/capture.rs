@@ -1,4 +1,4 @@
-//! Captures by `vswitchctl`, and dissection of captured frames with tshark(1).
+//! Captures packets with `vswitchctl` and dissects the captured frames with tshark(1).
 
 use std::fs;
 use std::path::Path;
@@ -10,11 +10,11 @@ use crate::Lab;
 use crate::process::Process;
 use crate::wait::eventually;
 
-/// File of a [`capture`], on its machine.
+/// Path on the test machine to which [`capture`] writes.
 pub const FILE: &str = "/tmp/capture.pcapng";
 
-/// Header of a capture file in the byte order of this machine: magic number, version 2.4, no time zone, no
-/// accuracy, maximum frame length, Ethernet (pcap-savefile(5)).
+/// Values for the header of a pcap file (pcap-savefile(5)). The header is in native byte order and contains the magic number,
+/// version 2.4, no time zone, no accuracy, the maximum frame length and the link type.
 const MAGIC: u32 = 0xa1b2_c3d4;
 const FRAME_BYTES_MAX: u32 = 262_144;
 const LINKTYPE_ETHERNET: u32 = 1;
@@ -26,12 +26,12 @@ pub const GOOD: &str = "1";
 /// headers first.
 pub type Row = Vec<Vec<String>>;
 
-/// Starts a capture to [`FILE`], and returns when it has begun.
+/// Starts a capture to [`FILE`] and waits until it is running.
 pub fn capture(lab: &Lab, args: &[&str]) -> Process {
     capture_by(lab, &[&["vswitchctl", "capture", "-w", FILE], args].concat())
 }
 
-/// As [`capture`], by this command.
+/// Like [`capture`], but runs the given command.
 pub fn capture_by(lab: &Lab, command: &[&str]) -> Process {
     let _ = fs::remove_file(lab.path(FILE));
     let capture = Process::spawn(lab, command);
@@ -42,14 +42,14 @@ pub fn capture_by(lab: &Lab, command: &[&str]) -> Process {
     capture
 }
 
-/// Interrupts a capture. Returns what it says at its end.
+/// Interrupts a capture and returns the summary that it prints.
 pub fn end(mut capture: Process) -> String {
     capture.signal("INT");
     assert_eq!(capture.wait(), 0, "{}", capture.output());
     capture.output()
 }
 
-/// Numbers of frames that a capture has, and that it lacks, by what it says.
+/// Parses the summary of a capture into the numbers of captured and missed frames.
 pub fn tally(told: &str) -> (usize, usize) {
     let mut numbers = told.split_whitespace().filter_map(|word| word.parse().ok());
     (numbers.next().unwrap_or_else(|| panic!("{told}")), numbers.next().unwrap_or(0))
@@ -64,7 +64,7 @@ pub fn dissect(frames: &[Vec<u8>], fields: &[&str]) -> Vec<Row> {
     rows
 }
 
-/// As [`dissect`], for the frames of a capture file that a display filter selects.
+/// Like [`dissect`], but for the frames in a capture file that match a display filter.
 pub fn dissect_file(file: &Path, filter: &str, fields: &[&str]) -> Vec<Row> {
     let mut command = Command::new("tshark");
     command.args(["-n", "-T", "fields", "-E", "occurrence=a", "-r"]).arg(file);
@@ -88,8 +88,8 @@ pub fn dissect_file(file: &Path, filter: &str, fields: &[&str]) -> Vec<Row> {
     text.lines().map(|line| line.split('\t').map(occurrences).collect()).collect()
 }
 
-/// Data of a TCP connection in one direction, from the frames of a capture file that a display filter selects. Their checksums must be
-/// right.
+/// Reassembles one direction of a TCP connection from the frames in a capture file that match a display filter. Also checks their
+/// checksums.
 pub fn tcp_data(file: &Path, filter: &str) -> Vec<u8> {
     let mut segments: Vec<(u32, Vec<u8>)> = Vec::new();
     let fields = ["tcp.seq", "tcp.payload", "tcp.checksum.status"];
@@ -102,7 +102,7 @@ pub fn tcp_data(file: &Path, filter: &str) -> Vec<u8> {
     segments.sort();
     let (mut data, mut next) = (Vec::new(), segments.first().map_or(0, |(sequence, _)| *sequence));
     for (sequence, bytes) in segments {
-        // A busy machine sends some bytes again, in other segments.
+        // A busy machine retransmits some bytes, possibly with different segment boundaries.
         data.extend(bytes.iter().skip(next.saturating_sub(sequence) as usize));
         next = next.max(sequence + bytes.len() as u32);
     }

@@ -10,16 +10,16 @@ use crate::wait::eventually;
 /// never read, and starting and removing containers.
 pub const KINDS: [&str; 4] = ["calls", "streams", "logs", "starts"];
 
-/// Threads of an attack.
+/// Number of threads that an attacking client uses.
 pub const ATTACK: usize = 16;
 
-/// Threads of a well-behaved client: it makes one request at a time and reads the response.
+/// Number of threads that a well-behaved client uses. It sends one request at a time and reads the response.
 pub const ONE: usize = 1;
 
 /// A running client. Dropping it stops it.
 pub struct ClientAttack(Process);
 
-/// Number of requests up to now, by result.
+/// Number of requests so far, by result.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counts {
     pub answered: u64,
@@ -29,8 +29,7 @@ pub struct Counts {
 }
 
 impl ClientAttack {
-    /// Starts the client on the machine of `lab`, in its own session. `container` is the one whose output is
-    /// followed.
+    /// Starts the client on the machine of `lab`, in its own session. `container` names the container whose logs it follows.
     pub fn start(lab: &Lab, kind: &str, container: &str, threads: usize) -> ClientAttack {
         let threads = threads.to_string();
         let args = ["client-attack", kind, crate::lab::SOCKET, container, &threads];

@@ -1,4 +1,4 @@
-/* Replaces the time of day by one that is CLOCK_AHEAD_S seconds ahead, for a process that loads this before its C library. */
+/* Preload library (LD_PRELOAD) that sets the real-time clock of a process ahead by CLOCK_AHEAD_S seconds. */
 #define _GNU_SOURCE
 #include <stdlib.h>
 #include <sys/syscall.h>

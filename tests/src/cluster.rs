@@ -1,6 +1,6 @@
-//! Machines joined by a bridge, each with a daemon that listens for the others.
+//! Machines connected by a bridge, each with a daemon that listens for cluster connections.
 //!
-//! The cable of a machine can be unplugged, and packets can be dropped in one direction between two machines.
+//! A test can unplug a machine's cable, or drop the packets in one direction between two machines.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -16,7 +16,7 @@ use crate::{Host, Lab};
 /// Port of the cluster protocol.
 const PORT: u16 = 7946;
 
-/// The machines and the bridge between them. The index of a machine is also that of its address.
+/// The machines and the bridge between them. A machine's index determines its address.
 pub struct Cluster {
     pub labs: Vec<Lab>,
     fabric: Host,
@@ -58,16 +58,16 @@ impl Cluster {
         self.wait_until_settled();
     }
 
-    /// Joins the machine to the cluster of the first one.
+    /// Joins machine `index` to the cluster of the first machine.
     pub fn join(&self, index: usize) {
         self.join_by(index, &join_request(&self.token()));
     }
 
-    /// Joins the machine to a cluster by this request.
+    /// Joins machine `index` to a cluster, using the given join request.
     pub fn join_by(&self, index: usize, request: &str) {
         eventually("the node joins", || {
             let answer = self.labs[index].http("POST", "/v1/cluster/join", request);
-            // An earlier attempt may have succeeded although it was not answered in time.
+            // An earlier attempt may have succeeded even though it timed out.
             if self.status(index).membership == Membership::Member {
                 return Ok(());
             }
@@ -75,7 +75,7 @@ impl Cluster {
         });
     }
 
-    /// The machine with the bridge between the others.
+    /// Returns the machine that hosts the bridge.
     pub fn fabric(&self) -> &Host {
         &self.fabric
     }
@@ -123,7 +123,7 @@ impl Cluster {
         self.labs[from].sh(&format!("ip route {verb} blackhole {}/32", address(to)));
     }
 
-    /// Waits until all nodes agree on the leader, every node answers, and the designated voters vote.
+    /// Waits until all nodes agree on the leader, every node responds, and all designated voters have been promoted.
     pub fn wait_until_settled(&self) {
         let count = self.labs.len();
         eventually("the cluster settles", || {
@@ -140,7 +140,7 @@ impl Cluster {
         self.labs[index].http("GET", "/v1/cluster?stale=true", "").parsed()
     }
 
-    /// Index of the machine whose daemon leads, according to the node `seen_by`.
+    /// Returns the index of the leader, as reported by the node `seen_by`.
     pub fn leader(&self, seen_by: usize) -> usize {
         eventually("there is a leader", || {
             let name = self.status(seen_by).leader_name;
@@ -164,7 +164,7 @@ pub fn daemon(host: Host, index: usize, arguments: &[&str]) -> Lab {
     daemon_without("", host, index, arguments)
 }
 
-/// Starts one as if the machine's kernel lacked some features, see [`Lab::on_kernel_without`].
+/// Starts a daemon as if the machine's kernel lacked some features. See [`Lab::on_kernel_without`].
 pub fn daemon_without(missing: &str, host: Host, index: usize, arguments: &[&str]) -> Lab {
     let (listen, name) = (format!("--listen={}:{PORT}", address(index)), format!("--node-name=host{index}"));
     let mut all = vec![listen.as_str(), name.as_str()];

@@ -1,14 +1,14 @@
-//! Calls of the plugin `vswitch-cni`, as container runtimes make them.
+//! Calls the `vswitch-cni` plugin the way container runtimes do.
 
 use serde_json::{Value, json};
 
 use crate::Host;
 use crate::process::Output;
 
-/// Directories of plugins on the machine: ours under its usual name, and Debian's.
+/// Plugin search path on the machine: our plugin under its usual name, then Debian's plugins.
 const PLUGINS: &str = "/tmp/cni-bin:/usr/lib/cni";
 
-/// A container of a runtime, with an interface in the network `pods`.
+/// A simulated container with an interface in the network `pods`.
 #[derive(Clone)]
 pub struct Pod {
     pub id: String,
@@ -18,12 +18,12 @@ pub struct Pod {
     pub config: Value,
     /// Value of CNI_ARGS.
     pub arguments: String,
-    /// Program that is called: the plugin of this name.
+    /// Name of the plugin to call.
     pub plugin: String,
 }
 
 impl Pod {
-    /// Makes a network namespace for a container, which has no interface yet.
+    /// Creates the network namespace for a container, without adding an interface.
     pub fn new(host: &Host, id: &str) -> Pod {
         host.sh(&format!("ip netns add {id}; ip -n {id} link set lo up"));
         host.sh("mkdir -p /tmp/cni-bin; ln -sf /mnt/vswitch-cni /tmp/cni-bin/vswitch");
@@ -39,7 +39,7 @@ impl Pod {
         }
     }
 
-    /// Container with another value in the configuration; null removes it.
+    /// Returns a copy of the pod with one configuration key changed. A null value removes the key.
     pub fn with(&self, key: &str, value: Value) -> Pod {
         let mut pod = self.clone();
         let config = pod.config.as_object_mut().expect("it is an object");
@@ -50,7 +50,7 @@ impl Pod {
         pod
     }
 
-    /// The command line of a call.
+    /// Builds the command line for a plugin call.
     fn command(&self, step: &str) -> Vec<String> {
         let Pod { id, netns, interface, arguments, plugin, .. } = self;
         vec![
@@ -80,7 +80,7 @@ impl Pod {
         host.run_with_input(&command, self.config.to_string().as_bytes())
     }
 
-    /// Calls the plugin, which must succeed, and returns its result; null if there is none.
+    /// Calls the plugin, which must succeed, and returns its result, or null if it prints nothing.
     pub fn does(&self, host: &Host, step: &str) -> Value {
         let output = self.call(host, step);
         assert_eq!(output.code, 0, "{step} of {}: {output:?}", self.id);

@@ -1,10 +1,10 @@
-//! Control groups of container engines, which outlive the machines that they are on.
+//! Cleans up the cgroups of container engines, which would otherwise outlive the test machines.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Parent control group of the containers of an engine. It outlives the machine and must be removed.
+/// Parent cgroup of a container engine's containers. It outlives the machine and must be removed explicitly.
 pub(crate) struct ControlGroup {
     pub(crate) name: String,
 }
@@ -16,7 +16,7 @@ impl ControlGroup {
         ControlGroup { name: format!("vswitch-test-{}-{number}", std::process::id()) }
     }
 
-    /// Its directories: one in the unified hierarchy, or one in each of the older hierarchies.
+    /// Returns the cgroup's directories: one with cgroup v2, or one per hierarchy with cgroup v1.
     fn directories(&self) -> Vec<PathBuf> {
         let root = Path::new("/sys/fs/cgroup");
         let hierarchies =
@@ -28,7 +28,7 @@ impl ControlGroup {
 
 impl Drop for ControlGroup {
     fn drop(&mut self) {
-        // The last processes of the machine may still be exiting, for two minutes at most.
+        // The machine's last processes may still be exiting. Wait up to two minutes for them.
         for _ in 0..2400 {
             self.directories().iter().for_each(|directory| remove_tree(directory));
             if self.directories().is_empty() {
@@ -42,13 +42,13 @@ impl Drop for ControlGroup {
     }
 }
 
-/// Removes the directories only: the kernel owns the files in them.
+/// Removes a cgroup tree. Only the directories are removed, because the kernel owns the files in them.
 fn remove_tree(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.path().is_dir() {
             remove_tree(&entry.path());
         }
     }
-    // Fails while the group still has processes, and is then retried.
+    // This fails while the cgroup still has processes. The caller retries.
     let _ = fs::remove_dir(directory);
 }

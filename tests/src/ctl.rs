@@ -1,4 +1,4 @@
-//! Runs `vswitchctl` on a machine of the tests.
+//! Runs `vswitchctl` on a test machine.
 
 use anyhow::ensure;
 use serde::de::DeserializeOwned;
@@ -35,8 +35,8 @@ impl Host {
         self.run_with_input(&[&["vswitchctl"], args].concat(), input)
     }
 
-    /// Runs `vswitchctl`, which must succeed, and returns its output. A busy machine may stop the nodes of a cluster for
-    /// longer than a command waits for a quorum; it is then repeated, as its users are told.
+    /// Runs `vswitchctl`, which must succeed, and returns its output. On a busy machine, cluster nodes can stall for longer than
+    /// the command waits for a quorum. The command is then retried, as users are advised to do.
     pub fn ok(&self, args: &[&str]) -> String {
         let output = self.ctl(args);
         if output.code == NO_QUORUM {
@@ -46,7 +46,7 @@ impl Host {
         output.stdout
     }
 
-    /// Repeats a command until it succeeds. A change that was refused for lack of a quorum may be applied all the same.
+    /// Retries a command until it succeeds. A change that failed for lack of a quorum may still have been applied.
     pub fn ok_again(&self, args: &[&str]) -> String {
         eventually(&format!("vswitchctl {args:?}"), || {
             let output = self.ctl(args);
@@ -61,7 +61,7 @@ impl Host {
         })
     }
 
-    /// Runs `vswitchctl` until it has another reason to fail than the lack of a quorum, see [`Host::ok`].
+    /// Runs `vswitchctl`, and retries while it fails for lack of a quorum. See [`Host::ok`].
     pub fn ctl_with_quorum(&self, args: &[&str]) -> Output {
         wait_until(&format!("vswitchctl {args:?}"), || self.ctl(args), |output| output.code != NO_QUORUM)
     }
@@ -77,12 +77,12 @@ impl Host {
             .into()
     }
 
-    /// Starts an idle container and returns its id. `options` precede the name.
+    /// Starts an idle container and returns its ID. `options` are passed before the name.
     pub fn run_idle(&self, name: &str, options: &[&str]) -> String {
         self.run_idle_by(name, options, Host::ok)
     }
 
-    /// Starts an idle container as soon as the other hosts know that its address is free.
+    /// Starts an idle container, and retries until the cluster has released the address that it requests.
     pub fn run_idle_when_free(&self, name: &str, options: &[&str]) -> String {
         self.run_idle_by(name, options, Host::ok_again)
     }
@@ -114,8 +114,8 @@ impl Host {
         found.unwrap_or_else(|| only(&self.ok(&["network", "inspect", network])))
     }
 
-    /// Asks the daemon for an object without starting a program, since tests look at many. `None` if there is none; what is wrong is
-    /// then reported by `vswitchctl`.
+    /// Fetches an object directly from the API, which is faster than running `vswitchctl` for each of the many lookups in a test.
+    /// Returns `None` on failure, and the caller then runs `vswitchctl` to report the error.
     fn fetch<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
         Request::new("GET", &format!("/v1/{path}")).send(&self.path(SOCKET)).ok()?.decoded().ok()
     }
@@ -136,7 +136,7 @@ impl Host {
         self.endpoint(container, network).mac_address.parse().expect("it is a MAC address")
     }
 
-    /// Sends one ping and waits for the reply, for much longer than it takes.
+    /// Sends one ping and waits for the reply, with a generous timeout.
     pub fn ping(&self, container: &str, target: &str) -> Ping {
         self.run_ping(container, PATIENT_NEIGHBOR_S, &["ping", "-c", "1", "-W", "30", target])
     }
@@ -145,23 +145,24 @@ impl Host {
         self.run_ping(container, PATIENT_NEIGHBOR_S, &["ping6", "-c", "1", "-W", "30", target])
     }
 
-    /// Sends two pings that may remain without a reply, and waits 1 s.
+    /// Sends two pings that may go unanswered, and waits 1 s for replies.
     pub fn ping_in_vain(&self, container: &str, target: &str) -> Ping {
         self.run_ping(container, NEIGHBOR_S, &["ping", "-c", "2", "-i", "0.2", "-W", "1", target])
     }
 
-    /// Runs an applet of busybox in the namespaces of a container, for which `vswitchctl exec` would take longer than the ping.
+    /// Runs a busybox applet directly in a container's namespaces, because `vswitchctl exec` would take longer than the ping
+    /// itself.
     fn run_ping(&self, container: &str, neighbor_s: u32, applet: &[&str]) -> Ping {
         let command = [&["busybox"], applet].concat();
         Ping::of(match self.set_neighbor_patience(container, neighbor_s) {
             Some(pid) => self.run_beside(pid.into(), &command),
-            // It says what is wrong with the container.
+            // Let `exec` report what is wrong with the container.
             None => self.exec(container, &command),
         })
     }
 
-    /// Sets for how long the kernel looks for a neighbour in the container. Returns the pid of its first process, or `None` if it does
-    /// not run.
+    /// Sets the timeout for neighbor resolution in the container. Returns the pid of the container's first process, or `None` if
+    /// the container is not running.
     fn set_neighbor_patience(&self, container: &str, seconds: u32) -> Option<u32> {
         let found: Container = self.fetch(&format!("containers/{container}"))?;
         let pid = Some(found.state.pid).filter(|pid| *pid != 0)?;
@@ -194,8 +195,8 @@ impl Host {
         assert_eq!((ping.sent, ping.received), (1, 1), "{container} pings {target}: {:?}", ping.output);
     }
 
-    /// Waits until the container reaches the target, which may be on another host that has yet to learn of the container,
-    /// or have a name that is yet to be learned here.
+    /// Waits until the container reaches the target. The target's host may not know the container yet, or this host may not know
+    /// the target's name yet.
     pub fn wait_until_reaches(&self, container: &str, target: &str) {
         let look = || self.ping_in_vain(container, target);
         wait_until(&format!("{container} reaches {target}"), look, |ping| ping.received > 0);
@@ -220,24 +221,24 @@ impl Output {
     }
 }
 
-/// Returns the text without its line end, if it is exactly one line and not empty.
+/// Returns the text without its trailing newline, if the text is exactly one non-empty line.
 pub fn only_line(text: &str) -> Option<&str> {
     let line = text.strip_suffix('\n')?;
     (!line.trim().is_empty() && !line.contains('\n')).then_some(line)
 }
 
-/// Checks that a message contains all of these.
+/// Checks that a message contains all of `parts`.
 ///
 /// # Panics
-/// If one is missing.
+/// If a part is missing.
 pub fn assert_says(message: &str, parts: &[&str]) {
     parts.iter().for_each(|part| assert!(message.contains(part), "no `{part}` in {message}"));
 }
 
-/// The last command in a line, between backticks.
+/// Returns the last command in a line that is enclosed in backticks.
 ///
 /// # Panics
-/// If there is none.
+/// If the line contains no such command.
 pub fn remedy(line: &str) -> &str {
     line.rsplit('`').nth(1).unwrap_or_else(|| panic!("no command in {line}"))
 }

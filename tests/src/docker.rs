@@ -1,8 +1,8 @@
-//! A machine with a Docker engine that uses the daemon as its network plugin.
+//! A machine with a Docker Engine that uses the daemon as its network plugin.
 //!
-//! The engine is Debian's and fully isolated: it has the machine's namespaces, the sockets in the machine's
-//! `/run`, its data below `/tmp`, and a control group that is removed with the machine. Its only image
-//! contains the static or dynamic busybox that `packaging/setup test` installs.
+//! The engine comes from Debian and is fully isolated. It runs in the machine's namespaces, keeps its sockets in the machine's
+//! `/run` and its data under `/tmp`, and uses a cgroup that is removed with the machine. Its only image contains the static or
+//! dynamic busybox that `packaging/setup test` installs.
 
 use std::ops::{Deref, DerefMut};
 
@@ -22,8 +22,8 @@ const ENGINE: &str = "/run/docker.sock";
 /// Path of the plugin's socket on the machine.
 pub const PLUGIN: &str = "/run/docker/plugins/vswitch.sock";
 
-/// Parts of the plugin's answers when the cluster, the daemon or the engine is too late, after which to try again. The last one is for
-/// an engine that takes longer to start a container than the daemon waits for it; tests have short waits.
+/// Fragments of the plugin errors that indicate a timeout in the cluster, the daemon or Docker Engine, and are worth a retry. The
+/// last one occurs when Docker takes longer to start a container than the daemon waits, because tests use short timeouts.
 const LATE: [&str; 4] = [
     "no quorum",
     "the cluster did not respond in time",
@@ -31,11 +31,11 @@ const LATE: [&str; 4] = [
     "start the container again",
 ];
 
-/// Arguments that start an idle container. An engine that starts again stops all containers that it finds. This one's shell ignores
-/// SIGTERM, so the engine would wait ten seconds before it kills it.
+/// Arguments that start an idle container. The stop timeout is short because Docker stops all containers when it restarts. The
+/// container's shell ignores SIGTERM, so Docker would otherwise wait ten seconds before killing it.
 const RUN_IDLE: [&str; 3] = ["run", "-itd", "--stop-timeout=1"];
 
-/// Selects the engine's own client: another `docker` that precedes it in PATH may be too new for the engine.
+/// Script that selects the client that matches the engine. Another `docker` earlier in PATH may be too new for the engine.
 const OWN_CLIENT: &str = r#"
 client=$(command -v docker)
 if [ -x /usr/bin/docker ] && [ "$client" != /usr/bin/docker ]; then mount --bind /usr/bin/docker "$client"; fi
@@ -58,14 +58,14 @@ tar -C /tmp/image -c . | docker import --change 'CMD ["sh"]' - busybox:latest
 rm -rf /tmp/image
 "#;
 
-/// Kills `$containers` and all processes of an engine that work in its directory, and prints their pids.
+/// Script that kills `$containers` and all processes that use the engine's directory, and prints their pids.
 const KILL_ENGINE: &str = r#"
 for process in $containers $(grep -l 'docker-engin[e]' /proc/[0-9]*/cmdline 2>/dev/null | cut -d / -f 3); do
     if kill -9 "$process" 2>/dev/null; then echo "$process"; fi
 done
 "#;
 
-/// Unmounts and removes everything that an engine created below its directories.
+/// Script that unmounts and removes everything that the engine created under its directories.
 const REMOVE_ENGINE: &str = r#"
 cut -d ' ' -f 5 /proc/self/mountinfo | grep -E '^(/run/docker-engine|/run/docker/netns|/tmp/docker)(/|$)' |
     sort -r | while read -r at; do umount "$at" || exit 1; done || exit 1
@@ -95,7 +95,7 @@ impl Docker {
         Docker::beside(lab)
     }
 
-    /// Starts an engine with a plugin socket as systemd creates it, but no daemon yet.
+    /// Starts Docker Engine and creates the plugin socket as systemd would, but does not start the daemon.
     pub fn activated(arguments: &[&str]) -> Docker {
         Docker::beside(Lab::with_socket(Host::new(), PLUGIN, &[&["--log-level=debug"], arguments].concat()))
     }
@@ -120,12 +120,12 @@ impl Docker {
         docker
     }
 
-    /// Imports the image, also into an engine that has lost its data.
+    /// Imports the busybox image. Call it again after the engine has lost its data.
     pub fn imports_image(&self) {
         self.sh(&[IMAGE_FILES, IMPORT_IMAGE].concat());
     }
 
-    /// Starts or restarts the engine and waits until it answers.
+    /// Starts or restarts the engine and waits until it responds.
     pub fn start_engine(&mut self) {
         self.spawn_engine();
         self.wait_for_engine();
@@ -184,8 +184,8 @@ impl Docker {
         let pids = self.ids().into_iter().map(|id| self.pid(&id)).filter(|pid| *pid != 0);
         let containers = pids.map(|pid| pid.to_string()).collect::<Vec<_>>().join(" ");
         self.kill9_engine();
-        // Containerd and its shims may start further processes until the last of them has exited, and each of
-        // these holds mounts.
+        // containerd and its shims can keep starting new processes until the last of them has exited, and each such process keeps
+        // mounts busy.
         let left = || self.sh(&format!("containers='{containers}'\n{KILL_ENGINE}"));
         wait_until("the engine's processes end", left, String::is_empty);
         let removed = || self.run(&["sh", "-c", REMOVE_ENGINE]);
@@ -197,8 +197,8 @@ impl Docker {
         format!("{}{now}", self.past)
     }
 
-    /// Runs `docker`. runc now and then loses the connection to a process that it starts in a container (`read init-p: connection
-    /// reset by peer`) before that has run; such a command is repeated.
+    /// Runs `docker`. runc occasionally loses the connection to a new container process before the process has run (`read init-p:
+    /// connection reset by peer`). In that case the command is retried.
     pub fn docker(&self, args: &[&str]) -> Output {
         let command = [&["docker"], args].concat();
         let mut output = self.run(&command);
@@ -211,13 +211,13 @@ impl Docker {
         output
     }
 
-    /// Runs `docker`, which must succeed, and returns its output without the last line end. A busy machine may stop
-    /// the nodes of a cluster for longer than the engine is made to wait for them; the command is then repeated.
+    /// Runs `docker`, which must succeed, and returns its output without the trailing newline. The command is retried after a
+    /// timeout, because cluster nodes on a busy machine can stall for longer than the plugin waits for them.
     pub fn does(&self, args: &[&str]) -> String {
         eventually(&format!("docker {args:?}"), || {
             let output = self.docker(args);
             if output.code != 0 && is_late(&output.stderr) {
-                // `docker run` leaves a container that it cannot start.
+                // `docker run` leaves the container behind if it cannot start it.
                 if let Some(name) = args.iter().find_map(|arg| arg.strip_prefix("--name=")) {
                     self.docker(&["rm", "-f", name]);
                 }
@@ -233,8 +233,7 @@ impl Docker {
         Process::spawn(&self.lab, &[&["docker"], args].concat())
     }
 
-    /// Runs `docker`, which must fail for another reason than those after which it is to be repeated, and returns
-    /// its error message.
+    /// Runs `docker`, which must fail, and returns its error message. Failures caused by timeouts are retried.
     pub fn refuses(&self, args: &[&str]) -> String {
         eventually(&format!("docker {args:?}"), || {
             let output = self.docker(args);
@@ -244,13 +243,13 @@ impl Docker {
         })
     }
 
-    /// Starts an idle container and returns its id. `options` precede the name.
+    /// Starts an idle container and returns its ID. `options` are passed before the name.
     pub fn starts(&self, name: &str, options: &[&str]) -> String {
         let name = format!("--name={name}");
         self.does(&[&RUN_IDLE, options, &[&name, "busybox"]].concat())
     }
 
-    /// Starts an idle container as soon as the other hosts know that its address is free.
+    /// Starts an idle container, and retries until the cluster has released the address that it requests.
     pub fn starts_when_free(&self, name: &str, options: &[&str]) {
         let named = format!("--name={name}");
         eventually(&format!("{name} starts"), || {
@@ -263,20 +262,20 @@ impl Docker {
         });
     }
 
-    /// Runs a command in the namespaces of a container, which must succeed, and returns its output. `docker exec` would start five
-    /// large programs for it.
+    /// Runs a command directly in a container's namespaces and returns its output. The command must succeed. This avoids `docker
+    /// exec`, which starts five large programs.
     pub fn within(&self, container: &str, args: &[&str]) -> String {
         let output = self.run_beside(self.pid(container), args);
         assert_eq!(output.code, 0, "{args:?} in {container}: {output:?}");
         output.stdout.trim_end_matches('\n').into()
     }
 
-    /// Sends a request to the engine, over its socket: its client takes longer to start than the engine to answer.
+    /// Sends a request directly to the Docker Engine socket, because starting the `docker` client takes longer than the request.
     pub fn request(&self, method: &str, path: &str, body: &str) -> anyhow::Result<http::Answer> {
         http::Request::new(method, path).json(body).send(&self.lab.path(ENGINE))
     }
 
-    /// Asks the engine for an object.
+    /// Fetches an object from the Docker Engine API.
     fn asks(&self, path: &str) -> anyhow::Result<Value> {
         self.request("GET", path, "")?.decoded()
     }
@@ -286,7 +285,7 @@ impl Docker {
         Ok(container["State"].take())
     }
 
-    /// Pid of a container on the machine, 0 if it does not run.
+    /// Returns a container's pid on the machine, or 0 if the container is not running.
     pub fn pid(&self, container: &str) -> u64 {
         self.state(container).ok().and_then(|state| state["Pid"].as_u64()).unwrap_or(0)
     }
@@ -305,7 +304,7 @@ impl Docker {
         });
     }
 
-    /// Whether the container runs, and its start time.
+    /// Returns whether the container is running and when it started, as one string.
     pub fn started(&self, container: &str) -> String {
         self.try_started(container).unwrap_or_else(|error| panic!("{container}: {error:#}"))
     }
@@ -315,7 +314,7 @@ impl Docker {
         Ok(format!("{} {}", state["Running"], state["StartedAt"]))
     }
 
-    /// Containers of a network according to the engine: names with addresses and MAC addresses, sorted.
+    /// Returns the containers that Docker lists in a network, sorted, each with its name, IP address and MAC address.
     pub fn members(&self, network: &str) -> Vec<String> {
         let told = self.asks(&format!("/networks/{network}"));
         let told = told.unwrap_or_else(|error| panic!("{network}: {error:#}"));
@@ -334,7 +333,7 @@ impl Docker {
         call_plugin(&self.lab, path, body)
     }
 
-    /// Lets the kernel look for neighbours for longer than a busy machine may stop the switch.
+    /// Raises the container's timeout for neighbor resolution, because the switch can stall on a busy machine.
     fn set_neighbor_patience(&self, container: &str) {
         let pid = self.pid(container);
         set_neighbor_patience(&self.path(format!("/proc/{pid}/ns/net")), PATIENT_NEIGHBOR_S);
@@ -377,14 +376,15 @@ impl Docker {
         assert_eq!((ping.sent, ping.received), (2, 0), "{container} pings {address}: {:?}", ping.output);
     }
 
-    /// Ids of all containers.
+    /// Returns the IDs of all containers.
     fn ids(&self) -> Vec<String> {
         let told = self.asks("/containers/json?all=true").unwrap_or_else(|error| panic!("{error:#}"));
         let containers = told.as_array().into_iter().flatten();
         containers.filter_map(|container| container["Id"].as_str().map(String::from)).collect()
     }
 
-    /// Removes all containers, one after the other: engine 20.10 sometimes still counts endpoints of those that end at once.
+    /// Removes all containers, one at a time. If several stop at once, Docker Engine 20.10 sometimes keeps counting their
+    /// endpoints.
     pub fn removes_containers(&self) {
         for id in self.ids() {
             let request = http::Request::new("DELETE", &format!("/containers/{id}?force=true"));
@@ -398,7 +398,7 @@ impl Docker {
         }
     }
 
-    /// Removes all containers and networks, of which the daemon keeps nothing.
+    /// Removes all containers and networks, and waits until the daemon has cleaned up after them.
     pub fn clears(&self) {
         self.removes_containers();
         eventually("only the predefined networks are left", || {
@@ -410,14 +410,14 @@ impl Docker {
         self.wait_until_nothing_is_left();
     }
 
-    /// Removes all containers and their network, of which the daemon keeps nothing.
+    /// Removes all containers and the given network, and waits until the daemon has cleaned up after them.
     pub fn removes_all(&self, network: &str) {
         self.removes_containers();
         self.does(&["network", "rm", network]);
         self.wait_until_nothing_is_left();
     }
 
-    /// Waits until the daemon has no Docker endpoints, and the machine none of their interfaces.
+    /// Waits until the daemon has no Docker endpoints and their interfaces have been removed from the machine.
     pub fn wait_until_nothing_is_left(&self) {
         eventually("no endpoint is left", || {
             let containers = self.names();
@@ -453,12 +453,12 @@ impl Drop for Docker {
     }
 }
 
-/// Whether an error is one after which to try again.
+/// Whether an error indicates a timeout, so that the command should be retried.
 pub(crate) fn is_late(error: &str) -> bool {
     LATE.iter().any(|reason| error.contains(reason))
 }
 
-/// Calls the plugin as an engine does, and returns the JSON of the response. Calls may be repeated.
+/// Calls the plugin as Docker Engine does, and returns the JSON response. The call is retried after a timeout.
 pub fn call_plugin(lab: &Lab, path: &str, body: &str) -> Value {
     eventually(&format!("POST {path} {body}"), || {
         let answer = http::Request::new("POST", path).body(body).send(&lab.path(PLUGIN))?;

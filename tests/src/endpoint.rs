@@ -28,7 +28,7 @@ impl<'a> Endpoint<'a> {
         Endpoint::new(lab, container, network)
     }
 
-    /// Address in either IP version.
+    /// Returns the container's IPv4 or IPv6 address.
     pub fn ip(self, is_v6: bool) -> IpAddr {
         let settings = self.lab.endpoint(self.container, self.network);
         let text = if is_v6 { settings.global_ipv6_address } else { settings.ip_address };
@@ -40,13 +40,14 @@ impl<'a> Endpoint<'a> {
         self.lab.netns(self.container)
     }
 
-    /// Creates a socket in the container. An IPv6 address may be tentative at first (RFC 4862 section 5.4).
+    /// Creates a socket in the container. It retries on failure, because an IPv6 address may be tentative at first (RFC 4862
+    /// section 5.4).
     pub fn socket<T: Send>(self, make: impl Fn() -> io::Result<T> + Sync) -> T {
         let netns = self.netns();
         eventually(&format!("a socket in {}", self.container), || Ok(inside(&netns, &make)?))
     }
 
-    /// Creates a UDP socket at a free port of the container's address.
+    /// Creates a UDP socket that is bound to a free port on the container's address.
     pub fn udp(self, is_v6: bool) -> UdpSocket {
         let ip = self.ip(is_v6);
         let socket = self.socket(|| UdpSocket::bind((ip, 0)));
@@ -65,7 +66,7 @@ impl<'a> Endpoint<'a> {
         (own, peer)
     }
 
-    /// Sends `bytes` to another container over TCP, and compares them.
+    /// Sends `bytes` bytes to another container over TCP, and checks that they arrive intact.
     pub fn transfer(self, to: Endpoint<'_>, is_v6: bool, bytes: usize) {
         let (sender, receiver) = self.connect(to, to.ip(is_v6));
         pattern::transfer(sender, receiver, bytes);

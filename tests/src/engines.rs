@@ -1,5 +1,4 @@
-//! Engines of the data plane that work on this machine, including those that a daemon does not choose by
-//! itself.
+//! The I/O engines that work on this machine, including those that the daemon does not select by default.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -16,10 +15,10 @@ pub fn config(engine: Option<EngineKind>) -> DataplaneConfig {
     }
 }
 
-/// Engines that work here, at least one. Prints why another one is skipped.
+/// Returns the I/O engines that work on this machine, which is at least one. Prints the reason for each engine that it skips.
 ///
 /// # Panics
-/// If an engine fails although this kernel has it and allows it.
+/// If an engine fails even though the kernel supports and allows it.
 pub fn engines() -> Vec<EngineKind> {
     [EngineKind::Epoll, EngineKind::Uring].into_iter().filter(|&engine| works(engine)).collect()
 }

@@ -12,7 +12,7 @@ pub struct FlagRow {
     pub text: String,
 }
 
-/// Rows of the page by command (such as `network create`) and by long flag (such as `--name`).
+/// Parses the page into its table rows, indexed by command (such as `network create`) and long flag (such as `--name`).
 ///
 /// # Panics
 /// If the page does not have the expected format.

@@ -17,10 +17,10 @@ use crate::wait::{DEADLINE, eventually};
 /// Delay between two bursts of datagrams.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Length of a datagram, bytes: enough for its number, and not more than one packet.
+/// Range of datagram lengths in bytes. Each datagram can hold its sequence number and fits in one packet.
 const LENGTHS: std::ops::Range<usize> = 8..1300;
 
-/// Number of the final datagram.
+/// Sequence number that marks the final datagram.
 const LAST: u64 = u64::MAX;
 
 /// A running flow.
@@ -38,7 +38,7 @@ pub struct Flow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sent {
     pub datagrams: u64,
-    /// Datagrams that the sender's own kernel had no room for.
+    /// Number of datagrams that the sender's kernel rejected because its buffers were full.
     pub refused: u64,
 }
 
@@ -66,7 +66,7 @@ impl Flow {
             thread::sleep(PAUSE);
         }
         eventually("the end of a flow arrives", || {
-            // If it is lost, the next one is sent.
+            // The final datagram is resent until all receivers have seen it.
             let _ = socket.send_to(&LAST.to_be_bytes(), to);
             ensure!(self.ended.load(Ordering::Relaxed) == self.receivers, "{to}");
             Ok(())

@@ -14,12 +14,14 @@ use crate::wait::eventually;
 pub struct Footprint {
     /// Command lines of all processes.
     processes: Vec<String>,
-    /// Namespaces of all kinds that have a process, except those of the daemon: an ordinary user's makes new ones at each start.
+    /// All namespaces that contain a process. The daemon's namespaces are excluded, because a rootless daemon creates new ones
+    /// each time it starts.
     namespaces: BTreeSet<PathBuf>,
-    /// Mount points of pid 1 and of the daemon, except those that the machine started with. Most of those are copies of the real
-    /// machine's, and vanish when another program removes their mount point.
+    /// Mount points of pid 1 and of the daemon. The machine's initial mounts are excluded, because most are copies of the real
+    /// machine's mounts and disappear when another program removes the mount point.
     mounts: Vec<String>,
-    /// Interfaces in the machine's own network namespace, but for the gateway's, which is made beside the daemon's start.
+    /// Interfaces in the machine's own network namespace. `vswitch0` is excluded, because the daemon creates it in the background
+    /// during startup.
     interfaces: String,
     /// TAPs and namespaces that the daemon holds open.
     descriptors: Vec<PathBuf>,
@@ -63,8 +65,8 @@ impl Footprint {
         footprint
     }
 
-    /// Whether nothing was leaked since `before`. A process, namespace or descriptor of that time may have ended: the
-    /// daemon's own work was under way, too.
+    /// Whether nothing has leaked since `before`. Processes, namespaces and file descriptors may have disappeared, because the
+    /// daemon may have been busy when `before` was recorded.
     pub fn has_no_more_than(&self, before: &Footprint) -> bool {
         has_no_more(&self.processes, &before.processes)
             && self.namespaces.is_subset(&before.namespaces)
@@ -87,7 +89,7 @@ impl Footprint {
 }
 
 impl Lab {
-    /// Waits until the machine has no larger footprint than `before`.
+    /// Waits until the machine uses no resources beyond those in `before`.
     pub fn wait_for_footprint(&self, before: &Footprint) {
         eventually("nothing is left over", || {
             let now = Footprint::of(self);
@@ -97,13 +99,13 @@ impl Lab {
     }
 }
 
-/// Device, root and mount point in a line of `mountinfo`. They are the same in every copy of a mount namespace.
+/// Extracts the device, root and mount point from a line of `mountinfo`. They are the same in every copy of a mount namespace.
 fn mount(line: &str) -> Option<[&str; 3]> {
     let mut fields = line.split(' ').skip(2);
     Some([fields.next()?, fields.next()?, fields.next()?])
 }
 
-/// Whether each of these is in `before` as often.
+/// Whether no element occurs more often in `now` than in `before`.
 fn has_no_more<T: PartialEq>(now: &[T], before: &[T]) -> bool {
     let count = |all: &[T], one: &T| all.iter().filter(|other| *other == one).count();
     now.iter().all(|one| count(now, one) <= count(before, one))

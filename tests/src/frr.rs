@@ -1,4 +1,5 @@
-//! Routers with FRR: from the programs of their machine, and an image that starts as that of the FRR project does.
+//! FRR routers. They run either from the programs installed on the machine, or from an image that starts like the official FRR
+//! image.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +7,7 @@ use std::path::Path;
 use crate::Host;
 use crate::docker::IMAGE_FILES;
 
-/// Builds a script that becomes a daemon of FRR, with zebra beside it. `/tmp/frr.conf` has the settings of both.
+/// Builds a script that starts zebra and then executes the given FRR daemon. Both read their configuration from `/tmp/frr.conf`.
 pub fn script(daemon: &str) -> String {
     format!(
         "mkdir /run/frr; chown frr:frr /run/frr
@@ -16,10 +17,10 @@ pub fn script(daemon: &str) -> String {
     )
 }
 
-/// Program that starts the daemons of `/etc/frr/daemons`.
+/// Program that starts the daemons listed in `/etc/frr/daemons`.
 pub const START: &str = "/usr/lib/frr/docker-start";
 
-/// Adds FRR, its libraries and its users to the files of busybox. Its scripts need bash.
+/// Script that adds FRR, its libraries and its users to the busybox image. It also adds bash, which FRR's scripts need.
 const FILES: &str = r#"
 programs="/bin/bash /usr/bin/vtysh $(printf '/usr/lib/frr/%s ' zebra bgpd ospfd staticd watchfrr)"
 {
@@ -38,7 +39,7 @@ chmod 0755 usr/lib/frr/docker-start
 tar -cf /tmp/image.tar .
 "#;
 
-/// Writes the files of the image as an archive, which engines import.
+/// Writes the image as a tar archive that container engines can import.
 pub fn write_image(to: &Path) {
     let host = Host::new();
     host.sh(&[IMAGE_FILES, FILES].concat());

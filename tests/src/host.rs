@@ -14,32 +14,33 @@ use crate::wait::wait_until;
 /// Mount point of the build's binaries on a machine.
 const BINARIES: &str = "/mnt";
 
-/// Environment variable with the engine for every data plane of the test run, as for the daemon: epoll, uring
-/// or auto.
+/// Environment variable that selects the I/O engine for all data planes in the test run: epoll, uring or auto. The daemon reads
+/// the same variable.
 pub(crate) const ENGINE: &str = "VSWITCH_ENGINE";
 
-/// Environment variable with the kind of all containers' interfaces in the test run, as for the daemon: tap, veth or auto.
+/// Environment variable that selects the type of all container interfaces in the test run: tap, veth or auto. The daemon reads
+/// the same variable.
 const PORTS: &str = "VSWITCH_PORTS";
 
-/// Variable that chooses what carries connections beyond networks in all daemons.
+/// Environment variable that selects the NAT mode of the gateway for all daemons in the test run.
 const GATEWAY: &str = "VSWITCH_GATEWAY";
 
 /// Root directory of Debian 13.
 const DEBIAN13: &str = "/var/cache/vswitch/debian13";
 
-/// Test binary whose machines have the programs of Debian 13.
+/// Name of the test binary whose machines run Debian 13.
 const NEWER: &str = "docker_newer";
 
 /// Namespaces of a machine, by their names in `/proc`.
 const NAMESPACES: [&str; 5] = ["ipc", "uts", "net", "pid", "mnt"];
 
-/// A machine made of namespaces (network, mount, pid, uts, ipc), with empty /run and /tmp and with lo up. The
-/// rest of the file system is that of the real machine. Dropping it kills all its processes.
+/// A test machine that consists of network, mount, pid, uts and ipc namespaces, with empty /run and /tmp and with lo up. It
+/// shares the rest of the file system with the real machine. Dropping it kills all its processes.
 pub struct Host {
-    /// `None` for the machine that the tests run on.
+    /// The `host-init` process, or `None` for the real machine that the tests run on.
     init: Option<Child>,
     pid: u32,
-    /// Pid 1 exits when this is closed.
+    /// Standard input of pid 1, which exits when this pipe is closed.
     lifeline: Option<ChildStdin>,
     /// Content of `/proc/1/mountinfo` when the machine started.
     pub(crate) first_mounts: String,
@@ -62,7 +63,7 @@ impl Host {
         }))
     }
 
-    /// Creates a machine with the programs of another distribution.
+    /// Creates a machine that uses the root file system of another distribution.
     ///
     /// # Panics
     /// If the machine cannot be created.
@@ -70,7 +71,7 @@ impl Host {
         Host::start(Some(root.into()))
     }
 
-    /// Creates a machine whose files can be changed everywhere. The real machine does not notice.
+    /// Creates a machine whose whole file system is writable. Changes do not affect the real machine.
     ///
     /// # Panics
     /// If the machine cannot be created.
@@ -78,8 +79,7 @@ impl Host {
         Host::with_root(Path::new("/"))
     }
 
-    /// Creates a machine with the programs of Debian 13. `None`, and a line that says so, if `packaging/setup` could not
-    /// download them.
+    /// Creates a Debian 13 machine. If `packaging/setup` could not download Debian 13, prints a notice and returns `None`.
     ///
     /// # Panics
     /// If the machine cannot be created.
@@ -92,7 +92,7 @@ impl Host {
         None
     }
 
-    /// The machine that the tests run on, for an ordinary user, whose daemons are apart from all others anyway.
+    /// Returns the real machine that the tests run on. It is meant for rootless tests, whose daemons are isolated anyway.
     pub fn real() -> Host {
         Host { init: None, pid: std::process::id(), lifeline: None, first_mounts: String::new() }
     }
@@ -121,7 +121,7 @@ impl Host {
         self.pid
     }
 
-    /// Translates a path on the machine to one outside.
+    /// Translates a path inside the machine to the corresponding path outside.
     pub fn path(&self, inside: impl AsRef<Path>) -> PathBuf {
         let inside = inside.as_ref();
         Path::new("/proc")
@@ -130,19 +130,21 @@ impl Host {
             .join(inside.strip_prefix("/").expect("paths on a machine are absolute"))
     }
 
-    /// Prepares a program for [`Host::spawn`]. `vswitchd` and `vswitchctl` are those of this build.
+    /// Builds a command for [`Host::spawn`]. The names `vswitchd` and `vswitchctl` refer to the binaries of this build.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(resolve(program));
         command.env("TERM", "xterm");
         let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-        // The engine, the kind of interfaces and the way of the gateway apply to the whole test run; other settings are up to each test.
+        // The I/O engine, the interface type and the gateway mode apply to the whole test run. Each test chooses the other
+        // settings.
         let is_general = |name: &String| [ENGINE, PORTS, GATEWAY].contains(&name.as_str());
         for name in variables.filter(|name| name.starts_with("VSWITCH_") && !is_general(name)) {
             command.env_remove(name);
         }
-        // The machine is not that of the user who runs the tests.
+        // The runtime directory of the user who runs the tests does not apply to this machine.
         command.env_remove("XDG_RUNTIME_DIR");
-        // Docker and Podman start their programs anew for each step of a container. These end before it pays to collect garbage.
+        // Docker and Podman start new Go processes for each container operation. They exit too soon for garbage collection to pay
+        // off.
         command.env("GOGC", "off").env("GOMEMLIMIT", "256MiB");
         command
     }
@@ -171,8 +173,8 @@ impl Host {
         self.output(command, input)
     }
 
-    /// Runs a command to completion in the namespaces of a process of the machine, such as the first one of a container. It does not have
-    /// the environment that the container gives.
+    /// Runs a command to completion in the namespaces of a process on the machine, such as a container's first process. The
+    /// command does not get the container's environment variables.
     pub fn run_beside(&self, pid: u64, args: &[&str]) -> Output {
         let mut command = self.command(args[0]);
         command.args(&args[1..]);
@@ -187,7 +189,7 @@ impl Host {
         output.stdout
     }
 
-    /// Starts a program of the machine that listens on a TCP port until it is dropped.
+    /// Starts a process on the machine that listens on a TCP port until the process is dropped.
     pub fn occupy(&self, port: &str) -> Process {
         let program = Process::spawn(self, &["busybox", "nc", "-ll", "-p", port, "-e", "cat"]);
         let sockets = || self.sh("busybox netstat -ltn");
@@ -197,9 +199,9 @@ impl Host {
 }
 
 impl Host {
-    /// Ends all processes of the machine at once.
+    /// Kills all processes on the machine at once.
     pub fn cut_power(&mut self) {
-        // Pid 1 exits when its standard input is closed, and the kernel kills the others with it.
+        // Pid 1 exits when its standard input is closed, and the kernel then kills all other processes.
         drop(self.lifeline.take());
     }
 }
@@ -207,19 +209,20 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         self.cut_power();
-        // Pid 1 has ended when all others were waited for. Those of this process are dropped before the machine.
+        // Pid 1 finishes exiting only after all other processes were reaped. The test's own child processes are dropped, and so
+        // reaped, before the machine.
         if let Some(init) = &mut self.init {
             let _ = init.wait();
         }
     }
 }
 
-/// Starts a command in the namespaces of a process, whose directory in a `/proc` is given. Thousands of commands are started in each
-/// test run, and nsenter(1) takes as long as many of them.
+/// Starts a command in the namespaces of the process whose `/proc` directory is `process`. It avoids nsenter(1), because a test
+/// run starts thousands of commands and nsenter takes as long as many of them do.
 fn spawn_beside(process: &Path, command: &mut Command) -> io::Result<Child> {
     let namespaces = NAMESPACES.map(|name| File::open(process.join("ns").join(name)));
     let enter_and_spawn = || -> io::Result<Child> {
-        // All threads have one root directory otherwise, and the kernel refuses to change that.
+        // Threads share their root directory by default, and the kernel refuses to change the mount namespace while it is shared.
         unshare(CloneFlags::CLONE_FS)?;
         for namespace in namespaces {
             setns(namespace?, CloneFlags::empty())?;

@@ -1,5 +1,5 @@
-//! HTTP/1.1 over the daemon's socket, without `vswitch-client`: tests send invalid requests, which a client
-//! library refuses to send, and check status codes and headers, which it hides.
+//! A minimal HTTP/1.1 client for the daemon's socket. Tests use it instead of `vswitch-client` because they send invalid requests
+//! and check status codes and headers, which the library does not allow.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,7 +12,7 @@ use vswitch_proto::api::{Error, ErrorKind, Event};
 
 use crate::wait::DEADLINE;
 
-/// A request, valid unless its caller makes it invalid.
+/// An HTTP request. It is valid by default, but a test can make it invalid.
 #[derive(Debug, Clone)]
 pub struct Request {
     head: String,
@@ -23,7 +23,7 @@ pub struct Request {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     pub status: u16,
-    /// Headers by their names in lower case.
+    /// Headers, indexed by lowercase name.
     pub headers: BTreeMap<String, String>,
     pub body: String,
 }
@@ -61,8 +61,7 @@ impl Request {
 
     pub fn send(&self, socket: &Path) -> anyhow::Result<Answer> {
         let mut stream = connect(socket)?;
-        // The daemon may respond before it has read the whole request. Then the response counts, not the
-        // write error.
+        // The daemon may respond before it has read the whole request. If there is a response, ignore the write error.
         let sent = stream.write_all(&self.to_bytes());
         let mut reader = BufReader::new(stream);
         match Answer::read_head(&mut reader) {
@@ -115,7 +114,7 @@ impl Answer {
         self.decoded().unwrap_or_else(|e| panic!("{e:#}"))
     }
 
-    /// Decodes the body of a response, for a request that may fail while the nodes of a cluster do not answer.
+    /// Decodes the body of a response. Use it for requests that may fail while cluster nodes are unresponsive.
     ///
     /// # Errors
     /// If the request failed, or the body does not conform to the API.
@@ -124,10 +123,10 @@ impl Answer {
         serde_json::from_str(&self.body).with_context(|| format!("{self:?}"))
     }
 
-    /// Decodes an error.
+    /// Decodes an error response.
     ///
     /// # Panics
-    /// If the error does not conform to the API: the kind determines the status, the message is one line.
+    /// If the error does not conform to the API. Its status must match its kind, and its message must be one line.
     pub fn error(&self) -> (ErrorKind, String) {
         let error: Error = serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {self:?}"));
         assert_eq!(self.status, error.kind.http_status(), "{self:?}");
@@ -136,7 +135,7 @@ impl Answer {
     }
 }
 
-/// Joins the chunks of a body (RFC 9112 section 7.1), as far as they are complete.
+/// Concatenates the complete chunks of a chunked body (RFC 9112 section 7.1).
 fn join_chunks(mut rest: &str) -> String {
     let mut body = String::new();
     while let Some((size, chunks)) = rest.split_once("\r\n")
@@ -161,7 +160,7 @@ pub fn connect(socket: &Path) -> anyhow::Result<UnixStream> {
 pub struct Events(BufReader<UnixStream>);
 
 impl Events {
-    /// Waits for the next event, and returns it with its id. Chunk boundaries and comments are skipped.
+    /// Waits for the next event, and returns it with its ID. Chunk boundaries and comments are skipped.
     pub fn next_event(&mut self) -> anyhow::Result<(u64, Event)> {
         let (mut id, mut data) = (None, None);
         loop {
@@ -193,7 +192,7 @@ impl Events {
     }
 }
 
-/// Reads a line, without its end.
+/// Reads a line and strips the line ending.
 fn read_line(reader: &mut impl BufRead) -> anyhow::Result<String> {
     let mut line = String::new();
     if reader.read_line(&mut line)? == 0 {

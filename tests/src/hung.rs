@@ -1,12 +1,12 @@
-//! A file system that does not answer.
+//! A file system that never responds.
 
 use crate::Host;
 use crate::process::Process;
 
-/// Its mount point on the machine.
+/// Mount point of the hung file system on the machine.
 pub const AT: &str = "/tmp/hung";
 
-/// Mounts a FUSE file system without a server, until the process ends.
+/// Mounts a FUSE file system whose requests are never served. It hangs until the returned process exits.
 pub fn mount(host: &Host) -> Process {
     let options = "fd=3,rootmode=40000,user_id=0,group_id=0";
     let script = format!(

@@ -1,4 +1,4 @@
-//! Impairments of a link, whichever program has made the container there, as pings see them.
+//! Checks link impairment with pings, regardless of which runtime created the container.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use vswitch_proto::command::Impairment;
 use crate::Host;
 use crate::wait::eventually;
 
-/// Frames that are lost of the first `frames`, with a loss of 20%.
+/// Returns which of the first `frames` frames are lost at a loss rate of 20% with this seed.
 pub fn lost(seed: u64, frames: u32) -> BTreeSet<u32> {
     let now = Instant::now();
     let impairment = Impairment { loss_ppm: 200_000, seed, ..Impairment::default() };
@@ -19,16 +19,16 @@ pub fn lost(seed: u64, frames: u32) -> BTreeSet<u32> {
     (0..frames).filter(|_| queue.take(&[0; 60], now, &mut memory).is_err()).collect()
 }
 
-/// Impairs a link such as `c1:eth0`, checks what becomes of pings, and repairs it. No other link of the machine may be impaired. `ping`
-/// has the container send pings with these options of busybox, and returns their output.
+/// Impairs a link such as `c1:eth0`, checks the effect on pings, and removes the impairment. No other link on the machine may be
+/// impaired. `ping` must run busybox ping in the container with the given options and return its output.
 ///
 /// # Panics
-/// If a ping is early, or other frames are lost than the seed says.
+/// If a reply arrives too early, or the lost frames differ from those that the seed predicts.
 pub fn assert_impairs(host: &Host, link: &str, ping: &dyn Fn(&[&str]) -> String) {
     const PINGS: u64 = 50;
-    // The neighbours know each other from here on.
+    // Resolve the neighbor entries first.
     ping(&["-c", "1"]);
-    // An engine may have yet to tell the container's name.
+    // The container engine may not have reported the container's name yet.
     host.ok_again(&["impair", "set", link, "--delay=40ms"]);
     let output = ping(&["-c", "3", "-i", "0.1", "-W", "30"]);
     let times = output.split("min/avg/max = ").nth(1).unwrap_or_default();
@@ -40,7 +40,7 @@ pub fn assert_impairs(host: &Host, link: &str, ping: &dyn Fn(&[&str]) -> String)
         eventually("all are sent, and the right ones lost", || {
             let list = host.ok(&["impair", "ls", "--format=json"]);
             let row: Impaired = serde_json::from_str(&list)?;
-            // There may be others between them.
+            // Other frames may pass between the pings.
             let expected = lost(seed, u32::try_from(row.stats.frames)?).len() as u64;
             ensure!(row.stats.frames >= PINGS && row.stats.lost == expected, "{expected} of {row:?}");
             ensure!(row.asked == format!("loss 20%, seed {seed}"), "{row:?}");

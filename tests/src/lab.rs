@@ -19,14 +19,14 @@ use crate::wait::{eventually, wait_until};
 /// Path of the daemon's data directory on the machine.
 pub const DATA_DIR: &str = "/tmp/vswitch";
 
-/// Mount point of the network namespace with the other ends of the containers' interfaces.
+/// Mount point of the network namespace that holds the peer ends of the containers' interfaces.
 pub const FABRIC: &str = "/run/vswitchd-tmp-vswitch.netns";
 
 /// Path of the daemon's default socket on the machine.
 pub const SOCKET: &str = "/run/vswitch/vswitchd.sock";
 
-/// Docker's default address pools. Daemons of tests get them unless they ask otherwise, because most tests use the addresses of
-/// Docker's networking guide.
+/// Docker's default address pools. Test daemons use them by default, because most tests use the addresses from Docker's
+/// networking guide.
 const DOCKER_POOLS: &str = "--default-address-pool=base=172.17.0.0/16,size=16 base=172.18.0.0/15,size=16 \
     base=172.20.0.0/14,size=16 base=172.24.0.0/13,size=16 base=192.168.0.0/16,size=20";
 
@@ -38,7 +38,7 @@ pub struct Lab {
     missing: String,
     /// Whether the daemon pretends to be the next version.
     is_next: bool,
-    /// Difference of the daemon's clock to that of the machine, as a variable of its environment; empty without one.
+    /// Environment variable that sets the offset of the daemon's clock from the machine's clock. Empty if there is no offset.
     clock: String,
     /// Maximum number of file descriptors of the daemon; `None` for the default.
     descriptors: Option<u32>,
@@ -88,7 +88,7 @@ impl Lab {
         lab
     }
 
-    /// Takes a machine whose daemon is not started yet, see [`Lab::start`].
+    /// Wraps a machine without starting its daemon. See [`Lab::start`].
     pub fn without_daemon(host: Host, arguments: &[&str]) -> Lab {
         let arguments = arguments.iter().map(|&a| a.into()).collect();
         rootless::apply_mode(&host);
@@ -106,8 +106,8 @@ impl Lab {
         }
     }
 
-    /// Creates a machine with a socket at this path that is passed to each daemon, as by a service manager.
-    /// The daemon is not started yet, see [`Lab::start`].
+    /// Wraps a machine and creates a socket at `path` that is passed to each daemon, as a service manager would do. The daemon is
+    /// not started. See [`Lab::start`].
     pub fn with_socket(host: Host, path: &str, arguments: &[&str]) -> Lab {
         let at = host.path(path);
         fs::create_dir_all(at.parent().expect("a socket has a directory")).expect("the machine has a /run");
@@ -116,7 +116,7 @@ impl Lab {
         lab
     }
 
-    /// Waits until a client has connected to the passed socket while no daemon accepts it.
+    /// Waits until a client's connection is pending on the passed socket, with no daemon to accept it.
     pub fn wait_for_caller(&self) {
         let socket = self.passed.as_ref().expect("there is a socket that is passed on");
         eventually("a client waits for the socket", || {
@@ -125,7 +125,7 @@ impl Lab {
         });
     }
 
-    /// Starts or restarts the daemon and waits until it answers.
+    /// Starts or restarts the daemon and waits until it responds.
     pub fn start(&mut self) {
         assert!(self.daemon.is_none(), "the daemon runs already");
         let limit = self.descriptors.map(|descriptors| format!("--nofile={descriptors}:{descriptors}"));
@@ -165,19 +165,20 @@ impl Lab {
         self.descriptors = Some(descriptors);
     }
 
-    /// Starts the daemon with other arguments, which later starts keep.
+    /// Starts the daemon with new arguments. Later starts use them too.
     pub fn start_with(&mut self, arguments: &[&str]) {
         self.arguments = arguments.iter().map(|&a| a.into()).collect();
         self.start();
     }
 
-    /// Starts the daemon as the next version, or as this one, which later starts keep.
+    /// Starts the daemon as the next version if `next` is set, or else as the current version. The choice also applies to later
+    /// starts.
     pub fn start_as(&mut self, next: bool) {
         self.is_next = next;
         self.start();
     }
 
-    /// Starts the daemon with a clock that is ahead, which later starts do not keep.
+    /// Starts the daemon with its clock set ahead by `seconds`. Later starts use the normal clock.
     pub fn start_with_clock_ahead(&mut self, seconds: u32) {
         let compile = ["cc", "-shared", "-fPIC", "-x", "c", "-o", "/tmp/clock.so", "-"];
         let compiled = self.host.run_with_input(&compile, include_bytes!("clock.c"));
@@ -187,7 +188,7 @@ impl Lab {
         self.clock.clear();
     }
 
-    /// Runs the daemon of this version, which must refuse to start, and returns its error message.
+    /// Runs the current version of the daemon, which must refuse to start, and returns its error message.
     pub fn start_refused(&self) -> String {
         assert!(self.daemon.is_none(), "the daemon runs already");
         let mut command = vec!["vswitchd", "--log-level=error", "--data-dir", DATA_DIR];
@@ -208,7 +209,7 @@ impl Lab {
         self.end("KILL");
     }
 
-    /// Ends all processes of the machine at once, without a signal that they could notice.
+    /// Kills all processes on the machine at once, without a signal that they could handle.
     pub fn cut_power(&mut self) {
         self.host.cut_power();
         if let Some(mut daemon) = self.daemon.take() {
@@ -244,13 +245,13 @@ impl Lab {
         self.daemon.as_ref().expect("the daemon runs").pid()
     }
 
-    /// Complete log of the daemon, previous ones included.
+    /// Returns the daemon's complete log, including previous runs.
     pub fn log(&self) -> String {
         let now = self.daemon.as_ref().map(Process::output).unwrap_or_default();
         format!("{}{now}", self.past)
     }
 
-    /// Waits until the log contains `text`, which may take longer than the answer to the request that it is about.
+    /// Waits until the log contains `text`. A log line may appear later than the response to the request that caused it.
     pub fn wait_for_log(&self, text: &str) {
         wait_until(&format!("the log says `{text}`"), || self.log(), |log| log.contains(text));
     }

@@ -9,31 +9,31 @@
 //! | [`host`] | a machine: namespaces with their own pid 1 |
 //! | [`process`] | a process on a machine, and the output of a completed one |
 //! | [`lab`] | a machine with a daemon that can be killed and restarted |
-//! | [`boot`] | a machine that loses its power and boots again |
+//! | [`boot`] | a machine that loses power and reboots |
 //! | [`systemd`] | a Debian 13 machine whose real systemd is process 1 |
 //! | [`docker`] | a machine with a Docker engine as well |
 //! | [`podman`] | a machine with Podman as well |
-//! | [`frr`] | routers, as programs and as an image |
-//! | [`rootless`] | an ordinary user on a machine, with daemons of its own |
-//! | [`cni`] | a container of a runtime that calls the plugin `vswitch-cni` |
+//! | [`frr`] | FRR routers, run directly or from an image |
+//! | [`rootless`] | an unprivileged user on a machine, who runs rootless daemons |
+//! | [`cni`] | a simulated container that is connected through the `vswitch-cni` plugin |
 //! | [`cluster`] | machines with daemons, joined by a bridge, whose cables can be unplugged |
 //! | [`ctl`] | `vswitchctl` on a machine, and its output |
 //! | [`pinging`] | a continuous ping that counts losses |
 //! | [`impairment`] | impaired links, and the frames that they lose |
 //! | [`ssh`] | shells on the other machines of a cluster |
-//! | [`node_settings`] | settings of a lab's nodes, with whichever engine |
+//! | [`node_settings`] | checks of lab node settings, for Docker and Podman |
 //! | [`terminal`] | a process behind a pseudo-terminal |
 //! | [`http`] | requests to the daemon, well-formed or not |
-//! | [`hung`] | a file system that does not answer |
+//! | [`hung`] | a file system that never responds |
 //! | [`endpoint`] | a container in a network, and sockets inside it |
-//! | [`engines`] | the engines of the data plane that work here |
+//! | [`engines`] | the I/O engines that work on this machine |
 //! | [`netns`] | sockets and settings inside a container's network namespace |
-//! | [`outside`] | a router and a distant machine with public addresses |
-//! | [`name_server`] | a name server with names that a test chooses |
+//! | [`outside`] | a router and an external host with public addresses |
+//! | [`name_server`] | a DNS server with records that a test chooses |
 //! | [`c_library`] | name resolution by glibc and musl |
 //! | [`packet`] | raw Ethernet frames |
 //! | [`xdp`] | an XDP program for the interfaces of containers |
-//! | [`pattern`] | patterned bytes that detect damage to a stream |
+//! | [`pattern`] | pseudorandom data that reveals damage to a stream |
 //! | [`attack`] | containers that attack the switch |
 //! | [`client_attack`] | clients that overload the API |
 //! | [`capture`] | captures by `vswitchctl`, and dissection of frames with tshark |

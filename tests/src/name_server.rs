@@ -1,4 +1,4 @@
-//! A name server that knows the names that a test adds (RFC 1035, RFC 6891).
+//! A DNS server that serves the records that a test adds (RFC 1035, RFC 6891).
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -21,13 +21,13 @@ const OPT: u16 = 41;
 
 const NO_SUCH_NAME: u8 = 3;
 
-/// Length of the header of a message, bytes.
+/// Length of a DNS message header in bytes.
 const HEADER: usize = 12;
 
-/// Largest response over UDP to a client without EDNS, bytes.
+/// Maximum size in bytes of a UDP response to a client without EDNS.
 const DATAGRAM: usize = 512;
 
-/// A running name server. Dropping it stops it.
+/// A running DNS server. Dropping it stops it.
 pub struct NameServer {
     zone: Arc<Mutex<Zone>>,
     datagrams: UdpSocket,
@@ -37,9 +37,9 @@ pub struct NameServer {
 
 #[derive(Default)]
 struct Zone {
-    /// Addresses by name, in lower case.
+    /// Addresses, indexed by lowercase name.
     names: BTreeMap<String, Vec<IpAddr>>,
-    /// Lifetime of responses, seconds.
+    /// TTL of responses in seconds.
     ttl: u32,
     is_silent: bool,
     manners: Option<Manners>,
@@ -47,26 +47,26 @@ struct Zone {
     asked: Vec<Question>,
 }
 
-/// Answers by the name that is asked for.
+/// Function that selects how the server handles a query for a given name.
 pub type Manners = fn(&str) -> Manner;
 
-/// The way in which a server deals with a question.
+/// How the server handles a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Manner {
-    /// Answers from the zone, after this time.
+    /// Responds from the zone after this delay.
     Answer(Duration),
-    /// Says this code only.
+    /// Responds with only this response code.
     Code(u8),
-    /// Answers over TCP only.
+    /// Sends truncated responses over UDP, and full responses only over TCP.
     Truncate,
     Ignore,
 }
 
-/// A question that the server received.
+/// A query that the server received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Question {
     pub name: String,
-    /// Type of the records: 1 for A, 28 for AAAA.
+    /// Record type: 1 for A, 28 for AAAA.
     pub kind: u16,
     pub is_stream: bool,
     pub has_edns: bool,
@@ -74,7 +74,7 @@ pub struct Question {
 }
 
 impl NameServer {
-    /// Starts a server on port 53 of an address of the distant machine.
+    /// Starts a server on port 53 of one of the external host's addresses.
     pub fn start(outside: &Outside, at: IpAddr) -> NameServer {
         NameServer::start_within(&outside.netns(), at)
     }
@@ -94,7 +94,7 @@ impl NameServer {
         NameServer { zone, datagrams, listener, threads }
     }
 
-    /// Adds a name, or replaces its addresses. A name without addresses exists.
+    /// Adds a name, or replaces its addresses. A name with no addresses still exists, so it does not yield NXDOMAIN.
     pub fn add(&self, name: &str, addresses: &[IpAddr]) {
         self.zone().names.insert(name.to_lowercase(), addresses.into());
     }
@@ -104,12 +104,12 @@ impl NameServer {
         self.zone().names.remove(&name.to_lowercase());
     }
 
-    /// Sets the lifetime of responses, seconds.
+    /// Sets the TTL of responses in seconds.
     pub fn set_ttl(&self, ttl: u32) {
         self.zone().ttl = ttl;
     }
 
-    /// Ignores all questions, or stops doing so.
+    /// Sets whether the server ignores all queries.
     pub fn set_silent(&self, is_silent: bool) {
         self.zone().is_silent = is_silent;
     }
@@ -119,7 +119,7 @@ impl NameServer {
         self.zone().manners = Some(manners);
     }
 
-    /// Questions about a name up to now, ignored ones included.
+    /// Returns the queries received so far for a name, including ignored queries.
     pub fn asked(&self, name: &str) -> Vec<Question> {
         self.zone().asked.iter().filter(|question| question.name == name).cloned().collect()
     }
@@ -134,7 +134,7 @@ impl Drop for NameServer {
         if let Ok(mut zone) = self.zone.lock() {
             zone.is_stopped = true;
         }
-        // Both fail for sockets without a peer, and wake up their readers nevertheless.
+        // Both calls fail on unconnected sockets, but they still wake up the blocked readers.
         let _ = shutdown(self.datagrams.as_raw_fd(), Shutdown::Both);
         let _ = shutdown(self.listener.as_raw_fd(), Shutdown::Both);
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
@@ -165,7 +165,7 @@ fn answer_datagrams(socket: &UdpSocket, zone: &Mutex<Zone>) {
 fn answer_streams(listener: &TcpListener, zone: &Arc<Mutex<Zone>>) {
     while let Ok((stream, from)) = listener.accept() {
         let zone = Arc::clone(zone);
-        // Ends with the connection.
+        // The thread exits when the connection closes.
         thread::spawn(move || answer_stream(stream, from, &zone));
     }
 }
@@ -183,7 +183,8 @@ fn answer_stream(mut stream: TcpStream, from: SocketAddr, zone: &Mutex<Zone>) ->
     }
 }
 
-/// Builds the response to a query, and the time before it, unless the server is silent or the query malformed.
+/// Builds the response to a query and returns it with its delay. Returns `None` if the server is silent or the query is
+/// malformed.
 fn answer(
     query: &[u8],
     zone: &Mutex<Zone>,
@@ -222,7 +223,7 @@ fn answer(
             IpAddr::V6(ip) => (AAAA, ip.octets().to_vec()),
         };
         if its_kind == kind {
-            // The name is that of the question.
+            // The record's name is a compression pointer to the question.
             records.push(record(&[0xc0, HEADER as u8], kind, zone.ttl, &data));
         }
     }
@@ -232,11 +233,11 @@ fn answer(
     let counts = [1, records.len(), authority.len(), additional.len()].map(|n| (n as u16).to_be_bytes());
     let head = [&query[..2], &[0x81, 0x80 | code], counts.as_flattened(), &query[HEADER..end]].concat();
     let whole = [head, records.concat(), authority.concat(), additional.concat()].concat();
-    // Otherwise only the question, with the bit TC.
+    // If the response is too large, send only the question, with the TC bit set.
     Some((delay, if whole.len() <= limit { whole } else { bare([0x83, 0x80]) }))
 }
 
-/// Reads the name and the type of the only question, and the index of its end.
+/// Parses the only question of a query. Returns its name, its type and the offset of its end.
 fn question(query: &[u8]) -> Option<(String, u16, usize)> {
     let (mut at, mut labels) = (HEADER, Vec::new());
     loop {
@@ -257,7 +258,7 @@ fn record(name: &[u8], kind: u16, ttl: u32, data: &[u8]) -> Vec<u8> {
     [name, &kind.to_be_bytes(), &[0, 1], &ttl.to_be_bytes(), &length, data].concat()
 }
 
-/// Builds the record that says how long a negative response is valid (RFC 2308).
+/// Builds the SOA record that sets the TTL of a negative response (RFC 2308).
 fn start_of_authority(ttl: u32) -> Vec<u8> {
     const SOA: u16 = 6;
     let numbers = [1, 3600, 600, 86_400, ttl].map(u32::to_be_bytes);

@@ -17,20 +17,20 @@ pub fn inside<T: Send>(netns: &Path, make: impl FnOnce() -> T + Send) -> T {
     opened.run(make).unwrap_or_else(|error| panic!("{}: {error}", netns.display()))
 }
 
-/// Seconds for which a kernel looks for a neighbour by default, in which a busy machine may not run the switch.
+/// The kernel's default timeout for neighbor resolution, in seconds. On a busy machine, the switch can stall for that long.
 pub const NEIGHBOR_S: u32 = 3;
 
-/// Seconds that a test gives it, so that the loss of a single packet is the switch's.
+/// Longer timeout for neighbor resolution, in seconds. Tests use it so that any lost packet can be blamed on the switch.
 pub const PATIENT_NEIGHBOR_S: u32 = 30;
 
-/// Sets for how long the kernel looks for a neighbour that it does not know, with one question a second, before it drops
-/// what is to be sent there (arp(7)).
+/// Sets the timeout for neighbor resolution in a namespace. The kernel sends one request per second, and drops the queued packets
+/// when the timeout expires (arp(7)).
 pub fn set_neighbor_patience(netns: &Path, seconds: u32) {
     inside(netns, || {
         for family in ["ipv4", "ipv6"] {
             let interfaces = fs::read_dir(format!("/proc/sys/net/{family}/neigh"));
             for interface in interfaces.into_iter().flatten().flatten() {
-                // It may have gone meanwhile.
+                // The interface may have been removed in the meantime.
                 let _ = fs::write(interface.path().join("mcast_solicit"), seconds.to_string());
             }
         }

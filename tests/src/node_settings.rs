@@ -1,4 +1,4 @@
-//! Settings of a lab's nodes with images, which have the same effect with Docker and Podman.
+//! Checks the settings of lab nodes that run an image. The settings must have the same effect with Docker and Podman.
 
 use std::fs;
 
@@ -20,11 +20,11 @@ topology:
     d: {network-mode: host}
 ";
 
-/// Checks the settings, as nodes see them and as their engine does. `lab` runs `vswitchctl lab` on the machine, and `engine` the program
-/// `runtime`, which must succeed.
+/// Checks the settings both from inside the nodes and through the container engine. `lab` runs `vswitchctl lab` on the machine.
+/// `engine` runs the program named by `runtime`, which must succeed.
 ///
 /// # Panics
-/// If one has no effect, or the lab leaves something.
+/// If a setting has no effect, or the lab leaves anything behind.
 pub fn check(
     host: &Host,
     runtime: &str,
@@ -54,7 +54,7 @@ pub fn check(
     let settings = engine(&["inspect", "--format={{json .HostConfig}}", "clab-settings-a"]);
     assert_says(&settings, &["\"80/tcp\"", "\"HostPort\":\"8080\"", "\"Name\":\"always\""]);
 
-    // The nodes of another file get its network.
+    // After the file changes, the nodes use the network settings from the new file.
     up(&LAB.replace("10.77.", "10.78.").replace("mtu: 1400", "mtu: 1300"));
     assert_says(&inside("b", &addresses), &["mtu 1300", "10.78.0.77/24"]);
     does(&["down", FILE]);

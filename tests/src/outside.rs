@@ -1,13 +1,13 @@
-//! The world beyond a machine: a router, and behind it a distant machine with public addresses.
+//! A simulated external network: a router, and behind it an external host with public addresses.
 //!
 //! ```text
 //! machine 0 ── w0 ┐
-//!                 ├ lan ─ router ─ far ── w0 ─ distant machine
+//!                 ├ lan ─ router ─ far ── w0 ─ external host
 //! machine 1 ── w0 ┘
 //! ```
 //!
-//! The addresses are those for documentation (RFC 5737, RFC 3849). The machines' name server is the distant
-//! machine, see [`crate::name_server`].
+//! All addresses are from the documentation ranges (RFC 5737, RFC 3849). The external host is also the machines' DNS
+//! server (see [`crate::name_server`]). Identifiers call it the "distant" machine.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -20,10 +20,10 @@ use crate::netns::inside;
 use crate::process::{Output, Process};
 use crate::wait::{DEADLINE, eventually, wait_until};
 
-/// Addresses of the distant machine, IPv4 and IPv6.
+/// IPv4 and IPv6 address of the external host.
 pub const SERVER: [IpAddr; 2] = addresses(80);
 
-/// Further addresses of the distant machine.
+/// Additional addresses of the external host.
 pub const OTHER_SERVER: [IpAddr; 2] = addresses(81);
 
 /// Addresses that the router reports as unreachable.
@@ -32,10 +32,10 @@ pub const UNREACHABLE: [IpAddr; 2] = addresses(201);
 /// Addresses whose packets the router discards without an error message.
 pub const SILENT: [IpAddr; 2] = addresses(202);
 
-/// Address of the router in the network of the machines, IPv4 and IPv6.
+/// IPv4 and IPv6 address of the router on the test machines' LAN.
 pub const ROUTER: [IpAddr; 2] = near(1);
 
-/// Content of the distant machine's web page.
+/// Content of the external host's web page.
 pub const PAGE: &str = "a page from outside\n";
 
 const ROUTES: &str = "
@@ -59,7 +59,7 @@ route add blackhole 2001:db8:2::ca
 END
 ";
 
-/// The router and the distant machine.
+/// The router and the external host.
 pub struct Outside {
     router: Host,
     distant: Host,
@@ -100,7 +100,7 @@ impl Outside {
         });
     }
 
-    /// Connects a machine to the router, but to no name server. It takes the place of an earlier machine with this index.
+    /// Connects a machine to the router without configuring a DNS server. It replaces any earlier machine with this index.
     pub fn plug(&self, host: &Host, index: u8) {
         without_detection(host);
         let port = format!("machine{index}");
@@ -110,24 +110,23 @@ impl Outside {
         configure(host, [address(index)], ROUTER);
     }
 
-    /// The router, for changes of its routes.
+    /// Returns the router, so that a test can change its routes.
     pub fn router(&self) -> &Host {
         &self.router
     }
 
-    /// The distant machine.
+    /// Returns the external host.
     pub fn distant(&self) -> &Host {
         &self.distant
     }
 
-    /// Discards all packets between the machines and the distant one without an error message, or stops
-    /// doing so.
+    /// Sets whether the router silently drops all packets between the test machines and the external host.
     pub fn set_cut(&self, is_cut: bool) {
         let verb = if is_cut { "add" } else { "del" };
         self.router.sh(&format!("ip rule {verb} pref 1 blackhole; ip -6 rule {verb} pref 1 blackhole"));
     }
 
-    /// Sets the MTU of the path in both directions. The interfaces at its ends keep theirs.
+    /// Sets the path MTU in both directions. The MTU of the interfaces at either end does not change.
     pub fn set_path_mtu(&self, mtu: u16) {
         self.router.sh(&format!(
             "ip route replace 203.0.113.0/25 dev far mtu lock {mtu}
@@ -137,34 +136,34 @@ impl Outside {
         ));
     }
 
-    /// Path of the distant machine's network namespace.
+    /// Path of the external host's network namespace.
     pub fn netns(&self) -> PathBuf {
         self.distant.path("/proc/1/ns/net")
     }
 
-    /// Listens for TCP connections at an address of the distant machine.
+    /// Listens for TCP connections on an address of the external host.
     pub fn listen(&self, at: impl Into<SocketAddr>) -> TcpListener {
         let at = at.into();
         inside(&self.netns(), || TcpListener::bind(at)).unwrap_or_else(|e| panic!("{at}: {e}"))
     }
 
-    /// Creates a UDP socket at an address of the distant machine.
+    /// Binds a UDP socket to an address of the external host.
     pub fn bind(&self, at: impl Into<SocketAddr>) -> UdpSocket {
         let at = at.into();
         inside(&self.netns(), || UdpSocket::bind(at)).unwrap_or_else(|e| panic!("{at}: {e}"))
     }
 
-    /// Connects from the distant machine.
+    /// Opens a TCP connection from the external host.
     pub fn dial(&self, to: SocketAddr) -> io::Result<TcpStream> {
         inside(&self.netns(), || TcpStream::connect_timeout(&to, DEADLINE))
     }
 
-    /// Fetches a page from the distant machine, as a client of a published port.
+    /// Fetches a URL with the external host as the client, for example to test a published port.
     pub fn fetch(&self, url: &str) -> Output {
         self.distant.run(&["busybox", "wget", "-q", "-O", "-", url])
     }
 
-    /// Starts a web server on port 80 of the distant machine. It prints the address and port of each client.
+    /// Starts a web server on port 80 of the external host. It prints the address and port of each client.
     pub fn serve_page(&self) -> Process {
         self.distant.sh(&format!("mkdir /tmp/www; printf '{PAGE}' > /tmp/www/index.html"));
         let httpd = ["busybox", "httpd", "-f", "-vv", "-p", "80", "-h", "/tmp/www"];
@@ -179,13 +178,13 @@ pub const fn address(index: u8) -> [IpAddr; 2] {
     near(10 + index)
 }
 
-/// Replaces the name servers of a machine, as programs that manage them do: by a new file.
+/// Sets a machine's DNS servers by replacing its resolv.conf with a new file, as network managers do.
 pub fn set_name_servers(host: &Host, servers: &[IpAddr]) {
     let lines: String = servers.iter().map(|server| format!("nameserver {server}\n")).collect();
     set_resolv_conf(host, lines);
 }
 
-/// Replaces the resolv.conf(5) of a machine by a new file.
+/// Replaces a machine's resolv.conf(5) with a new file.
 pub fn set_resolv_conf(host: &Host, text: impl AsRef<[u8]>) {
     let replace = "cat > /etc/resolv.conf.new; mv /etc/resolv.conf.new /etc/resolv.conf";
     let done = host.run_with_input(&["sh", "-ec", replace], text.as_ref());
@@ -202,12 +201,12 @@ const fn addresses(last: u8) -> [IpAddr; 2] {
     [IpAddr::V4(Ipv4Addr::new(203, 0, 113, last)), IpAddr::V6(v6)]
 }
 
-/// Makes IPv6 addresses usable at once, including those that the kernel adds.
+/// Disables duplicate address detection, so that all IPv6 addresses are usable at once, including those that the kernel adds.
 fn without_detection(host: &Host) {
     host.sh("echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad");
 }
 
-/// Joins an interface of the router with `w0` of another machine.
+/// Connects an interface of the router to `w0` on another machine.
 fn cable(router: &Host, interface: &str, host: &Host) {
     let (router, host) = (router.pid(), host.pid());
     let mut command = std::process::Command::new("ip");
@@ -226,9 +225,9 @@ fn configure<const N: usize>(host: &Host, addresses: [[IpAddr; 2]; N], router: [
     host.sh(&format!("ip -batch - <<END\n{batch}END\nip -6 route add default via {v6}"));
 }
 
-/// Gives a machine a copy of /etc, which it may change.
+/// Gives a machine its own writable copy of /etc.
 pub fn own_configuration(host: &Host) {
-    // Without root, some files cannot be read, and are not needed.
+    // Some files cannot be read without root, but they are not needed.
     host.sh("mkdir /tmp/etc; cp -a /etc/. /tmp/etc/ 2>/dev/null || true
          mount --bind /tmp/etc /etc; rm -f /etc/resolv.conf");
 }

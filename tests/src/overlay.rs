@@ -28,7 +28,7 @@ use crate::ovs::Ovs;
 use crate::pattern;
 use crate::wait::{DEADLINE, eventually};
 
-/// Engine selected for the test run; `None` leaves the choice to the data plane.
+/// Returns the I/O engine selected for the test run, or `None` to let the data plane choose.
 pub fn engine() -> Option<EngineKind> {
     match std::env::var(ENGINE).as_deref() {
         Err(_) | Ok("auto") => None,
@@ -69,7 +69,7 @@ pub enum Switch {
 pub enum Kind {
     /// Our switch, which knows the other container's address, as in a cluster.
     Ours(Offloads),
-    /// Our switch, which knows only the other host, as a static remote.
+    /// Our switch, configured only with the other host as a static remote VTEP.
     OursStatic(Offloads),
     /// The kernel's vxlan device, with or without UDP checksums over IPv4.
     Kernel {
@@ -114,7 +114,7 @@ impl Offloads {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cable {
     pub is_ipv6: bool,
-    /// Whether the host's interface leaves segmentation and checksums to the other end.
+    /// Whether the host's interface has segmentation and checksum offloads enabled.
     pub offloads: bool,
 }
 
@@ -128,7 +128,7 @@ impl Cable {
         }
     }
 
-    /// MTU of a container: that of the cable minus the tunnel's headers.
+    /// Returns the containers' MTU: the cable's MTU minus the tunnel overhead.
     pub fn mtu(&self) -> u32 {
         CABLE_MTU - vxlan::overhead_bytes(self.vtep(0))
     }
@@ -137,7 +137,7 @@ impl Cable {
 /// Hosts 0 and 1 with their containers.
 pub struct Pair {
     pub cable: Cable,
-    /// Engine of our switches; `None` for the default.
+    /// I/O engine of our switches, or `None` for the default.
     engine: Option<EngineKind>,
     pub hosts: [NetNs; 2],
     pub containers: [NetNs; 2],
@@ -153,7 +153,7 @@ impl Drop for Pair {
 }
 
 impl Pair {
-    /// Creates the hosts, whose switches use the engine of the test run.
+    /// Creates the hosts. Their switches use the I/O engine selected for the test run.
     pub fn new(cable: Cable, kinds: [Kind; 2]) -> Pair {
         Pair::with_engine(cable, kinds, engine())
     }
@@ -288,7 +288,7 @@ impl Pair {
         self.configure(host);
     }
 
-    /// Starts Open vSwitch, which routes tunnels itself, through a bridge with the cable and its address.
+    /// Configures Open vSwitch. It routes tunnel packets itself, so the cable and its address are put on an OVS bridge.
     fn open_vswitch(&self, host: usize, ovs: &Ovs) {
         let (ns, cable) = (&self.hosts[host], self.cable);
         let (own, other) = (cable.vtep(host), cable.vtep(1 - host));
@@ -336,12 +336,12 @@ impl Pair {
         });
     }
 
-    /// Sends `bytes` over TCP and compares them.
+    /// Sends `bytes` bytes over TCP and checks that they arrive intact.
     pub fn transfer(&self, from: usize, v6: bool, bytes: usize) {
         self.transfer_to(from, address(1 - from, v6), bytes);
     }
 
-    /// Sends `bytes` over TCP to another address of the other container, and compares them.
+    /// Sends `bytes` bytes over TCP to the address `to` in the other container, and checks that they arrive intact.
     pub fn transfer_to(&self, from: usize, to: IpAddr, bytes: usize) {
         let bind = || TcpListener::bind((to, 0));
         let listener = self.containers[1 - from].run(bind).expect("a namespace can be entered");
@@ -360,8 +360,8 @@ impl Pair {
         self.containers[container].run(open).expect("a namespace can be entered").expect("a free port")
     }
 
-    /// Sends datagrams of these sizes from one container to the other, one at a time, and waits for each.
-    /// About one in 100 may be lost. One that is only late is sent again and arrives twice.
+    /// Sends UDP datagrams of the given sizes from one container to the other, and waits for each before sending the next. It
+    /// tolerates about 1% loss. A late datagram is resent and so arrives twice.
     pub fn datagrams(&self, from: usize, v6: bool, sizes: impl IntoIterator<Item = usize>) {
         let (sender, receiver) = (self.udp(from, v6), self.udp(1 - from, v6));
         receiver.set_read_timeout(Some(AGAIN)).expect("it can be set");
@@ -377,7 +377,7 @@ impl Pair {
                 loop {
                     let got = receiver.recv(&mut buffer)?;
                     arrived += 1;
-                    // Late datagrams of the previous attempt have another size.
+                    // A late duplicate of the previous datagram has a different size.
                     if got == bytes {
                         ensure!(buffer[..got] == payload[..], "the bytes are not those that were sent");
                         return Ok(());
@@ -392,8 +392,8 @@ impl Pair {
         assert!(lost <= count / 100 + 2, "{lost} of {sent} datagrams were lost; {}", self.drops());
     }
 
-    /// Sends many datagrams with one call, which the container's kernel leaves unsegmented if its interface
-    /// accepts that, until all arrive.
+    /// Sends many UDP datagrams in one call (GSO), and retries until all arrive. The container's kernel leaves them unsegmented
+    /// if the interface supports that.
     pub fn segments(&self, from: usize, v6: bool) {
         const BYTES: usize = 1000;
         const COUNT: usize = 40;
@@ -467,7 +467,7 @@ fn join(hosts: &[NetNs; 2], cable: Cable) {
     }
 }
 
-/// Path of a namespace for other programs.
+/// Returns a path through which other programs can open the namespace.
 pub fn path(ns: &NetNs) -> PathBuf {
     format!("/proc/{}/fd/{}", std::process::id(), ns.as_fd().as_raw_fd()).into()
 }

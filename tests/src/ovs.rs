@@ -12,7 +12,7 @@ use crate::wait::eventually;
 
 const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
 
-/// A running `ovs-vswitchd` and its database. Dropping it ends both.
+/// A running `ovs-vswitchd` and its database server. Dropping it stops both.
 pub struct Ovs {
     dir: TempDir,
     processes: Vec<Child>,
@@ -57,7 +57,7 @@ impl Ovs {
         format!("unix:{}", self.dir.path().join("db.sock").display())
     }
 
-    /// Path of the socket at which `ovs-vswitchd` tells its state.
+    /// Path of the control socket of `ovs-vswitchd`.
     fn control(&self) -> String {
         self.dir.path().join("control").display().to_string()
     }
@@ -82,7 +82,7 @@ impl Ovs {
         self.run(command, arguments)
     }
 
-    /// Asks the switch for its state with `ovs-appctl`.
+    /// Queries the switch's state with `ovs-appctl`.
     pub fn appctl(&self, arguments: &str) -> String {
         let mut command = self.command("ovs-appctl");
         command.arg(format!("--target={}", self.control())).arg("--timeout=60");
@@ -106,7 +106,7 @@ impl Drop for Ovs {
             eprintln!("ovs-vswitchd: {}", self.log("ovs-vswitchd"));
         }
         for child in self.processes.iter_mut().rev() {
-            // It may have exited already.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

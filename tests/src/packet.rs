@@ -16,13 +16,13 @@ use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, GSO_TCPV4, GSO_TCPV6, GSO_UDP_
 use crate::netns::inside;
 use crate::wait::eventually;
 
-/// EtherType for local experiments (IEEE 802), which no host answers.
+/// EtherType reserved for local experiments (IEEE 802). No host responds to it.
 pub const ETHERTYPE: u16 = 0x88b5;
 
 /// Position of a frame's VLAN tag.
 const TAG_AT: usize = 12;
 
-/// Maximum length of a frame, bytes.
+/// Maximum frame length in bytes.
 const FRAME_BYTES_MAX: usize = 65_600;
 
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
@@ -71,18 +71,18 @@ impl Packet {
         seen
     }
 
-    /// From now on, every sent frame must begin with a `struct virtio_net_hdr`.
+    /// Enables PACKET_VNET_HDR. Every frame that is sent afterward must begin with a `struct virtio_net_hdr`.
     pub fn expect_vnet_headers(&self) {
         options::enable(&self.0, libc::PACKET_VNET_HDR).expect("the kernel has PACKET_VNET_HDR");
     }
 
-    /// From now on, received frames have their VLAN tags, which the kernel otherwise leaves out.
+    /// Keeps the VLAN tags in frames that are received afterward. By default the kernel strips them.
     pub fn keep_tags(&self) {
         options::enable(&self.0, libc::PACKET_AUXDATA).expect("the kernel has PACKET_AUXDATA");
     }
 }
 
-/// Sets the size of a socket's receive buffer. Without root on the machine it is at most `net.core.rmem_max`.
+/// Sets the size of a socket's receive buffer. Without root on the real machine, the size is capped at `net.core.rmem_max`.
 pub(crate) fn set_receive_buffer(socket: &OwnedFd, bytes: usize) -> nix::Result<()> {
     setsockopt(socket, sockopt::RcvBufForce, &bytes).or_else(|_| setsockopt(socket, sockopt::RcvBuf, &bytes))
 }
@@ -94,7 +94,7 @@ fn open(interface: &str) -> nix::Result<Packet> {
         .filter(|a| a.interface_name == interface)
         .find_map(|a| a.address.and_then(|a| a.as_link_addr().copied()))
         .ok_or(Errno::ENODEV)?;
-    // The address has protocol 0, so the socket keeps its own (packet(7)).
+    // The address has protocol 0, so the socket keeps the protocol that it was created with (packet(7)).
     bind(fd.as_raw_fd(), &address)?;
     Ok(Packet(fd))
 }
@@ -111,19 +111,19 @@ pub fn frame(destination: MacAddr, source: MacAddr, ethertype: u16, payload: &[u
     bytes
 }
 
-/// TCP or UDP that its kernel has not cut into segments.
+/// Description of a TCP or UDP GSO frame, which the kernel has not segmented yet.
 #[derive(Debug, Clone, Copy)]
 pub struct Uncut<'a> {
     /// VLAN tags, in front of the frame's own EtherType.
     pub tags: &'a [u8],
     pub is_ipv6: bool,
     pub is_udp: bool,
-    /// Payload of each segment.
+    /// Payload size of each segment.
     pub segment_bytes: u16,
 }
 
 impl Uncut<'_> {
-    /// Builds a frame after the virtio-net header of a packet socket.
+    /// Builds the frame, preceded by the virtio-net header that a packet socket expects.
     pub fn frame(&self, destination: MacAddr, source: MacAddr, payload: &[u8]) -> Vec<u8> {
         let (protocol, header_bytes, checksum_at) = if self.is_udp { (17, 8, 6) } else { (6, 20, 16) };
         let bytes = header_bytes + payload.len();
@@ -174,7 +174,7 @@ mod options {
 
     pub(super) fn enable(fd: &OwnedFd, option: libc::c_int) -> io::Result<()> {
         let on: libc::c_int = 1;
-        // SAFETY: the option's value is a C int, and it lives as long as the call.
+        // SAFETY: the option's value is a C int that outlives the call.
         let result = unsafe {
             libc::setsockopt(
                 fd.as_raw_fd(),
@@ -187,13 +187,13 @@ mod options {
         if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// Receives a frame without waiting, and the VLAN tag that the kernel has beside it.
+    /// Receives a frame without blocking, along with the VLAN tag that the kernel passes as auxiliary data.
     pub(super) fn receive(fd: &OwnedFd, buffer: &mut [u8]) -> Result<(usize, Option<[u8; 4]>), Errno> {
         let mut room = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
         let mut control = [0u64; 16];
-        // SAFETY: zeros are a valid message header. The kernel writes into the buffer and the control data, whose lengths it
-        // is given, and both outlive the call. Headers of control messages are looked for in what it has written, and a message
-        // of this type is as long as the structure that is read.
+        // SAFETY: an all-zero message header is valid. The kernel is given the lengths of the buffer and the control data, and
+        // both outlive the call. Control message headers are only read from the part that the kernel has written, and a message
+        // of this type is as long as the structure that is read from it.
         unsafe {
             let mut message: libc::msghdr = std::mem::zeroed();
             message.msg_iov = &raw mut room;

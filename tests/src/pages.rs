@@ -1,14 +1,14 @@
-//! Reader of the documentation: finds the commands on its pages and the output that they should have.
+//! Parses the pages of the manual to find their commands and the expected output.
 //!
-//! | on the page | is |
+//! | Markdown | Meaning |
 //! | --- | --- |
-//! | a code block whose lines begin with `$ ` or `host1$ ` | a session: commands, each followed by what it prints |
-//! | a fenced block of another kind, after a paragraph with a path | a file to write |
-//! | a fenced block of another kind | an example |
-//! | an indented block with box-drawing characters | a drawing |
-//! | any other block | a mistake, so that no command is left out unnoticed |
+//! | a code block whose lines begin with `$ ` or `host1$ ` | a shell session: commands, each followed by its output |
+//! | any other fenced block, after a paragraph that names a path | a file to write |
+//! | any other fenced block | an example |
+//! | an indented block with box-drawing characters | a diagram |
+//! | any other block | an error, so that no command is skipped unnoticed |
 //!
-//! [`printed`] compares what commands print with the page, [`machine`] has the machines on which they run.
+//! [`printed`] compares the output of commands with the page. [`machine`] provides the machines on which they run.
 
 use std::ops::Range;
 
@@ -17,13 +17,13 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 pub mod machine;
 pub mod printed;
 
-/// Languages of blocks that a reader takes for commands.
+/// Code block languages that readers would interpret as commands.
 const SHELLS: [&str; 4] = ["sh", "bash", "shell", "zsh"];
 
-/// Ends of the names of files that have no directory on the page.
+/// Extensions that identify a file name when the page gives no directory.
 const ENDINGS: [&str; 6] = [".yaml", ".yml", ".toml", ".json", ".conf", ".conflist"];
 
-/// A part of a page with the number of its line.
+/// A fragment of a page, with its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     pub line: usize,
@@ -37,11 +37,11 @@ pub struct Typed {
     /// Name of the host in the prompt; empty for the page's only machine.
     pub host: String,
     pub command: String,
-    /// Output that the page shows. `None` if the session shows commands only.
+    /// Expected output as shown on the page, or `None` if the session shows only commands.
     pub prints: Option<String>,
 }
 
-/// Something that the reader does.
+/// A step that the reader of a page performs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Type(Typed),
@@ -52,10 +52,10 @@ pub enum Step {
 #[derive(Debug, Default)]
 pub struct Page {
     pub steps: Vec<Step>,
-    /// Code within sentences and tables.
+    /// Inline code in sentences and tables.
     pub code: Vec<Piece>,
     pub links: Vec<Piece>,
-    /// Fragments of links that lead to the headings.
+    /// Link anchors of the page's headings.
     pub anchors: Vec<String>,
     pub mistakes: Vec<Piece>,
 }
@@ -81,9 +81,9 @@ impl Page {
 struct Reading<'a> {
     text: &'a str,
     page: Page,
-    /// Path in the paragraph before this place.
+    /// File path named in the preceding paragraph.
     path: Option<String>,
-    /// Text of the open heading or code block.
+    /// Text of the heading or code block that is being parsed.
     open: String,
 }
 
@@ -121,7 +121,7 @@ impl Reading<'_> {
         self.text[..at].matches('\n').count() + 1
     }
 
-    /// Sorts a code block by what a reader does with it.
+    /// Classifies a code block by what a reader would do with it.
     fn block(&mut self, range: Range<usize>, text: &str, path: Option<String>) {
         let fence = self.text[range.clone()].lines().next().filter(|line| line.starts_with("```"));
         let kind = fence.map(|fence| fence.trim_start_matches('`').trim()).unwrap_or_default();
@@ -176,7 +176,7 @@ fn is_path(code: &str) -> bool {
         && (code.starts_with('/') || code.starts_with("~/") || ENDINGS.iter().any(|end| code.ends_with(end)))
 }
 
-/// Splits a line into the host of its prompt and the command after it.
+/// Splits a line into the host name in its prompt and the command.
 fn prompt(line: &str) -> Option<(&str, &str)> {
     let (host, command) = line.split_once('$')?;
     let is_host = host.is_empty()
@@ -186,7 +186,7 @@ fn prompt(line: &str) -> Option<(&str, &str)> {
     is_host.then_some((host, command.strip_prefix(' ')?))
 }
 
-/// Whether a shell waits for another line: for one after a backslash, the end of a quotation, or that of a here document.
+/// Whether a command continues on the next line, because of a trailing backslash, an open quote or an unfinished here document.
 fn is_open(command: &str) -> bool {
     if let Some(end) = end_of_document(command) {
         return command.lines().skip(1).all(|line| line != end);
@@ -212,14 +212,15 @@ fn is_open(command: &str) -> bool {
     quote.is_some()
 }
 
-/// The line that ends the here document of a command.
+/// Returns the delimiter of a command's here document.
 fn end_of_document(command: &str) -> Option<&str> {
     let after = command.lines().next()?.replace("<<<", "   ").find("<<")? + 2;
     let word = command[after..].trim_start_matches(['-', ' ']).split([' ', '>', '|', '\n']).next()?;
     Some(word.trim_matches(['\'', '"']))
 }
 
-/// Anchor that GitHub gives a heading: its words in small letters with hyphens, and a number if it is not the first.
+/// Returns the anchor that GitHub generates for a heading: its words in lowercase, joined by hyphens, plus a number for
+/// duplicates.
 fn anchor(heading: &str, others: &[String]) -> String {
     let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || [' ', '-', '_'].contains(c));
     let plain = kept.collect::<String>().to_lowercase().replace(' ', "-");

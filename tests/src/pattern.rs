@@ -1,4 +1,4 @@
-//! Patterned bytes through a stream, whose receiver detects loss, duplicates, corruption and reordering.
+//! Sends pseudorandom data through a stream, so that the receiver can detect loss, duplicates, corruption and reordering.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use std::thread;
 /// Bytes per read and write.
 pub const BLOCK: usize = 1 << 16;
 
-/// A stream of bytes without repetition, determined by its seed. Both sides have to use pieces of the same sizes.
+/// A non-repeating byte stream that is determined by its seed. Sender and receiver must use the same chunk sizes.
 #[derive(Debug, Clone)]
 pub struct Pattern(pub u64);
 
@@ -38,7 +38,7 @@ impl Pattern {
         Ok(())
     }
 
-    /// Writes whole blocks as long as `is_running` says so, and returns the number of bytes.
+    /// Writes whole blocks while `is_running` returns true, and returns the number of bytes written.
     pub fn send_while(
         &mut self,
         stream: &mut impl Write,
@@ -52,10 +52,10 @@ impl Pattern {
         Ok(sent)
     }
 
-    /// Reads whole blocks to the end of the stream, and returns the number of bytes.
+    /// Reads whole blocks until the end of the stream, and returns the number of bytes read.
     ///
     /// # Panics
-    /// If they are not the next ones of the pattern.
+    /// If the data does not match the pattern.
     pub fn receive_to_end(&mut self, stream: &mut impl Read) -> io::Result<usize> {
         let mut received = 0;
         loop {
@@ -68,10 +68,10 @@ impl Pattern {
         }
     }
 
-    /// Reads `bytes`, and compares them with the next ones of the pattern.
+    /// Reads `bytes` bytes and compares them with the pattern.
     ///
     /// # Panics
-    /// If they differ.
+    /// If the data does not match the pattern.
     pub fn receive(&mut self, stream: &mut impl Read, bytes: usize) -> io::Result<()> {
         let (mut buffer, mut expected) = (vec![0; BLOCK], vec![0; BLOCK]);
         for at in (0..bytes).step_by(BLOCK) {

@@ -18,24 +18,24 @@ use crate::wait::eventually;
 
 const INTERVAL: Duration = Duration::from_millis(10);
 
-/// Room for the replies of some minutes. That of ping(8) holds those of a tenth of a second, after which a busy machine
-/// would lose some that the switch has delivered.
+/// Size of the receive buffer, which holds several minutes of replies. The buffer of ping(8) holds only a tenth of a second, so a
+/// busy machine would lose replies that the switch did deliver.
 const RECEIVE_BUFFER_BYTES: usize = 32 << 20;
 
-/// Interval at which the receiver looks whether it is to end.
+/// Interval at which the receiver checks whether it should stop.
 const LOOK: Duration = Duration::from_millis(100);
 
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
 const HEADER_BYTES: usize = 8;
 
-/// Marks the echoes of this module (the identifier of RFC 792, page 14).
+/// ICMP identifier of the echo requests that this module sends (RFC 792, page 14).
 const IDENTIFIER: u16 = 0x7673;
 
 /// Pings from a container, one every 10 ms.
 pub struct Pinging {
     is_over: Arc<AtomicBool>,
-    /// Numbers of the pings that were answered.
+    /// Sequence numbers of the pings that got a reply.
     answered: Arc<Mutex<BTreeSet<u32>>>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -53,7 +53,7 @@ impl Pinging {
         let threads = vec![
             thread::spawn(move || {
                 for number in (0..).take_while(|_| !until.load(Ordering::Relaxed)) {
-                    // One that cannot be sent is lost.
+                    // A ping that cannot be sent counts as lost.
                     let _ = sender.send(&request(number));
                     thread::sleep(INTERVAL);
                 }
@@ -73,7 +73,7 @@ impl Pinging {
         pinging
     }
 
-    /// Waits for this many further replies.
+    /// Waits for `answers` more replies.
     pub fn wait_for_more(&self, answers: usize) {
         let before = self.count();
         eventually("the ping continues", || {
@@ -82,8 +82,8 @@ impl Pinging {
         });
     }
 
-    /// Stops the ping and returns the number of missing replies since the first one, without those at the end,
-    /// which may still be on their way.
+    /// Stops the ping and returns the number of replies that are missing between the first and the last one received. Later
+    /// replies may still be in flight.
     pub fn losses(self) -> usize {
         let answered = self.answered.lock().expect("no holder panics");
         let (first, last) = (answered.first(), answered.last());
@@ -108,14 +108,14 @@ impl Drop for Pinging {
 fn open(to: Ipv4Addr) -> anyhow::Result<UdpSocket> {
     let socket = socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Icmp)?;
     set_receive_buffer(&socket, RECEIVE_BUFFER_BYTES)?;
-    // The system calls are those of a datagram socket.
+    // A raw socket uses the same system calls as a UDP socket.
     let socket = UdpSocket::from(socket);
     socket.connect(SocketAddrV4::new(to, 0))?;
     socket.set_read_timeout(Some(LOOK))?;
     Ok(socket)
 }
 
-/// Echo request with a number as its payload, since the sequence number of the header has 16 bits only.
+/// Builds an echo request with `number` as its payload, because the sequence number in the header has only 16 bits.
 fn request(number: u32) -> Vec<u8> {
     let mut packet = vec![ECHO_REQUEST, 0, 0, 0];
     packet.extend(IDENTIFIER.to_be_bytes());
@@ -126,7 +126,7 @@ fn request(number: u32) -> Vec<u8> {
     packet
 }
 
-/// Number of the request that an IPv4 packet answers.
+/// Returns the request number from an IPv4 packet that holds an echo reply.
 fn answered_number(packet: &[u8]) -> Option<u32> {
     let header_bytes = usize::from(packet.first()? & 0x0f) * 4;
     let (icmp, payload) = packet.get(header_bytes..)?.split_at_checked(HEADER_BYTES)?;

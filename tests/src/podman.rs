@@ -1,7 +1,7 @@
-//! A machine with Podman, whose containers the daemon connects.
+//! A machine with Podman, which uses the daemon for container networking.
 //!
-//! Podman 4 calls the plugin through CNI, Podman 5 through netavark. Its containers have the files of busybox as their root
-//! directory, its data is below `/tmp`, and their control group is removed with the machine.
+//! Podman 4 calls the plugin through CNI, and Podman 5 through netavark. The containers use a busybox root file system, Podman's
+//! data is under `/tmp`, and the containers' cgroup is removed with the machine.
 
 use std::ops::{Deref, DerefMut};
 
@@ -10,7 +10,7 @@ use crate::docker::IMAGE_FILES;
 use crate::process::Output;
 use crate::{Host, Lab};
 
-/// Settings of both versions (containers.conf(5)).
+/// Script that writes the settings common to Podman 4 and 5 (containers.conf(5)).
 const SETTINGS: &str = r#"
 mkdir -p /tmp/plugins /tmp/networks
 ln -sf /mnt/vswitch-cni /mnt/vswitch-netavark /tmp/plugins
@@ -34,7 +34,7 @@ cni_plugin_dirs = ["/tmp/plugins", "/usr/lib/cni"]
 END
 "#;
 
-/// Settings of version 5. Machines of the tests may lack the programs of a firewall, which Podman's own networks would use.
+/// Script that adds the settings for Podman 5. Test machines may lack the firewall tools that Podman's own networks would use.
 const NETAVARK: &str = r#"
 ln -s vswitch-netavark /tmp/plugins/vswitch
 cat >>/tmp/containers.conf <<END
@@ -52,12 +52,12 @@ pub struct Podman {
 }
 
 impl Podman {
-    /// Machine with this distribution's Podman, which uses CNI.
+    /// Creates a machine with this distribution's Podman, which uses CNI.
     pub fn with_cni() -> Podman {
         Podman::beside(Lab::new(), false)
     }
 
-    /// Machine with the Podman of Debian 13, which uses netavark. `None` if there is no Debian 13.
+    /// Creates a machine with Debian 13's Podman, which uses netavark. Returns `None` if Debian 13 is not available.
     pub fn with_netavark() -> Option<Podman> {
         Some(Podman::beside(Lab::with(Host::with_debian13()?, &[]), true))
     }
@@ -74,7 +74,7 @@ impl Podman {
         host.sh("mkdir -p /tmp/image/proc /tmp/image/sys /tmp/image/dev /tmp/image/run /tmp/image/tmp");
     }
 
-    /// Makes a network of Podman that leads to one of the daemon, as its users do.
+    /// Creates a Podman network that is backed by a vswitch network, as a user would.
     pub fn creates_network(&self, name: &str, subnet: &str) {
         if self.has_netavark {
             self.does(&["network", "create", "-d", "vswitch", &format!("--subnet={subnet}"), name]);
@@ -94,7 +94,7 @@ impl Podman {
         self.lab.run(&[&settings[..], &storage, args].concat())
     }
 
-    /// Runs `podman`, which must succeed, and returns its output without the last line end.
+    /// Runs `podman`, which must succeed, and returns its output without the trailing newline.
     pub fn does(&self, args: &[&str]) -> String {
         let output = self.podman(args);
         assert_eq!(output.code, 0, "podman {args:?}: {output:?}");
@@ -108,7 +108,7 @@ impl Podman {
         self.podman(&[&["run"], options, &common].concat())
     }
 
-    /// Starts a container with a web server on port 80 that tells the container's name.
+    /// Starts a container with a web server on port 80 that responds with the container's name.
     pub fn serves(&self, name: &str, options: &[&str]) {
         let named = format!("--name={name}");
         let script =

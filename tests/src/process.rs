@@ -26,7 +26,7 @@ const COMMAND_MAX: Duration = Duration::from_secs(300);
 pub struct Output {
     pub stdout: String,
     pub stderr: String,
-    /// 128 + N after signal N.
+    /// Exit code, or 128 + N if the process was killed by signal N.
     pub code: i32,
 }
 
@@ -37,10 +37,11 @@ impl Output {
         Output::of_child(child.unwrap_or_else(|e| panic!("{command:?} does not start: {e}")), input)
     }
 
-    /// Runs to completion what `spawn` makes of `command`. If that fails, the result is that of a shell.
+    /// Starts `command` with `spawn` and runs it to completion. If it cannot be started, returns the exit code that a shell
+    /// would.
     ///
     /// # Panics
-    /// If it hangs. It is killed then, with the processes that it has started.
+    /// If the command hangs. It is then killed, along with the processes that it started.
     pub(crate) fn of_spawned(
         mut command: Command,
         input: &[u8],
@@ -71,7 +72,7 @@ impl Output {
 
     /// Waits for a process whose standard streams are pipes.
     fn of_child(mut child: Child, input: &[u8]) -> Output {
-        // Without input, its end is there at once.
+        // If there is no input, close the pipe at once.
         let stdin = child.stdin.take().filter(|_| !input.is_empty());
         thread::scope(|scope| {
             if let Some(mut stdin) = stdin {
@@ -100,11 +101,11 @@ fn code(status: ExitStatus) -> i32 {
 pub struct Process {
     /// Pid in the machine's pid namespace.
     pid: u32,
-    /// Its threads, in `/proc`.
+    /// Directory in `/proc` that lists the process's threads.
     threads: PathBuf,
-    /// For signals, which must not come to another process that gets its pid.
+    /// Pidfd for sending signals, so that they cannot reach another process that reuses the pid.
     descriptor: OwnedFd,
-    /// Waits for the process, however long the test does something else: a machine ends only when nothing is left of its processes.
+    /// Thread that reaps the process, whatever the test is doing. A machine can only shut down once all its processes are reaped.
     waiter: Option<JoinHandle<i32>>,
     code: Option<i32>,
     output: Arc<Mutex<Vec<u8>>>,
@@ -119,9 +120,9 @@ impl Process {
         Process::start(host, command)
     }
 
-    /// Starts a process that is passed a socket, as by a service manager (sd_listen_fds(3)).
+    /// Starts a process and passes it a socket, as a service manager would (sd_listen_fds(3)).
     pub fn spawn_with_socket(host: &Host, args: &[&str], socket: OwnedFd) -> Process {
-        // The shell knows its pid, and replaces itself with the process.
+        // LISTEN_PID must be the pid of the process, so a shell sets it to its own pid and then calls exec.
         let script = "exec 3<&0 </dev/null; LISTEN_FDS=1 LISTEN_PID=$$ exec \"$@\"";
         let mut command = host.command("sh");
         command.args(["-c", script, "sh", &resolve(args[0])]).args(&args[1..]).stdin(socket);
@@ -149,7 +150,7 @@ impl Process {
         self.pid
     }
 
-    /// Output up to now.
+    /// Returns the output so far.
     pub fn output(&self) -> String {
         String::from_utf8_lossy(&self.output.lock().expect("no reader panics")).into_owned()
     }
@@ -159,7 +160,7 @@ impl Process {
         wait_until(&format!("`{text}` appears"), || self.output(), |output| output.contains(text));
     }
 
-    /// Sends it a signal, such as `TERM`, unless it has ended.
+    /// Sends a signal, such as `TERM`, to the process unless it has exited.
     pub fn signal(&self, name: &str) {
         let signal = match name {
             "CONT" => Signal::CONT,
@@ -171,14 +172,15 @@ impl Process {
             "TERM" => Signal::TERM,
             _ => panic!("{name} is not a signal of the tests"),
         };
-        // It may have ended.
+        // The process may have exited.
         let _ = pidfd_send_signal(&self.descriptor, signal);
     }
 
-    /// Stops it until [`Process::resume`]. When this returns, none of its threads runs.
+    /// Suspends the process until [`Process::resume`]. Returns once all its threads have stopped.
     pub fn pause(&self) {
         self.signal("STOP");
-        // After the name in parentheses (`proc_pid_stat(5)`). Threads of io_uring are the kernel's, and sleep.
+        // The state follows the name in parentheses (`proc_pid_stat(5)`). io_uring workers are kernel threads that sleep instead
+        // of stopping.
         let state = |stat: String| match stat.rsplit_once(") ") {
             Some((name, _)) if name.contains("(iou-") => b'T',
             after => after.map_or(0, |(_, rest)| rest.as_bytes()[0]),
@@ -191,12 +193,12 @@ impl Process {
         wait_until("all threads are stopped", states, |states| states.iter().all(|state| *state == b'T'));
     }
 
-    /// Continues it after [`Process::pause`].
+    /// Resumes the process after [`Process::pause`].
     pub fn resume(&self) {
         self.signal("CONT");
     }
 
-    /// Exit code, if it has exited.
+    /// Returns the exit code if the process has exited.
     pub fn try_wait(&mut self) -> Option<i32> {
         if let Some(waiter) = self.waiter.take_if(|waiter| waiter.is_finished()) {
             self.code = Some(waiter.join().expect("it does not panic"));
@@ -204,7 +206,7 @@ impl Process {
         self.code
     }
 
-    /// Waits until it has exited and its output is complete, and returns its exit code.
+    /// Waits until the process has exited and all its output is collected, and returns its exit code.
     pub fn wait(&mut self) -> i32 {
         eventually("the process ends", || {
             let code = self.try_wait();
@@ -222,14 +224,14 @@ impl Drop for Process {
     }
 }
 
-/// Pid of a process in the pid namespace that it is in (`proc_pid_status(5)`).
+/// Returns a process's pid in its own pid namespace (`proc_pid_status(5)`).
 fn pid_inside(pid: u32) -> Option<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
     pids.split_whitespace().last()?.parse().ok()
 }
 
-/// Reads to the end, which for a pseudo-terminal whose other end is closed is the error EIO.
+/// Reads until end of file or an error. A pseudo-terminal returns EIO when its other end is closed.
 pub(crate) fn collect(mut from: impl Read, into: &Mutex<Vec<u8>>) {
     let mut buffer = [0; 4096];
     while let Ok(bytes @ 1..) = from.read(&mut buffer) {

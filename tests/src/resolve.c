@@ -1,5 +1,5 @@
-/* Resolves names by the C library, all at the same time. Prints a line for each: the name with its addresses, with "none" if
- * there is no such name or it has no addresses, or with "failure". */
+/* Resolves all arguments concurrently through the C library. Prints one line per name: the name, followed by its addresses,
+ * by "none" if the name does not exist or has no addresses, or by "failure". */
 #include <netdb.h>
 #include <stdio.h>
 #include <string.h>
@@ -7,7 +7,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-/* Not every C library declares it. */
+/* The value of EAI_NODATA, which not every C library declares. */
 #define NO_ADDRESSES -5
 
 static void resolve(const char *name)
@@ -24,7 +24,7 @@ static void resolve(const char *name)
         strcat(strcat(line, " "), address);
     }
     strcat(line, "\n");
-    /* In one piece, as others write at the same time. */
+    /* Use a single write, because other processes write at the same time. */
     _exit(write(STDOUT_FILENO, line, strlen(line)) < 0);
 }
 

@@ -1,4 +1,4 @@
-//! Ordinary users of a machine, who start daemons without any help of root.
+//! Unprivileged users who run rootless daemons on a test machine.
 
 use std::path::PathBuf;
 
@@ -9,15 +9,15 @@ use crate::process::{Output, Process};
 use crate::wait::{eventually, wait_until};
 use crate::{Host, binary};
 
-/// Environment variable that makes every [`crate::Lab`] of the test run an ordinary user's, if it is not empty.
+/// Environment variable that, if not empty, runs the daemon of every [`crate::Lab`] as an unprivileged user.
 const MODE: &str = "VSWITCH_TEST_ROOTLESS";
 
-/// Ids of the users.
+/// UIDs of the two users.
 const FIRST: u32 = 1717;
 const SECOND: u32 = 1718;
 
-/// Gives the machine two users with further ids, a device for interfaces that every user can open, and pings for all groups.
-/// These are the usual settings of distributions, and of this machine only.
+/// Script that adds two users with subordinate IDs, makes the TUN device accessible to all users, and allows ping sockets for all
+/// groups. These are the usual defaults of distributions. They affect only the test machine.
 const MAKE_USERS: &str = r#"
 [ ! -e /run/own ] || exit 0
 mkdir -p /run/own
@@ -42,7 +42,7 @@ done
 chmod 0755 /run
 "#;
 
-/// Replaces the daemon and its command by scripts that run them as the user.
+/// Script that replaces `vswitchd` and `vswitchctl` with wrappers that run them as the user.
 const RUN_AS_USER: &str = r#"
 mkdir /run/own/build /run/vswitch
 mount --bind /mnt /run/own/build
@@ -55,12 +55,12 @@ for program in vswitchd vswitchctl; do
 done
 "#;
 
-/// Whether daemons of this test run are those of an ordinary user.
+/// Whether this test run uses rootless daemons.
 pub fn is_mode() -> bool {
     std::env::var_os(MODE).is_some_and(|value| !value.is_empty())
 }
 
-/// Has all daemons on this machine run by an ordinary user, if that is the mode of the test run.
+/// Sets up the machine to run all daemons as an unprivileged user, if this test run is rootless.
 pub(crate) fn apply_mode(host: &Host) {
     if is_mode() {
         let user = User::new(host);
@@ -74,17 +74,17 @@ pub(crate) fn apply_mode(host: &Host) {
 /// A user of a machine.
 pub struct User<'a> {
     host: &'a Host,
-    /// Words before a command that the user runs.
+    /// Command prefix that runs a command as this user.
     prefix: Vec<String>,
     /// Directory of the programs of this build.
     programs: PathBuf,
     home: PathBuf,
-    /// Home directory that goes with the test.
+    /// Temporary home directory, which is removed when the test ends.
     _temporary: Option<TempDir>,
 }
 
 impl<'a> User<'a> {
-    /// Makes the users of a machine, and returns the first.
+    /// Creates the users on a machine and returns the first one.
     pub fn new(host: &'a Host) -> User<'a> {
         User::with_id(host, FIRST, "/tmp/own")
     }
@@ -103,10 +103,10 @@ impl<'a> User<'a> {
         User { host, prefix, programs: "/mnt".into(), home: home.into(), _temporary: None }
     }
 
-    /// The user who runs the tests, on the machine that they run on.
+    /// Returns the user who runs the tests, on the real machine.
     ///
     /// # Panics
-    /// If it is root.
+    /// If that user is root.
     pub fn of_tests(host: &'a Host) -> User<'a> {
         assert!(
             !nix::unistd::geteuid().is_root(),
@@ -117,7 +117,7 @@ impl<'a> User<'a> {
         User { host, prefix: Vec::new(), programs, home: home.path().into(), _temporary: Some(home) }
     }
 
-    /// Words before a command that the user runs.
+    /// Returns the command prefix that runs a command as this user.
     pub fn prefix(&self) -> &[String] {
         &self.prefix
     }
@@ -159,7 +159,7 @@ impl<'a> User<'a> {
         output.stdout
     }
 
-    /// Runs `vswitchctl` for the daemon with this socket until it succeeds, as in a cluster that has yet to settle.
+    /// Runs `vswitchctl` against the daemon at `socket`, and retries until it succeeds, for example while a cluster settles.
     pub fn ok_at(&self, socket: &str, args: &[&str]) -> String {
         let look = || self.ctl(&[&["-H", &format!("unix://{socket}")], args].concat());
         wait_until(&format!("{socket}: {args:?}"), look, |output| output.code == 0).stdout
@@ -170,14 +170,14 @@ impl<'a> User<'a> {
         Process::spawn(self.host, &self.command(args))
     }
 
-    /// Starts a daemon and waits until it serves. `socket` is the one that its arguments name, or empty.
+    /// Starts a daemon and waits until it responds. `socket` is the socket given in `args`, or empty for the default.
     pub fn starts_daemon(&self, socket: &str, args: &[&str]) -> Process {
         let daemon = self.spawns(&[&[self.program("vswitchd").as_str()], args].concat());
         self.waits_for_daemon(socket, &daemon);
         daemon
     }
 
-    /// Waits until a daemon serves.
+    /// Waits until a daemon responds.
     pub fn waits_for_daemon(&self, socket: &str, daemon: &Process) {
         let host = if socket.is_empty() { String::new() } else { format!("unix://{socket}") };
         eventually("the user's daemon answers", || {
@@ -187,7 +187,7 @@ impl<'a> User<'a> {
         });
     }
 
-    /// Starts a daemon for a cluster, whose address is 127.0.0.`number`, and returns it with its socket.
+    /// Starts a daemon that listens for cluster connections on 127.0.0.`number`, and returns it with its socket.
     pub fn starts_node(&self, number: usize) -> (Process, String) {
         let socket = self.home(&format!("{number}.sock"));
         let arguments = [
@@ -199,7 +199,7 @@ impl<'a> User<'a> {
         (self.starts_daemon(&socket, &arguments.each_ref().map(String::as_str)), socket)
     }
 
-    /// Starts daemons with the numbers from 1 on, which are a cluster, and returns them with their sockets.
+    /// Starts a cluster of `count` daemons, numbered from 1, and returns them with their sockets.
     pub fn starts_cluster(&self, count: usize) -> (Vec<Process>, Vec<String>) {
         let (daemons, sockets): (Vec<Process>, Vec<String>) =
             (1..=count).map(|number| self.starts_node(number)).unzip();

@@ -1,4 +1,4 @@
-//! Shells on the other machines of a cluster, by a script in place of ssh, or by ssh itself.
+//! Runs commands on the other machines of a cluster, through real ssh or a script that stands in for it.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -16,11 +16,12 @@ use crate::{Cluster, Host};
 /// Path of the script on the first machine.
 const SCRIPT: &str = "/tmp/ssh";
 
-/// Namespaces of a machine, by the names that nsenter(1) and the kernel have for them. A process can enter no pid namespace beside its
-/// own.
+/// Namespaces of a machine, each with its nsenter(1) name and its kernel name. The pid namespace is left out, because a process
+/// cannot enter a sibling pid namespace.
 const NAMESPACES: [(&str, &str); 4] = [("mount", "mnt"), ("net", "net"), ("uts", "uts"), ("ipc", "ipc")];
 
-/// Understands what a lab says to ssh. As there, a shell on the other machine reads the command, with a small environment.
+/// First part of the script, which parses the arguments that `vswitchctl lab` passes to ssh. As with ssh, a shell with a minimal
+/// environment runs the command on the other machine.
 const BEFORE: &str = "#!/bin/sh
 while [ \"$1\" != -- ]; do shift; done
 host=${2#root@}; shift 2
@@ -34,7 +35,7 @@ exec nsenter $namespaces -- env -i HOME=/root PATH=/mnt:/usr/sbin:/usr/bin:/sbin
 /// Lets the first machine of a cluster run commands on the others, whose names are `host1`, `host2` and so on.
 pub struct Ssh<'a> {
     first: &'a Host,
-    /// Namespaces, which the script finds by the numbers of these files.
+    /// Open namespace files, which the script refers to by file descriptor number.
     _namespaces: Vec<File>,
 }
 
@@ -44,7 +45,7 @@ impl<'a> Ssh<'a> {
         Ssh::between(&hosts)
     }
 
-    /// Takes the machines of a cluster one by one, in its order.
+    /// Sets up the script for the given machines, which must be in cluster order.
     pub fn between(hosts: &[&'a Host]) -> Ssh<'a> {
         let mut script = BEFORE.to_owned();
         let mut namespaces = Vec::new();
@@ -64,7 +65,7 @@ impl<'a> Ssh<'a> {
         Ssh { first: hosts[0], _namespaces: namespaces }
     }
 
-    /// Words before a command on the first machine that may use ssh.
+    /// Command prefix that runs `vswitchctl` on the first machine with the stand-in for ssh.
     pub const PREFIX: [&'static str; 3] = ["env", "VSWITCH_SSH=/tmp/ssh", "/mnt/vswitchctl"];
 
     /// Runs `vswitchctl` on the first machine.
@@ -80,10 +81,10 @@ impl<'a> Ssh<'a> {
     }
 }
 
-/// Files of Debian's ssh server, which is not installed here.
+/// Directory with the unpacked files of Debian's ssh server, which is not installed on the real machine.
 const SERVER: &str = "/var/cache/vswitch/openssh";
 
-/// Sets up a server on its own machine, for a key and an address that come as arguments.
+/// Script that sets up the ssh server on its machine. Its arguments are a key and an address.
 const MAKE_SERVER: &str = "
 cp /tmp/openssh/usr/sbin/sshd /usr/sbin
 find /tmp/openssh -name 'libwrap.so*' -exec cp -a {} /usr/lib ';'
@@ -97,24 +98,24 @@ printf '%s\\n' \"ListenAddress $2\" 'HostKey /tmp/host-key' 'AuthorizedKeysFile 
     'PidFile none' 'UsePAM no' 'SetEnv PATH=/mnt:/usr/sbin:/usr/bin:/sbin:/bin' >/tmp/sshd_config
 ";
 
-/// Sets up the first machine as a client that knows the key of the server, and lets it be known by a file of its own.
+/// Script that sets up the first machine as an ssh client, with its own configuration file and with the server's host key.
 const MAKE_CLIENT: &str = "
 echo \"$1 $2\" >/tmp/known
 printf '%s\\n' 'IdentityFile /tmp/key' 'IdentitiesOnly yes' 'UserKnownHostsFile /tmp/known' 'StrictHostKeyChecking yes' \\
     'BatchMode yes' 'User root' >/tmp/ssh_config
 ";
 
-/// Two machines of a cluster, of which the second has a real ssh server that listens on its address there.
+/// Two cluster machines. The second runs a real ssh server on its cluster address.
 pub struct RealSsh {
     _server: Process,
     pub cluster: Cluster,
 }
 
 impl RealSsh {
-    /// Command that reaches the second machine.
+    /// Environment setting with the ssh command that reaches the second machine.
     pub const COMMAND: &'static str = "VSWITCH_SSH=ssh -F /tmp/ssh_config";
 
-    /// Starts the machines. `None`, and a line that says so, if `packaging/setup` could not download the server.
+    /// Starts the machines. If `packaging/setup` could not download the ssh server, prints a notice and returns `None`.
     pub fn new() -> Option<RealSsh> {
         if !Path::new(SERVER).exists() {
             eprintln!("skipped: {SERVER} is missing; packaging/setup test makes it");

@@ -1,7 +1,7 @@
-//! A Debian 13 machine whose real systemd runs as process 1, with Docker in its default configuration.
+//! A Debian 13 machine that runs the real systemd as pid 1, with Docker in its default configuration.
 //!
-//! The machine runs in namespaces inside a [`Host`], which holds its disk, is its router, and ends it when the test ends. The script
-//! `systemd/boot` describes how it is kept from affecting the real machine.
+//! The machine runs in namespaces inside a [`Host`], which stores its disk, acts as its router, and kills it when the test ends.
+//! The script `systemd/boot` describes how it is isolated from the real machine.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +17,7 @@ const ROOT: &str = "/var/cache/vswitch/debian13-systemd";
 
 const BOOT_SCRIPT: &str = include_str!("systemd/boot");
 
-/// Directory of the outer host with the files that the machine has changed.
+/// Directory on the outer host that holds the files that the machine has changed.
 const DISK: &str = "/tmp/disk";
 
 /// Path of this build's Debian package on the machine.
@@ -90,7 +90,7 @@ impl Systemd {
 
     /// Runs `systemctl poweroff` and waits until the machine is off.
     pub fn power_off(&mut self) {
-        // The command itself may be ended by the shutdown.
+        // The shutdown may kill the command itself.
         self.run("systemctl poweroff");
         let (script, _) = self.running.as_mut().expect("the machine runs");
         wait_until("the machine is off", || script.try_wait(), Option::is_some);

@@ -16,7 +16,7 @@ use crate::host::resolve;
 use crate::process::collect;
 use crate::wait::{eventually, wait_until};
 
-/// ctrl-p ctrl-q, which detaches a user from a container.
+/// The key sequence Ctrl-P Ctrl-Q, which detaches from a container.
 pub const DETACH_KEYS: &str = "\x10\x11";
 
 /// The master end of a pseudo-terminal, and the process whose controlling terminal is the other end. Dropping
@@ -70,7 +70,7 @@ impl Terminal {
         self.keyboard.write_all(keys.as_bytes()).expect("a terminal accepts input");
     }
 
-    /// Complete output up to now.
+    /// Returns the complete output so far.
     pub fn screen(&self) -> String {
         String::from_utf8_lossy(&self.screen.lock().expect("no reader panics")).into_owned()
     }
@@ -88,7 +88,7 @@ impl Terminal {
         assert!(stty.status().expect("stty runs").success(), "stty sets the size");
     }
 
-    /// Whether the terminal is in the default mode of a shell: line editing, echo, signals.
+    /// Whether the terminal is in cooked mode, with line editing, echo and signals enabled.
     pub fn is_cooked(&self) -> bool {
         use nix::sys::termios::{LocalFlags, tcgetattr};
         let flags = tcgetattr(self.far_end().as_fd()).expect("it is a terminal").local_flags;

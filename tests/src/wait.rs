@@ -8,7 +8,7 @@ use anyhow::ensure;
 /// Timeout after which an operation counts as hung, not slow.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 
-/// Pauses between two attempts. They grow with the time that has passed, since many attempts start a program.
+/// Shortest and longest pause between two attempts. The pause grows over time, because many attempts start a program.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
@@ -27,7 +27,7 @@ pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> anyhow::Result<T>) -
     }
 }
 
-/// Calls `look` until `is_met` accepts its result, and returns that.
+/// Calls `look` until `is_met` accepts its result, and returns that result.
 ///
 /// # Panics
 /// After [`DEADLINE`], with the last result.

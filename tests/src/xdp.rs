@@ -1,4 +1,4 @@
-//! An XDP program for the interfaces of containers. Loading it takes root on the machine.
+//! An XDP program for container interfaces. Loading it requires root on the real machine.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
@@ -10,7 +10,7 @@ use vswitch_sys::netlink::encode;
 use crate::netns::inside;
 use crate::packet::ETHERTYPE;
 
-/// The program writes this to the first byte of the source MAC address of every frame that it sees.
+/// Value that the program writes to the first byte of the source MAC address of every frame.
 pub const STAMP: u8 = 0xee;
 
 /// Where the program runs (`XDP_FLAGS_*`).
@@ -37,7 +37,7 @@ pub fn is_stamped(frame: &[u8]) -> bool {
 /// Attaches the program to an interface.
 ///
 /// # Errors
-/// The kernel's reason for refusing.
+/// If the kernel rejects the program.
 pub fn attach(netns: &Path, interface: &str, mode: Mode, action: Action) -> nix::Result<()> {
     let instruction = |code, registers, offset, immediate| Instruction { code, registers, offset, immediate };
     let code = [

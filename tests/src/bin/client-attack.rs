@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use vswitch_tests::http::{Answer, Request, connect};
 
-/// Unread responses per thread.
+/// Number of unread responses that each thread keeps open.
 const UNREAD: usize = 8;
 
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Prints the engines that work on this machine but are not the daemon's default, for the Makefile.
+//! Prints the I/O engines that work on this machine, except for the daemon's default engine. The Makefile uses the list.
 
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_tests::engines::{config, engines};

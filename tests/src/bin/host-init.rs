@@ -1,10 +1,12 @@
-//! The machine that a test runs on: a set of namespaces with its own pid 1.
+//! Creates the machine that a test runs on: a set of namespaces with its own pid 1.
 //!
-//! Without arguments, this program creates the namespaces, starts itself again as pid 1 in them, and waits
-//! for it. Pid 1 prints its pid as seen from outside once the machine is up, reaps orphans, and exits when
-//! its standard input is closed. With the environment variable HOST_ROOT, the machine has the files below that directory, and
-//! leaves them as they are. The harness holds the other end of that pipe: however the test ends, the
-//! pipe is closed, pid 1 exits, and the kernel kills all processes of the machine and frees its namespaces.
+//! Without arguments, this program creates the namespaces, runs itself again as pid 1 in them, and waits for that process. Once
+//! the machine is up, pid 1 prints its pid as seen from outside. It then reaps orphans until its standard input is closed.
+//!
+//! The test harness holds the other end of that pipe. However the test ends, the pipe is closed and pid 1 exits. The kernel then
+//! kills all processes on the machine and frees its namespaces.
+//!
+//! If the environment variable HOST_ROOT is set, the machine uses that directory as its root file system, without modifying it.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -46,7 +48,7 @@ fn unshare_and_wait() -> anyhow::Result<()> {
     )
     .context("cannot make namespaces")?;
     let status = Command::new(std::env::current_exe()?).arg("init").status()?;
-    // The harness may have killed it, which is a power cut.
+    // The harness may have killed pid 1 to simulate a power cut.
     ensure!(status.success() || status.signal() == Some(Signal::SIGKILL as i32), "pid 1 ended with {status}");
     Ok(())
 }
@@ -63,10 +65,10 @@ fn init() -> anyhow::Result<()> {
 
 const NONE: Option<&Path> = None;
 
-/// Directory with the configuration file of the system's daemon.
+/// Directory that contains the configuration file of the system-wide daemon.
 const SETTINGS: &str = "/etc/vswitch";
 
-/// Changes the root directory to a writable view of another one.
+/// Changes the root directory to a writable overlay of `root`.
 fn enter(root: &Path) -> anyhow::Result<()> {
     mount(Some("tmpfs"), "/tmp", Some("tmpfs"), MsFlags::empty(), NONE).context("/tmp")?;
     let [upper, work, merged] = ["/tmp/upper", "/tmp/work", "/tmp/merged"].map(Path::new);
@@ -86,8 +88,7 @@ fn enter(root: &Path) -> anyhow::Result<()> {
     Ok(umount2("/run", MntFlags::MNT_DETACH)?)
 }
 
-/// Mounts the file systems of the machine. The directory of the binaries is mounted on /mnt, since a checkout
-/// may lie below /tmp.
+/// Mounts the machine's file systems. The directory with the binaries is mounted on /mnt, because the checkout may be under /tmp.
 fn mounts() -> anyhow::Result<()> {
     let executable = std::env::current_exe()?;
     let binaries = executable.parent().context("no directory")?;
@@ -106,11 +107,11 @@ fn mounts() -> anyhow::Result<()> {
     fresh("proc", "/proc")?;
     fresh("tmpfs", "/run")?;
     fresh("tmpfs", "/tmp")?;
-    // Settings of the real machine's daemon are not those of the tests.
+    // Hide the configuration of the real machine's daemon from the tests.
     if other.is_none() && Path::new(SETTINGS).exists() {
         fresh("tmpfs", SETTINGS)?;
     }
-    // Container engines need the control groups, which lie below /sys and are shared with the real machine.
+    // Container engines need the cgroups, which are mounted under /sys and shared with the real machine.
     let (kept, bind) = ("/run/cgroup", MsFlags::MS_BIND | MsFlags::MS_REC);
     fs::create_dir(kept)?;
     mount(Some(CONTROL_GROUPS), kept, none, bind, none).context(kept)?;
@@ -128,7 +129,7 @@ fn reap_until_stdin_ends() -> anyhow::Result<()> {
     watched.thread_block()?;
     let ended = SignalFd::with_flags(&watched, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     loop {
-        // One signal may stand for several processes, and the first ones may have ended before it was watched for.
+        // One SIGCHLD may stand for several processes, and some may have exited before the signal was being watched.
         while let Ok(status) = waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {
             if status == WaitStatus::StillAlive {
                 break;

@@ -1,7 +1,7 @@
-//! Processes and threads with given ids, as any program of a machine may get them after a boot.
+//! Starts processes and threads with given pids, to simulate unrelated programs that reuse those pids after a reboot.
 //!
-//! Its arguments are the ids: every other one becomes a thread of this program, the others are processes of their own. Prints a line
-//! when all are there, and ends when one of them was killed.
+//! The arguments are the pids. They are used alternately for a thread of this program and for a separate process. The program
+//! prints a line once all of them have started, and exits if one of them is killed.
 
 use std::process::{Command, ExitCode};
 use std::{env, fs, thread};
@@ -10,7 +10,7 @@ use anyhow::Context;
 use nix::errno::Errno;
 use nix::sys::wait::wait;
 
-/// File with the id that the kernel has given last in this pid namespace.
+/// File that contains the last pid that the kernel assigned in this pid namespace.
 const LAST: &str = "/proc/sys/kernel/ns_last_pid";
 
 fn main() -> anyhow::Result<ExitCode> {

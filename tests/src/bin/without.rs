@@ -39,17 +39,17 @@ fn rule(name: &str) -> Option<Vec<libc::sock_filter>> {
         )
     };
     match name {
-        // Forbidden in most containers.
+        // Most containers forbid these system calls.
         "io_uring" => Some(refuse(&[call(libc::SYS_io_uring_setup)], libc::EPERM)),
         "bpf" => Some(refuse(&[call(libc::SYS_bpf)], libc::EPERM)),
-        // Linux before 6.2.
+        // Missing before Linux 6.2.
         "uso" => {
             let set_offload = nix::request_code_write!(b'T', 208, size_of::<libc::c_uint>()) as u32;
             let bits = libc::TUN_F_USO4 | libc::TUN_F_USO6;
             let asked = [argument(1, Equals, set_offload), argument(2, HasAny, bits)];
             Some(refuse(&[&[call(libc::SYS_ioctl)], &asked[..]].concat(), libc::EINVAL))
         }
-        // Linux before 4.18 and 5.0.
+        // Missing before Linux 4.18 and 5.0, respectively.
         "udp_segment" => Some(option(libc::UDP_SEGMENT as u32)),
         "udp_gro" => Some(option(libc::UDP_GRO as u32)),
         _ => None,
@@ -72,7 +72,7 @@ enum Test {
 
 use Test::{Equals, HasAny};
 
-/// Matches the number of the system call, the first field.
+/// Matches the system call number, which is the first field of `struct seccomp_data`.
 fn call(number: libc::c_long) -> Condition {
     Condition { at: 0, test: Equals, value: number as u32 }
 }
@@ -109,7 +109,7 @@ fn install(filter: &mut [libc::sock_filter]) -> io::Result<()> {
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
     let none: libc::c_ulong = 0;
     nix::sys::prctl::set_no_new_privs()?;
-    // SAFETY: the program and its instructions live as long as the call, which copies them.
+    // SAFETY: the program and its instructions outlive the call, which copies them.
     let result = unsafe {
         libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program, none, none)
     };

@@ -1,5 +1,5 @@
-//! Containers of Docker, Podman and Kubernetes on a machine that boots, connected by the calls that their runtimes make then. The
-//! runtimes themselves would take seconds to start.
+//! Simulated Docker, Podman and Kubernetes containers on a machine that reboots. This module sends the plugin calls that each
+//! runtime sends after a boot, because the real runtimes would take seconds to start.
 
 use std::net::IpAddr;
 
@@ -11,11 +11,11 @@ use crate::docker::PLUGIN;
 use crate::wait::{eventually, wait_until};
 use crate::{Lab, http};
 
-/// Ids of Docker's network and of Podman's container, which outlive a boot.
+/// IDs of the Docker network and the Podman container. Both stay the same across reboots.
 const NETWORK: &str = "8b05faa32aeb43215f67678084a9c51afbdffe64cd91e3f5bb8267475f8bf1a7";
 const CONTAINER: &str = "c7f22f8da07fb8ecc687d08377cfcdb80b4dd8624c2a8208b1a4268985e38683";
 
-/// Runtimes with what they know across boots.
+/// The state that the container runtimes keep across reboots.
 #[derive(Default)]
 pub struct Runtimes {
     boots: u32,
@@ -23,12 +23,12 @@ pub struct Runtimes {
 }
 
 impl Runtimes {
-    /// Starts the container of each runtime after a boot, when the daemon runs.
+    /// Starts one container per runtime after a boot. The daemon must be running.
     pub fn start(&mut self, lab: &Lab) {
         self.boots += 1;
         self.start_docker(lab);
         self.start_podman(lab);
-        // The end of the earlier sandbox is told like any other.
+        // The runtime sends a normal DEL for the sandbox from the previous boot.
         if let Some(before) = &self.pod {
             before.does(lab, "DEL");
         }
@@ -37,14 +37,14 @@ impl Runtimes {
         self.pod = Some(pod);
     }
 
-    /// Network namespace of the container that a runtime has started last.
+    /// Returns the network namespace of the container that a runtime started most recently.
     fn namespace(&self, runtime: &str) -> String {
         format!("{runtime}{}", self.boots)
     }
 
-    /// The engine first ends what it had before.
+    /// Starts the Docker container. Like Docker Engine, it first removes the endpoint from the previous boot.
     fn start_docker(&self, lab: &Lab) {
-        // The first digits are in the name of the interface.
+        // The first digits of the ID become part of the interface name.
         let endpoint =
             |boot: u32| json!({ "NetworkID": NETWORK, "EndpointID": format!("{boot:012x}{:052x}", 7) });
         if self.boots > 1 {
@@ -77,7 +77,7 @@ impl Runtimes {
         ));
     }
 
-    /// Podman gives its container the same id in another namespace, and does not tell the end of the earlier one.
+    /// Starts the Podman container. Podman reuses the container ID with a new namespace, and sends no teardown for the old one.
     fn start_podman(&self, lab: &Lab) {
         let namespace = self.namespace("podman");
         lab.sh(&format!("ip netns add {namespace}"));
@@ -92,7 +92,7 @@ impl Runtimes {
         wait_until("Podman's container gets its interface", done, |done| done.code == 0);
     }
 
-    /// Number of the containers.
+    /// Total number of containers that the runtimes start.
     pub const COUNT: usize = 3;
 
     /// Waits until each container reaches an address.
@@ -109,7 +109,7 @@ impl Runtimes {
     }
 }
 
-/// Calls the network driver as the engine does, which tries again for a while.
+/// Calls the network driver and, like Docker Engine, retries for a while.
 fn call(lab: &Lab, name: &str, request: &Value) -> Value {
     eventually(&format!("{name} {request}"), || {
         let call = http::Request::new("POST", &format!("/NetworkDriver.{name}")).body(&request.to_string());

@@ -7,8 +7,7 @@ use serde::de::DeserializeOwned;
 use vswitch_proto::api;
 use vswitch_proto::api::stream::{Decoder, Frame, PAYLOAD_BYTES_MAX, StreamError};
 
-/// Decodes every request body of the API: each is refused, or decoded to a value that encodes to the same
-/// value again.
+/// Decodes the input as each request type of the API. Decoding must either fail or yield a value that survives a round trip.
 pub fn api_decoding(data: &[u8]) {
     round_trip::<api::NetworkCreate>(data);
     round_trip::<api::Connect>(data);
@@ -27,11 +26,11 @@ fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(json: &[u8]) 
     assert_eq!(decoded, value);
 }
 
-/// Decodes frames from bytes in pieces of any size: the result does not depend on the sizes, and encodes to
-/// the same bytes.
+/// Decodes stream frames from input that is split into chunks. The result must not depend on the chunk size, and must encode back
+/// to the same bytes.
 pub fn stream_decoding(data: &[u8]) {
     let (frames, end) = decode(data.chunks(data.len().max(1)));
-    // The first byte also selects the size of the pieces in the second pass.
+    // The first byte also selects the chunk size for the second pass.
     let step = 1 + usize::from(data.first().copied().unwrap_or_default());
     assert_eq!(decode(data.chunks(step)), (frames.clone(), end));
 

@@ -1,4 +1,4 @@
-//! Calls of a Docker engine to its plugin, and queries of containers to the resolver.
+//! Fuzz targets for Docker's plugin calls and for DNS queries from containers.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,7 +23,7 @@ const CALLS: [&str; 13] = [
     "/VolumeDriver.Create",
 ];
 
-/// Makes a call with any path and body: it is understood, or refused with a one-line message.
+/// Sends the input as the body of each plugin call. The call must be accepted, or rejected with a one-line message.
 pub fn docker_calls(data: &[u8]) {
     for path in CALLS {
         if let Err(refused) = docker::check(path, data) {
@@ -33,7 +33,7 @@ pub fn docker_calls(data: &[u8]) {
     }
 }
 
-/// Resolves any query: the response repeats the question and fits the client's limit, or there is none.
+/// Resolves an arbitrary query. If there is a response, it must repeat the question and fit within the client's size limit.
 pub fn dns(data: &[u8]) {
     let addresses = (0..20u8).map(|n| [10, 0, 0, n].into()).collect();
     let docker = vec!["front".into()];
@@ -62,7 +62,8 @@ pub fn dns(data: &[u8]) {
     assert!(question >= 5, "the question is repeated");
 }
 
-/// Forwards a query and takes its own bytes for the records of the response: these are kept and repeated as they are.
+/// Simulates forwarding a query, and reuses the query's bytes as the records of the response. If the response is cached, the
+/// cache must return it unchanged.
 fn forward(query: &[u8]) {
     let Some((question, asker)) = dns::Question::parse(query) else { return };
     let (servers, now) = (Arc::new(vec![([192, 0, 2, 53], dns::PORT).into()].into()), Instant::now());

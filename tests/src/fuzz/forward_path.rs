@@ -7,7 +7,7 @@
 //! | 0-4 | a frame from a port | port, length (two bytes, little-endian), that many bytes or the rest |
 //! | 5 | time passes | milliseconds times 16 (two bytes, little-endian) |
 //! | 6 | a port is removed or added again | port |
-//! | 7 | the database is changed | action (modulo 5: static entry, removal, flush, sweep, forget), port, last byte of a MAC |
+//! | 7 | the FDB is changed | action (modulo 5: static entry, removal, flush, sweep, forget), port, last byte of a MAC |
 //!
 //! Eight ports are in two networks, in which the same MAC and IP addresses are registered. The first network
 //! has the default port security, the second one is strict.
@@ -201,7 +201,7 @@ impl ForwardWorld {
 }
 
 impl ForwardWorld {
-    /// Checks that forwarded frames have no source address that is registered for another port that is up.
+    /// Checks that a forwarded frame does not use a source address that is registered to another active port.
     fn check_sender(&self, port: u8, ethernet: &Ethernet<'_>) {
         let other_ports = (0..PORTS).filter(|o| self.up[usize::from(*o)] && *o != port && o % 2 == port % 2);
         let (source, payload) = (ethernet.source(), ethernet.payload());
@@ -260,8 +260,7 @@ fn check_parsed(frame: &Frame<'_>, raw: &[u8]) {
     assert!(frame.packet_bytes() <= frame.ethernet().payload().len());
 }
 
-/// Checks the gateway's response: a complete frame to the requester, with correct checksums, that is not
-/// itself a request.
+/// Checks the gateway's reply. It must be a complete frame to the requester, have correct checksums, and not be a request itself.
 fn check_answer(network: &Network, request: &Frame<'_>) {
     let mut reply = vec![0xee; BUFFER_BYTES];
     let Some(length) = gateway::answer(network, request, &mut reply) else { return };

@@ -1,6 +1,5 @@
-//! Fuzz functions: each takes any bytes and panics if a property does not hold. libFuzzer drives them (see
-//! `tests/fuzz`), and the suite `fuzz_regression` runs them over the committed corpus and a bounded number of
-//! mutations.
+//! Fuzz functions. Each takes arbitrary bytes and panics if a property does not hold. libFuzzer drives them (see `tests/fuzz`),
+//! and the `fuzz_regression` suite runs them on the committed corpus and on a limited number of mutations.
 
 mod decoding;
 mod docker;

@@ -1,4 +1,4 @@
-//! The gateway's machine for a TCP flow, with any sequence of segments, events of the host's socket and pauses.
+//! Fuzzes the gateway's TCP state machine with arbitrary sequences of segments, host socket events and pauses.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -9,15 +9,15 @@ use vswitch_datapath::gateway::tcp::segment::{SYN, Segment, Seq, TcpAddresses};
 use vswitch_datapath::gateway::tcp::{Action, Drained, Machine, Taken};
 use vswitch_proto::id::MacAddr;
 
-/// Length of an operation: its kind and arguments.
+/// Number of input bytes per operation: its kind and its arguments.
 const OPERATION_BYTES: usize = 8;
 
-/// Most steps after an operation. One copy of 48 bytes each would be the slowest way to fill the largest window.
+/// Maximum number of steps after an operation. The worst case is filling the largest window with 48 bytes per step.
 const STEPS_MAX: usize = 100_000;
 
 const MSS: u16 = 1460;
 
-/// The host's socket: the lengths of its queues, and what has happened to it.
+/// The simulated host socket, with its queue lengths and its state.
 struct FlowWorld {
     now: Instant,
     queue: u32,
@@ -25,16 +25,16 @@ struct FlowWorld {
     is_broken: bool,
     is_shut: bool,
     is_held: bool,
-    /// Largest end of a window that the container has offered, as a distance from the first sequence number.
+    /// Highest right edge of any window that the container has advertised, relative to the initial sequence number.
     window_end: u64,
     first: Seq,
-    /// Number of bytes of the socket that were sent to the container at least once.
+    /// Number of bytes from the socket that were sent to the container at least once.
     copied: u64,
     /// Number of bytes that were removed from the queue.
     removed: u64,
 }
 
-/// Opens a flow and does one operation for every eight bytes.
+/// Opens a flow and performs one operation for every eight bytes of input.
 pub fn tcp_flow(data: &[u8]) {
     let (operations, _) = data.as_chunks::<OPERATION_BYTES>();
     let Some(([kind, a, b, c, d, e, ..], operations)) = operations.split_first() else { return };
@@ -54,7 +54,7 @@ pub fn tcp_flow(data: &[u8]) {
     };
     let mut machine = if kind & 1 == 0 {
         let syn = Segment { seq: Seq(first.0 ^ 0x5555), flags: SYN, scale: Some(*e), ..Segment::default() };
-        // As the parser does it.
+        // Clamp the window scale, as the parser does.
         let syn = Segment { scale: syn.scale.map(|scale| scale.min(14)), window: 1000, ..syn };
         world.window_end = 1001;
         Machine::from_container(&syn, first, MSS, now)
@@ -74,7 +74,7 @@ impl FlowWorld {
     fn operate(&mut self, machine: &mut Machine, &[kind, a, b, c, d, e, f, g]: &[u8; OPERATION_BYTES]) {
         let (first, second) = (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]));
         match kind % 8 {
-            // Near the expected numbers, or anywhere.
+            // Use sequence numbers that are either close to the expected ones or arbitrary.
             0..=2 => {
                 let (seq, ack) = machine.position();
                 let near = |seq: Seq, by: u16| Seq(seq.0.wrapping_add_signed(by.cast_signed().into()));
@@ -125,12 +125,12 @@ impl FlowWorld {
                 }
             }
             Taken::Refused(refusal) => write(&refusal, 0),
-            // The caller begins anew.
+            // The real caller would start a new flow here.
             Taken::Renewed => machine.fail(),
         }
     }
 
-    /// Does all steps. Returns false when the flow is over.
+    /// Runs the state machine until it has to wait. Returns false when the flow has ended.
     fn run(&mut self, machine: &mut Machine) -> bool {
         for _ in 0..STEPS_MAX {
             match machine.next(self.now) {
@@ -165,14 +165,14 @@ impl FlowWorld {
                 machine.copied(&mut segment, copied as usize, copied < bytes, self.now);
                 write(&segment, copied as usize);
                 self.copied = self.copied.max(self.removed + u64::from(offset + copied));
-                // The first number is the SYN's.
+                // The SYN consumes the first sequence number.
                 assert!(self.copied < self.window_end, "more than the container takes");
             }
         }
     }
 }
 
-/// Writes a frame as for a container, which has to be valid.
+/// Builds the frame that would be sent to the container, and checks that it is valid.
 fn write(segment: &Segment, payload_bytes: usize) {
     let (source, destination) = (Ipv4Addr::new(192, 0, 2, 7).into(), Ipv4Addr::new(172, 17, 0, 2).into());
     let envelope = Envelope { gateway: MacAddr([2; 6]), container: MacAddr([4; 6]), source, destination };

@@ -1,4 +1,4 @@
-//! Templates of `--format`.
+//! Fuzz target for `--format` templates.
 
 use serde_json::json;
 use vswitch_template::{BYTES_MAX, OUTPUT_BYTES_MAX, Template, Value};

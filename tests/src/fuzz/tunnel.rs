@@ -18,8 +18,8 @@ fn vni() -> Vni {
     Vni::new(4097).expect("it is not 0")
 }
 
-/// Sends a frame from a TAP, with its virtio-net header, through a tunnel: every datagram is complete, the
-/// checksums of segments are correct, and the other side receives the whole frame.
+/// Sends a frame from a TAP, including its virtio-net header, through a tunnel. Checks that every datagram is complete, that the
+/// segment checksums are correct, and that the other side receives the whole frame.
 pub fn gso(data: &[u8]) {
     let Ok(frame) = Frame::parse(data) else { return };
     let mut datagrams: Vec<Vec<u8>> = vec![];
@@ -62,8 +62,8 @@ fn assert_segment(frame: &[u8], transport_at: usize) {
     assert!(pseudo.bytes(transport).is_intact(), "the checksum of a segment is wrong");
 }
 
-/// Receives arbitrary datagrams: the first two bytes give the segment size of each datagram that the kernel
-/// has merged, zero for a single one.
+/// Receives arbitrary datagrams. The first two input bytes give the segment size of datagrams merged by GRO, or zero for a single
+/// datagram.
 pub fn vxlan(data: &[u8]) {
     let Some((size, message)) = data.split_first_chunk::<2>() else { return };
     let size = usize::from(u16::from_le_bytes(*size));
@@ -79,8 +79,8 @@ pub fn vxlan(data: &[u8]) {
     }
 }
 
-/// Delivers datagrams as a worker does: every inner frame is written completely and once, and only if it is
-/// well-formed.
+/// Delivers datagrams as a worker does. Each well-formed inner frame must be written completely and exactly once, and malformed
+/// frames must not be written.
 fn arrive(datagrams: &[Vec<u8>]) {
     let buffer: Vec<u8> = datagrams.concat();
     let (mut coalescer, mut end, mut given, mut written) = (Coalescer::default(), 0, 0, 0);

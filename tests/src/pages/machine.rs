@@ -1,7 +1,7 @@
 //! Machines on which the commands of a page are run.
 //!
-//! They have vswitch as `make install` leaves it, and files of their own wherever a command writes. `vswitchd` runs unless the
-//! page starts it.
+//! vswitch is installed on them as by `make install`, and each machine has its own writable files. `vswitchd` is started
+//! automatically unless the page starts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,7 +23,7 @@ use crate::rootless::User;
 use crate::wait::{DEADLINE, eventually};
 use crate::{Cluster, Host, Lab};
 
-/// Puts the programs of this build where `packaging/install` does, and adds the hosts' names.
+/// Script that installs the programs of this build where `packaging/install` puts them, and adds the host names.
 const INSTALL: &str = r#"
 mkdir -p /run/typed /opt/cni/bin /usr/local/libexec/netavark
 ln -sf /mnt/vswitchd /mnt/vswitchctl /usr/local/bin
@@ -36,7 +36,7 @@ chmod 1777 /run/typed
 for host in 1 2 3 4 5; do echo "10.8.0.$host host$host"; done >>/etc/hosts
 "#;
 
-/// Runs `vswitchd` as its unit does. The machines have no systemd.
+/// Stand-in for `systemctl` that runs `vswitchd` as its unit does, because the machines have no systemd.
 const SYSTEMCTL: &str = r#"#!/bin/sh
 set -eu
 log=/run/vswitchd.log
@@ -57,8 +57,8 @@ echo $! >/run/vswitchd.pid
 until grep -q ready $log; do running || { cat $log >&2; exit 1; }; sleep 0.01; done
 "#;
 
-/// Makes Podman work without systemd. Only crun can do without control groups, which outlive a machine if its containers are not
-/// removed.
+/// Script that configures Podman to work without systemd. It prefers crun, the only runtime that works without cgroups, because
+/// cgroups outlive a machine if its containers are not removed.
 const PODMAN: &str = r#"
 if command -v crun >/dev/null; then
     mount -t cgroup2 none /sys/fs/cgroup
@@ -89,19 +89,19 @@ tar -C /tmp/image -c . | podman import --change 'CMD ["sh"]' - busybox:latest
 rm -rf /tmp/image
 "#;
 
-/// Words at the beginning of commands that change nothing. Such commands are repeated until they print what the page says: a
-/// reader types more slowly than servers start and news spreads.
+/// Words at the start of a command that mark it as read-only. Such commands are retried until their output matches the page,
+/// because a human reader types slowly enough for servers to start and changes to propagate.
 const LOOKING: [&str; 25] = [
     "curl", "ping", "cat", "exec", "--rm", "ps", "ls", "list", "inspect", "logs", "port", "show", "status",
     "health", "members", "hash", "info", "stats", "top", "version", "flow", "trace", "drops", "verify",
     "doctor",
 ];
 
-/// A reader of a page, and the engine on the reader's machines.
+/// The kind of user who follows a page, and the container engine on that user's machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reader {
     Root,
-    /// An ordinary user.
+    /// An unprivileged user.
     User,
     /// Root with this distribution's Docker.
     Docker,
@@ -135,7 +135,7 @@ struct Shell {
 }
 
 impl Shell {
-    /// Starts a shell, by another program if there is one.
+    /// Starts a shell, through the wrapper command `prefix` if it is not empty.
     fn new(host: &Host, prefix: &[String]) -> Shell {
         let words = [prefix, &["bash".to_owned()]].concat();
         let mut command = host.command(&words[0]);
@@ -171,7 +171,7 @@ impl Drop for Shell {
 struct PageMachine {
     shell: Shell,
     place: Place,
-    /// Whether `vswitchd` has been started, by the page or for it.
+    /// Whether `vswitchd` has been started, either by the page or automatically.
     has_daemon: bool,
     /// Path of the daemon's log.
     log: String,
@@ -251,13 +251,13 @@ impl PageMachine {
 pub struct Machines {
     all: BTreeMap<String, PageMachine>,
     values: Values,
-    /// Whether something has gone wrong. Further steps are then likely to fail, and are not waited for.
+    /// Whether a step has failed. Later steps are then likely to fail too, so they are not retried.
     has_failed: bool,
     _wire: Cluster,
 }
 
 impl Machines {
-    /// Starts the machines on which these steps are done.
+    /// Starts the machines that these steps need.
     pub fn new<'a>(steps: impl IntoIterator<Item = &'a Step>, reader: Reader) -> Machines {
         let wire = Cluster::without_daemons();
         let names = steps.into_iter().filter_map(|step| match step {
@@ -277,10 +277,10 @@ impl Machines {
         Machines { all, values: Values::default(), has_failed: false, _wire: wire }
     }
 
-    /// Does what the page says.
+    /// Performs one step of the page.
     ///
     /// # Errors
-    /// If something else happens than the page says, with a description of both.
+    /// If the result differs from the page. The error describes the expected and the actual result.
     pub fn follow(&mut self, step: &Step) -> Result<(), String> {
         let done = match step {
             Step::Type(typed) => self.types(typed),
@@ -304,7 +304,7 @@ impl Machines {
             let (output, code) = machine.run(&command);
             let is_so = match shown {
                 None => code == Some(0),
-                // An error that the page shows is meant.
+                // A command may fail if the page shows its error message.
                 Some(page) => {
                     (code == Some(0) || !["", "..."].contains(&page.trim()))
                         && self.values.learn(page, &output)
@@ -313,7 +313,7 @@ impl Machines {
             if is_so {
                 return Ok(());
             }
-            // A busy machine may stop the nodes of a cluster for longer than a command waits for them.
+            // On a busy machine, cluster nodes can stall for longer than a command waits for them.
             let is_late = code == Some(NO_QUORUM) || is_late(&output);
             if !(is_looking || is_late) || self.has_failed || code.is_none() || start.elapsed() > DEADLINE {
                 return Err(complaint(typed, &command, &output, code));

@@ -1,20 +1,22 @@
-//! Comparison of what commands print with what a page says.
+//! Compares the output of commands with the output shown on a page.
 //!
-//! Ids, tokens, times, ages, sizes, fractions and ports above 30000 on a page are examples: others of their kind match. `...` stands for any
-//! text, also for several lines. An example that was printed can be typed later, where it stands for the real value.
+//! IDs, tokens, times, ages, sizes, fractions and ports above 30000 on a page are example values, which match any value of the
+//! same kind. `...` matches any text, including several lines. If a later command contains an example value, the value that was
+//! really printed is substituted.
 
 use std::sync::LazyLock;
 
 use regex_lite::{Regex, escape};
 
-/// Kinds of words on a page that do not stand for themselves, each with a pattern on the page and one for what is printed. Words
-/// of the first kinds, without a pattern for what is printed, are not examples although a part of them looks like one.
+/// Kinds of example values, each with one pattern that finds it on the page and one that matches the real output. The first
+/// entries have no output pattern. They match text that must be compared literally, even though part of it looks like an example
+/// value.
 const KINDS: [(&str, &str); 15] = [
     (r"(?:[0-9a-f]{2}:){5}[0-9a-f]{2}", ""),
     (r"\d+(?:\.\d+){2,}", ""),
     // A port that the kernel has chosen.
     (r":[3-6]\d{4}\b", r":[3-6]\d{4}\b"),
-    // A token or an id with its beginning only.
+    // A token or an ID that is abbreviated.
     (r"[A-Za-z0-9-]*[0-9a-f]{4}(?:\.\.\.-?[0-9a-f]*)+", r"(\S+)"),
     (r"\n[ \t]*\.\.\.[ \t]*", r"(?s:(?:\n.*?)?)"),
     (r"\.\.\.", r"(?s:.*?)"),
@@ -38,12 +40,12 @@ static EXAMPLES: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&groups.join("|")).expect("the patterns are valid")
 });
 
-/// Examples on a page with the values that were printed in their place.
+/// Example values from a page, each with the real value that was printed in its place.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Values(Vec<(String, String)>);
 
 impl Values {
-    /// Whether a command has printed what the page says. Its examples then get their values.
+    /// Whether a command's output matches the page. If it does, records the real value of each example value.
     pub fn learn(&mut self, page: &str, printed: &str) -> bool {
         let (pattern, examples) = pattern(page.trim_end());
         let Some(found) = pattern.captures(printed.trim_end()) else { return false };
@@ -52,10 +54,10 @@ impl Values {
         true
     }
 
-    /// Replaces the examples in a command by their values.
+    /// Replaces the example values in a command with the real values.
     pub fn fill(&self, command: &str) -> String {
         let mut filled = command.to_owned();
-        // The latest value counts.
+        // The most recent value takes precedence.
         for (example, value) in self.0.iter().rev() {
             filled = filled.replace(example, value);
             if let (64, Some(short), Some(value)) = (example.len(), example.get(..12), value.get(..12)) {
@@ -66,7 +68,7 @@ impl Values {
     }
 }
 
-/// Pattern of what may be printed, and the examples of its groups.
+/// Builds the regular expression that the output must match, and returns it with the example value of each capture group.
 fn pattern(page: &str) -> (Regex, Vec<String>) {
     let (mut pattern, mut examples, mut end) = (String::from("^"), Vec::new(), 0);
     for found in EXAMPLES.captures_iter(page) {

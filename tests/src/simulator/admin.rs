@@ -12,7 +12,7 @@ use super::{Bug, MILLISECOND};
 
 const VOTERS_MIN: usize = 3;
 const HOSTS_MAX: usize = 8;
-/// Attempts to change the membership before it is given up.
+/// Maximum number of attempts at a membership change before it is abandoned.
 const TIMEOUT: u32 = 60;
 
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub struct Admin {
     task: Option<Task>,
     /// A member whose disk was lost.
     wiped: Option<NodeId>,
-    /// Whether a change was given up that may still take effect.
+    /// Whether an abandoned change may still take effect.
     in_doubt: bool,
     numbers: u32,
     tokens: u64,
@@ -34,7 +34,7 @@ pub struct Admin {
 
 #[derive(Debug, Clone)]
 enum Task {
-    /// Waiting for the id of a new node.
+    /// Waiting for the ID of a new node.
     Adding,
     /// Waiting for the response to another request.
     Asking,
@@ -115,7 +115,7 @@ impl World {
         self.ask(0, request);
     }
 
-    /// Proposes a membership change, repeatedly, until it is in effect or given up.
+    /// Proposes a membership change repeatedly, until it takes effect or is abandoned.
     fn pursue(&mut self, changes: Vec<MemberChange>, then: Option<ClientRequest>, looks: u32, taken: bool) {
         let mut taken = taken;
         let members = self.leader_members();
@@ -140,7 +140,7 @@ impl World {
         if let Some(leader) = self.leader()
             && let Some(group) = self.group(leader)
         {
-            // Often refused: another change is in progress, there is no quorum, or the node no longer leads.
+            // This often fails, because another change is in progress, there is no quorum, or the node is no longer the leader.
             taken |= group.change_members(&changes).is_ok();
             self.touch(leader);
         }
@@ -185,7 +185,7 @@ impl World {
         match (self.rng.random_range(0..10), voter, learner) {
             (0 | 1, ..) if alive < HOSTS_MAX => self.add(),
             (2, _, Some(learner)) => self.promote(vec![MemberChange::AddVoter(learner)], learner),
-            // A replacement in one step, through a joint configuration.
+            // Replace a voter in one step, through a joint configuration.
             (3 | 4, Some(voter), Some(learner)) => {
                 let out = if self.rng.random_bool(0.5) {
                     MemberChange::Demote(voter)

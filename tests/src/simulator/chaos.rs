@@ -9,7 +9,7 @@ use super::disk::Full;
 use super::world::{Event, World};
 use super::{MILLISECOND, Time};
 
-/// Faults of the network.
+/// Fault rates of the simulated network.
 #[derive(Debug, Clone, Copy)]
 pub struct Weather {
     pub loss: f64,
@@ -67,7 +67,7 @@ impl World {
         match roll {
             0 => self.black_out(),
             1 | 2 => self.crash(victim),
-            // Fails in the middle of a turn: between two writes, syncs or messages.
+            // Crash in the middle of a turn, between two writes, syncs or messages.
             3..=6 => self.hosts[&victim].disk.freeze_in(number),
             7..=10 => {
                 let host = self.hosts.get_mut(&victim);

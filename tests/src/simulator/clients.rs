@@ -1,5 +1,5 @@
-//! Clients, each with one request at a time, which it sends to any host and retries with the same id until it
-//! gets a response.
+//! Simulated clients. Each sends one request at a time to a random host, and retries it with the same ID until it gets a
+//! response.
 
 use std::net::Ipv4Addr;
 
@@ -22,15 +22,15 @@ const NETWORKS_KNOWN: usize = 6;
 const ANSWER_LOSS: f64 = 0.03;
 /// Probability that a client gives up at a retry.
 const GIVING_UP: f64 = 0.05;
-/// Maximum number of operations given up per run. Each may take effect at any later time, which makes the
-/// check more expensive.
+/// Maximum number of abandoned operations per run. Each may take effect at any later time, which makes the linearizability check
+/// more expensive.
 const GIVEN_UP_MAX: usize = 6;
 
 /// A client. Client 0 is the administrator, whose requests are not random.
 #[derive(Debug, Default)]
 pub struct Client {
     asking: Option<Asking>,
-    /// The next request: the second half of a move.
+    /// The request to send next, which is the second half of moving an address to another node.
     next: Option<(u64, ClientRequest)>,
     leases: Vec<Held>,
     pub last: Option<ClientAnswer>,
@@ -42,7 +42,7 @@ struct Asking {
     request_id: RequestId,
     command: Option<SharedEnvelope>,
     attempt: u64,
-    /// The node that the last response referred to.
+    /// The node to which the last response redirected the client.
     hint: Option<NodeId>,
     /// Identifies the current attempt of a read.
     token: u64,
@@ -95,7 +95,7 @@ impl World {
         gives_up
     }
 
-    /// Starts a request in the name of the leader, or of node 1.
+    /// Starts a request on behalf of the leader, or of node 1 if there is no leader.
     pub fn ask(&mut self, client: usize, request: ClientRequest) {
         let from = self.leader().map_or(1, |leader| leader.0);
         self.ask_as(client, from, request);
@@ -113,7 +113,7 @@ impl World {
         self.attempt(client);
     }
 
-    /// Number of requests known to a random host, which may be out of date.
+    /// Returns the request count of a random host, which may be out of date.
     fn requests_somewhere(&mut self) -> u64 {
         let groups = self.hosts.values().filter_map(|host| host.group.as_ref());
         let counts: Vec<u64> = groups.map(|group| group.machine().shared.requests()).collect();
@@ -149,7 +149,7 @@ impl World {
                 let at = self.rng.random_range(0..held);
                 let lease = self.clients[client].leases.swap_remove(at);
                 if roll >= 88 {
-                    // A move: a new endpoint with the same address on another node.
+                    // Move the address by creating a new endpoint with the same address on another node.
                     let Held { container, network, address, .. } = lease;
                     let wanted = Some(address);
                     let reserve = ClientRequest::Reserve { endpoint: number, container, network, wanted };

@@ -17,19 +17,19 @@ struct Content {
     pending: Vec<Change>,
     /// Whether further changes are ignored.
     frozen: bool,
-    /// Number of modifying calls until it freezes.
+    /// Number of modifying calls until the disk freezes.
     freezes_in: Option<u32>,
     /// Number of modifying calls that will fail.
     failing: u32,
     full: Full,
-    /// Confirms every other batch of syncs without performing it.
+    /// Whether the disk acknowledges every other batch of syncs without performing them.
     lies: bool,
     syncs: u64,
-    /// The call during which it froze.
+    /// The call during which the disk froze.
     frozen_at: Option<Call>,
 }
 
-/// Modifying calls.
+/// A call that modifies the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     Write,
@@ -44,7 +44,7 @@ pub struct Losses {
     pub torn: u64,
 }
 
-/// Unit of atomic writes, bytes.
+/// Size of an atomic write in bytes.
 const SECTOR: u64 = 512;
 
 #[derive(Debug, Clone)]
@@ -63,7 +63,7 @@ pub enum Full {
     ForAll,
 }
 
-/// Kind of failure of a host.
+/// How a host crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Crash {
     /// The process was killed: all its writes are preserved.
@@ -81,7 +81,7 @@ fn carry_out(bytes: &mut Vec<u8>, change: &Change) {
         Change::Write(at, data) => {
             let (at, end) = (*at as usize, *at as usize + data.len());
             if end > bytes.len() {
-                // What is written is not filled with zeros before.
+                // Zero-fill only the gap before the new data.
                 bytes.resize(at, 0);
                 bytes.extend_from_slice(data);
             } else {
@@ -137,18 +137,18 @@ impl Disk {
         self.content().full = full;
     }
 
-    /// Whether it has behaved, or may behave, unlike a healthy disk.
+    /// Whether the disk has failed or is set up to fail.
     pub fn is_faulty(&self) -> bool {
         let content = self.content();
         content.failing > 0 || content.full != Full::No || content.frozen || content.freezes_in.is_some()
     }
 
-    /// The call during which it froze, if any.
+    /// Returns the call during which the disk froze, if any.
     pub fn frozen_at(&self) -> Option<Call> {
         self.content().frozen_at
     }
 
-    /// Complete content.
+    /// Returns the complete content of the disk.
     pub fn image(&self) -> Vec<u8> {
         self.content().cached.clone()
     }
@@ -237,7 +237,7 @@ impl Storage for Disk {
         self.content().change(Change::Resize(length))
     }
 
-    /// As on a real disk, data whose sync failed can still be read, and no later sync writes it.
+    /// Syncs the disk. As on a real disk, data from a failed sync can still be read, but no later sync persists it.
     fn sync(&self) -> Result<()> {
         let mut content = self.content();
         let outcome = content.call(Call::Sync);

@@ -36,13 +36,13 @@ const TIMEOUT: Time = 60 * SECOND;
 pub struct Growth {
     pub hosts: usize,
     pub endpoints: usize,
-    /// Messages and bytes on all links for one change, until every node has it, heartbeats included.
+    /// Messages and bytes on all links, including heartbeats, needed to replicate one change to every node.
     pub messages_per_change: u64,
     pub bytes_per_change: u64,
     /// Messages and bytes on all links for one second without changes.
     pub idle_messages_per_second: u64,
     pub idle_bytes_per_second: u64,
-    /// Simulated time until the last host had a change, in the worst case.
+    /// Longest simulated time that a change took to reach the last host.
     pub slowest: Time,
     /// Size of a snapshot of the state.
     pub snapshot_bytes: usize,
@@ -53,7 +53,8 @@ thread_local! {
     static READ: RefCell<(Vec<u8>, Shared)> = const { RefCell::new((Vec::new(), Shared::new())) };
 }
 
-/// State of a host. The hosts get the same snapshot, which is read once: their states share what no later change touches.
+/// State machine of a host. All hosts receive the same snapshot, which is decoded only once, so their states share all data that
+/// later changes do not touch.
 #[derive(Clone, Default)]
 struct HostState(Shared);
 
@@ -101,7 +102,7 @@ enum GrowthEvent {
 struct SimulatedCluster {
     groups: BTreeMap<NodeId, Group<HostState>>,
     now: Time,
-    /// By time, and in the order in which they were planned.
+    /// Pending events, ordered by time and then by the order in which they were scheduled.
     events: BTreeMap<(Time, u64), GrowthEvent>,
     planned: u64,
     messages: u64,
@@ -116,7 +117,7 @@ const LEADER: NodeId = NodeId(1);
 pub fn grow(hosts: usize, endpoints_each: usize) -> anyhow::Result<Growth> {
     let mut cluster = SimulatedCluster::default();
     cluster.found(hosts)?;
-    // The others would apply each change as well.
+    // Fill the state before the other hosts join, because they would otherwise apply each change too.
     let network = cluster.fill(hosts, endpoints_each)?;
     cluster.join(hosts)?;
     let (messages, bytes) = (cluster.messages, cluster.bytes);
@@ -165,7 +166,7 @@ impl SimulatedCluster {
         Ok(())
     }
 
-    /// Creates the leader, whose state has all hosts.
+    /// Creates the leader and registers all hosts in its state.
     fn found(&mut self, hosts: usize) -> anyhow::Result<()> {
         self.start(LEADER, InitialLog::founder(&Shared::new()))?;
         self.groups.get_mut(&LEADER).context("just started")?.campaign();
@@ -176,7 +177,7 @@ impl SimulatedCluster {
         self.until_level()
     }
 
-    /// Adds all others as learners, some of which are then promoted.
+    /// Adds all other hosts as learners, and then promotes some of them.
     fn join(&mut self, hosts: usize) -> anyhow::Result<()> {
         let others: Vec<NodeId> = (2..=hosts as u64).map(NodeId).collect();
         if others.is_empty() {
@@ -228,7 +229,7 @@ impl SimulatedCluster {
         Ok(network)
     }
 
-    /// Proposes a change in the name of `from`; a refusal ends the measurement.
+    /// Proposes a change on behalf of `from`. A rejection aborts the measurement.
     fn propose(&mut self, from: NodeId, change: SharedChange) -> anyhow::Result<()> {
         self.requests += 1;
         let request_id = RequestId(u128::from(self.requests).to_be_bytes());
@@ -265,7 +266,7 @@ impl SimulatedCluster {
             GrowthEvent::Deliver(bytes) => {
                 let message = Message::decode(&bytes)?;
                 let to = message.to;
-                // The first hosts lead; a new host does not know yet that they vote.
+                // The leader is one of the first hosts, and a new host does not yet know that they are voters.
                 let from = self.groups.get(&message.from).context("no host goes away")?;
                 let has_key = from.members().all_voters().any(|voter| voter == message.from);
                 let sender = Sender { node: message.from, has_key };

@@ -45,7 +45,7 @@ pub enum ClientRequest {
     Release {
         endpoint: u32,
     },
-    /// Rotates the token of voters. It is the only request whose repetition always changes the state.
+    /// Rotates the voters' join token. This is the only request that changes the state every time it is repeated.
     RotateToken,
     Read,
 }
@@ -73,7 +73,7 @@ pub enum Refusal {
     NetworkInUse,
     AlreadyLeased,
     AddressInUse,
-    /// A refusal that no operation of the simulator can cause.
+    /// A rejection that no simulated operation should cause.
     Unexpected(String),
 }
 
@@ -129,7 +129,7 @@ fn number(id: &[u8; 32]) -> u32 {
     u32::from_be_bytes([id[28], id[29], id[30], id[31]])
 }
 
-/// Command that adds a voter with an address of its own.
+/// Builds the command that adds a voter with a unique address.
 pub fn add_node(number: u32) -> SharedChange {
     let address = IpAddr::from(Ipv4Addr::from(0xc000_0001 + (number & 0xffff)));
     let info = NodeInfo {
@@ -145,7 +145,7 @@ pub fn add_node(number: u32) -> SharedChange {
     SharedChange::AddNode { info, role: Role::Voter }
 }
 
-/// Command that creates an overlay network.
+/// Builds the command that creates an overlay network.
 pub fn create_network(network: u32, name: &str, pools: Vec<PoolRequest>) -> SharedChange {
     SharedChange::CreateNetwork(CreateNetwork {
         id: NetworkId(id32(network)),
@@ -163,7 +163,7 @@ pub fn create_network(network: u32, name: &str, pools: Vec<PoolRequest>) -> Shar
 }
 
 impl ClientRequest {
-    /// The command for the cluster; `None` for a read.
+    /// Returns the cluster command for this request, or `None` for a read.
     pub fn command(&self, from: u64, asked_at: u64) -> Option<SharedCommand> {
         let change = match *self {
             ClientRequest::AddNode { number } => add_node(number),
@@ -229,10 +229,10 @@ impl From<Result<SharedApplied, Rejected>> for ClientAnswer {
 }
 
 impl View {
-    /// Reads the state.
+    /// Builds the view of a state.
     ///
     /// # Errors
-    /// The state assigns a resource twice.
+    /// If the state assigns a resource twice.
     pub fn of(shared: &Shared) -> Result<View, String> {
         let mut view = View { rotations: shared.token_epoch(Role::Voter), ..View::default() };
         let mut vnis = BTreeMap::new();
@@ -385,8 +385,8 @@ impl History {
         self.events.push(HistoryEvent::Return(number));
     }
 
-    /// Sets the final result of an operation whose client gave up, according to the final state of all nodes.
-    /// It took effect at any time since its call, or never.
+    /// Sets the result of an abandoned operation from the final state of all nodes. The operation may have taken effect at any
+    /// time after its call, or never.
     pub fn settle(&mut self, number: usize, answer: Option<ClientAnswer>) {
         match answer {
             Some(answer) => self.answer(number, answer),

@@ -17,7 +17,7 @@ pub enum HistoryEvent {
     Return(usize),
 }
 
-/// A state with its hash. Configurations share it, since most operations leave it as it is.
+/// A state with its hash. Configurations share the state, because most operations do not change it.
 struct HashedState<S> {
     state: Rc<S>,
     hash: u64,
@@ -55,15 +55,15 @@ impl<S> Hash for HashedState<S> {
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Configuration<S> {
     state: HashedState<S>,
-    /// In the order of their calls.
+    /// Pending operations in call order, each with whether it has taken effect.
     open: Vec<(usize, bool)>,
 }
 
-/// Checks a history. `step` applies an operation to a state, and returns it borrowed if the operation does not change it, or `None` if
-/// the operation cannot have had its result in that state.
+/// Checks that a history is linearizable. `step` applies an operation to a state and returns the new state, borrowed if it is
+/// unchanged. It returns `None` if the operation's result is impossible in that state.
 ///
 /// # Errors
-/// Index of the first event at which the history violates the specification.
+/// Returns the index of the first event at which the history violates the specification.
 pub fn check<S: Clone + Eq + Hash>(
     initial: S,
     events: &[HistoryEvent],
@@ -91,7 +91,7 @@ pub fn check<S: Clone + Eq + Hash>(
     Ok(())
 }
 
-/// All configurations reachable from here in which `op` has taken effect and is closed.
+/// Returns all configurations reachable from `configurations` in which `op` has taken effect and is no longer pending.
 fn happened<S: Clone + Eq + Hash>(
     configurations: HashSet<Configuration<S>>,
     op: usize,
@@ -130,7 +130,7 @@ mod tests {
     use super::HistoryEvent::{Call, Return};
     use super::*;
 
-    /// A register: operation `n` writes `Ok(value)` or reads `Err(value)`.
+    /// Checks the history of a register, in which each operation writes `Ok(value)` or reads `Err(value)`.
     fn register(events: &[HistoryEvent], operations: &[Result<u32, u32>]) -> Result<(), usize> {
         check(0u32, events, |state, op| match operations[op] {
             Ok(written) => Some(Cow::Owned(written)),
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn a_value_that_was_read_stays() {
-        // A write is in progress all the time, during two consecutive reads.
+        // One write stays in progress during two consecutive reads.
         let events = [Call(0), Call(1), Return(1), Call(2), Return(2), Return(0)];
         assert_eq!(register(&events, &[Ok(1), Err(0), Err(1)]), Ok(()));
         assert_eq!(register(&events, &[Ok(1), Err(1), Err(0)]), Err(4));

@@ -42,7 +42,7 @@ mod world;
 pub use growth::{Growth, grow};
 use world::World;
 
-/// Simulated time, microseconds.
+/// Simulated time in microseconds.
 pub type Time = u64;
 
 pub const MILLISECOND: Time = 1000;
@@ -75,7 +75,7 @@ pub enum Bug {
     AppliesRetries,
     /// Disks confirm syncs without performing them.
     LyingDisks,
-    /// A node that has lost its disk returns with its old id.
+    /// A node that has lost its disk returns with its old ID.
     WipedUnderOldNumber,
     /// After a crash, a node has the disk content of the previous crash.
     OldDisks,
@@ -92,7 +92,7 @@ pub struct Report {
     pub trace: u64,
 }
 
-/// Events that must occur in a small number of runs; otherwise they do not test enough.
+/// Events that must occur within a small number of runs. If one does not, the runs do not test enough.
 pub const HAS_TO_HAPPEN: [&str; 22] = [
     "operations",
     "operations given up",

@@ -1,5 +1,5 @@
-//! Votes and confirmations that nodes must not forget, whatever happens to them. Raft's election safety
-//! depends on them, and a violation is detected here long before it affects the state.
+//! Tracks the votes and acknowledgments that a node must remember across any failure. Raft's election safety depends on them, and
+//! this module detects a violation long before it affects the state.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ struct Said {
     term: u64,
     /// Vote in each term.
     votes: BTreeMap<u64, NodeId>,
-    /// Term of the leader that received the last confirmation, and index of the confirmed entry.
+    /// Term of the leader that received the last acknowledgment, and index of the acknowledged entry.
     confirmed: (u64, u64),
 }
 

@@ -1,5 +1,5 @@
-//! The state machine under test: that of the cluster, with a running hash over all applied entries. Nodes
-//! that applied different entries differ even if their states are equal.
+//! The state machine under test: the cluster's state machine, plus a running hash over all applied entries. The hash
+//! distinguishes nodes that applied different entries, even if their states are equal.
 
 use std::cell::Cell;
 
@@ -9,11 +9,11 @@ use vswitch_proto::id::RequestId;
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Shared, SharedApplied};
 
-/// With the injected bug, one of this many entries is skipped, counted over all nodes.
+/// The injected bug skips one in every `SKIPPED` entries, counted over all nodes.
 const SKIPPED: u64 = 200;
 
 thread_local! {
-    /// Entries since the bug was injected; `None` without it.
+    /// Number of entries since the bug was injected, or `None` if it is disabled.
     static PLANTED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 

@@ -31,7 +31,7 @@ pub type Outcome = <Subject as vswitch_consensus::StateMachine>::Outcome;
 #[derive(Debug)]
 pub enum Event {
     Tick(NodeId, u64),
-    /// A turn of a host, with the life in which it was scheduled.
+    /// A turn of a host, with the value that the host's `life` counter had when the turn was scheduled.
     Turn(NodeId, u64),
     Deliver {
         from: NodeId,
@@ -49,15 +49,15 @@ pub enum Event {
 
 pub struct SimulatedHost {
     pub disk: Disk,
-    /// `None` while the host is down.
+    /// The host's Raft group, or `None` while the host is down.
     pub group: Option<Group<Subject>>,
     pub tick: Time,
-    /// Number of crashes. Events of an earlier life are ignored.
+    /// Number of crashes so far. Events that were scheduled before the last crash are ignored.
     pub life: u64,
     pub stopped: bool,
-    /// Whether this node never returns.
+    /// Whether this node is permanently down.
     pub gone: bool,
-    /// Number of messages until it fails.
+    /// Number of messages until the host crashes.
     pub messages_left: Option<u32>,
     /// Disk content at the last crash, for the bug that restores it.
     image: Option<Vec<u8>>,
@@ -70,12 +70,12 @@ pub struct World {
     pub setup: Setup,
     pub rng: StdRng,
     pub now: Time,
-    /// By time, and in the order in which they were planned.
+    /// Pending events, ordered by time and then by the order in which they were scheduled.
     events: BTreeMap<(Time, u64), Event>,
     planned: u64,
     pub hosts: BTreeMap<NodeId, SimulatedHost>,
     pub blocked: BTreeSet<(NodeId, NodeId)>,
-    /// Nodes that have the key of the authority.
+    /// Nodes that hold the key of the certificate authority.
     keys: BTreeSet<NodeId>,
     pub weather: Weather,
     pub clients: Vec<Client>,
@@ -119,7 +119,7 @@ impl World {
         world
     }
 
-    /// Founds the cluster with host 1, lets the others join, injects faults, and repairs them.
+    /// Bootstraps the cluster on host 1, lets the other hosts join, injects faults, and repairs them.
     pub fn run(&mut self) -> Result<Report, String> {
         self.build(NodeId(1), InitialLog::founder(&Subject::default()))?;
         self.plan(0, Event::Admin);
@@ -370,7 +370,7 @@ impl World {
         inbox.into_iter().try_for_each(|(from, bytes)| self.deliver(from, node, bytes))
     }
 
-    /// Schedules a turn, if one is due, for when the disk is free.
+    /// Schedules a turn if the host has work to do, after a delay that simulates disk latency.
     pub fn touch(&mut self, node: NodeId) {
         let slow = self.rng.random_bool(0.1);
         let delay = self.rng.random_range(if slow { 1000..5000 } else { 20..400 });
@@ -396,7 +396,7 @@ impl World {
         let message = Message::decode(&bytes).map_err(|error| format!("{} to {}: {error}", from.0, to.0))?;
         let sender = Sender { node: from, has_key: self.keys.contains(&from) };
         match group.step(sender, message) {
-            // An order to start an election may arrive late, when another node leads.
+            // A request to start an election may arrive late, after another node has become leader.
             Ok(()) | Err(Dropped::Down | Dropped::InvalidMessage(InvalidMessage::NotTheLeader)) => {}
             // The sender was removed, or an election attempt raised its term above the cluster's.
             Err(Dropped::NotAllowed { role: SenderRole::NonMember, .. } | Dropped::Ahead { .. }) => {}
@@ -515,7 +515,7 @@ impl World {
         self.promises.is_kept(node, status.term, status.last)
     }
 
-    /// The leader with the highest term; there may be others that have not noticed their replacement yet.
+    /// Returns the leader with the highest term. Other nodes may not have noticed yet that they lost leadership.
     pub fn leader(&self) -> Option<NodeId> {
         let groups = self.hosts.iter().filter_map(|(node, host)| Some((*node, host.group.as_ref()?)));
         let leaders = groups.filter(|(_, group)| group.role() == RaftRole::Leader);
