@@ -1,4 +1,4 @@
-//! Limits per client of the daemon: clients that use up theirs do not affect others.
+//! The daemon's per-client limits. A client that exhausts its limits does not affect other clients.
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -13,7 +13,7 @@ use vswitch_tests::hung;
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
 
-/// File descriptors of the daemon. 256 allow 128 connections and 32 streams; one client may use a quarter of
+/// File descriptor limit of the daemon. A limit of 256 allows 128 connections and 32 streams, and one client may use a quarter of
 /// each.
 const DESCRIPTORS: u32 = 256;
 const CONNECTIONS_OF_CLIENT: usize = 32;
@@ -22,7 +22,7 @@ const STREAMS_OF_CLIENT: usize = 8;
 /// Path of the plugin's socket on the machine.
 const PLUGIN: &str = "/run/docker/plugins/vswitch.sock";
 
-/// Runs `vswitchctl` in its own session, which makes it another client.
+/// Runs `vswitchctl` in its own session, so that the daemon sees a different client.
 fn other(lab: &Lab, args: &str) -> String {
     lab.sh(&format!("setsid -w /mnt/vswitchctl {args}"))
 }
@@ -34,7 +34,7 @@ fn follow(lab: &Lab) -> anyhow::Result<Events> {
 /// Connects and sends `bytes`, an incomplete request.
 fn half(lab: &Lab, bytes: &[u8]) -> UnixStream {
     let mut stream = connect(&lab.socket()).expect("the daemon listens");
-    // The daemon may have closed it already in favour of a newer connection.
+    // The daemon may already have closed the connection in favor of a newer one.
     let _ = stream.write_all(bytes);
     stream
 }
@@ -69,7 +69,7 @@ fn one_client_cannot_take_all_streams() {
     assert_eq!(waits.output(), "137\n");
 }
 
-/// The daemon has the machine's default limit of file descriptors.
+/// The daemon runs with the machine's default file descriptor limit.
 #[test]
 fn twelve_hundred_event_streams_leave_room_for_others() {
     let lab = Lab::new();
@@ -91,7 +91,7 @@ fn twelve_hundred_event_streams_leave_room_for_others() {
     }
 }
 
-/// A shim that cannot be reached for lack of descriptors does not count as dead.
+/// A shim must not count as dead just because the daemon has no file descriptor left to reach it.
 #[test]
 fn a_thousand_event_streams_end_no_container() {
     let lab = Lab::with_descriptors(1024, &[]);
@@ -154,7 +154,7 @@ fn large_requests_have_places_of_their_own() {
             Request::new("POST", "/v1/networks/none-of-these/connect").json(&body).send(&lab.socket())?;
         let error: Error = serde_json::from_str(&answer.body)?;
         if error.kind != ErrorKind::Busy {
-            // It has replaced a newer request, which was refused.
+            // This request displaced one of the incomplete requests, so open another one.
             open.push(half(&lab, &large));
         }
         ensure!(error.kind == ErrorKind::Busy && error.message.contains("8 large requests"), "{error:?}");
@@ -163,7 +163,7 @@ fn large_requests_have_places_of_their_own() {
     lab.ok(&["network", "create", "small"]);
 }
 
-/// One client starts more containers than it may have under way, each of which hangs.
+/// One client starts more containers than its limit of concurrent changes allows, and each start hangs.
 #[test]
 fn changes_of_one_client_do_not_hold_up_those_of_another() {
     const UNDER_WAY: usize = 16;
@@ -195,7 +195,7 @@ fn half_calls_keep_no_engine_out() {
     let lab = Lab::with_descriptors(DESCRIPTORS, &["--docker-plugin"]);
     let socket = lab.path(PLUGIN);
     let call = Request::new("POST", "/Plugin.Activate").body("").to_bytes();
-    // The daemon creates this socket shortly after that of the API.
+    // The daemon creates this socket shortly after the API socket.
     eventually("the plugin listens", || connect(&socket).map(drop));
     let mut open = Vec::new();
     for _ in 0..100 {
@@ -210,8 +210,8 @@ fn half_calls_keep_no_engine_out() {
         Ok(())
     });
     drop(open);
-    // Idle connections may belong to the engine and are kept; further ones are refused with a message.
-    // Earlier ones may still have places, and then these are refused.
+    // Idle connections may belong to Docker, so the daemon keeps them and refuses further ones with a message. Some of these
+    // connections may be refused too, if earlier ones still count against the limit.
     let mut idle: Vec<UnixStream> = (0..24).map(|_| connect(&socket).unwrap()).collect();
     eventually("the limit of connections is reached", || {
         idle.push(connect(&socket)?);

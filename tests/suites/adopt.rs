@@ -27,7 +27,7 @@ fn in_netns(lab: &Lab, command: &str) -> String {
     lab.sh(&format!("ip netns exec outside {command}"))
 }
 
-/// Checks that an address answers in the namespace.
+/// Checks that an address replies to a ping from the namespace.
 fn ping(lab: &Lab, netns: &str, address: &str) {
     set_neighbor_patience(&lab.path(netns), PATIENT_NEIGHBOR_S);
     lab.sh(&format!("nsenter --net={netns} busybox ping -c 1 -W 30 {address}"));
@@ -78,7 +78,7 @@ fn a_namespace_is_adopted_by_its_process() {
     let links = lab.sh(&format!("nsenter --net=/proc/{pid}/ns/net ip -o link"));
     assert!(!links.contains("eth0"), "{links}");
     lab.assert_cannot_reach("lab", "10.3.0.3");
-    // The end of its namespace is noticed, and its address is free.
+    // The daemon notices that the namespace no longer exists, and frees its address.
     lab.ok(&["adopt", "--pid", &pid, "--name", "outside", "--net", "net", "--ip=10.3.0.9"]);
     drop(process);
     wait_until("it is no longer running", || lab.inspect("outside").state, |state| !state.running);
@@ -131,7 +131,7 @@ fn a_namespace_that_is_replaced_at_once_is_not_taken_for_the_old_one() {
         lab.sh("ip netns add outside");
         lab.ok(&["adopt", "--netns", "/run/netns/outside", "--name", "first"]);
         lab.sh("ip netns del outside; ip netns add outside");
-        // It fails, or applies to the first namespace, which no longer exists.
+        // This either fails or applies to the first namespace, which no longer exists.
         lab.ctl(&["network", "connect", "net", "first"]);
         let state = || lab.inspect("first").state;
         wait_until(&format!("the loss of the first namespace is noticed, round {round}"), state, |state| {
@@ -194,7 +194,7 @@ fn a_namespace_that_is_replaced_while_the_daemon_is_down_is_not_taken_for_the_ol
     lab.run_idle("next", &[&format!("--ip={}", addresses[0])]);
     ping(&lab, "/run/netns/kept", &addresses[0]);
 
-    // The new namespaces are adopted on request, which is persistent as well.
+    // `start` adopts the new namespaces, and that also survives a restart of the daemon.
     lab.ok(&["start", "by-path", "by-pid"]);
     for _ in 0..2 {
         for name in ["by-path", "by-pid", "kept"] {

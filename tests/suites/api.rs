@@ -139,7 +139,7 @@ fn a_body_over_the_limit_is_refused() {
             assert!(answer.status == 413 || answer.error().0 == ErrorKind::Invalid, "{answer:?}");
         }
     }
-    // A length without a body, and a chunked body without an end.
+    // Send a Content-Length without a body, and then a chunked body that never ends.
     let declared = Request::new("POST", "/v1/networks").header("Content-Length", "99999999999").to_bytes();
     let mut stream = connect(&lab.socket()).unwrap();
     stream.write_all(&declared).unwrap();
@@ -243,7 +243,7 @@ fn a_repeated_request_is_applied_once() {
     // A different key identifies a different request.
     let other = create_with_key(&lab, &key.replace('0', "1"), "/v1/networks", body);
     assert_eq!(other.error().0, ErrorKind::Conflict);
-    // A key is one request's: another kind of request is not answered with what the first one made.
+    // An idempotency key belongs to one request. A different request with the same key does not get the first one's result.
     let pruned = create_with_key(&lab, key, "/v1/networks/prune", "{}");
     assert_eq!(pruned.error().0, ErrorKind::Conflict);
     assert_eq!(names(&lab), ["bridge", "host", "net", "none"]);
@@ -284,7 +284,7 @@ fn of_concurrent_creations_of_one_name_exactly_one_wins() {
 #[test]
 fn a_prefix_of_an_id_has_to_be_unique() {
     let lab = Lab::new();
-    // There are enough networks that at least two ids begin with the same digit.
+    // There are enough networks that at least two IDs begin with the same digit.
     for i in 0..14 {
         lab.ok(&["network", "create", "--subnet", &format!("10.0.{i}.0/24"), &format!("net-{i}")]);
     }
@@ -304,7 +304,7 @@ fn a_prefix_of_an_id_has_to_be_unique() {
         // A name takes precedence over a prefix; none of these names is hexadecimal.
         assert_eq!(lab.http("GET", &format!("/v1/networks/{prefix}"), "").parsed::<Network>().id, network.id);
     }
-    // A reference that is both a name and the prefix of an id selects the name.
+    // A reference that is both a name and the prefix of an ID selects the name.
     let prefix = &all[0].id[..12];
     lab.ok(&["network", "create", "--subnet=10.0.100.0/24", prefix]);
     assert_eq!(lab.inspect_network(prefix).name, prefix);
@@ -312,7 +312,8 @@ fn a_prefix_of_an_id_has_to_be_unique() {
 
 #[test]
 fn the_socket_belongs_to_root_and_a_group() {
-    // In a user namespace, root's group is the user's, whose other members get no access; other groups do not exist.
+    // In a user namespace, root's group maps to the user's group, whose other members must not get access. No other groups exist
+    // there.
     let (mode, group) = if is_in_user_namespace() { (0o600, "root") } else { (0o660, "games") };
     let lab = Lab::new();
     let metadata = std::fs::metadata(lab.socket()).unwrap();

@@ -26,7 +26,7 @@ fn state(lab: &Lab) -> Vec<Value> {
         .collect()
 }
 
-/// Lines that differ, with each state as JSON.
+/// Formats both states as JSON and returns the lines that differ.
 fn difference(before: &[Value], after: &[Value]) -> String {
     let [before, after] =
         [before, after].map(|state| serde_json::to_string_pretty(state).expect("it is JSON"));
@@ -60,7 +60,7 @@ fn lab() -> Lab {
     lab
 }
 
-/// Commands that must fail: with which exit code, and with which texts in the error message.
+/// Commands that must fail, each with its exit code and the fragments that its error message must contain.
 const WRONG: &[(&[&str], i32, &[&str])] = &[
     // Names that are unknown or taken.
     (&["network", "create", "net"], CONFLICT, &["net"]),
@@ -83,7 +83,7 @@ const WRONG: &[(&[&str], i32, &[&str])] = &[
     (&["rm", "nobody"], NOT_FOUND, &["nobody"]),
     (&["rm", "-f", "nobody"], NOT_FOUND, &["nobody"]),
     (&["fdb", "show", "nope"], NOT_FOUND, &["nope"]),
-    // Names that are none.
+    // Invalid names.
     (&["network", "create", "two words"], USAGE, &["two words"]),
     (&["network", "create", ""], USAGE, &["name"]),
     (&["network", "create", "-d", "bridge", "../etc"], USAGE, &["../etc"]),
@@ -111,7 +111,7 @@ const WRONG: &[(&[&str], i32, &[&str])] = &[
     ),
     (&["network", "create", "--subnet=10.7.0.0/24", "--aux-address=r=10.8.0.9", "new"], USAGE, &["10.8.0.9"]),
     (&["network", "create", "--gateway=10.8.0.1", "new"], USAGE, &["subnet"]),
-    // Addresses that are outside or in use.
+    // Addresses that are outside the subnet or in use.
     (&["run", "-d", "--net=net", "--ip=10.9.0.2"], USAGE, &["10.9.0.2", "10.5.0.0/24"]),
     (&["run", "-d", "--net=net", "--ip=10.5.0.0"], USAGE, &["10.5.0.0"]),
     (&["run", "-d", "--net=net", "--ip=10.5.0.255"], USAGE, &["10.5.0.255"]),
@@ -126,7 +126,7 @@ const WRONG: &[(&[&str], i32, &[&str])] = &[
     (&["network", "connect", "--ip=10.6.0.9", "net", "b"], USAGE, &["10.6.0.9"]),
     (&["run", "-d", "--net=tiny"], CONFLICT, &["tiny"]),
     (&["network", "connect", "tiny", "a"], CONFLICT, &["tiny"]),
-    // Changes that conflict with what is.
+    // Changes that conflict with the current state.
     (&["network", "connect", "net", "a"], CONFLICT, &["a", "net"]),
     (&["network", "connect", "host", "a"], CONFLICT, &["host"]),
     (&["network", "disconnect", "bridge", "a"], CONFLICT, &["a", "bridge"]),
@@ -139,7 +139,7 @@ const WRONG: &[(&[&str], i32, &[&str])] = &[
     (&["exec", "gone", "true"], CONFLICT, &["gone"]),
     (&["attach", "gone"], CONFLICT, &["gone"]),
     (&["kill", "gone"], CONFLICT, &["gone"]),
-    // Formats, signals and sources that are wrong.
+    // Invalid formats, signals and sources.
     (&["network", "ls", "--format={{.Nam"], USAGE, &["{{.Nam"]),
     (&["network", "ls", "--format={{.NoSuchKey}}"], USAGE, &["NoSuchKey"]),
     (&["network", "ls", "--format={{template \"x\"}}"], USAGE, &["template"]),
@@ -157,7 +157,7 @@ const WRONG: &[(&[&str], i32, &[&str])] = &[
     (&["adopt", "--netns=/etc/hostname", "--name=new"], USAGE, &["/etc/hostname"]),
     (&["run", "-d", "--rootfs=/no/such/directory"], USAGE, &["/no/such/directory"]),
     (&["fdb", "add", "net", "02:00:00:00:00:99", "b"], CONFLICT, &["b"]),
-    // Options of networks that are wrong.
+    // Invalid network options.
     (&["network", "create", "-o", "vswitch.egress.deny=everything", "new"], USAGE, &["everything"]),
     (
         &["network", "create", "-o", "vswitch.port-security=on", "new"],
@@ -165,7 +165,7 @@ const WRONG: &[(&[&str], i32, &[&str])] = &[
         &["registered (the default), strict or off"],
     ),
     (&["network", "create", "-o", "vswitch.servers=dns", "new"], USAGE, &["dhcp, router, or both"]),
-    // Command lines that are wrong.
+    // Invalid command lines.
     (&["netwrk"], USAGE, &["netwrk"]),
     (&["network", "list", "--nope"], USAGE, &[]),
     (&["network", "ls", "--nope"], USAGE, &["--nope"]),

@@ -1,4 +1,4 @@
-//! Nodes behind a one-to-one NAT, like cloud machines with a public address. The NAT is nftables on a machine of its own.
+//! Nodes behind a one-to-one NAT, like cloud machines with a public address. The NAT is nftables on a separate machine.
 
 use std::process::Command;
 
@@ -14,7 +14,7 @@ with_each_interface!(overlay_networks_work_behind_a_nat,);
 /// The private address of every machine behind a NAT. The other machines have no route to it.
 const PRIVATE: &str = "172.31.0.5";
 
-/// Adds a machine behind a NAT whose public address is that of the next index, and starts its daemon. Returns the NAT.
+/// Adds a machine behind a NAT, starts its daemon, and returns the NAT host. The public address is the next free cluster address.
 fn add_behind_nat(cluster: &mut Cluster, arguments: &[&str]) -> Host {
     let index = cluster.labs.len();
     let (nat, machine, public) = (cluster.plug(index), Host::new(), address(index));
@@ -29,7 +29,7 @@ fn add_behind_nat(cluster: &mut Cluster, arguments: &[&str]) -> Host {
          nft add rule ip cloud in ip daddr {public} dnat to {PRIVATE}
          nft add rule ip cloud out ip saddr {PRIVATE} snat to {public}"
     ));
-    // An MTU other than the default shows that it is read from this interface.
+    // A non-default MTU proves that the daemon reads the MTU from this interface.
     machine.sh(&format!(
         "ip address add {PRIVATE}/24 dev u0; ip link set u0 mtu 1460 up; ip route add default via 172.31.0.1"
     ));

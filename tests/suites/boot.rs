@@ -1,4 +1,5 @@
-//! Hosts that lose their power at any moment, and boot again: what should run runs and is reached, and nothing else is left.
+//! Hosts that lose power at random moments and reboot. Afterward, every container that should run must be running and reachable,
+//! and nothing else may be left.
 //!
 //! `BOOT_SEED=n cargo nextest run -p vswitch-tests boot::` repeats one seed. `make soak` runs many.
 
@@ -22,7 +23,7 @@ use vswitch_tests::rootless::User;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Host, Lab, Outside};
 
-/// Latest moment of a power cut after the first command of a period.
+/// Maximum time in milliseconds from the first command after a boot to the next power cut.
 const PERIOD_MS: u64 = 600;
 
 const POLICIES: [&str; 5] = ["no", "on-failure", "on-failure:100", "unless-stopped", "always"];
@@ -31,12 +32,12 @@ const POLICIES: [&str; 5] = ["no", "on-failure", "on-failure:100", "unless-stopp
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Is {
     Running,
-    /// Stopped by hand.
+    /// Stopped by a command.
     Stopped,
-    /// Ended by a power cut, and not started since.
+    /// Killed by a power cut, and not started since.
     Cut,
     Removed,
-    /// The power went during a command about it.
+    /// The power was cut during a command that changes the container.
     Unknown,
 }
 
@@ -44,12 +45,12 @@ enum Is {
 struct Member {
     policy: &'static str,
     is: Is,
-    /// Its address in the default network, once it is known.
+    /// The container's address in the default network, once it is known.
     address: Option<String>,
 }
 
 impl Member {
-    /// Condition after a boot.
+    /// Returns the expected state after a boot.
     fn after_boot(&self) -> Is {
         match (self.is, self.policy) {
             (Is::Running | Is::Cut, "no") => Is::Cut,
@@ -61,7 +62,7 @@ impl Member {
 
 type Members = BTreeMap<String, Member>;
 
-/// Changes a container, and returns what it is afterwards.
+/// Applies a random change to a container, and returns its new expected state.
 fn change(host: &Host, power: &Power, name: &str, member: &Member, random: &mut StdRng) -> Is {
     let (command, then): (Vec<&str>, Is) = match member.is {
         Is::Running => match random.random_range(0..3) {
@@ -77,13 +78,13 @@ fn change(host: &Host, power: &Power, name: &str, member: &Member, random: &mut 
         }
     };
     let output = host.ctl(&command);
-    // Of a container that nothing is known of there may be none.
+    // A container in an unknown state may not exist.
     let is_done = output.code == 0 || (member.is == Is::Unknown && output.code == 3);
     assert!(is_done || power.is_off(), "{command:?}: {output:?}");
     if is_done { then } else { Is::Unknown }
 }
 
-/// Changes containers until the power goes.
+/// Changes containers until the power is cut.
 fn live(lab: &Lab, power: &Power, members: &mut Members, random: &mut StdRng) {
     let names: Vec<String> = members.keys().cloned().collect();
     while !power.is_off() {
@@ -105,12 +106,12 @@ fn is_as_expected(member: &Member, state: &str) -> bool {
         Is::Running => state == "running",
         Is::Stopped | Is::Cut => state == "exited",
         Is::Removed => state == "removed",
-        // Whatever it is, it is not on its way to something else.
+        // Any state is acceptable, as long as it is stable.
         Is::Unknown => state != "restarting",
     }
 }
 
-/// Waits until all containers are as they should be, and returns the names of those that run.
+/// Waits until all containers are in their expected state, and returns the names of the running ones.
 fn settled(lab: &Lab, members: &Members) -> Vec<String> {
     eventually("everything runs that should, and nothing else", || {
         let listed = listed(lab)?;
@@ -124,7 +125,7 @@ fn settled(lab: &Lab, members: &Members) -> Vec<String> {
     })
 }
 
-/// Checks that all containers are as they should be, reach each other, and that nothing else is there.
+/// Checks that all containers are in their expected state and reach each other, and that nothing else is left.
 fn check(lab: &Lab, members: &mut Members) {
     let running = settled(lab, members);
     for name in &running {
@@ -141,7 +142,7 @@ fn check(lab: &Lab, members: &mut Members) {
         let shims = lab.sh("pgrep vswitch-shim || true").lines().count();
         ensure!(shims == running.len(), "{shims} shims for {running:?}");
         let (directories, containers) = (lab.sh("ls /tmp/vswitch/containers"), listed(lab)?);
-        // One whose first start was cut off may have none.
+        // A container whose first start was interrupted may have no directory.
         let mut unknown =
             directories.lines().filter(|id| !containers.iter().any(|container| container.id == **id));
         ensure!(unknown.next().is_none(), "{directories} are more than those of {containers:?}");
@@ -151,7 +152,7 @@ fn check(lab: &Lab, members: &mut Members) {
     });
 }
 
-/// Cuts the power `cuts` times, at moments that the seed chooses.
+/// Cuts the power `cuts` times, at moments determined by the seed.
 fn run(seed: u64, cuts: u32) {
     println!("BOOT_SEED={seed}");
     let mut machine = Machine::new(seed, &[]);
@@ -182,7 +183,7 @@ fn run(seed: u64, cuts: u32) {
     }
 }
 
-/// Parts of a host, which appear in any order after a boot.
+/// Components of a host that can come up in any order after a boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
     Daemon,
@@ -192,7 +193,7 @@ enum Part {
     Vpn,
     /// The file system with a container's volume.
     Disk,
-    /// The daemon of an ordinary user.
+    /// A rootless daemon.
     UsersDaemon,
     /// Docker, Podman and Kubernetes, which start their containers.
     Runtimes,
@@ -210,7 +211,7 @@ const NAME: &str = "service.example";
 /// A web server on port 80.
 const WEB: &str = "echo a page from outside >/tmp/index.html; exec busybox httpd -f -p 80 -h /tmp";
 
-/// Containers with what each needs of the host or of another one.
+/// Containers that each depend on a component of the host or on another container.
 const RESIDENTS: [(&str, &[&str], &str); 6] = [
     ("web", &["--restart=on-failure", "-p=8080:80"], WEB),
     ("owner", &["--restart=always", "-p=10.8.0.1:8081:80"], "sleep 100000"),
@@ -224,7 +225,7 @@ const RESIDENTS: [(&str, &[&str], &str); 6] = [
     ("two", &["--restart=on-failure:3", "--net=shared"], "sleep 100000"),
 ];
 
-/// A host with everything on it, and the world around it.
+/// A host with all components, and the external network around it.
 struct House {
     outside: Outside,
     _names: NameServer,
@@ -269,7 +270,7 @@ impl House {
         User::new(lab);
         let mut parts = PARTS;
         parts.shuffle(&mut self.machine.random);
-        // Calls of the runtimes wait for the daemon.
+        // The runtimes' plugin calls wait for the daemon, so the daemon must start first.
         let place = |wanted: Part| parts.iter().position(|part| *part == wanted).expect("it is one of them");
         let (daemon, runtimes) = (place(Part::Daemon), place(Part::Runtimes));
         if runtimes < daemon {
@@ -279,7 +280,7 @@ impl House {
         parts.into_iter().for_each(|part| self.appears(part));
     }
 
-    /// Makes the containers, each of which is to run for ever.
+    /// Creates the containers, all of which are meant to run forever.
     fn furnish(&mut self) {
         let lab = self.machine.lab();
         lab.ok(&["cluster", "init"]);
@@ -290,7 +291,7 @@ impl House {
         User::new(lab).ok(&["run", "-d", "--name=own", "--restart=always", "--", "sleep", "100000"]);
     }
 
-    /// Waits until every container runs, and reaches what it needs.
+    /// Waits until every container is running and reaches what it depends on.
     fn check(&mut self) {
         let lab = self.machine.lab();
         eventually("all containers run", || {
@@ -333,14 +334,14 @@ impl House {
     }
 }
 
-/// Cuts the power of a host with everything on it, while that goes on or just begins again.
+/// Cuts the power of a host with all components, either while everything is running or while it is still starting.
 fn run_house(seed: u64, cuts: u32) {
     let mut house = House::new(seed);
     house.boot();
     house.furnish();
     house.check();
     for _ in 0..cuts {
-        // Some hosts lose their power again before everything runs.
+        // Sometimes the power is cut again before everything is running.
         for _ in 0..house.machine.random.random_range(0..2) {
             house.machine.reboot();
             house.boot();
@@ -380,7 +381,7 @@ fn a_host_comes_back_in_whatever_order_its_parts_appear() {
     run_seeds(one_seed(), |seed| run_house(seed, 3));
 }
 
-/// Runs consecutive seeds for `SOAK_SECONDS`, or without an end. `BOOT_SEED` sets the first one.
+/// Runs consecutive seeds for `SOAK_SECONDS`, or forever if that is not set. `BOOT_SEED` sets the first seed.
 #[test]
 #[ignore = "minutes: make soak"]
 fn soak_boots() {

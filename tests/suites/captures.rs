@@ -1,4 +1,4 @@
-//! `vswitchctl capture`: what is in its files, and what is left of it afterwards.
+//! `vswitchctl capture`: the content of capture files, and cleanup after a capture.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -54,7 +54,7 @@ fn a_capture_follows_a_network_and_leaves_nothing_behind() {
     let before = packet_sockets(&lab, "a");
     let running = capture(&lab, &["net"]);
     assert_eq!(packet_sockets(&lab, "a"), before + 1);
-    // One that comes later is captured too, and one that goes is not held.
+    // A container that starts later is captured too, and the capture does not keep a removed container alive.
     lab.run_idle("b", &["--net=net"]);
     eventually("it has begun to capture the new container", || {
         ensure!(packet_sockets(&lab, "b") == before + 1);
@@ -84,14 +84,14 @@ fn a_capture_follows_a_network_and_leaves_nothing_behind() {
 #[test]
 fn a_capture_of_many_interfaces_begins() {
     let lab = Lab::new();
-    // More than there is room for in the queue to the client, which does not read yet.
+    // Use more interfaces than the queue to the client can hold before the client starts reading.
     for number in 0..20 {
         lab.run_idle(&format!("c{number}"), &[]);
     }
     let timed = lab.ctl(&["capture", "bridge", "--duration=1", "-w", FILE]);
     assert_eq!(timed.code, 0, "{timed:?}");
 
-    // All captures share the places for interfaces, and give them back.
+    // All captures share one limit on the number of interfaces, and release their share when they stop.
     let running = [(); 3].map(|()| capture(&lab, &["bridge"]));
     assert!(lab.fails(&["capture", "bridge"], 1).contains("at most 64 interfaces can be captured"));
     let of_one = capture(&lab, &["c0"]);
@@ -109,7 +109,7 @@ fn a_captured_frame_has_its_vlan_tag() {
     lab.run_idle("a", &[]);
     lab.run_idle("b", &[]);
     let running = capture(&lab, &["b"]);
-    // The kernel takes the tag out of each frame that it receives.
+    // The kernel strips the VLAN tag from each frame that it receives.
     let tagged = [&[0x20, 7][..], &ETHERTYPE.to_be_bytes(), b"tagged"].concat();
     let sender = Packet::open(&lab.netns("a"), "eth0");
     let (to, from) = (lab.mac("b", "bridge"), lab.mac("a", "bridge"));
@@ -125,7 +125,7 @@ fn a_captured_frame_has_its_vlan_tag() {
 
 #[test]
 fn frames_that_a_capture_has_lost_are_counted() {
-    /// More than all buffers between a container and a client that does not read have room for.
+    /// More frames than fit into all buffers between a container and a client that does not read.
     const MANY: u32 = 40_000;
     let lab = Lab::new();
     lab.run_idle("a", &[]);
@@ -135,7 +135,7 @@ fn frames_that_a_capture_has_lost_are_counted() {
     let to_nobody = frame(MacAddr([2, 0, 0, 0, 0, 9]), own, ETHERTYPE, &[7; 1400]);
     let sent = (0..MANY).filter(|_| sender.send(&to_nobody).is_ok()).count();
     running.resume();
-    // The last frame is in the file after all that waited.
+    // Once the last frame is in the file, all queued frames have been written too.
     eventually("the last frame is in the file", || {
         sender.send(&frame(own, own, ETHERTYPE, b"the end"))?;
         let found = fs::read(lab.path(FILE))?;
@@ -146,12 +146,12 @@ fn frames_that_a_capture_has_lost_are_counted() {
     let (captured, lost) = tally(&told);
     assert!(lost > 0 && captured + lost > sent, "{told}, {sent} were sent");
 
-    // One signal is enough while frames come.
+    // One signal stops the capture, even while frames keep arriving.
     let running = capture(&lab, &["a"]);
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
-            // It ends after a failure, too.
+            // Limit the number of frames, so that this thread also exits if the test fails.
             let frames = (0..5_000_000).take_while(|_| !is_over.load(Relaxed));
             frames.for_each(|_| drop(sender.send(&to_nobody)));
         });
@@ -163,7 +163,7 @@ fn frames_that_a_capture_has_lost_are_counted() {
 
 #[test]
 fn an_interrupted_capture_has_all_frames_up_to_then() {
-    /// More than the client's connection has room for.
+    /// More frames than the client's connection can buffer.
     const MANY: usize = 1500;
     let lab = Lab::new();
     lab.run_idle("a", &[]);
@@ -208,7 +208,7 @@ fn an_interrupted_capture_has_all_frames_up_to_then() {
 fn a_capture_ends_with_the_program_that_reads_it() {
     let lab = Lab::new();
     lab.run_idle("a", &[]);
-    // No frame comes that could not be written.
+    // No frames arrive, so the capture must notice the closed pipe without a failed write.
     let mut piped = Process::spawn(&lab, &["sh", "-c", "/mnt/vswitchctl capture a | head -c 4 | wc -c"]);
     assert_eq!((piped.wait(), piped.output().trim()), (0, "4"));
     let unknown = lab.http("DELETE", "/v1/capture/7", "");
@@ -219,7 +219,7 @@ fn a_capture_ends_with_the_program_that_reads_it() {
 fn a_capture_goes_on_without_its_terminal_if_it_is_told_to() {
     let lab = Lab::new();
     lab.run_idle("a", &[]);
-    // As nohup(1) does.
+    // Ignore SIGHUP, as nohup(1) does.
     let script = format!("trap '' HUP; exec /mnt/vswitchctl capture -w {FILE} a");
     let running = capture_by(&lab, &["sh", "-c", &script]);
     running.signal("HUP");

@@ -40,8 +40,8 @@ fn wait_for_node(lab: &Lab, name: &str, is_so: impl Fn(&Node) -> bool) {
     });
 }
 
-/// Runs a command that a node refuses, until its error has all of these parts. On a busy machine the connection to the
-/// other node may break first.
+/// Retries a command that another node must refuse, until its error contains all of `parts`. On a busy machine, the connection to
+/// that node may break before the refusal arrives.
 fn refused(lab: &Lab, args: &[&str], code: i32, parts: &[&str]) {
     eventually(&format!("vswitchctl {args:?} is refused for {parts:?}"), || {
         let output = lab.ctl(args);
@@ -55,7 +55,7 @@ fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o7777
 }
 
-/// Value of a heading in a report.
+/// Returns the value that follows a label in a report.
 fn value<'a>(report: &'a str, heading: &str) -> &'a str {
     let line = report.lines().find(|line| line.starts_with(heading));
     line.map(|line| line[heading.len()..].trim()).unwrap_or_else(|| panic!("no {heading} in {report}"))
@@ -99,7 +99,7 @@ fn a_cluster_is_founded_and_joined_as_the_output_says() {
     assert_eq!(mode(&one.path(TOKEN)), 0o600);
     let learner = std::fs::read_to_string(one.path(TOKEN)).unwrap();
     std::fs::copy(one.path(TOKEN), three.path(TOKEN)).unwrap();
-    // One reachable address of several is sufficient, even if that node does not lead.
+    // One reachable address out of several is enough, even if that node is not the leader.
     let joined = three.ok(&join("10.8.0.99:1,10.8.0.2"));
     assert_eq!(joined, "This node has joined the cluster as node 3, a learner.\n");
     wait_for_node(one, "host1", |node| node.role == Role::Voter);
@@ -114,7 +114,7 @@ fn a_cluster_is_founded_and_joined_as_the_output_says() {
         assert_eq!(mode(&data), 0o700);
         for file in std::fs::read_dir(&data).unwrap() {
             let path = file.unwrap().path();
-            // A file that was being replaced is gone.
+            // A temporary file may have been removed since it was listed.
             let Ok(metadata) = std::fs::metadata(&path) else { continue };
             assert_eq!(metadata.permissions().mode() & 0o7777, 0o600, "{}", path.display());
         }
@@ -129,7 +129,7 @@ fn a_cluster_is_founded_and_joined_as_the_output_says() {
 fn commands_show_the_state_of_the_cluster() {
     let cluster = Cluster::joined(3);
     let lab = &cluster.labs[1];
-    // On a busy machine the leadership moves now and then, and nodes are late to answer.
+    // On a busy machine, the leader changes occasionally and nodes respond late.
     eventually("the leader is shown everywhere", || {
         let leader = format!("host{}", cluster.leader(1));
         let status = lab.ok(&["cluster", "status"]);
@@ -215,14 +215,14 @@ fn tokens_are_refused_for_what_they_are() {
     }
     refuses(&"x".repeat(5000), 2, &["more than 4096 bytes"]);
     assert!(fresh.fails(&["cluster", "join", "--token-file=/nowhere", "10.8.0.1"], 1).contains("/nowhere"));
-    // Addresses without a node, and of a node in another cluster.
+    // Try an address where no node listens, and the address of a node in another cluster.
     std::fs::write(fresh.path(TOKEN), &good).unwrap();
     refused(fresh, &join("10.8.0.1:9"), 1, &["check the address"]);
     refused(fresh, &join("10.8.0.2"), 1, &["no certificate from this cluster"]);
     assert!(fresh.fails(&join("no-such-host.invalid"), 3).contains("no-such-host.invalid"));
     assert_eq!(fresh.ok(&["cluster", "status"]), "State:    in no cluster\n");
     assert_eq!(nodes(one).unwrap().len(), 1, "no node has joined");
-    // The token is read from standard input, with its line end.
+    // The token is read from standard input, including its trailing newline.
     let words = ["cluster", "join", "--token-file", "-", "10.8.0.1"];
     let joined = fresh.ctl_with_input(&words, good.as_bytes());
     assert_eq!((joined.code, joined.stderr.as_str()), (0, ""), "{joined:?}");
@@ -246,11 +246,11 @@ fn a_host_joins_at_its_start() {
     wait_for_node(&cluster.labs[0], "host2", |node| node.role == Role::Voter);
     late.wait_for_log("others may read the join token");
 
-    // A member needs neither another join nor the token.
+    // A node that is already a member does not join again and does not need the token.
     assert_eq!(late.term(), 0);
     std::fs::remove_file(late.path(TOKEN)).unwrap();
     let before = late.log().len();
-    // Its address comes later, as that of a VPN. Containers do not wait for it.
+    // The listen address appears later, as with a VPN. Containers do not wait for it.
     late.sh("ip address del 10.8.0.3/24 dev u0");
     late.start();
     late.run_idle("b", &[]);
@@ -368,7 +368,7 @@ fn nodes_are_removed_as_far_as_the_quorum_allows() {
     cluster.labs[0].fails(&["cluster", "update-addr", "host9", "10.8.0.9"], 3);
     assert_eq!(cluster.labs[0].ok(&["cluster", "update-addr", "host2", "10.8.0.33:1234"]), "");
     wait_for_node(&cluster.labs[1], "host2", |node| node.address == "10.8.0.33:1234".parse().unwrap());
-    // The node corrects it when it returns.
+    // The node corrects its address when it comes back.
     cluster.labs[2].start();
     wait_for_node(&cluster.labs[0], "host2", |node| node.address.ip() == address(2));
     wait_for_node(&cluster.labs[0], "host2", |node| node.state == NodeState::Ready);
@@ -377,7 +377,7 @@ fn nodes_are_removed_as_far_as_the_quorum_allows() {
     wait_for_node(&cluster.labs[0], "host2", |node| node.state == NodeState::Down);
     let removed = cluster.labs[0].ctl(&["node", "rm", "host2", "host9"]);
     if removed.code == 5 {
-        // A busy machine had no leader for a while. The node may be removed all the same.
+        // On a busy machine, the cluster had no leader for a while. The node may have been removed anyway.
         cluster.labs[0].ok_again(&["node", "rm", "host2"]);
     } else {
         assert_eq!((removed.code, removed.stdout.as_str()), (3, "host2\n"), "{removed:?}");
@@ -415,7 +415,7 @@ fn networks_and_the_lans_of_all_hosts_have_different_subnets() {
         first.ok(&["network", "create", "-d", "overlay", "new"]);
         let subnet = first.inspect_network("new").ipam.config[0].subnet.clone();
         if subnet != "10.0.2.0/24" {
-            // The node tells of its LAN a moment after it has joined.
+            // A node reports its LAN shortly after it has joined.
             first.ok(&["network", "rm", "new"]);
         }
         ensure!(subnet == "10.0.2.0/24", "{subnet}");
@@ -538,7 +538,7 @@ fn snapshots_are_saved_looked_at_and_restored() {
     let restored = fresh.ok(&["cluster", "snapshot", "restore", file]);
     assert!(restored.starts_with(&format!("Cluster restored from {file}: this is node ")), "{restored}");
     assert!(restored.contains("vswitchctl cluster join --token vswitch-1-voter-"), "{restored}");
-    // It has replaced a node whose containers it does not have.
+    // The restored node replaces the old one but does not have its containers, so their addresses are freed.
     let network = || fresh.inspect_network("net");
     wait_until("the addresses of the others are free", network, |network| network.containers.is_empty());
     assert_eq!(fresh.ok(&["node", "ls", "--format={{.Hostname}}"]), "host2\n");

@@ -1,4 +1,4 @@
-//! The plugin for runtimes with the Container Network Interface: every step of the specification, with right and wrong input.
+//! The CNI plugin: every operation in the specification, with valid and invalid input.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,7 +29,7 @@ fn a_pod_has_its_interface_from_add_to_del() {
         })
     );
     assert!(web.run(&lab, "ip -o addr show net7").contains("10.5.0.2/24"));
-    // All commands show it like any other container, and it is found by its name.
+    // The pod is listed like any other container, and its name resolves.
     lab.run_idle("lab", &["--net=pods"]);
     lab.assert_reaches("lab", "web");
     web.run(&lab, "busybox ping -c 1 -W 30 10.5.0.1");
@@ -43,7 +43,7 @@ fn a_pod_has_its_interface_from_add_to_del() {
         members.values().map(|member| (member.name.as_str(), member.owner.as_str())).collect();
     assert_eq!(owners, [("lab", ""), ("web", "cni")].into());
     assert_eq!(lab.inspect("web").config.labels["io.kubernetes.pod.namespace"], "default");
-    // The runtime removes it, not the user, for as long as something runs there.
+    // While a process runs in the container, only the runtime may remove it, not the user.
     let mut program = Process::spawn(&lab, &["nsenter", "--net=/run/netns/web", "sleep", "100000"]);
     wait_until("the program is in the container", || lab.sh("ip netns pids web"), |pids| !pids.is_empty());
     assert!(lab.fails(&["rm", "-f", "web"], 4).contains("is run by cni"));
@@ -94,7 +94,7 @@ fn every_step_says_what_is_wrong() {
         let (misspelt, invalid) =
             (pod.with("subnt", json!("10.0.0.0/24")), pod.with("subnet", json!("10.0.0.0/240")));
         if ["DEL", "GC"].contains(&step) {
-            // What ADD refused for such a key can be removed.
+            // DEL and GC must succeed even with a configuration that ADD rejects.
             let of_ipam = pod.with("ipam", json!({ "type": "vswitch", "network": "blue" }));
             for config in [misspelt, invalid, of_ipam, pod.with("name", json!("a b"))] {
                 config.with("cni.dev/valid-attachments", json!([])).does(&lab, step);
@@ -108,7 +108,7 @@ fn every_step_says_what_is_wrong() {
             &["not a JSON object"],
         );
     }
-    // These steps came with version 1.1.0.
+    // These operations were added in CNI 1.1.0.
     for step in ["GC", "STATUS"] {
         pod.with("cniVersion", json!("1.0.0")).fails(&lab, step, 1);
     }
@@ -120,7 +120,7 @@ fn every_step_says_what_is_wrong() {
     assert!(pod.fails(&lab, "GC", 7).contains("cni.dev/valid-attachments is missing"));
     assert!(pod.with("prevResult", json!("none")).fails(&lab, "ADD", 7).contains("prevResult"));
     pod.with("prevResult", json!({ "cniVersion": "1.1.0" })).fails(&lab, "CHECK", 3);
-    // Nothing of all this is left.
+    // None of these calls left anything behind.
     assert_eq!(lab.ok(&["ps", "-aq"]), "");
     assert_eq!(pod.does(&lab, "VERSION")["supportedVersions"], json!(["0.4.0", "1.0.0", "1.1.0"]));
 }
@@ -130,7 +130,7 @@ fn settings_of_a_network_that_exists_are_compared() {
     let lab = Lab::new();
     let pod = Pod::new(&lab, "pod").with("options", json!({ "vswitch.egress": "off" }));
     pod.does(&lab, "ADD");
-    // The next pod of the same file, and one of a file that says less.
+    // Add another pod with the same configuration, and a pod whose configuration omits these settings.
     Pod { config: pod.config.clone(), ..Pod::new(&lab, "next") }.does(&lab, "ADD");
     Pod::new(&lab, "plain").does(&lab, "ADD");
     let other = Pod { config: pod.config.clone(), ..Pod::new(&lab, "other") };
@@ -157,12 +157,12 @@ fn an_interface_that_exists_is_not_added_again() {
     let first = pod.does(&lab, "ADD");
     assert_says(&pod.fails(&lab, "ADD", 11), &["already connected"]);
     pod.with("prevResult", first).does(&lab, "CHECK");
-    // Neither is one of another program taken.
+    // An interface that another program created is not taken over either.
     let other = Pod::new(&lab, "other");
     other.run(&lab, "ip tuntap add eth0 mode tap");
     assert_says(&other.fails(&lab, "ADD", 100), &["eth0"]);
     assert_eq!(lab.ok(&["ps", "-a", "--format={{.Names}}"]), "pod\n");
-    // The container has another interface in another network, and keeps it when the first goes.
+    // The container gets a second interface in another network, and keeps it when the first is removed.
     let second = Pod { interface: "eth1".into(), ..pod.clone() };
     let second = second.with("name", json!("more")).with("subnet", json!("10.6.0.0/24"));
     let added = second.does(&lab, "ADD");
@@ -202,7 +202,7 @@ fn results_have_the_form_of_the_version_and_follow_those_of_others() {
     let added = old.does(&lab, "ADD");
     assert_eq!(added["ips"][0]["version"], "4");
     assert_eq!(added["interfaces"][0].get("mtu"), None);
-    // A plugin before this one has made an interface.
+    // An earlier plugin in the chain has created an interface.
     let previous = json!({
         "cniVersion": "1.1.0",
         "interfaces": [{ "name": "first0", "sandbox": "/run/netns/chained" }],
@@ -214,7 +214,7 @@ fn results_have_the_form_of_the_version_and_follow_those_of_others() {
     assert_eq!(added["interfaces"][0], previous["interfaces"][0]);
     assert_eq!((&added["interfaces"][1]["name"], &added["ips"][1]["interface"]), (&json!("eth0"), &json!(1)));
     assert_eq!(added["dns"], previous["dns"]);
-    // Settings for the resolver in the configuration come before the gateway.
+    // DNS settings in the configuration take precedence over the gateway.
     let dns = json!({ "nameservers": ["192.0.2.1"], "search": ["a.example"] });
     let configured = Pod::new(&lab, "configured").with("dns", dns.clone());
     assert_eq!(configured.does(&lab, "ADD")["dns"], dns);
@@ -241,7 +241,7 @@ fn a_runtime_chooses_addresses_names_and_ports() {
     lab.sh(&format!("mkdir /tmp/www; echo hello >/tmp/www/index.html; {server}"));
     let fetched = lab.sh("busybox wget -qO- http://127.0.0.1:8080/");
     assert_eq!(fetched, "hello\n");
-    // Neither the address nor the port is given twice, and a refusal leaves nothing.
+    // Neither the address nor the port can be assigned twice, and a rejected call leaves nothing behind.
     for (key, value) in
         [("ips", json!(["10.5.0.77"])), ("portMappings", json!([{ "hostPort": 8080, "containerPort": 80 }]))]
     {
@@ -251,7 +251,7 @@ fn a_runtime_chooses_addresses_names_and_ports() {
     }
     web.does(&lab, "DEL");
     lab.sh("! busybox wget -qO- http://127.0.0.1:8080/ 2>/dev/null");
-    // Podman gives addresses in this older way, and calls itself no pod of Kubernetes.
+    // Podman passes addresses the older way, in CNI_ARGS. Its containers must not be mistaken for Kubernetes pods.
     let podman = Pod {
         arguments: "IgnoreUnknown=1;K8S_POD_NAME=old;IP=10.5.0.78;MAC=02:00:00:00:00:78".into(),
         ..Pod::new(&lab, "podman")
@@ -273,7 +273,7 @@ fn a_runtime_chooses_addresses_names_and_ports() {
 #[test]
 fn traffic_above_the_bandwidth_is_dropped() {
     let lab = Lab::new();
-    // 8 kbit/s is one of these pings a second; all together would need 50 seconds.
+    // 8 kbit/s allows one of these pings per second, so all of them would take 50 seconds.
     let limit = json!({ "bandwidth": { "egressRate": 8000, "egressBurst": 16000 } });
     let slow = Pod::new(&lab, "slow").with("runtimeConfig", limit);
     slow.does(&lab, "ADD");
@@ -353,7 +353,7 @@ fn without_a_daemon_del_succeeds_and_the_rest_says_so() {
     lab.wait_until_gone("one");
     pods[1].does(&lab, "STATUS");
     pods[1].run(&lab, "busybox ping -c 1 -W 30 10.5.0.1");
-    // The namespace goes before DEL, as after a reboot of the container's runtime.
+    // The namespace is deleted before DEL, as happens when the container runtime's host reboots.
     lab.sh("ip netns del two");
     Pod { netns: String::new(), ..pods[1].clone() }.does(&lab, "DEL");
     lab.wait_until_gone("two");
@@ -412,7 +412,7 @@ fn pods_on_three_hosts_at_once_get_an_address_each() {
             (lab, Pod { config: config.clone(), ..Pod::new(lab, &format!("pod{n}")) })
         })
         .collect();
-    // The runtime repeats a call that says "try again".
+    // The runtime retries a call that fails with "try again".
     let again = |lab: &Lab, pod: &Pod, step: &str| {
         eventually(&format!("{step} of {}", pod.id), || {
             let output = pod.call(lab, step);
@@ -449,7 +449,7 @@ fn pods_on_three_hosts_at_once_get_an_address_each() {
     );
 }
 
-/// With the reference plugins, which a user without root may lack.
+/// Tests that use the CNI reference plugins, which may not be available without root.
 mod with_reference_plugins {
     use super::*;
 
@@ -458,7 +458,7 @@ mod with_reference_plugins {
         let lab = Lab::new();
         let ipam = json!({ "type": "host-local", "ranges": [[{ "subnet": "10.7.0.0/24" }]], "dataDir": "/tmp/leases" });
         let pod = Pod::new(&lab, "pod").with("subnet", Value::Null).with("ipam", ipam);
-        // Debian's plugins do not know the newest version.
+        // Debian's plugins do not support the newest CNI version.
         let pod = pod.with("cniVersion", json!("1.0.0"));
         let added = pod.does(&lab, "ADD");
         assert_eq!(added["ips"][0]["address"], "10.7.0.2/24");
@@ -467,7 +467,7 @@ mod with_reference_plugins {
         pod.with("prevResult", added).does(&lab, "CHECK");
         pod.does(&lab, "DEL");
         assert!(!lab.path("/tmp/leases/pods/10.7.0.2").exists());
-        // An address that the network cannot give is given back as well.
+        // If the network cannot use the address, it is released to the IPAM plugin too.
         lab.run_idle("holder", &["--net=pods", "--ip=10.7.0.3"]);
         pod.fails(&lab, "ADD", 11);
         assert!(!lab.path("/tmp/leases/pods/10.7.0.3").exists());
@@ -489,7 +489,7 @@ mod with_reference_plugins {
         assert_eq!(addresses, ["10.8.0.2/24", "10.8.0.3/24"]);
         lab.sh("iptables -P FORWARD ACCEPT 2>/dev/null || true");
         pods[0].run(&lab, "busybox ping -c 1 -W 30 10.8.0.3");
-        // The switch has the addresses, and no interface.
+        // vswitch manages only the addresses, not the interfaces.
         assert_eq!(lab.ok(&["ps", "--format={{.Names}}"]).lines().count(), 2);
         lab.run_idle("third", &["--net=addresses"]);
         assert_eq!(lab.address("third", "addresses"), "10.8.0.4");

@@ -207,7 +207,7 @@ fn a_detached_exec_keeps_running() {
     let lab = Lab::new();
     lab.run_idle("c", &[]);
     for flags in ["-d", "-dit"] {
-        // It writes more than a pipe holds, and only after the client has gone.
+        // The command writes more than a pipe can hold, and only after the client has exited.
         let script =
             format!("until [ -e /tmp/go{flags} ]; do sleep 0.05; done; seq 100000 && touch /tmp/done{flags}");
         assert_eq!(lab.ok(&["exec", flags, "c", "sh", "-c", &script]), "");

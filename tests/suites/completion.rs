@@ -1,9 +1,9 @@
-//! Completion in a real bash, of the names that a running daemon has.
+//! Shell completion in a real bash, with names from a running daemon.
 
 use vswitch_tests::Lab;
 use vswitch_tests::terminal::Terminal;
 
-/// ctrl-u, which deletes the line.
+/// Ctrl-U, which deletes the line.
 const DELETE_LINE: &str = "\x15";
 
 #[test]
@@ -19,7 +19,7 @@ fn bash_completes_names_that_exist() {
     bash.type_keys("cd /tmp; PATH=/mnt:$PATH; source <(vswitchctl completion bash); echo rea''dy\n");
     bash.wait_for("ready\r\n");
     for (typed, completed) in [
-        // Each has one of the two containers to offer.
+        // `start` offers only the stopped container, and `stop` only the running one.
         ("start d", "start dormant "),
         ("container stop d", "container stop database "),
         ("network connect web", "network connect website "),
@@ -34,7 +34,7 @@ fn bash_completes_names_that_exist() {
         bash.type_keys(&format!("{DELETE_LINE}vswitchctl {typed}\t"));
         bash.wait_for(completed);
     }
-    // Without a daemon nothing is offered, and nothing said.
+    // Without a daemon, there are no completions and no error message.
     bash.type_keys(&format!("{DELETE_LINE}vswitchctl -H /tmp/nothing.sock stop d\tx; echo en''d\n"));
     bash.wait_for("stop d\u{7}x; echo");
 }

@@ -1,4 +1,4 @@
-//! The lab runner: the environment of a container, its end, and the related commands.
+//! The lab runner: a container's environment, how it exits, and the related commands.
 
 use std::fs;
 
@@ -127,7 +127,7 @@ fn logs_have_both_streams_and_are_followed() {
     let script = "trap 'echo bye; exit 0' TERM; trap 'echo err >&2' USR1; for i in 1 2 3 4; do echo out $i; done; sleep 100000 & while :; do wait; done";
     lab.ok(&["run", "-d", "--name=c", "--", "sh", "-c", script]);
     let mut follow = Process::spawn(&lab, &["vswitchctl", "logs", "-f", "c"]);
-    // Standard output and standard error have no order when both are written at once.
+    // The order of standard output and standard error is undefined when both are written at once.
     follow.wait_for("out 4\n");
     lab.ok(&["kill", "--signal=USR1", "c"]);
     follow.wait_for("err\n");
@@ -250,9 +250,9 @@ fn a_container_cannot_command_its_daemon_by_whatever_path() {
             refused.stderr.contains("container box is not allowed to control the vswitchd that runs it");
         assert!(refused.code == 1 && refused.stdout.is_empty() && says, "{command:?} {socket}: {refused:?}");
     }
-    // Its data is as far away.
+    // The container cannot read the daemon's data either.
     assert_eq!(lab.exec_ok("box", &["sh", "-c", "ls -A /media/vswitch; cat /usr/lib/os-release"]), "");
-    // Who gives the socket to a container wants it to be used there.
+    // A container may use the socket if the user mounts it explicitly.
     let socket = "/run/vswitch/vswitchd.sock";
     lab.run_idle("operator", &["-v", &format!("{socket}:{socket}")]);
     assert_eq!(ps("operator", &[], socket).stdout.lines().count(), 2);

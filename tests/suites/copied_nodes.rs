@@ -1,5 +1,4 @@
-//! Hosts whose data directory was copied to another one or restored from a backup, from the operator's point of
-//! view.
+//! Hosts whose data directory was copied to another host or restored from a backup, from the operator's point of view.
 
 use anyhow::ensure;
 use vswitch_proto::api::{ClusterHealth, NodeState};
@@ -83,7 +82,7 @@ fn a_copy_of_a_voter_is_refused_by_everybody_and_named() {
     wait_for_all(&cluster.labs.iter().collect::<Vec<_>>(), &names);
     let copied = (cluster.leader(0) + 1) % 3;
     assert_eq!(cluster.labs[copied].term(), 0);
-    // The copy has the disk content of the original at its shutdown.
+    // The copy gets the original's data directory as it was at shutdown.
     let host = cluster.plug(3);
     let from = cluster.labs[copied].path(DATA_DIR);
     let to = host.path(DATA_DIR);
@@ -177,8 +176,8 @@ fn a_voter_that_was_put_back_from_a_backup_is_refused_and_named() {
     wait_for_all(&cluster.labs.iter().collect::<Vec<_>>(), &names);
 }
 
-/// The original is cut off while the copy runs with its address, beside a voter that lacks what the others have
-/// acknowledged. Together they would be a majority.
+/// The original node is cut off, and the copy runs with its address next to a voter that is missing acknowledged entries. The
+/// copy and that voter must not form a majority.
 #[test]
 fn a_copy_at_the_same_address_gets_no_majority() {
     let mut cluster = Cluster::joined(3);

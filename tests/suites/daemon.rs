@@ -65,7 +65,7 @@ fn containers_run_with_a_relative_data_directory() {
     daemon.wait_for("ready");
     let output = host.run(&["vswitchctl", "run", "--rm", "--", "cat", "/proc/1/comm"]);
     assert_eq!((output.code, output.stdout.as_str()), (0, "cat\n"), "{output:?}");
-    // The state is hidden from containers wherever it is.
+    // The data directory is hidden from containers, wherever it is.
     let output = host.run(&["vswitchctl", "run", "--rm", "-v", "/tmp/data:/mnt", "--", "ls", "/mnt"]);
     assert_ne!(output.code, 0, "{output:?}");
 }
@@ -106,7 +106,7 @@ fn systemd_is_told_when_it_is_ready() {
         let bytes = socket.recv(&mut buffer).unwrap_or_else(|e| panic!("{e}: {told:?}"));
         told.push_str(&String::from_utf8_lossy(&buffer[..bytes]));
     }
-    // The daemon answers as soon as it reports that it is ready.
+    // The daemon responds as soon as it reports that it is ready.
     let answer = Request::new("GET", "/v1/version").send(&host.path("/run/vswitch/vswitchd.sock")).unwrap();
     assert_eq!(answer.status, 200);
     daemon.signal("TERM");
@@ -152,7 +152,7 @@ fn containers_have_the_mtu_of_the_daemon() {
         lab.exec_ok("a", &["busybox", "ping", "-c", count, "-i", "0.01", "-W", "30", "-s", bytes, "b"]);
     };
     ping("20", "8000");
-    // 20 questions and answers, beside what the kernels send on their own. With an MTU of 1500 there would be 240.
+    // Expect 20 requests and 20 replies, plus what the kernels send on their own. An MTU of 1500 would give 240 frames.
     let frames = lab.stats().traffic.rx_frames - before;
     assert!(frames < 120, "8000 bytes are one frame, and there were {frames}");
     ping("1", "60000");
@@ -173,7 +173,7 @@ fn learned_addresses_age_and_are_bounded() {
     a.send(&packet::frame(MacAddr::BROADCAST, mac(1), ETHERTYPE, b"first")).unwrap();
     b.drain_until(b"first");
     eventually("the address is learned", || {
-        // If the test was delayed beyond the ageing time, the address must be learned again.
+        // If the test was delayed beyond the aging time, the address must be learned again.
         a.send(&packet::frame(MacAddr::BROADCAST, mac(1), ETHERTYPE, b"again"))?;
         ensure!(learned(&lab) == [mac(1)]);
         Ok(())
@@ -195,7 +195,7 @@ fn a_storm_of_broadcasts_is_limited() {
     for name in ["a", "b", "c"] {
         lab.run_idle(name, &[]);
     }
-    // The neighbours are resolved before the storm, since resolution uses broadcasts.
+    // Resolve the neighbors before the storm, because resolution uses broadcasts.
     lab.assert_reaches("a", "b");
     let (a, b) = (Packet::open(&lab.netns("a"), "eth0"), Packet::open(&lab.netns("b"), "eth0"));
     let source = MacAddr([0x02, 0x42, 172, 17, 0, 2]);
@@ -212,8 +212,8 @@ fn a_storm_of_broadcasts_is_limited() {
     lab.assert_reaches("c", "b");
 }
 
-/// With a socket passed as by systemd (sd_listen_fds(3)), a request sent before the daemon starts gets its
-/// response later.
+/// When the socket is passed in as by systemd (sd_listen_fds(3)), a request that is sent before the daemon starts is served once
+/// it runs.
 #[test]
 fn a_plugin_socket_may_be_passed_on() {
     let host = Host::new();

@@ -1,4 +1,4 @@
-//! The check of `make demo` that it has left nothing.
+//! Tests the check with which `make demo` verifies that it left nothing behind.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Set-ups that are broken as they break in the field: `doctor`, `verify` or `trace` names the cause with what helps, and nothing on a
+//! Setups with realistic faults. `doctor`, `verify` or `trace` must name the cause and the remedy, and must report nothing on a
 //! healthy cluster.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -19,7 +19,7 @@ use vswitch_tests::rootless::User;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, Lab, netns, rootless};
 
-/// Runs `doctor` or `verify` until a line of what it prints has all of these texts, and returns that line.
+/// Runs `doctor` or `verify` until a line of its output contains all of `texts`, and returns that line.
 fn wait_for(lab: &Lab, command: &str, texts: &[&str]) -> String {
     eventually(&format!("{command} tells {texts:?}"), || {
         let shown = lab.ctl(&[command]);
@@ -30,13 +30,13 @@ fn wait_for(lab: &Lab, command: &str, texts: &[&str]) -> String {
     })
 }
 
-/// Runs the command that a finding ends with, as the user of the daemon.
+/// Runs the command that a finding suggests, as the user who runs the daemon.
 fn mend(lab: &Lab, finding: &str) -> Output {
     let command = ["sh", "-c", remedy(finding)];
     if rootless::is_mode() { User::new(lab).run(&command) } else { lab.run(&command) }
 }
 
-/// Waits until nothing is wrong, warnings included.
+/// Waits until the command reports neither problems nor warnings.
 fn wait_for_nothing(lab: &Lab, command: &str) {
     eventually(&format!("{command} finds nothing"), || {
         let shown = lab.ctl(&[command, "--format=json"]);
@@ -46,7 +46,7 @@ fn wait_for_nothing(lab: &Lab, command: &str) {
     });
 }
 
-/// A cluster whose machines have a name server each.
+/// Creates a healthy cluster in which each machine has a DNS server.
 fn healthy_cluster() -> (Cluster, Vec<NameServer>) {
     let mut cluster = Cluster::without_daemons();
     let mut servers = Vec::new();
@@ -62,7 +62,7 @@ fn healthy_cluster() -> (Cluster, Vec<NameServer>) {
     (cluster, servers)
 }
 
-/// Drops packets that come from a machine to the bridge between the machines.
+/// A firewall that drops packets from one machine as they enter the bridge between the machines.
 struct Firewall<'a>(&'a Cluster);
 
 impl<'a> Firewall<'a> {
@@ -109,7 +109,7 @@ fn the_network_between_hosts_is_tried() {
     assert_says(&cut, &["packets of 1400 bytes arrive", "`--underlay-mtu 1400`"]);
     drop(short);
 
-    // A firewall that lets vswitchd's own sockets pass, and not the kernel's device.
+    // This firewall passes packets from vswitchd's own sockets, but not from the kernel's VXLAN device.
     if one.port("a").path == "fast" {
         let sockets_only = Firewall::new(&cluster, 0, "udp dport 4789 udp sport < 64512");
         let by_device = "the kernel's VXLAN device are lost from host0 to host1, from host0 to host2";
@@ -154,7 +154,7 @@ fn a_removed_node_that_still_sends_is_told() {
     let to = one.address("stays", "net");
     three.wait_until_reaches("gone", &to);
 
-    // It does not hear of its removal, and its tunnels stay.
+    // The node is cut off, so it does not learn of its removal and keeps its tunnels.
     let cut_off = Firewall::new(&cluster, 2, "ip protocol tcp");
     one.ok_again(&["node", "rm", "--force", "host2"]);
     let pings = Process::spawn(three, &["vswitchctl", "exec", "gone", "busybox", "ping", "-c", "120", &to]);
@@ -174,7 +174,7 @@ fn strangers_on_the_network_between_hosts_are_told() {
     one.ok(&["network", "create", "-d", "overlay", "net"]);
     one.run_idle("a", &["--net=net"]);
 
-    // A host that was a node once.
+    // Simulate a host that used to be a node.
     let removed = cluster.plug(7);
     let entries: Vec<FdbEntry> = one.http("GET", "/v1/fdb?network=net", "").parsed();
     assert_eq!(entries.len(), 1, "{entries:?}");
@@ -185,14 +185,14 @@ fn strangers_on_the_network_between_hosts_are_told() {
         socket.send_to(&[&vxlan::header(vni)[..], &inner].concat(), (address(0), vxlan::PORT))?;
         let shown = one.ctl(&["doctor"]);
         let told = format!("node host0: unknown_vtep from the remote {}: ", address(7));
-        // Any host can cause it, while nothing is wrong here.
+        // This is only a warning, because any host can cause it without a fault on this node.
         let warnings = shown.stdout.split_once("Warnings:\n").map_or("", |(_, warnings)| warnings);
         ensure!(warnings.contains(&told), "{shown:?}");
         ensure!(warnings.contains("removed from the cluster, stop its vswitchd"), "{shown:?}");
         Ok(())
     });
 
-    // What it tries of the network is lost, too.
+    // Probes from that host are dropped too.
     let lost = one.dropped("unknown_vtep");
     let probe = Probe { trial: 7, sender: NodeId(9), is_by_device: false }.to_datagram(0);
     eventually("a stranger's probe is counted", || {
@@ -201,7 +201,7 @@ fn strangers_on_the_network_between_hosts_are_told() {
         Ok(())
     });
 
-    // An ordinary user's daemon cannot ask who else has its address.
+    // A rootless daemon cannot check whether another host uses its address.
     if rootless::is_mode() {
         return;
     }
@@ -220,7 +220,7 @@ fn strangers_on_the_network_between_hosts_are_told() {
 fn a_source_address_that_is_rewritten_is_told() {
     let mut cluster = Cluster::unjoined(1);
     let host = cluster.plug(1);
-    // It is there before all datagrams, since a flow that is tracked keeps its addresses.
+    // Add the rule before any datagram is sent, because conntrack keeps the addresses of an existing flow.
     host.sh("ip address add 10.8.0.77/24 dev u0
              nft add table ip own
              nft 'add chain ip own out { type nat hook postrouting priority 100; }'
@@ -244,10 +244,10 @@ fn changes_in_a_container_are_told_with_commands_that_mend_them() {
     let lab = Lab::new();
     lab.run_idle("a", &[]);
     lab.run_idle("b", &[]);
-    // Nothing differs for other kinds of networks and containers either.
+    // Other kinds of networks and containers do not cause findings either.
     lab.ok(&["network", "create", "--ipv6", "--subnet=10.6.0.0/24", "--subnet=fd00:6::/64", "six"]);
     lab.ok(&["network", "connect", "six", "b"]);
-    // An ordinary user has no rights over the namespaces of others.
+    // An unprivileged user has no access to other users' namespaces.
     let may_adopt = !rootless::is_mode();
     if may_adopt {
         lab.sh("ip netns add outside");
@@ -267,7 +267,7 @@ fn changes_in_a_container_are_told_with_commands_that_mend_them() {
     ] {
         lab.sh(&format!("nsenter --net=/proc/{pid}/ns/net ip {change}"));
         wait_for(&lab, "verify", &["  - node lab: a: ", told]);
-        // Some need others first, as a route its interface.
+        // Some remedies depend on others. For example, a route needs its interface.
         eventually("the commands mend it", || {
             let shown = lab.ctl(&["verify"]);
             for line in shown.stdout.lines().filter(|line| line.starts_with("  - ")) {
@@ -286,12 +286,12 @@ fn changes_in_a_container_are_told_with_commands_that_mend_them() {
     lab.exec_ok("a", &["grep", "-w", "172.17.0.3", "/etc/hosts"]);
     assert_eq!(lab.inspect("a").state.pid, pid, "the container goes on");
 
-    // What the container calls its interface is in no command that root is to run.
+    // An interface name that the container chose must never appear in a command suggested to root.
     lab.sh(&format!(
         "nsenter --net=/proc/{pid}/ns/net sh -ec 'ip link set eth0 down; ip link set eth0 name \";id;\"'"
     ));
     wait_for(&lab, "verify", &["a: ;id; is down: `vswitchctl restart a`"]);
-    // Nor is the path of a namespace that is several words.
+    // The same applies to a namespace path that contains spaces.
     if may_adopt {
         lab.sh("ip netns add 'two words'");
         lab.ok(&["adopt", "--netns=/run/netns/two words", "--name=words"]);
@@ -312,7 +312,7 @@ fn name_servers_of_containers_are_told_only_if_they_do_not_answer() {
     lab.exec_ok("own", &["sh", "-c", &format!("echo nameserver {address} >/etc/resolv.conf")]);
     let dns = format!("--dns={address}");
     lab.run_idle("given", &[&dns]);
-    // Gateways do not ask themselves, nor what the network does not reach.
+    // The gateway does not forward queries to itself or to servers that the network cannot reach, so these are not checked.
     lab.ok(&["network", "create", "--subnet=10.1.0.0/24", "net"]);
     lab.run_idle("skipped", &["--net=net", "--dns=10.1.0.1", "--dns=127.0.0.1", &dns]);
 
@@ -344,11 +344,11 @@ fn name_servers_that_answer_in_vain_are_told() {
         wait_for(&lab, "doctor", &[&format!("DNS server {address} {told}, so"), "/etc/resolv.conf"]);
         wait_for(&lab, "doctor", &[&format!("DNS server {address}, used by given, {told}: "), "`--dns`"]);
     }
-    // A forwarder without a way to the internet, which knows what is in its own /etc/hosts.
+    // Simulate a DNS forwarder without internet access that only knows its own /etc/hosts.
     server.set_manners(|name| if name == "localhost" { Manner::Code(0) } else { Manner::Code(5) });
     wait_for_nothing(&lab, "doctor");
 
-    // The server of a VPN, which knows the names there. All others are asked of the next one.
+    // Simulate a VPN's DNS server that only knows internal names. Other queries go to the next server.
     server.set_manners(|_| Manner::Code(5));
     let _next = NameServer::start(&outside, OTHER_SERVER[0]);
     set_name_servers(&lab, &[SERVER[0], OTHER_SERVER[0]]);
@@ -376,7 +376,7 @@ fn routes_of_a_network_that_are_gone_are_told() {
         assert_eq!(mended.code, 0, "{mended:?}");
         wait_for_nothing(&lab, "verify");
     }
-    // A container may prefer another way.
+    // A container may add routes of its own.
     lab.sh(&format!("nsenter --net=/proc/{pid}/ns/net ip route add 10.9.0.0/16 via 10.1.0.8"));
     wait_for_nothing(&lab, "verify");
 }
@@ -419,7 +419,7 @@ fn times_until_nodes_that_do_not_answer_are_named() {
     here.run_idle("near", &["--net=net"]);
     cluster.labs[11].run_idle("far", &["--net=net"]);
     here.wait_until_reaches("near", &cluster.labs[11].address("far", "net"));
-    // Without the second ones, there is no quorum.
+    // With the second set of nodes paused, there is no quorum.
     for silent in [&cluster.labs[10..], &cluster.labs[1..]] {
         silent.iter().for_each(Lab::pause);
         for command in [&["doctor"][..], &["verify"], &["graph"], &["trace", "near", "far"]] {
@@ -452,7 +452,7 @@ fn frames_that_a_container_may_not_send_are_told() {
             Ok(())
         });
     }
-    // Another program's interface is in the way of the one that was deleted.
+    // Another program's interface has taken the name of the deleted interface.
     let pid = lab.inspect("a").state.pid;
     lab.sh(&format!(
         "nsenter --net=/proc/{pid}/ns/net sh -ec '

@@ -17,7 +17,7 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Checks that a flag is accepted. The value need not be valid for it: that error names the flag, too.
+/// Checks that a flag is accepted. The value may be invalid, because that causes a different error than an unknown flag.
 fn is_accepted(command: &str, flag: &str) -> Result<(), String> {
     for words in [&[flag, "1"][..], &[flag]] {
         let said = said(&ctl(command, words));

@@ -1,4 +1,4 @@
-//! The suite `docker` with Docker 26, on machines with the programs of Debian 13.
+//! Runs the `docker` suite with Docker 26, on Debian 13 machines.
 
 #[path = "docker/with_docker.rs"]
 mod with_docker_26;

@@ -9,7 +9,7 @@ use vswitch_tests::packet::{ETHERTYPE, Packet, frame};
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
 
-/// More frames than fit any queue to a worker.
+/// More frames than fit into any queue to a worker.
 const MANY: usize = 15_000;
 
 #[test]
@@ -40,7 +40,7 @@ fn a_dropped_frame_is_told_with_its_reason() {
     );
     assert!(lab.ok(&["drops", "--format={{.reason}}"]).lines().any(|reason| reason == "egress_isolated"));
 
-    // Nobody reads a line for each of many.
+    // A flood of drops is only sampled, because one line per frame would be unreadable.
     let (own, sender) = (lab.mac("a", "bridge"), Packet::open(&lab.netns("a"), "eth0"));
     let runaway = frame(MacAddr([1, 0x80, 0xc2, 0, 0, 3]), own, ETHERTYPE, b"<secret>");
     (0..2000).for_each(|_| sender.send(&runaway).unwrap());
@@ -63,10 +63,10 @@ fn frames_that_no_worker_has_read_are_counted() {
     let before = lab.port("a").counters.rx_dropped;
     lab.pause();
     let unread = frame(MacAddr::BROADCAST, own, ETHERTYPE, b"unread");
-    // The socket says that some were not taken.
+    // Some sends fail because the queue is full.
     let refused = (0..MANY).filter(|_| sender.send(&unread).is_err()).count();
     lab.resume();
-    // All who ask within a moment share a reading.
+    // Queries within a short interval share one cached reading of the counters.
     let lossy = format!("losses are read, after {refused} of {MANY} frames were refused");
     let lost = wait_until(&lossy, || lab.dropped("queue_full"), |lost| *lost > 0);
     assert!(lab.port("a").counters.rx_dropped >= before + lost);

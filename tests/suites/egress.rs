@@ -1,4 +1,4 @@
-//! Services that containers reach through the gateway: those of the host that are meant for others, and no others.
+//! Services that containers can reach through the gateway. Only host services that are open to other machines are reachable.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use vswitch_tests::netns::inside;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
-/// Limit for a connection, on a machine that does other work as well.
+/// Connection timeout, long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Port of the cluster.
@@ -39,7 +39,7 @@ fn connect(lab: &Lab, container: &str, to: &str) -> Result<TcpStream, ErrorKind>
 fn assert_refused(lab: &Lab, container: &str, to: &str, reason: &str) {
     let before = lab.dropped(reason);
     assert!(connect(lab, container, to).is_err(), "{container} to {to}");
-    // The container may be told a moment before.
+    // The container may get the error shortly before the drop is counted.
     let now = || lab.dropped(reason);
     wait_until(&format!("{container} to {to} is counted as {reason}"), now, |now| *now > before);
 }
@@ -54,14 +54,14 @@ fn the_gateway_stands_for_the_host() {
     lab.run_idle("o", &["--net=open"]);
     let everywhere = serve(&lab, "0.0.0.0:8080");
     let _only_here = serve(&lab, "127.0.0.1:8081");
-    // The host has no other address than those of loopback.
+    // The host has only loopback addresses so far.
     assert!(connect(&lab, "c", "10.3.0.1:8080").is_ok());
     let (_, client) = everywhere.accept().unwrap();
     assert_ne!(client.ip(), Ipv4Addr::LOCALHOST, "a service could trust it");
     assert_eq!(connect(&lab, "c", "10.3.0.1:8081").err(), Some(ErrorKind::ConnectionRefused));
     assert!(connect(&lab, "o", "10.4.0.1:8081").is_ok());
 
-    // From now on it has one, which the daemon notices.
+    // Give the host another address, which the daemon must notice.
     lab.sh("ip tuntap add dev d0 mode tap; ip address add 198.51.100.7/24 dev d0; ip link set d0 up");
     let _for_others = serve(&lab, "198.51.100.7:8082");
     wait_until(
@@ -95,7 +95,7 @@ fn forbidden_places_are_counted_by_their_reasons() {
     }
     let service = inside(&lab.netns("d"), || TcpListener::bind("0.0.0.0:80")).unwrap();
     let _metadata = serve(&lab, "169.254.169.254:80");
-    // The daemon listens for other nodes from now on.
+    // This makes the daemon listen on the cluster port.
     lab.ok(&["cluster", "init"]);
     for (container, to, reason) in [
         ("c", "10.4.0.2:80", "egress_isolated"),
@@ -113,7 +113,7 @@ fn forbidden_places_are_counted_by_their_reasons() {
     }
     service.set_nonblocking(true).unwrap();
     assert_eq!(service.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
-    // The daemon's port is there, for others.
+    // The cluster port is still open to clients other than containers.
     let own = SocketAddr::from(([198, 51, 100, 7], CLUSTER_PORT));
     assert!(inside(&network_of(&lab), || TcpStream::connect(own)).is_ok());
     let stream = connect(&lab, "listed", "169.254.169.254:80");

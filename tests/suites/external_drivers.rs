@@ -1,5 +1,5 @@
-//! Networks whose driver is another program: a plugin for Docker. One is made here, with veth pairs on a bridge of the kernel;
-//! the other is a second `vswitchd`.
+//! Networks whose driver is a third-party Docker plugin. One test driver is implemented here, with veth pairs on a Linux bridge.
+//! The other is a second `vswitchd`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,26 +20,26 @@ use vswitch_tests::{Host, Lab};
 
 const SOCKET: &str = "/run/docker/plugins/kernel.sock";
 
-/// Way in which the driver answers requests for an interface.
+/// How the driver responds to requests for an interface.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Mood {
     Works,
-    /// It does not answer.
+    /// The driver never responds.
     Hangs,
-    /// It lends the interface `lent0`, which it does not make.
+    /// The driver lends the existing interface `lent0` instead of creating one.
     Lends,
-    /// It names an interface that does not exist.
+    /// The driver names an interface that does not exist.
     Lies,
     Refuses,
 }
 
-/// A driver whose networks are bridges of the kernel.
+/// A driver whose networks are Linux bridges.
 struct Kernel<'a> {
     host: &'a Host,
     mood: Mutex<Mood>,
     is_stopping: AtomicBool,
     calls: Mutex<Vec<String>>,
-    /// Addresses that it has assigned.
+    /// Addresses that the driver has assigned.
     assigned: Mutex<BTreeSet<String>>,
 }
 
@@ -134,7 +134,7 @@ impl Kernel<'_> {
         let mood = *self.mood.lock().unwrap();
         let answer = match mood {
             Mood::Hangs if is_interface => {
-                // Until the other side gives up.
+                // Block until the client gives up.
                 let _ = reader.read(&mut [0]);
                 return Ok(());
             }
@@ -157,7 +157,7 @@ impl Kernel<'_> {
     }
 }
 
-/// Runs `test` beside a driver named `kernel`.
+/// Runs `test` while a driver named `kernel` is serving.
 fn with_driver(host: &Host, test: impl FnOnce(&Kernel<'_>)) {
     let socket = host.path(SOCKET);
     fs::create_dir_all(socket.parent().unwrap()).unwrap();
@@ -174,7 +174,7 @@ fn with_driver(host: &Host, test: impl FnOnce(&Kernel<'_>)) {
                 match listener.accept() {
                     Ok((stream, _)) => drop(scope.spawn(move || {
                         stream.set_nonblocking(false).unwrap();
-                        // A client that gives up is part of the tests.
+                        // Ignore errors, because some tests make the client give up.
                         let _ = driver.serve(stream);
                     })),
                     Err(_) => thread::sleep(Duration::from_millis(5)),
@@ -237,10 +237,10 @@ fn containers_have_interfaces_of_a_driver_that_is_not_ours() {
             routes.contains("default via 10.5.0.1") && routes.contains("192.0.2.0/24 via 10.5.0.1"),
             "{routes}"
         );
-        // One more network, of the switch, and back.
+        // Connect a container from a vswitch network to the driver's network too, and disconnect it again.
         lab.ok(&["network", "create", "own"]);
         lab.run_idle("c", &["--net=own"]);
-        // An interface of another program is in the way, and stays.
+        // An interface of another program has the same name, and is left alone.
         lab.exec_ok("c", &["ip", "tuntap", "add", "eth1", "mode", "tap"]);
         assert_says(&lab.fails(&["network", "connect", "ext", "c"], 1), &["eth1"]);
         lab.exec_ok("c", &["ip", "link", "del", "eth1"]);
@@ -278,7 +278,7 @@ fn addresses_are_assigned_by_another_driver() {
             ("10.7.0.20".into(), "10.7.0.99".into())
         );
         lab.assert_reaches("a", "b");
-        // A container that is refused gives its address back, and so does one that goes.
+        // The address is released both when a container is rejected and when it is disconnected.
         lab.fails(&["run", "-d", "--name=a", "--net=net", "sleep", "1"], 4);
         lab.ok(&["network", "disconnect", "net", "b"]);
         wait_until("only one container has an address", assigned, |now| *now == "10.7.0.10 10.7.0.20");
@@ -287,7 +287,7 @@ fn addresses_are_assigned_by_another_driver() {
         lab.ok(&["rm", "-f", "a", "b"]);
         lab.ok(&["network", "rm", "net"]);
         assert!(driver.calls.lock().unwrap().last().unwrap().ends_with("ReleasePool"));
-        // The gateway that is given comes before the one that the driver tells.
+        // An explicit gateway takes precedence over the gateway that the driver reports.
         let create =
             ["network", "create", "--ipam-driver=kernel", "--ipam-opt=rack=7", "--subnet=10.7.0.0/24"];
         for (options, gateway) in [(&[][..], "10.7.0.254"), (&["--gateway=10.7.0.1"], "10.7.0.1")] {
@@ -316,7 +316,7 @@ fn containers_and_their_interfaces_outlive_the_daemon() {
     lab.kill9();
     lab.start();
     lab.assert_reaches("a", "b");
-    // The driver learns of an end that the daemon has missed.
+    // The driver is notified of a container that exited while the daemon was down.
     let process = lab.inspect("b").state.pid;
     lab.kill9();
     lab.sh(&format!("kill -9 {process}"));
@@ -352,7 +352,7 @@ fn a_driver_that_fails_costs_its_own_network_only() {
                 ensure!(calls.last().is_some_and(|call| call.ends_with("CreateEndpoint")), "{calls:?}");
                 Ok(())
             });
-            // Others do not wait.
+            // Other containers do not wait for the hanging driver.
             host.run_idle("other", &[]);
             assert!(!hanging.is_finished(), "the driver still hangs");
             assert!(hanging.join().unwrap().contains("did not answer"), "the driver is named");
@@ -361,7 +361,7 @@ fn a_driver_that_fails_costs_its_own_network_only() {
         lab.run_idle("a", &["--net=ext"]);
         lab.ok(&["rm", "-f", "a"]);
     });
-    // It has ended: its socket is named.
+    // The driver has exited, so the error names its socket.
     assert_says(
         &lab.fails(&["run", "-d", "--net=ext", "sleep", "1"], 1),
         &["/run/docker/plugins/kernel.sock"],
@@ -392,7 +392,7 @@ fn an_interface_that_a_driver_lends_goes_back_when_its_container_ends() {
         assert_ne!(host.run(&["ip", "link", "show", "lent0"]).code, 0, "it is in the container");
         host.ok(&["kill", "a"]);
         is_back();
-        // Another container can have it, and ends while there is no daemon.
+        // Another container can borrow the interface. This one exits while the daemon is down.
         host.run_idle("b", &["--net=ext"]);
         let process = host.inspect("b").state.pid;
         daemon.signal("KILL");
@@ -400,7 +400,7 @@ fn an_interface_that_a_driver_lends_goes_back_when_its_container_ends() {
         host.sh(&format!("kill -9 {process}"));
         let daemon = start();
         is_back();
-        // One that runs on keeps it.
+        // A container that keeps running keeps the interface.
         host.ok(&["start", "a"]);
         drop(daemon);
         let _daemon = start();

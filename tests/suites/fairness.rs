@@ -14,8 +14,8 @@ use vswitch_tests::client_attack::{ATTACK, ClientAttack, KINDS};
 use vswitch_tests::wait::eventually;
 use vswitch_tests::{Cluster, Endpoint, Lab};
 
-/// Limit of broadcast, unknown and multicast frames, and of requests to the gateway. It is low enough for
-/// every machine to exceed it.
+/// Rate limit for broadcast, unknown unicast and multicast frames, and for requests to the gateway. It is low enough that any
+/// machine can exceed it.
 const STORM_LIMIT: &str = "--storm-limit=1000";
 
 const ROUND_TRIPS: u32 = 200;
@@ -49,8 +49,7 @@ fn exchange(from: Endpoint<'_>, to: Endpoint<'_>, meanwhile: impl Debug) {
     from.transfer(to, false, TRANSFER_BYTES);
 }
 
-/// Waits until the counters show that the attacker is charged and, for attacks with a limit, that it is
-/// limited.
+/// Waits until the counters show that the attack is charged to the attacker and, if it has a rate limit, that the limit applies.
 fn wait_until_charged(attacker: Endpoint<'_>, attack: Attack, crosses_hosts: bool) {
     let limit = match attack {
         Attack::Segments => Some("too_many_segments"),
@@ -71,7 +70,7 @@ fn wait_until_charged(attacker: Endpoint<'_>, attack: Attack, crosses_hosts: boo
         if crosses_hosts && attack != Attack::Datagrams {
             ensure!(outputs > 10 * frames, "each frame becomes many datagrams: {now:?}");
         }
-        // Each of its frames costs more than one share. Frames of UDP do only if several arrive at once.
+        // Each frame of this attack costs more than one scheduling share. UDP frames do so only if several arrive at once.
         if crosses_hosts && attack == Attack::SmallTcp {
             ensure!(now.rx_deferred > before.rx_deferred, "it is not held up: {now:?}");
         }
@@ -107,7 +106,7 @@ fn others_on_the_host_lose_nothing() {
     attack_all(attacker, target, &[neighbours, others], false);
 }
 
-/// File descriptors of the daemon: few enough that an attack reaches the limit per client.
+/// File descriptor limit of the daemon. It is low enough that an attack reaches the per-client limit.
 const DESCRIPTORS: u32 = 256;
 
 /// Number of calls by another client, which must all succeed.

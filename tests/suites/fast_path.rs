@@ -1,3 +1,3 @@
-//! Containers with veth interfaces, between which the kernel forwards. That takes root on the machine.
+//! Containers with veth interfaces, whose traffic the kernel forwards. These tests need root on the real machine.
 
 mod in_kernel;

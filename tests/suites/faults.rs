@@ -202,7 +202,7 @@ fn a_wiped_host_joins_again_under_its_name() {
         ensure!(error.contains("host2"), "{error}");
         Ok(())
     });
-    // Its endpoints are kept until an operator removes the node.
+    // The node's endpoints are kept until an operator removes the node.
     let wait_for_endpoints = |count: usize| {
         let network = || cluster.labs[0].inspect_network("net");
         wait_until(&format!("there are {count} endpoints"), network, |network| {
@@ -236,7 +236,7 @@ fn a_removed_node_that_returns_is_fenced() {
         ensure!(reason.contains("removed from the cluster"), "{reason}");
         Ok(())
     });
-    // Its container can no longer use the address, since its interface was removed.
+    // The removed node's container can no longer use the address, since its interface was removed.
     let links = || cluster.labs[2].exec_ok("c2", &["ls", "/sys/class/net"]);
     wait_until("the interface is removed", links, |links| links.trim() == "lo");
     let pinging = Pinging::start(&cluster.labs[1], "c1", &addresses[2]);
@@ -250,7 +250,7 @@ fn a_removed_node_that_returns_is_fenced() {
     let leave = cluster.labs[2].ctl(&["cluster", "leave", "--force"]);
     assert_eq!(leave.code, 0, "{leave:?}");
     cluster.join(2);
-    // The address now belongs to another container. When that one is removed, the first can have it again.
+    // The address belongs to another container now. Once that container is removed, the original one can have it again.
     cluster.labs[0].ok(&["rm", "-f", "successor"]);
     cluster.labs[2].ok(&["network", "disconnect", "net", "c2"]);
     cluster.labs[2].ok_again(&["network", "connect", &ip, "net", "c2"]);
@@ -276,7 +276,7 @@ fn a_node_whose_address_changes_is_found_again() {
     cluster.wait_until_equal();
 }
 
-/// The moved nodes find the node with an unchanged address, and through it each other.
+/// The moved nodes first find the node whose address did not change, and then find each other through it.
 #[test]
 fn two_of_three_nodes_whose_addresses_change_are_found_again() {
     let mut cluster = Cluster::joined(3);
@@ -307,7 +307,7 @@ fn two_of_three_nodes_whose_addresses_change_are_found_again() {
     cluster.wait_until_equal();
 }
 
-/// No node has its old address. All but one are configured with the new address of that one.
+/// Every node's address changes. One node's new address is configured on all the others.
 #[test]
 fn nodes_that_all_moved_are_found_by_the_address_of_one() {
     let mut cluster = Cluster::joined(3);
@@ -345,7 +345,7 @@ fn all_are_restarted_one_after_the_other() {
         }
         let before: Vec<Container> = back.iter().map(|name| cluster.labs[restarted].inspect(name)).collect();
         assert_eq!(cluster.labs[restarted].term(), 0);
-        // They end with their host.
+        // Kill the containers, as a reboot of their host would.
         for container in &before {
             cluster.labs[restarted].sh(&format!("kill -9 {}", container.state.pid));
         }
@@ -394,7 +394,7 @@ fn one_node_of_three_recovers_alone() {
     wait_until("the former member is refused", status, |status| status.membership == Membership::Fenced);
     assert_eq!(cluster.labs[1].ctl(&["cluster", "leave", "--force"]).code, 0);
     cluster.join(1);
-    // Its container gets its previous address, which is still free.
+    // The node's container gets its previous address, which is still free.
     cluster.labs[1].wait_until_reaches("c1", &addresses[0]);
 }
 

@@ -15,10 +15,10 @@ use vswitch_tests::fuzz;
 
 const SEED: u64 = 0x7673_7769_7463_6800;
 const MUTATIONS: usize = 20_000;
-/// Maximum length of mutated inputs; those of the corpus are not truncated.
+/// Maximum length of a mutated input. Inputs from the corpus are not truncated.
 const INPUT_BYTES_MAX: usize = 4096;
 
-/// Prints the input when it is dropped by a panic.
+/// Guard that prints the input if it is dropped during a panic.
 struct Shown<'a>(u64, &'a str, &'a [u8]);
 
 impl Drop for Shown<'_> {
@@ -83,13 +83,13 @@ fn run(target: &str, check: fn(&[u8])) {
     });
 }
 
-/// Endless mutations of the corpus, which depend on the seed only.
+/// Returns an endless sequence of corpus mutations that depends only on the seed.
 fn mutations(seed: u64, files: &[(String, Vec<u8>)]) -> impl Iterator<Item = Vec<u8>> {
     let mut random = StdRng::seed_from_u64(seed);
     std::iter::repeat_with(move || mutate(&mut random, files))
 }
 
-/// Makes a test of each fuzz function, and a list of them.
+/// Generates one test per fuzz function, and a list of all fuzz functions.
 macro_rules! targets {
     ($($target:ident),+) => {
         const TARGETS: &[(&str, fn(&[u8]))] = &[$((stringify!($target), fuzz::$target)),+];
@@ -103,7 +103,7 @@ macro_rules! targets {
 
 targets!(forward_path, api_decoding, stream_decoding, docker_calls, dns, gso, tcp_flow, template, vxlan);
 
-/// Checks new mutations in every run, for an equal part of the time each.
+/// Checks new mutations in every run, and gives each fuzz function an equal share of the time.
 #[test]
 #[ignore = "minutes: make soak"]
 fn soak_mutations() {

@@ -1,4 +1,4 @@
-//! The way out of a network, and the way in to published ports, with real hosts, routers and servers.
+//! Outbound traffic and published ports, tested with real hosts, routers and servers.
 
 mod checksums;
 mod clients_in_kernel;

@@ -1,4 +1,4 @@
-//! `vswitchctl graph`: pictures of what there is.
+//! `vswitchctl graph`, which draws the networks and containers.
 
 use std::fs;
 
@@ -21,7 +21,7 @@ fn a_picture_has_the_containers_of_this_host() {
     let mermaid = lab.ok(&["graph", "--format=mermaid"]);
     assert_says(&mermaid, &["flowchart LR\n", "[\"front<br>8080→80\"]"]);
 
-    // The end of the name stands for the format.
+    // The file extension selects the format.
     lab.ok(&["graph", "-o", "/tmp/net.dot"]);
     assert_says(&fs::read_to_string(lab.path("/tmp/net.dot")).unwrap(), &["graph vswitch {\n", "\"front\\n"]);
     assert_eq!(lab.ctl(&["graph", "--watch"]).code, 2);
@@ -45,7 +45,7 @@ fn a_watched_picture_follows_changes() {
     has(&lab, "a", true);
     lab.ok(&["rm", "-f", "a"]);
     has(&lab, "a", false);
-    // It outlives the daemon.
+    // The watching command survives a restart of the daemon.
     lab.term();
     lab.start();
     lab.run_idle("b", &[]);
@@ -69,7 +69,7 @@ fn hosts_of_a_cluster_are_in_one_picture() {
     assert_eq!(svg, there.ok(&["graph"]), "it is the same picture on each host");
     assert!(!here.ok(&["graph", "--local"]).contains(">far</text>"));
 
-    // Of a host that is silent, the cluster knows a part.
+    // For an unresponsive host, the graph shows what the cluster state knows about it.
     there.pause();
     let partly = here.ok(&["graph"]);
     there.resume();

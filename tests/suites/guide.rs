@@ -23,7 +23,7 @@ fn hosts(first_address: &str, id: &str, names: &str) -> String {
     format!("{first_address}\t{}\n{LOCALHOST}{names}", &id[..12])
 }
 
-/// Lines with the short ids, which follow the names of a network.
+/// Builds the `/etc/hosts` lines with the short IDs, which follow the names in each network.
 fn short_ids(members: &[(&str, &String)]) -> String {
     members.iter().map(|(address, id)| format!("{address}\t{}\n", &id[..12])).collect()
 }
@@ -45,7 +45,7 @@ fn networks(lab: &Lab) -> Vec<String> {
     networks
 }
 
-/// Names, ids, MAC addresses and addresses of a network's containers.
+/// Names, IDs, MAC addresses and addresses of a network's containers.
 fn members(lab: &Lab, network: &str) -> Vec<String> {
     let containers = lab.inspect_network(network).containers;
     let row =

@@ -1,5 +1,5 @@
-//! Operations that hang: an unresponsive file system, a stopped shim, a TAP or a file that another process
-//! keeps open. Requests for other containers still complete, and SIGTERM still ends the daemon.
+//! Operations that hang because of an unresponsive file system, a stopped shim, or a TAP or file that another process keeps open.
+//! Requests for other containers must still complete, and SIGTERM must still stop the daemon.
 
 use std::os::unix::net::UnixListener;
 use std::time::Duration;
@@ -138,7 +138,7 @@ fn an_engine_that_does_not_answer() {
     let mut lab = Lab::with(host, &arguments);
     let _asked = engine.accept().unwrap();
     others_go_on(&lab, "a");
-    // Calls by the engine get responses.
+    // Plugin calls from Docker still get responses.
     let network = "7".repeat(64);
     let create = format!(
         r#"{{"NetworkID":"{network}","Options":{{"com.docker.network.generic":{{}}}},"IPv6Data":[],"IPv4Data":[{{"AddressSpace":"LocalDefault","Pool":"10.7.0.0/24","Gateway":"10.7.0.1/24"}}]}}"#
@@ -208,10 +208,10 @@ fn containers_that_hold_their_names_file_open() {
     }
 }
 
-/// Commands that end a hanging start, without the container's name.
+/// Commands that abort a hanging start. The container's name is appended to them.
 const ENDINGS: [&[&str]; 3] = [&["rm", "-f"], &["kill"], &["stop", "--time=1"]];
 
-/// Ends a hanging start, for which the daemon would otherwise wait 30 s and give another reason.
+/// Aborts a hanging start. Otherwise the daemon would wait 30 s and report a different error.
 fn end_soon(lab: &Lab, ending: &[&str], container: &str, starting: &mut Process) {
     lab.ok(&[ending, &[container]].concat());
     assert_ne!(starting.wait(), 0, "{}", starting.output());
@@ -239,7 +239,7 @@ fn a_launch_that_hangs_is_ended_at_once() {
         end_soon(&lab, ending, "hangs", &mut running);
         assert_eq!(lab.ok(&["ps", "-aq"]), "", "{ending:?}");
         wait_until_no_shim_is_left(&lab);
-        // Its name and its address are free.
+        // The container's name and address are free.
         lab.run_idle("hangs", &["--ip=172.17.0.2"]);
         lab.ok(&["rm", "-f", "hangs"]);
     }
@@ -268,10 +268,10 @@ fn a_start_of_an_old_container_that_hangs_is_ended_at_once() {
     }
 }
 
-/// Sends a signal while a container starts. Returns false if the machine was too busy for that: the start had not begun, or its
-/// shim was stopped for longer than the daemon waits.
+/// Sends a signal while a container starts. Returns false if the machine was too busy for the timing to work, because the start
+/// had not begun or the shim was stopped for longer than the daemon waits.
 fn signal_during_a_start(lab: &Lab, name: &str, sending: &str) -> bool {
-    // Its pid 1 forwards all signals once the command runs.
+    // With --init, pid 1 forwards all signals once the command is running.
     let id = lab.ok(&["create", "--init", &format!("--name={name}"), "--", "sleep", "100000"]);
     let shim = format!("$(pgrep -f '[v]switch-shim .*{}')", id.trim_end());
     lab.sh(&format!("kill -STOP {shim}"));
@@ -301,7 +301,7 @@ fn a_signal_during_a_start_reaches_the_command() {
         let mut started =
             names.filter(|name| signal_during_a_start(&lab, name, &sending.replace("NAME", name)));
         let name = started.next().expect("a signal that waits for the start");
-        // Whether the signal arrived early enough shows only in the exit code.
+        // Only the exit code shows whether the signal arrived early enough.
         assert_eq!(lab.wait_until_exited(&name), code, "{name}");
     }
 }

@@ -18,7 +18,7 @@ fn pair(prepare: &str, arguments: &[&str]) -> Cluster {
     cluster
 }
 
-/// Waits until the health shown on one host has a problem with all of these texts.
+/// Waits until `cluster health` on this host reports a problem that contains all of `texts`.
 pub fn wait_for_problem(lab: &Lab, texts: &[&str]) {
     eventually(&format!("health reports {texts:?}"), || {
         let health: ClusterHealth = lab.http("GET", "/v1/cluster/health", "").decoded()?;
@@ -60,7 +60,7 @@ fn a_tunnel_port_that_the_kernel_has_is_told_on_all_hosts_until_it_is_free() {
             Ok(())
         });
     }
-    // On the affected host, the warning is printed, but the container runs and reaches its neighbours.
+    // On the affected host, the warning is printed, but the container runs and reaches its neighbors.
     let ran = two.ctl_with_quorum(&["run", "-d", "--name=c1", "--net=net", "--", "sleep", "1000000"]);
     assert_eq!(ran.code, 0, "{ran:?}");
     assert!(ran.stderr.contains("warning: no tunnels") && ran.stderr.contains("4789"), "{ran:?}");
@@ -88,7 +88,7 @@ fn a_tunnel_address_that_is_not_the_hosts_is_told() {
     one.ok(&["network", "create", "-d", "overlay", "net"]);
     let ran = two.ctl_with_quorum(&["run", "-d", "--net=net", "--", "sleep", "1000000"]);
     assert!(ran.code == 0 && ran.stderr.contains("10.8.77.1 is not an address"), "{ran:?}");
-    // The address is added later, as with a slow interface, and removed again.
+    // The address appears late, as with a slow interface, and is then removed again.
     two.sh("ip address add 10.8.77.1/32 dev u0");
     wait_for_no_problem(one);
     two.sh("ip address del 10.8.77.1/32 dev u0");

@@ -1,4 +1,4 @@
-//! The host as a member of a network, and ports that are forwarded to containers without that.
+//! The host as a member of a network, and `vswitchctl forward`, which reaches containers without such a membership.
 
 use anyhow::ensure;
 use serde_json::json;
@@ -20,7 +20,7 @@ fn serve(host: &Host, container: &str, address: &str) {
     host.ok(&["exec", container, "sh", "-c", &script]);
 }
 
-/// Reads a page from the host.
+/// Fetches a web page, with the host as the client.
 fn fetch(host: &Host, address: &str) -> String {
     host.sh(&format!("busybox wget -qO- http://{address}/"))
 }
@@ -48,7 +48,7 @@ fn the_host_reaches_a_network_until_it_is_disconnected() {
     lab.assert_reaches("web", "10.7.0.3");
     assert!(!lab.sh("ip route").contains("default"), "the way out of the host stays its own");
 
-    // The names of the network, and no others, lest the host's resolver asks itself.
+    // The gateway answers the host only for names in this network, so that the host's resolver cannot loop back to itself.
     let ask = |name: &str| lab.run(&["busybox", "nslookup", "-type=a", name, "10.7.0.1"]);
     assert!(ask("web.blue").stdout.contains("10.7.0.2"));
     let refused =
@@ -98,7 +98,7 @@ fn networks_that_the_host_cannot_join_say_why() {
     assert!(lab.ok(&["network", "connect", "blue", "host"]).contains("on vsw-blue1."));
     assert!(lab.fails(&["network", "connect", "blue", "host"], 4).contains("already"));
 
-    // A container that is called so keeps its name.
+    // If a container is named `host`, the name refers to that container.
     lab.run_idle("host", &[]);
     lab.ok(&["network", "create", "red"]);
     assert_eq!(lab.ok(&["network", "connect", "red", "host"]), "");
@@ -120,7 +120,7 @@ fn a_network_that_only_the_host_is_in_is_unused() {
     assert!(links.contains("vsw-red") && !links.contains("vsw-blue"), "{links}");
 }
 
-/// Socket of another vswitchd on the machine of a lab.
+/// Socket of a second vswitchd on the same machine.
 const OTHER: &str = "/run/other.sock";
 
 fn start_other(host: &Host) -> Process {
@@ -166,7 +166,7 @@ fn the_host_is_connected_again_after_a_boot() {
     lab.ok(&["network", "connect", "--interface=up0", "r1-r2", "host"]);
     machine.reboot();
     let lab = machine.lab();
-    // Another program is faster, and has the name of an interface.
+    // Another program takes the interface name before the daemon starts.
     lab.sh("ip tuntap add up0 mode tap; ip link set up0 up");
     let other = lab.sh("cat /sys/class/net/up0/address");
     lab.start();
@@ -200,10 +200,10 @@ fn a_kubelet_and_the_rules_of_kube_proxy_reach_pods() {
         page(id);
         inside(id, &format!("busybox httpd -p 80 -h /tmp/{id}"));
     }
-    // A probe.
+    // Simulate a kubelet probe.
     let address = lab.address("two", "pods");
     assert_eq!(fetch(&lab, &address), "two\n");
-    // A Service, by its cluster address and by a port of the node, with kube-proxy's masquerading.
+    // Simulate a Kubernetes Service, reached through its cluster IP and a node port, with kube-proxy's masquerading.
     let ruled = lab.run_with_input(
         &["nft", "-f", "-"],
         format!(
@@ -248,7 +248,7 @@ fn forwarded_ports_reach_services_of_a_container_only() {
     assert_eq!(fetch(&lab, "127.0.0.1:8080"), "web\n");
     assert_eq!(lab.run(&["busybox", "wget", "-qO-", "http://127.0.0.1:81/"]).code, 1);
     forwarded.wait_for("container web has no service on TCP port 81");
-    // Both directions, each to its end.
+    // Both directions are forwarded until end of file.
     let echo = Process::spawn(
         &lab,
         &["vswitchctl", "exec", "web", "busybox", "nc", "-l", "-p", "81", "-e", "wc", "-c"],

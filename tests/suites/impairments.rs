@@ -1,4 +1,4 @@
-//! Impaired interfaces, and links that fail. Frames have no latest time here, but none may be early.
+//! Link impairment and link failures. The tests check that no frame arrives early, but set no upper limit on delay.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
@@ -21,7 +21,7 @@ with_each_interface!(
     impairments_outlive_the_daemon_and_the_process,
 );
 
-/// Two containers in a network of a daemon that makes interfaces of this kind.
+/// Two containers in one network, whose daemon uses a given interface type.
 struct Pair {
     lab: Lab,
 }
@@ -45,14 +45,15 @@ impl Pair {
         self.lab.ok(&[&["impair", "set", "a:eth0"], options].concat());
     }
 
-    /// The only impaired interface.
+    /// Returns the only impaired interface.
     fn impaired(&self) -> Impaired {
         let mut all: Vec<Impaired> = self.lab.http("GET", "/v1/impairments", "").parsed();
         assert_eq!(all.len(), 1, "{all:?}");
         all.remove(0)
     }
 
-    /// Sockets of a container and of its peer, and the peer's address. Neither has to ask where the other one is.
+    /// Returns UDP sockets in a container and its peer, and the peer's address. It adds static neighbor entries, so no ARP is
+    /// needed.
     fn sockets(&self, from: &'static str, to: &'static str) -> (UdpSocket, UdpSocket, SocketAddr) {
         for (own, other) in [(from, to), (to, from)] {
             let (ip, mac) = (self.lab.address(other, "net"), self.lab.mac(other, "net"));
@@ -64,20 +65,20 @@ impl Pair {
     }
 }
 
-/// Runs a tool of the machine in the network namespace of a container.
+/// Runs one of the machine's programs in a container's network namespace.
 fn inside(lab: &Lab, container: &str, command: &str) -> String {
     let pid = lab.inspect(container).state.pid;
     lab.sh(&format!("nsenter --net=/proc/{pid}/ns/net {command}"))
 }
 
-/// Sends datagrams of this length at once.
+/// Sends a burst of `count` datagrams of `bytes` bytes each.
 fn send(sender: &UdpSocket, to: SocketAddr, count: usize, bytes: usize) {
     for _ in 0..count {
         sender.send_to(&vec![7; bytes], to).unwrap();
     }
 }
 
-/// Sends a datagram, and returns how long it takes.
+/// Sends a datagram, and returns how long it took to arrive.
 fn passage((sender, receiver, to): &(UdpSocket, UdpSocket, SocketAddr), bytes: usize) -> Duration {
     let began = Instant::now();
     sender.send_to(&vec![7; bytes], to).unwrap();
@@ -98,7 +99,7 @@ fn no_frame_is_early(ports: &str) {
         let took = passage(&forth, bytes);
         assert!(took >= Duration::from_millis(40), "{took:?}");
     }
-    // The other direction is that of the other interface.
+    // The reverse direction is not delayed, because it belongs to the other container's interface.
     let back = pair.sockets("b", "a");
     passage(&back, 9);
     let shown = pair.impaired();
@@ -109,17 +110,17 @@ fn no_frame_is_early(ports: &str) {
     let paths = if ports == "tap" { ["tap", "tap"] } else { ["slow: the link is impaired", "fast"] };
     assert_eq!(["a", "b"].map(|name| pair.lab.port(name).path), paths);
 
-    // Transfers go on in large frames, and arrive whole.
+    // TCP transfers still use GSO frames, and arrive intact.
     pair.end("a").transfer(pair.end("b"), false, 1 << 20);
     pair.lab.ok(&["impair", "rm", "a:eth0"]);
     assert_eq!(pair.lab.ok(&["impair", "ls", "-q"]), "");
     pair.end("a").transfer(pair.end("b"), false, 1 << 20);
 }
 
-/// Number of datagrams of which some are lost.
+/// Number of datagrams that the loss tests send.
 const DATAGRAMS: u32 = 300;
 
-/// Datagrams that are lost of those that a container sends now.
+/// Sends numbered datagrams, and returns the numbers of those that were lost.
 fn missing(pair: &Pair, (sender, receiver, to): &(UdpSocket, UdpSocket, SocketAddr)) -> BTreeSet<u32> {
     for number in 0..DATAGRAMS {
         sender.send_to(&number.to_le_bytes(), to).unwrap();
@@ -150,7 +151,7 @@ fn a_seed_says_which_frames_are_lost(ports: &str) {
 
 fn a_rate_is_that_of_a_line(ports: &str) {
     const PAYLOAD: usize = 1000;
-    /// Bits of a frame with its headers.
+    /// Size of a frame in bits, including its headers.
     const FRAME_BITS: u32 = 8 * (PAYLOAD as u32 + 14 + 20 + 8);
     let pair = Pair::new(ports);
     let (sender, receiver, to) = pair.sockets("a", "b");
@@ -165,7 +166,7 @@ fn a_rate_is_that_of_a_line(ports: &str) {
     let shown = pair.impaired();
     assert!(shown.achieved.starts_with("rate ") && shown.stats.queued_bits > 0, "{shown:?}");
 
-    // Each frame is one packet, also those of a stream.
+    // With a rate limit, each frame is a single packet, even for TCP.
     pair.impair(&["--rate=50mbit"]);
     let before = pair.lab.port("a").counters;
     pair.end("a").transfer(pair.end("b"), false, 1 << 20);
@@ -173,7 +174,7 @@ fn a_rate_is_that_of_a_line(ports: &str) {
     let (frames, bytes) = (after.rx_frames - before.rx_frames, after.rx_bytes - before.rx_bytes);
     assert!(bytes / frames <= 1514, "{bytes} bytes in {frames} frames");
 
-    // What a slow line cannot take is dropped, and counted.
+    // Frames that overflow the queue of a slow link are dropped and counted.
     pair.impair(&["--rate=10kbit"]);
     send(&sender, to, 200, PAYLOAD);
     wait_until("frames are dropped", || pair.impaired().stats, |stats| stats.overflowed > 100);
@@ -189,13 +190,13 @@ fn changed_frames_are_noticed(ports: &str) {
     assert_eq!(pair.impaired().stats.corrupted, 50);
     pair.lab.ok(&["impair", "rm", "a:eth0"]);
     sender.send_to(b"whole", to).unwrap();
-    // Their receiver has found none of them intact.
+    // The receiver has discarded all the corrupted datagrams.
     let mut first = [0; 2000];
     let bytes = receiver.recv(&mut first).unwrap();
     assert_eq!(&first[..bytes], b"whole");
 }
 
-/// Waits until a container sees whether its interface has a carrier.
+/// Waits until the carrier of a container's interface matches `has_carrier`.
 fn wait_for_carrier(lab: &Lab, container: &str, has_carrier: bool) {
     let shown = || inside(lab, container, "ip -o link show dev eth0");
     wait_until(&format!("the carrier of {container} is {has_carrier}"), shown, |link| {

@@ -1,4 +1,4 @@
-//! Promises of all commands that look into the switch: they show no secrets, and leave nothing behind when they are killed.
+//! Guarantees of all diagnostic commands: they show no secrets, and leave nothing behind when they are killed.
 
 use std::fs;
 
@@ -21,7 +21,7 @@ fn two_nodes(flags_of_containers: &[&str]) -> Cluster {
     cluster
 }
 
-/// The seed of a node's private key, and that of the authority if the node has it.
+/// Returns the seed of a node's private key, and the seed of the certificate authority's key if the node has it.
 fn private_keys(lab: &Lab) -> Vec<Vec<u8>> {
     /// Bytes before the seed of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
     const BEFORE_SEED: [u8; 7] = [0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
@@ -36,7 +36,7 @@ fn private_keys(lab: &Lab) -> Vec<Vec<u8>> {
     keys
 }
 
-/// Bytes as they are, in hexadecimal digits, and as a list in JSON and in Rust's debug output.
+/// Returns the bytes in each form in which they could leak: raw, as hex digits, as a JSON list, and in Rust's debug format.
 fn spellings(bytes: &[u8]) -> [Vec<u8>; 4] {
     let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let list = format!("{bytes:?}").replace(['[', ']'], "");
@@ -58,10 +58,10 @@ fn no_output_has_keys_tokens_or_the_environment_of_a_container() {
     secrets.extend(tokens.iter().map(|token| token.trim_end().rsplit('-').next().unwrap().into()));
     secrets.extend(cluster.labs.iter().flat_map(private_keys).flat_map(|key| spellings(&key)));
     let count = |text: &[u8]| secrets.iter().filter(|secret| contains(text, secret)).count();
-    // The commands that are there to show them.
+    // As a control, the commands that are meant to show secrets do show them.
     assert_eq!(count([here.ok(&["inspect", "near"]), tokens.concat()].concat().as_bytes()), 3);
 
-    // Something to report: a container that differs from its configuration, and a dropped datagram.
+    // Give the commands something to report: a container that differs from its configuration, and a dropped datagram.
     here.exec_ok("near", &["ip", "route", "del", "default"]);
     here.ok(&["network", "create", "other"]);
     here.run_idle("apart", &["--net=other"]);
@@ -94,8 +94,8 @@ fn limits(lab: &Lab) -> LimitsInfo {
     lab.http("GET", "/v1/info", "").parsed::<Info>().limits
 }
 
-/// Sockets in the network namespace of a container, and descriptors of the daemon other than its sockets on the host, whose number
-/// changes with its connections to other nodes.
+/// Counts the sockets in a container's network namespace, and the daemon's file descriptors. The daemon's TCP sockets on the host
+/// are excluded, because they vary with its connections to other nodes.
 fn descriptors(lab: &Lab, container: &str) -> (String, usize) {
     let inside = lab.exec_ok(container, &["sh", "-c", "cat /proc/net/packet /proc/net/netlink | wc -l"]);
     let tcp = fs::read_to_string(lab.path("/proc/1/net/tcp")).unwrap();
@@ -110,7 +110,8 @@ fn descriptors(lab: &Lab, container: &str) -> (String, usize) {
 
 #[test]
 fn commands_that_are_killed_leave_nothing_behind() {
-    /// More than the descriptors that the daemon's own work has open at a moment, so that one for each command is noticed.
+    /// Number of runs of each command. It exceeds the daemon's normal fluctuation in file descriptors, so a leak of one per run
+    /// is noticed.
     const EACH: usize = 4;
     let cluster = two_nodes(&[]);
     let [here, there] = &cluster.labs[..] else { panic!("there are two") };
@@ -119,7 +120,8 @@ fn commands_that_are_killed_leave_nothing_behind() {
     here.ok(&["capture", "net", "--duration=1", "-w", "/dev/null"]);
     let before = places.map(|(lab, container)| descriptors(lab, container));
 
-    // The first ones wait for the other node, which gets their questions when they are gone. The others never end by themselves.
+    // The first commands wait for the paused node, which gets their requests only after they were killed. The other commands
+    // never exit by themselves.
     there.pause();
     for command in [
         "trace near far",
@@ -135,7 +137,7 @@ fn commands_that_are_killed_leave_nothing_behind() {
         for _ in 0..EACH {
             wait_until("the last one is gone", || limits(here), |limits| limits.connections == 1);
             let mut client = Process::spawn(here, &arguments);
-            // Some ask again and again, and too many trials at once are refused.
+            // Some commands poll repeatedly, and some exit because too many concurrent probes are refused.
             eventually(&format!("{command} has begun"), || {
                 let has_begun = limits(here).connections > 1 || !client.output().is_empty();
                 ensure!(has_begun || client.try_wait().is_some());

@@ -1,4 +1,4 @@
-//! Networks whose containers reach the gateway and published ports, and not each other.
+//! Isolated networks, whose containers can reach the gateway and published ports but not each other.
 
 use std::net::Ipv4Addr;
 
@@ -8,7 +8,7 @@ use vswitch_tests::packet::{self, ETHERTYPE, Packet, holds};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Lab};
 
-/// Port of the machine that leads to `b`, and of all machines that leads to `c`.
+/// The port published for `b` on its own host, and the cluster-wide port published for `c`.
 const PORTS: [&str; 2] = ["8081", "8082"];
 
 /// Starts a container with a web server, whose page is its name.
@@ -17,7 +17,7 @@ fn serve(lab: &Lab, name: &str, options: &[&str]) {
     lab.ok(&[&["run", "-d", "--net=net", "--name", name], options, &["--", "sh", "-c", &command]].concat());
 }
 
-/// Sends frames from `a` to all others in every way, and checks that no other container sees any.
+/// Sends every kind of frame from `a` to the other containers, and checks that none of them sees any.
 fn assert_unseen(lab: &Lab, others: &[(&Lab, &str)]) {
     let sniffers: Vec<Packet> =
         others.iter().map(|(lab, name)| Packet::open(&lab.netns(name), "eth0")).collect();
@@ -44,8 +44,8 @@ fn assert_unseen(lab: &Lab, others: &[(&Lab, &str)]) {
     }
 }
 
-/// Asks from `a` for the owners of addresses, and probes these. Checks that they are known as taken, and that no answer names the
-/// owner's MAC address.
+/// Sends ARP requests and ARP probes from `a` for the other containers' addresses. Checks that the addresses are reported as
+/// taken, but that no reply reveals the owner's MAC address.
 fn assert_unnamed(lab: &Lab, others: &[(&Lab, &str)]) {
     let (own, socket) = (lab.mac("a", "net"), Packet::open(&lab.netns("a"), "eth0"));
     let (before, mut seen) = (lab.dropped("isolated"), Vec::new());
@@ -58,7 +58,7 @@ fn assert_unnamed(lab: &Lab, others: &[(&Lab, &str)]) {
             let frame = packet::frame(MacAddr::BROADCAST, own, ETHERTYPE_ARP, &question.concat());
             socket.send(&frame).expect("it is sent");
         }
-        // Sender and target of the answer to the probe.
+        // Wait for the reply to the probe, identified by its sender and target fields.
         seen.extend(socket.drain_until(&[&target.octets()[..], &own.0].concat()));
     }
     let asked = others.len() as u64;
@@ -90,7 +90,7 @@ fn containers_reach_the_gateway_and_published_ports_only() {
         here.assert_cannot_reach("a", &to.ip_address);
         let by_ipv6 = ["busybox", "ping6", "-c", "1", "-W", "1", &to.global_ipv6_address];
         assert_ne!(here.exec("a", &by_ipv6).code, 0);
-        // Nor by way of the gateway.
+        // Routing through the gateway does not work either.
         let gateway = ["ip", "route", "add", &to.ip_address, "via", "10.3.0.1"];
         let pid = here.inspect("a").state.pid;
         here.sh(&format!("nsenter --net=/proc/{pid}/ns/net {}", gateway.join(" ")));

@@ -1,5 +1,5 @@
-//! Isolation of networks and of containers from their neighbours' unicast frames, tested with raw Ethernet
-//! frames and with sniffers in all containers.
+//! Checks that networks are isolated from each other, and that containers do not see their neighbors' unicast frames. The tests
+//! use raw Ethernet frames and a sniffer in every container.
 
 use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_QINQ, ETHERTYPE_VLAN};
@@ -126,7 +126,7 @@ fn no_raw_frame_crosses_networks() {
             assert!(crossed.is_empty(), "{name} saw {crossed:02x?}");
         }
     }
-    // Control: broadcasts of the same set arrive within the network.
+    // As a control, the same broadcasts do arrive within the network.
     let of = |name: &str| &seen.iter().find(|(n, _)| *n == name).expect("it is one of them").1;
     for (index, frame) in frames.iter().enumerate() {
         let ethernet = vswitch_proto::wire::ethernet::Ethernet::new(frame).expect("it has a header");
@@ -171,7 +171,7 @@ fn unknown_destinations_are_flooded_within_the_network_only() {
 fn pings_do_not_cross_either() {
     let networks = Networks::new();
     let lab = &networks.lab;
-    // The networks stay isolated even with an on-link route to the other network and with static neighbour
+    // The networks stay isolated even with an on-link route to the other network and with static neighbor
     // entries.
     for (name, network, other) in [("a1", "10.2.0.0/24", "b1"), ("b1", "10.1.0.0/24", "a1")] {
         let address = if other == "b1" { "10.2.0.2" } else { "10.1.0.2" };
@@ -248,7 +248,7 @@ fn an_address_that_comes_back_with_another_mac_is_announced() {
     }
 }
 
-/// Builds a frame after a virtio-net header of 10 bytes, both derived from `bytes`.
+/// Builds a frame preceded by a 10-byte virtio-net header. Both are derived from `bytes`.
 fn odd_frame(destination: MacAddr, source: MacAddr, bytes: [u8; 8]) -> Vec<u8> {
     let [flags, gso, size, segment, more, start, offset, fill] = bytes;
     let header = [flags & 3, gso & 0x87, size, 0, segment, more & 7, start, 0, offset, 0];

@@ -6,21 +6,21 @@ use vswitch_tests::cluster::daemon_without;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::{Cluster, Endpoint, Host, Lab};
 
-/// Size of a transfer, bytes.
+/// Size of a transfer in bytes.
 const TRANSFER: usize = 16 << 20;
 
-/// Payload of a TCP segment over Ethernet without offloads, bytes.
+/// Payload size in bytes of a TCP segment over Ethernet without offloads.
 const SEGMENT: usize = 1448;
 
-/// Workers move all frames.
+/// Option that makes the workers forward all frames.
 const TAP: &str = "--ports=tap";
 
 /// A node of a cluster, and the offloads that its tunnel uses.
 #[derive(Debug, Clone, Copy)]
 struct Node {
-    /// Features that its kernel lacks, see [`Lab::on_kernel_without`].
+    /// Features that the node's kernel lacks. See [`Lab::on_kernel_without`].
     missing: &'static str,
-    /// Options of its daemon.
+    /// Options for the node's daemon.
     options: &'static [&'static str],
     segments: bool,
     /// Whether frames are merged from several segments. `None` if that depends on how many datagrams arrive at once.
@@ -56,7 +56,7 @@ fn offloads_of_tunnels_are_switched_off_apart() {
         one.ok(&["network", "create", "-d", "overlay", "--subnet=10.9.0.0/24", "net"]);
         let (a, b) = (Endpoint::run(one, "a", "net"), Endpoint::run(two, "b", "net"));
         one.assert_reaches("a", &b.ip(false).to_string());
-        // Most frames go into the tunnel, where they must fit into one send.
+        // Most frames go into the tunnel, so the GSO size is limited to what fits into one send.
         assert_says(
             &one.exec_ok("a", &["ip", "-details", "link", "show", "dev", "eth0"]),
             &[" gso_max_size 61833 "],
@@ -86,7 +86,7 @@ fn check_tunnel(lab: &Lab, node: Node) {
     }
 }
 
-/// Protocols for which a container's interface accepts frames longer than a packet.
+/// Protocols for which a container's interface accepts GSO frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TakesWhole {
     tcp: bool,
@@ -106,7 +106,7 @@ fn check_interfaces(missing: &str, arguments: &[&str]) -> TakesWhole {
     a.transfer(b, false, TRANSFER);
     let frames = lab.stats().traffic.rx_frames - before;
     let segments = (TRANSFER / SEGMENT) as u64;
-    // The count includes acknowledgements.
+    // The count includes acknowledgments.
     assert!(if whole.tcp { frames < segments / 2 } else { frames >= segments }, "{whole:?}: {frames} frames");
     let frames = frames_of_segments(a, b);
     assert!(

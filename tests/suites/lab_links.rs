@@ -1,4 +1,4 @@
-//! TCP over the links of labs: through a userspace switch, and with MTUs that do not fit between hosts.
+//! TCP over lab links: through a userspace switch, and with MTUs that are too large for the network between the hosts.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};

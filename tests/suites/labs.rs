@@ -1,4 +1,4 @@
-//! Labs from topology files, whose nodes run on the host's programs: for root, and for an ordinary user.
+//! Labs from topology files whose nodes run the host's programs, both as root and rootless.
 
 use std::fs;
 use std::thread;
@@ -64,7 +64,7 @@ impl Bench<'_> {
         output.stdout
     }
 
-    /// Containers with their starts.
+    /// Returns the name, ID and start time of each container.
     fn nodes(&self) -> Vec<(String, String, String)> {
         let names = self.ok(&["ps", "-a", "--format={{.Names}}"]);
         let mut names: Vec<&str> = names.lines().collect();
@@ -90,7 +90,7 @@ impl Bench<'_> {
     }
 }
 
-/// The life of a lab: it works, is repaired, follows its file, and leaves nothing.
+/// Runs a lab through its life cycle: it works, is repaired, follows changes to its file, and leaves nothing behind.
 fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     write(ROUTED);
     let networks = bench.networks();
@@ -113,11 +113,11 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     let picture = bench.ok(&["lab", "graph", "--format=mermaid", &bench.file]);
     assert_says(&picture, &["pc1", "up0", "sw"]);
 
-    // There is nothing to do.
+    // A second `lab up` changes nothing.
     assert_eq!(bench.up(), table);
     assert_eq!(bench.nodes(), before);
 
-    // A node that is gone, one that has ended and one without its link are recreated, and no other.
+    // A node is recreated if it was removed, has exited or has lost its link. No other node is recreated.
     let repairs = |args: &[&str], names: &[&str]| {
         let before = bench.nodes();
         bench.ok(args);
@@ -131,7 +131,7 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     repairs(&["stop", "-t", "0", "clab-routed-pc2"], &["/clab-routed-pc2"]);
     repairs(&["network", "disconnect", "routed-pc1.eth1", "clab-routed-r1"], &["/clab-routed-r1"]);
 
-    // Another file: a node goes with its link.
+    // A node that is removed from the file is removed together with its link.
     let smaller = ROUTED.replace("    - endpoints: ['sw:eth2', 'pc2:up0']\n      mtu: 1400\n", "");
     let (start, end) = (smaller.find("    pc2:").unwrap(), smaller.find("    sw:").unwrap());
     write(&format!("{}{}", &smaller[..start], &smaller[end..]));
@@ -171,7 +171,7 @@ topology:
     - endpoints: ['a:eth1', 'b:eth1']
 ";
 
-/// Starts the slow lab, and waits until its nodes are there and not ready.
+/// Starts the slow lab, and waits until its nodes exist but are not ready yet.
 fn begins(lab: &Lab) -> Process {
     let up = Process::spawn(lab, &["vswitchctl", "lab", "up", "/tmp/slow.clab.yml"]);
     eventually("the nodes are being made", || {
@@ -189,14 +189,14 @@ fn a_start_that_is_cut_short_leaves_no_trace() {
     fs::write(lab.path("/tmp/slow.clab.yml"), SLOW).unwrap();
     let networks = lab.ok(&["network", "ls", "--format={{.Name}}"]);
 
-    // What an interrupted command has made is removed.
+    // An interrupted command removes what it has created.
     let mut up = begins(&lab);
     up.signal("INT");
     assert_eq!(up.wait(), 130, "{}", up.output());
     assert_eq!(lab.ok(&["ps", "-aq"]), "");
     assert_eq!(lab.ok(&["network", "ls", "--format={{.Name}}"]), networks);
 
-    // The next command makes anew what a killed one has left.
+    // The next command recreates the nodes that a killed command left behind.
     let mut up = begins(&lab);
     up.signal("KILL");
     up.wait();
@@ -249,9 +249,9 @@ fn fifty_nodes_leave_no_trace_although_their_start_and_the_daemon_were_killed() 
 
 #[test]
 fn a_large_ring_needs_a_bounded_number_of_threads_and_writes() {
-    // More than are listed in each other's hosts files.
+    // Use more nodes than the limit up to which containers are listed in each other's hosts files.
     const NODES: usize = 110;
-    // Two for each of the 32 jobs that run at once and of the 16 periodic checks, and the daemon's own.
+    // Allow two threads for each of the 32 concurrent jobs and 16 periodic checks, plus the daemon's own threads.
     const THREADS_MAX: usize = 128;
     let lab = Lab::new();
     let nodes: String = (0..NODES).map(|n| format!("n{n}: {{}}, ")).collect();
@@ -298,7 +298,7 @@ fn a_start_may_be_killed_at_any_moment() {
         if is_daemon_killed {
             lab.kill9();
         }
-        // Without the daemon, the command ends by itself as well.
+        // If the daemon was killed, the command also exits on its own, so only kill it in some rounds.
         if moment % 4 != 1 {
             up.signal("KILL");
         }
@@ -319,7 +319,7 @@ fn two_commands_take_turns() {
     lab.sh("mkdir /tmp/go");
     fs::write(lab.path("/tmp/slow.clab.yml"), SLOW).unwrap();
     let mut first = begins(&lab);
-    // As an editor does that saves a file.
+    // Replace the file, as an editor does when saving.
     lab.sh("cp /tmp/slow.clab.yml /tmp/new; mv /tmp/new /tmp/slow.clab.yml");
     let mut second = Process::spawn(&lab, &["vswitchctl", "lab", "up", "/tmp/slow.clab.yml"]);
     second.wait_for("waiting for another command that is working on lab slow");
@@ -348,7 +348,7 @@ fn half_a_failure_takes_back_what_it_made() {
     fails("binds: ['nothing:/nothing']", 2, &["node b needs /tmp/nothing, which does not exist"]);
     fails("image: --privileged", 2, &["'--privileged' is not an image name"]);
     fails("kind: nokia_srlinux", 2, &["/tmp/x.clab.yml: line 3, column ", "nokia_srlinux are not supported"]);
-    // What has the name of a link and belongs to the user stays.
+    // A user's network that has the same name as a link is left alone.
     lab.ok(&["network", "create", "x-a.eth1"]);
     write("name: x\ntopology: {nodes: {a: {}, b: {}}, links: [{endpoints: ['a:eth1', 'b:eth1']}]}\n");
     assert_says(&lab.fails(&["lab", "up", "/tmp/x.clab.yml"], 4), &["link x-a.eth1: "]);
@@ -358,13 +358,13 @@ fn half_a_failure_takes_back_what_it_made() {
     assert_says(&lab.fails(&["lab", "up", "--strict", "/tmp/x.clab.yml"], 2), &["did you mean image?"]);
     assert_says(&lab.fails(&["lab", "up", "/tmp/y.clab.yml"], 3), &["/tmp/y.clab.yml"]);
 
-    // A command that fails is a warning, and the lab works.
+    // A failing `exec` command causes a warning, but the lab still starts.
     write("name: x\ntopology: {nodes: {a: {exec: ['ls /no-such-file', 'true']}}}\n");
     let up = lab.run(&["sh", "-c", "cd /tmp && exec /mnt/vswitchctl lab up"]);
     assert_eq!((up.code, up.stderr.lines().count()), (0, 1), "{up:?}");
     assert_says(&up.stderr, &["warning: node a: ls /no-such-file: exit code 2: ", "No such file"]);
 
-    // A bridge of the host is not taken for that of a lab without a word.
+    // A bridge on the host is not silently mistaken for a lab's bridge.
     lab.sh("ip link add br9 type bridge");
     fs::write(lab.path("/tmp/y.clab.yml"), "name: y\ntopology: {nodes: {a: {}, br9: {kind: bridge}}}\n")
         .unwrap();
@@ -374,7 +374,7 @@ fn half_a_failure_takes_back_what_it_made() {
     );
     lab.ok(&["lab", "down", "--name=y"]);
 
-    // Another file with the same name does not replace it.
+    // A lab with the same name from another file does not replace the running lab.
     lab.sh("mkdir /tmp/other; cp /tmp/x.clab.yml /tmp/other");
     assert_says(
         &lab.fails(&["lab", "up", "/tmp/other"], 4),
@@ -413,7 +413,7 @@ topology:
     assert_eq!(lab.inspect("far").state, before);
     assert!(!lab.exec_ok("far", &["ls", "/sys/class/net"]).contains("eth7"));
 
-    // The beginning of its id is not its name.
+    // A node name does not match a prefix of a container's ID.
     let id = lab.inspect("far").id;
     let text =
         format!("name: x\ntopology: {{nodes: {{'{id:.4}': {{kind: ext-container, exec: ['true']}}}}}}\n");
@@ -424,7 +424,7 @@ topology:
     );
 }
 
-/// A wire to the host, and a bridge that the host is at.
+/// A lab with a wire to the host, and a bridge to which the host is connected.
 const AT_HOST: &str = "
 name: x
 topology:
@@ -473,7 +473,7 @@ fn links_lead_to_interfaces_of_the_host_and_no_further() {
     }
     assert_eq!(lab.sh("cat /proc/sys/net/ipv6/conf/up0/accept_ra"), "0\n", "no routes from there");
 
-    // What is there stays, and a lost link comes back.
+    // Existing links are kept, and a lost link is restored.
     lab.kill9();
     lab.start();
     assert_eq!(up(&lab), table);
@@ -481,7 +481,7 @@ fn links_lead_to_interfaces_of_the_host_and_no_further() {
     assert!(!look(&lab).contains("br-host"));
     assert_eq!(up(&lab), table);
 
-    // An interface of another program does, too.
+    // An interface that belongs to another program is left alone too.
     let other = "name: y\ntopology: {nodes: {c: {}}, links: [{endpoints: ['c:eth1', 'host:lan']}]}\n";
     fs::write(lab.path("/tmp/y.clab.yml"), other).unwrap();
     let refused = lab.fails(&["lab", "up", "/tmp/y.clab.yml"], 4);
@@ -514,7 +514,7 @@ fn the_management_network_is_as_the_file_says() {
     assert!(ipv4.starts_with("10.78.0.") && ipv6.starts_with("fd"), "{ipv4} {ipv6}");
     assert_eq!(mtu, "1300\n");
 
-    // Another lab keeps it as it is.
+    // The management network is not changed while another lab uses it.
     let other = "name: y\nmgmt: {network: own}\ntopology: {nodes: {b: {}}}\n";
     fs::write(lab.path("/tmp/y.clab.yml"), other).unwrap();
     lab.ok(&["lab", "up", "/tmp/y.clab.yml"]);

@@ -1,4 +1,4 @@
-//! Labs whose nodes are on several hosts, which the first one reaches by ssh.
+//! Labs whose nodes run on several hosts, which the first host reaches over ssh.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use vswitch_tests::ssh::{RealSsh, Ssh};
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, Lab};
 
-/// A router between two hosts on other machines, of which one has a neighbour there.
+/// A lab with a router between two PCs on other machines. One PC has a neighbor on its own machine.
 const FAR: &str = "
 name: far
 topology:
@@ -40,18 +40,18 @@ topology:
 
 const FILE: &str = "/tmp/lab/far.clab.yml";
 
-/// Writes the file of the lab, and those that its nodes bind.
+/// Writes the topology file, and the files that its nodes bind-mount.
 fn write(host: &Host, text: &str) {
     host.sh("mkdir -p /tmp/lab/cfg; echo one >/tmp/lab/page; echo two >/tmp/lab/cfg/page");
     fs::write(host.path(FILE), text).unwrap();
 }
 
-/// Containers of a machine with their starts.
+/// Returns the names and IDs of a machine's containers.
 fn nodes(lab: &Lab) -> String {
     lab.ok(&["ps", "-a", "--no-trunc", "--format={{.Names}} {{.ID}}"])
 }
 
-/// Containers, networks and directories of labs that there are on the machines.
+/// Returns the lab containers, networks and directories that remain on each machine.
 fn left(cluster: &Cluster) -> Vec<String> {
     let left = |lab: &Lab| {
         let networks = lab.ok(&["network", "ls", "--format={{.Name}}"]);
@@ -86,20 +86,20 @@ fn a_lab_over_three_hosts_lives_and_leaves_nothing() {
         "one\ntwo\n"
     );
 
-    // Words arrive as they are, and so do the input and the exit code.
+    // Arguments, standard input and the exit code pass through ssh unchanged.
     let odd = "a  'b' \"$HOME\" `id` \\ ; exit 1 # %41";
     let inside = |words: &[&str]| ssh.ctl(&[&["lab", "exec", "--name=far", "pc1"], words].concat());
     assert_eq!(inside(&["printf", "%s|", odd, "", "-n"]).stdout, format!("{odd}||-n|"));
     assert_eq!(inside(&["sh", "-c", "exit 7"]).code, 7);
 
-    // There is nothing to do but to copy a file that has changed.
+    // Another `lab up` only copies the file that has changed.
     let before: Vec<String> = cluster.labs.iter().map(nodes).collect();
     first.sh("echo new >/tmp/lab/page");
     ssh.ok(&["lab", "up", FILE]);
     assert_eq!(cluster.labs.iter().map(nodes).collect::<Vec<_>>(), before);
     assert_eq!(inside(&["cat", "/run/page"]).stdout, "new\n");
 
-    // Another host's lab of this name is refused before it takes the place of these files.
+    // A lab with the same name from another host is rejected before it can overwrite these files.
     let other = Ssh::between(&[third, second]);
     write(third, FAR);
     third.sh("echo other >/tmp/lab/page");
@@ -110,7 +110,7 @@ fn a_lab_over_three_hosts_lives_and_leaves_nothing() {
     );
     assert_eq!(inside(&["cat", "/run/page"]).stdout, "new\n");
 
-    // What is gone on another host is made anew there, and nothing else.
+    // A node that was removed on another host is recreated there, and nothing else changes.
     third.ok(&["rm", "-f", "clab-far-pc2"]);
     ssh.ok(&["lab", "up", FILE]);
     assert_reaches(&run, "pc1", "192.0.2.130");
@@ -124,7 +124,7 @@ fn a_lab_over_three_hosts_lives_and_leaves_nothing() {
     assert_eq!(hosts, "pc1 host1\npc2 host2\npc3 host2\nr1 host0\n");
     assert_says(&ssh.ok(&["lab", "graph", "--format=mermaid", FILE]), &["host1", "host2", "pc3"]);
 
-    // A node that moves, with its link.
+    // Move a node to another host, together with its link.
     write(first, &FAR.replace("pc3: {group: second,", "pc3: {"));
     ssh.ok(&["lab", "up", FILE]);
     assert_says(&nodes(first), &["clab-far-pc3"]);
@@ -137,7 +137,7 @@ fn a_lab_over_three_hosts_lives_and_leaves_nothing() {
     assert!(again.code == 3 && again.stderr.contains("there is no lab far"), "{again:?}");
 }
 
-/// A lab over two hosts, of which the second one has a node that waits until a file appears there.
+/// A lab on two hosts. The node on the second host waits until a file appears there.
 const SLOW: &str = "
 name: far
 topology:
@@ -201,7 +201,7 @@ fn a_start_over_hosts_that_is_cut_short_leaves_no_trace() {
     assert_eq!(up.wait(), 130, "{}", up.output());
     assert_eq!(left(&cluster), ["", ""]);
 
-    // What a killed command has left is made anew.
+    // The nodes that a killed command left behind are recreated.
     let mut up = begins();
     up.signal("KILL");
     up.wait();
@@ -210,7 +210,7 @@ fn a_start_over_hosts_that_is_cut_short_leaves_no_trace() {
     let names = [nodes(first), nodes(second)].concat();
     assert!(!names.contains(".new") && names.lines().count() == 2, "{names}");
 
-    // Another host removes only its own part.
+    // `lab down` on another host removes only that host's part of the lab.
     assert_eq!(second.ok(&["lab", "down", "--name=far"]), "far\n");
     assert_eq!((nodes(first).lines().count(), nodes(second).as_str()), (1, ""));
     ssh.ok(&["lab", "up", FILE]);
@@ -226,7 +226,7 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     write(first, SLOW);
     ssh.ok(&["lab", "up", FILE]);
 
-    // A host may get another name in the file, but has one at a time.
+    // The file may switch to another name for a host, but may not use two names at once.
     let renamed = SLOW.replace("host1", "root@host1");
     write(first, &renamed);
     ssh.ok(&["lab", "up", FILE]);
@@ -240,7 +240,7 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     write(first, SLOW);
     ssh.ok(&["lab", "up", FILE]);
 
-    // Another host's lab of the same name is left alone, with the networks that the whole cluster knows.
+    // Another host's lab with the same name is left alone, and so are its cluster-wide networks.
     second.ok(&["lab", "down", "--name=far"]);
     let again = second.run(&["/mnt/vswitchctl", "lab", "down", "--name=far"]);
     assert!(again.code == 3 && again.stderr.contains("there is no lab far"), "{again:?}");
@@ -257,7 +257,7 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     assert_eq!(left(&cluster), ["", ""]);
     ssh.ok(&["lab", "up", FILE]);
 
-    // A host that is away keeps the others from nothing, and its nodes are removed when it is back.
+    // An unreachable host does not block the others, and its nodes are removed once it is back.
     first.sh("mv /tmp/ssh /tmp/away");
     let ssh_does = |script: &str| {
         first.sh(&format!("printf '#!/bin/sh\\n{script}\\n' >/tmp/ssh; chmod +x /tmp/ssh"));
@@ -280,7 +280,7 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     ssh.ok(&["lab", "down", "--name=far"]);
     assert_eq!(left(&cluster), ["", ""]);
 
-    // One that does not come back is given up, and removes its part itself.
+    // --force gives up on a host that does not come back. That host then has to remove its own part.
     ssh.ok(&["lab", "up", FILE]);
     ssh_does("exit 255");
     second.ok(&["lab", "down", "--name=far"]);
@@ -318,7 +318,7 @@ mod with_users {
         assert_eq!(left(cluster), ["", ""]);
     }
 
-    /// Stands for ssh: the hosts are daemons of this user, whose sockets are in the home directory.
+    /// Stand-in for ssh. Each host is a daemon of this user, with its socket in the home directory.
     const SSH: &str = r#"
 while [ "$1" != -- ]; do shift; done
 socket=$HOME/${2#host}.sock; shift 2
@@ -349,7 +349,7 @@ exec env VSWITCH_HOST="unix://$socket" PATH=/mnt:/usr/sbin:/usr/bin:/sbin:/bin s
             (sockets.iter().map(look).collect::<Vec<_>>(), host.sh("ls -d /tmp/own/*-labs/* || true"))
         };
         let before = left();
-        // Nodes that have just joined may keep the cluster from changes for a moment.
+        // The cluster may reject changes for a moment after nodes have joined.
         wait_until("the lab is there", || run(&["lab", "up", FILE]), |up| up.code == 0);
         let hosts = ok(&["lab", "inspect", "--name=far", "--format={{.node}} {{.host}}"]);
         assert_eq!(hosts, "pc1 host1\npc2 host2\npc3 host2\nr1 host3\n");

@@ -1,7 +1,8 @@
-//! A node's own lease that is about to be released keeps none of its containers out of a network.
+//! An address lease that a node is about to release must not prevent that node's containers from joining a network.
 //!
-//! A node releases leases in the background, and the leader takes up proposals in any order. Here it is paused, and then finds a
-//! release and a request for a lease at once. The sleeps only make that likely: the request has to succeed without them too.
+//! A node releases leases in the background, and the leader handles proposals in any order. These tests pause the leader, so that
+//! it receives a release and a lease request at the same time. The sleeps only make that more likely. The request must succeed
+//! without them too.
 
 use std::thread::{scope, sleep};
 use std::time::Duration;
@@ -14,7 +15,8 @@ use vswitch_tests::{Cluster, Lab};
 /// Time for a proposal to reach the leader's socket.
 const HEAD_START: Duration = Duration::from_millis(150);
 
-/// Only about one round in four has the order that matters: the request is refused, and the release follows at once.
+/// Number of rounds. Only about one in four hits the order that matters, in which the request is rejected just before the
+/// release.
 const ROUNDS: usize = 12;
 
 fn leader_and_follower(cluster: &Cluster) -> (&Lab, &Lab) {

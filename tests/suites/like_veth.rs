@@ -22,7 +22,7 @@ with_each_interface!(
 /// An experiment on a fresh pair of interfaces, with its name. It returns what it has observed.
 type Probe = (&'static str, fn(&Pair) -> String);
 
-/// A probe whose outcome on a wire is not that on a veth pair.
+/// A probe whose outcome on a wire differs from its outcome on a veth pair.
 struct Difference {
     probe: &'static str,
     /// The kinds of ports that differ.
@@ -85,7 +85,7 @@ const DIFFERENCES: &[Difference] = &[
     },
 ];
 
-/// Keeps the kernels from sending frames of their own.
+/// Sysctl that stops the kernel from sending its own frames.
 const NO_IPV6: &str = "net.ipv6.conf.all.disable_ipv6=1";
 
 /// Creates a wire for each probe, between two containers.
@@ -112,7 +112,8 @@ fn veth_pairs(namespaces: &[NetNs; 2], count: usize) -> Vec<Pair> {
         end.sh(&format!("busybox sysctl -w {NO_IPV6}; ip link set lo up"));
     }
     for (Pair { a, b, .. }, index) in pairs.iter().zip(1000..) {
-        // The kernel reports the carrier of ends with equal indexes up to a second late.
+        // Set the index explicitly, because the kernel reports carrier changes up to a second late if both ends have the same
+        // index.
         a.sh(&format!(
             "ip link add $IF index {index} up type veth peer name $IF netns {}",
             b.netns.display()

@@ -17,7 +17,7 @@ fn wait_until_up(lab: &Lab, container: &str, network: &str) {
     });
 }
 
-/// Runs a tool of the machine in the network namespace of a container.
+/// Runs one of the machine's programs in a container's network namespace.
 fn inside(lab: &Lab, container: &str, command: &str) -> String {
     let pid = lab.inspect(container).state.pid;
     lab.sh(&format!("nsenter --net=/proc/{pid}/ns/net {command}"))
@@ -75,7 +75,7 @@ fn a_deleted_interface_is_made_again_as_it_was() {
     }
     lab.assert_reaches("victim", "beside");
     lab.assert_reaches("beside", "10.6.0.2");
-    // This works any number of times.
+    // Deleted interfaces are restored any number of times.
     for _ in 0..3 {
         inside(&lab, "victim", "sh -c 'ip link del eth0; ip link del eth1'");
         wait_until_repaired(&lab, &before, shown);
@@ -131,7 +131,7 @@ fn an_interface_that_is_moved_away_is_reported_until_it_is_back() {
     assert_eq!(addresses_and_routes(&lab, "mover"), before);
     lab.assert_reaches("mover", "beside");
     lab.assert_reaches("beside", "mover");
-    // This also works under another name.
+    // The interface is also restored if it returns under another name.
     inside(&lab, "mover", "ip link set eth0 netns elsewhere");
     wait_until_moved(&lab);
     lab.sh(&format!("ip -n elsewhere link set eth0 netns {pid} name uplink0"));
@@ -184,7 +184,7 @@ fn a_renamed_interface_goes_on_also_after_a_restart_of_the_daemon() {
         lab.assert_reaches("victim", "beside");
     };
     works(&lab);
-    // Each connection sets the default route again.
+    // Each `network connect` sets the default route again.
     lab.ok(&["network", "connect", "net", "victim"]);
     works(&lab);
     lab.ok(&["network", "disconnect", "net", "victim"]);
@@ -199,7 +199,7 @@ fn a_renamed_interface_goes_on_also_after_a_restart_of_the_daemon() {
             "there is no second interface: {links}"
         );
     }
-    // A deleted interface is restored with its own name.
+    // A deleted interface is restored with its original name.
     inside(&lab, "victim", "ip link del uplink0");
     wait_until_up(&lab, "victim", "bridge");
     assert!(inside(&lab, "victim", "ip -o link").contains("eth0"));

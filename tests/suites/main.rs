@@ -1,8 +1,8 @@
-//! All suites in one program, since each further program takes as long to link as this one. Only `docker_newer` is its own: the
-//! name of a program chooses the engines.
+//! All test suites in one binary, because each additional binary takes as long to link as this one. Only `docker_newer` is
+//! separate, because the binary's name selects the container engine versions.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-/// Runs each test with TAPs, and with veth interfaces where the kernel may forward for them.
+/// Runs each test twice: with TAP interfaces, and with veth interfaces, for which the kernel can forward.
 macro_rules! with_each_interface {
     ($($name:ident,)*) => {
         mod tap {

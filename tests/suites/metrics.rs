@@ -40,7 +40,7 @@ fn names(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn rules_and_dashboard_are_about_metrics_that_exist() {
-    // Some metrics are there in clusters only. One node is one, too.
+    // Some metrics only exist in a cluster. A single node is enough.
     let cluster = Cluster::joined(1);
     let lab = &cluster.labs[0];
     lab.run_idle("a", &[]);
@@ -89,7 +89,7 @@ fn prometheus_reads_them() {
         ensure!(series["metric"]["container"] == "a" && series["value"][1] != "0", "{found}");
         Ok(())
     });
-    // Nothing else is served there, and containers do not reach it.
+    // The metrics port serves nothing else, and containers cannot reach it.
     let other = lab.run(&["busybox", "wget", "-q", "-O", "-", "http://127.0.0.1:9469/v1/containers"]);
     assert_ne!(other.code, 0, "{other:?}");
     let trace = lab.ctl(&["trace", "a", "172.17.0.1", "--tcp=9469"]);

@@ -12,12 +12,12 @@ use vswitch_tests::cni::Pod;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, Lab};
 
-/// Whether it consists of twelve hexadecimal digits.
+/// Whether `name` consists of twelve hexadecimal digits.
 fn is_short_id(name: &str) -> bool {
     name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Address and name of each container in the file, without the lines for short ids.
+/// Address and name of each container in the file, without the lines for short IDs.
 fn names(file: &str) -> BTreeSet<(String, String)> {
     let lines = file.lines().skip(7).filter_map(|line| line.split_once('\t'));
     let lines = lines.filter(|(_, name)| !is_short_id(name));
@@ -99,8 +99,8 @@ fn check_others(rest: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Only a reader that keeps the file open for longer than the daemon waits may see a mixture of two versions, or empty
-/// lines at the end (ADR 5). The daemon tells of such a reader in its log.
+/// A reader may see a mixture of two versions, or empty lines at the end, only if it keeps the file open for longer than the
+/// daemon waits (ADR 5). The daemon logs such readers.
 #[test]
 fn a_reader_never_sees_half_a_file() {
     let lab = Lab::with(Host::new(), &["--log-level=debug"]);
@@ -120,7 +120,7 @@ fn a_reader_never_sees_half_a_file() {
             }
             versions
         });
-        // The second read from now on begins after what was done before.
+        // Wait for two more reads, because only the second is sure to start after the preceding change.
         let read_again = || {
             let before = reads.load(Ordering::Relaxed);
             eventually("the file is read", || {

@@ -261,7 +261,7 @@ fn a_pruning_is_filtered() {
     assert_eq!(prune(&[]), "Deleted Networks:\nnew\n\n");
 }
 
-/// Containers and networks have the keys that templates for docker use.
+/// `inspect` shows containers and networks with the keys that Docker templates use.
 #[test]
 fn inspect_has_the_keys_of_docker() {
     let lab = Lab::new();

@@ -16,10 +16,10 @@ use vswitch_tests::overlay::{CABLE, Cable, INTERFACE, Kind, Offloads, Pair, addr
 use vswitch_tests::packet::{Packet, holds};
 use vswitch_tests::wait::eventually;
 
-/// Size of a transfer in the matrix, bytes: enough for full segments in both directions.
+/// Size in bytes of each transfer in the offload matrix. It is enough for full-sized segments in both directions.
 const TRANSFER: usize = 1 << 20;
 
-/// Size of long transfers, bytes: `make soak` has larger ones.
+/// Size of a long transfer in bytes. `make soak` uses larger transfers.
 const LONG_TRANSFER: usize = 50 << 20;
 
 const OURS: Kind = Kind::Ours(Offloads::ALL);
@@ -93,10 +93,11 @@ fn soak_transfers() {
 /// Maximum UDP payload of an IPv4 packet.
 const LONGEST: usize = 65_507;
 
-/// Size up to which each one is sent: six fragments on most interfaces.
+/// Size up to which every datagram size is tested. It corresponds to six fragments on most interfaces.
 const DENSE: usize = 9000;
 
-/// Sends datagrams of every size up to [`DENSE`], and every seventh above: any number of fragments. `make soak` sends all.
+/// Sends datagrams of every size up to [`DENSE`], and of every seventh size above it, which covers every fragment count. `make
+/// soak` sends all sizes.
 fn many_sizes(cable: Cable, own: Offloads, (from, v6): (usize, bool)) {
     let pair = Pair::new(cable, [Kind::Ours(own), OURS]);
     pair.ping(from, v6);
@@ -150,7 +151,7 @@ const PAYLOAD_BYTES: usize = 20_000;
 const IDENTIFICATION: u16 = 0xfffa;
 const SEQUENCE: u32 = 0xffff_f000;
 
-/// Builds a frame of 16 segments like the container's kernel: ECN-capable, with FIN, PSH and CWR.
+/// Builds a GSO frame of 16 segments as the container's kernel would: ECN-capable, with FIN, PSH and CWR set.
 fn unfinished(v6: bool) -> Vec<u8> {
     let ethernet = PacketBuilder::ethernet2(mac(0).0, mac(1).0);
     let payload: Vec<u8> = (0..PAYLOAD_BYTES).map(|i| (i * 7 + i / 251) as u8).collect();
@@ -165,7 +166,7 @@ fn unfinished(v6: bool) -> Vec<u8> {
     let mut frame = Vec::new();
     builder.write(&mut frame, &payload).expect("a frame can be written to memory");
     let transport = 14 + if v6 { 40 } else { 20 };
-    // The rest of the checksum covers the bytes from here on (virtio 1.2, section 5.1.6.2).
+    // Store only the pseudo-header checksum. The device completes it from the transport header on (virtio 1.2, section 5.1.6.2).
     let addresses = if v6 { 14 + 8..14 + 40 } else { 14 + 12..14 + 20 };
     let pseudo = Sum::pseudo_header(&frame[addresses], 6, frame.len() - transport).folded();
     frame[transport + 16..transport + 18].copy_from_slice(&pseudo.to_be_bytes());
@@ -225,7 +226,7 @@ const FIELDS: [&str; 9] = [
 /// A TCP segment inside a tunnel.
 #[derive(Debug, PartialEq, Eq)]
 struct Segment {
-    /// IPv4 only.
+    /// IP identification field, for IPv4 only.
     identification: Option<u16>,
     flags: u16,
     sequence: u32,
@@ -263,7 +264,7 @@ fn number(text: &str) -> u32 {
     parsed.unwrap_or_else(|e| panic!("{text}: {e}"))
 }
 
-/// Time after which a part of a frame counts as lost: the kernel loses packets when other tests fill its queues.
+/// Time after which a segment counts as lost. The kernel drops packets when other tests fill its queues.
 const LOST: Duration = Duration::from_secs(10);
 
 /// Sends an unsegmented frame without a checksum. Returns the frames on the cable, and those that reach the
@@ -336,7 +337,7 @@ fn datagrams_are_right_on_the_cable() {
         let to = receiver.local_addr().expect("it is bound");
         let ports =
             [sender.local_addr().expect("it is bound").port(), to.port()].map(u16::to_be_bytes).concat();
-        // On the sending host, where no packet is lost yet.
+        // Capture on the sending host, before any packet can be lost.
         let capture = Packet::open(&path(&pair.hosts[0]), CABLE);
         sender.send_to(&[7; COUNT * BYTES + LAST_BYTES], to).expect("the kernel accepts it");
         let mut frames = Vec::new();
@@ -387,7 +388,7 @@ fn packets_of_a_stream_have_right_ids_marks_and_checksums() {
         for container in &pair.containers {
             sh(container, "echo 1 > /proc/sys/net/ipv4/tcp_ecn");
         }
-        // On the sending host, where no packet is lost yet.
+        // Capture on the sending host, before any packet can be lost.
         let capture = Packet::open(&path(&pair.hosts[0]), CABLE);
         pair.transfer(0, v6, 1 << 20);
         let rows = dissect(&capture.drain(), &FIELDS);
@@ -402,7 +403,7 @@ fn packets_of_a_stream_have_right_ids_marks_and_checksums() {
             assert!(!is_new || segment.ecn == u32::from(ECT0), "ECN is lost: {segment:?}");
             end = if is_new { segment.sequence.wrapping_add(segment.payload) } else { end };
         }
-        // Identifications are consecutive, independently of how the kernel grouped segments into frames.
+        // IP identification values are consecutive, regardless of how the kernel grouped segments into frames.
         for pair in sent.windows(2).filter(|_| !v6) {
             let [before, after] = [pair[0], pair[1]].map(|s| s.identification.expect("it is of IPv4"));
             assert_eq!(after, before.wrapping_add(1), "{pair:?}");

@@ -108,7 +108,7 @@ fn a_container_that_moves_takes_its_address_along() {
     for (from, to) in [(two, three), (three, two)] {
         from.ok(&["rm", "-f", "service"]);
         to.run_idle_when_free("service", &["--net=net", "--ip=10.9.0.77"]);
-        // Pings the address, so that the watcher has a neighbour entry for it.
+        // Pings the address, so that the watcher has a neighbor entry for it.
         one.wait_until_reaches("watcher", "10.9.0.77");
     }
     let taken = one.fails(&["run", "-d", "--net=net", "--ip=10.9.0.77", "--name=thief", "--", "true"], 4);
@@ -136,8 +136,8 @@ fn an_address_that_comes_back_with_another_mac_is_announced() {
     for (host, mac) in [(one, "02:00:00:00:00:01"), (two, "02:00:00:00:00:02"), (one, "02:00:00:00:00:03")] {
         let options = ["--net=net", "--ip=10.9.0.77", "--ip6=fd09::77", "--mac-address", mac];
         host.run_idle_when_free("service", &options);
-        // The watcher does not resolve the address again: it must be notified. Only in the first round may
-        // the entry be missing.
+        // The watcher does not resolve the address again, so it must be notified. The entry may be missing only in the first
+        // round.
         for address in ["10.9.0.77", "fd09::77"] {
             let entry = || known(address);
             wait_until("the watcher knows the new MAC address", entry, |entry| {
@@ -169,7 +169,7 @@ fn containers_connect_and_disconnect_while_they_run() {
     two.run_idle("c", &["--net=net", "--ip=10.0.0.9"]);
     assert_says(&one.fails(&["start", "a"], 4), &["10.0.0.9", "c on node host1"]);
     two.ok(&["rm", "-f", "c"]);
-    // The others know of an end a moment later.
+    // Other nodes learn of a container's removal a moment later.
     one.ok_again(&["start", "a"]);
     wait_for_name(&cluster, 1, "b", "db");
     two.wait_until_reaches("b", "db");
@@ -190,7 +190,7 @@ fn a_host_alone_has_overlay_networks_too() {
     one.run_idle("a", &["--net=net"]);
     one.run_idle("b", &["--net=net"]);
     one.assert_reaches("a", "b");
-    // This has founded a cluster with one node, which others can join.
+    // Creating the overlay network has founded a cluster with one node, which others can join.
     assert_says(&one.ok(&["cluster", "init"]), &["10.8.0.1:7946"]);
     two.ok(&["network", "create", "-d", "overlay", "mine"]);
     let token = cluster.token();
@@ -227,7 +227,7 @@ fn nothing_is_answered_on_the_vxlan_port_without_a_cluster() {
     );
 }
 
-/// A node receives on the VXLAN port at all of its addresses, and the others know only one of them.
+/// A node receives VXLAN packets on all of its addresses, but the other nodes know only one of them.
 #[test]
 fn a_datagram_to_another_address_of_a_node_is_not_taken_for_a_frame() {
     let cluster = Cluster::joined(2);
@@ -247,14 +247,14 @@ fn a_datagram_to_another_address_of_a_node_is_not_taken_for_a_frame() {
     let now = || one.dropped("egress_reserved");
     wait_until("the container's datagrams do not leave its host", now, |now| *now == before + 2);
 
-    // Other programs of a node have its address, too.
+    // Other programs on a node can also send from the node's address.
     let eth0 = Packet::open(&two.netns("b"), "eth0");
     let node = |any: &str| netns::inside(&one.path("/proc/1/ns/net"), || UdpSocket::bind((any, 0)).unwrap());
     let send = |socket: &UdpSocket, to: IpAddr, text: &[u8]| {
         let frame = packet::frame(MacAddr::BROADCAST, MacAddr([2, 0, 0, 0, 9, 9]), ETHERTYPE, text);
         socket.send_to(&[&[8, 0, 0, 0, 0, 0x10, 0, 0], &frame[..]].concat(), (to, VXLAN_PORT)).unwrap();
     };
-    // Packets to a neighbour that is not known yet would be late.
+    // Resolve the neighbors first, so that no packet is delayed.
     one.sh(&format!("busybox ping -c 1 -W 30 {second} && busybox ping6 -c 1 -W 30 {}", address_v6(1)));
     send(&node("0.0.0.0"), second.into(), b"to the second address");
     send(&node("::"), address_v6(1).into(), b"by IPv6");
@@ -263,7 +263,7 @@ fn a_datagram_to_another_address_of_a_node_is_not_taken_for_a_frame() {
     for text in [&b"to the second address"[..], b"by IPv6"] {
         assert!(!seen.iter().any(|frame| holds(frame, text)), "{seen:02x?}");
     }
-    // Sockets of workers have one address only.
+    // The workers' sockets are bound to one address, so this drop only occurs when the kernel receives VXLAN.
     if two.ok(&["info"]).contains("VXLAN Received By: the kernel") {
         assert_eq!(two.dropped("unknown_vtep"), 1);
     }
@@ -317,7 +317,7 @@ fn a_remote_that_is_not_ours_is_in_the_network() {
     let a = ours.address("a", "mixed");
     netns::set_neighbor_patience(&kernel.path("/proc/1/ns/net"), netns::PATIENT_NEIGHBOR_S);
     kernel.sh(&format!("busybox ping -c 1 -W 30 {a}"));
-    // Its address was learned from the tunnel.
+    // The kernel peer's MAC address was learned from the tunnel.
     let entries: Vec<FdbEntry> = ours.http("GET", "/v1/fdb?network=mixed", "").parsed();
     let learned: Vec<_> = entries.iter().filter(|e| e.kind == FdbKind::Learned).map(|e| e.vtep).collect();
     assert_eq!(learned, [Some(address(7).into())]);
@@ -341,7 +341,7 @@ fn tagged_frames_pass_between_our_hosts() {
 
 #[test]
 fn tagged_frames_pass_tunnels_in_kernel() {
-    // Linux 6.1 merges their segments there, Linux 6.18 does not.
+    // On this path, Linux 6.1 merges tagged segments but Linux 6.18 does not.
     tagged_frames_pass("veth", false);
 }
 

@@ -1,5 +1,5 @@
-//! This build, installed and removed on machines with root directories of their own: by the package for Debian, and by the scripts
-//! of `make install`.
+//! Installs and removes this build on machines with their own root file system, using both the Debian package and the scripts
+//! behind `make install`.
 
 use std::fs;
 use std::path::Path;
@@ -15,36 +15,36 @@ const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
 
 const UNITS: &str = "/usr/lib/systemd/system";
 
-/// Prints the files of vswitch.
+/// Script that prints all files that belong to vswitch.
 const FIND: &str = r"find /etc /opt /run /usr /var \( -path /var/cache -o -name openvswitch \) -prune \
     -o \( -name 'vswitch*' -o -name '_vswitch*' \) -print";
 
-/// Removes what the machine that the tests run on may have.
+/// Removes any vswitch installation that the test machine inherited from the real machine.
 fn clear(host: &Host) {
     dpkg(host, "--purge vswitch vswitch-dbgsym");
     host.sh(&format!("{FIND} | xargs -r rm -rf; ! getent group vswitch || groupdel vswitch"));
 }
 
-/// Gives the machine a way to the outside, by which connections of containers leave.
+/// Gives the machine an external interface and a default route for the containers' outbound traffic.
 fn connect(host: &Host) {
     host.sh("ip link add up0 type veth peer name far0; ip link set up0 up; ip link set far0 up
              ip address add 192.0.2.2/24 dev up0; ip route add default via 192.0.2.1");
 }
 
-/// Programs on the interface to the outside, and interfaces of vswitch.
+/// Script that prints the `clsact` qdiscs that hold eBPF programs, and vswitch's interfaces.
 const IN_KERNEL: &str = "tc qdisc show | grep clsact || true; ip -o link | grep -o 'vswitch[0-9]*@' || true";
 
-/// Running processes and parts in the kernel of vswitch.
+/// Lists vswitch's running processes and kernel objects.
 fn running(host: &Host) -> String {
     host.sh(&format!("ps -eo stat,comm | grep '^[^Z].* vswitch' || true; {IN_KERNEL}"))
 }
 
-/// Files and groups of vswitch, and what runs of it.
+/// Lists vswitch's files, group, running processes and kernel objects.
 fn left(host: &Host) -> String {
     host.sh(&format!("{FIND}; getent group vswitch || true")) + &running(host)
 }
 
-/// Makes the package on the machine, and one that is the same but for an earlier version.
+/// Builds the package into the machine, along with an identical package that has an earlier version number.
 fn make_packages(host: &Host) {
     let program = binary("vswitchd");
     let programs = program.parent().expect("a file has a directory");
@@ -60,12 +60,12 @@ fn make_packages(host: &Host) {
              rm -r old");
 }
 
-/// Runs dpkg(1) without the triggers of other packages, such as the manual's index, and returns its output.
+/// Runs dpkg(1) without other packages' triggers, such as the man page index, and returns its output.
 fn dpkg(host: &Host, arguments: &str) -> String {
     host.sh(&format!("DEBIAN_FRONTEND=noninteractive dpkg --no-triggers {arguments} 2>&1"))
 }
 
-/// Starts the installed daemon by the command of its unit.
+/// Starts the installed daemon with the command from its systemd unit.
 fn start(host: &Host, units: &str) -> Process {
     let command = host.sh(&format!("sed -n 's/^ExecStart=//p' {units}/vswitchd.service"));
     let daemon = Process::spawn(host, &[command.trim()]);
@@ -78,7 +78,7 @@ fn end(mut daemon: Process) {
     assert_eq!(daemon.wait(), 0);
 }
 
-/// The life of the package on a machine.
+/// Runs the package through its life cycle on a machine.
 fn follow(host: &Host) {
     clear(host);
     connect(host);
@@ -112,7 +112,7 @@ fn follow(host: &Host) {
         &["kept in /var/lib/vswitch; containers that still run: 1;"],
     );
     host.sh(&format!("kill -0 {first}"));
-    // Connections of containers go on until then.
+    // The containers' connections keep working until the package is purged.
     assert_says(&host.sh(IN_KERNEL), &["clsact", "vswitch0@"]);
     dpkg(host, "--purge vswitch");
     // The kernel removes interfaces a moment after their namespace.
@@ -146,7 +146,7 @@ fn an_installation_by_make() {
     let mut copy = Command::new("cp");
     copy.args(["-r", PACKAGING]).arg(host.path("/tmp"));
     assert_eq!(Output::of(copy, b"").code, 0);
-    // Twice, as for an upgrade.
+    // Install twice, to simulate an upgrade.
     host.sh("/tmp/packaging/install /mnt; /tmp/packaging/install /mnt");
     let daemon = start(&host, "/usr/local/lib/systemd/system");
     host.sh("vswitchctl run --rm -- busybox true");

@@ -1,4 +1,4 @@
-//! Logs, events and containers of the past, chosen by their time.
+//! Filtering logs, events and containers by time.
 
 use vswitch_tests::Lab;
 

@@ -1,5 +1,5 @@
-//! Containers of real Podman engines.
+//! Containers run by a real Podman.
 //!
-//! All tests are in one module, so that they can be excluded by its name where no engine can run for lack of root.
+//! All tests are in one module, so that they can be excluded by name when Podman cannot run for lack of root.
 
 mod with_podman;

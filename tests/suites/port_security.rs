@@ -18,7 +18,7 @@ use frames::{advertisement, arp, group_of_all_nodes, router_advertisement};
 
 const VXLAN_PORT: u16 = 4789;
 
-/// Virtual MAC address of VRRP for virtual router id 51 (RFC 9568 section 7.3).
+/// Virtual MAC address of VRRP for virtual router ID 51 (RFC 9568 section 7.3).
 const VIRTUAL_MAC: MacAddr = MacAddr([0, 0, 0x5e, 0, 1, 51]);
 
 /// An interface of a container.
@@ -50,7 +50,7 @@ impl<'a> Interface<'a> {
         self.lab.sh(&format!("nsenter --net=/proc/{pid}/ns/net sh -ec '{script}'"))
     }
 
-    /// Disables the delay during which the kernel ignores further changes of a neighbour entry.
+    /// Disables the delay during which the kernel ignores further changes of a neighbor entry.
     fn believe_at_once(&self) {
         self.sh("echo 0 > /proc/sys/net/ipv4/neigh/eth0/locktime");
     }
@@ -249,7 +249,7 @@ fn router_advertisements_configure_nobody() {
     }
 }
 
-/// Uses VRRP with a virtual MAC address, and keepalived's default, the interface's own.
+/// Tests VRRP both with a virtual MAC address and with the interface's own MAC address, which is keepalived's default.
 #[test]
 fn floating_addresses_move() {
     let lab = Lab::new();
@@ -340,7 +340,7 @@ fn a_released_address_is_free_for_its_next_owner() {
         two.wait_until_reaches("client-2", "10.9.0.50");
         lab.ok(&["rm", "-f", "service"]);
     }
-    // Between two leases the address is available to all containers.
+    // While nobody holds a lease on the address, any container may use it.
     let client = Interface::of(one, "client-1", "net");
     let now = || two.inspect_network("net").containers.len();
     wait_until("the other host knows that it is free", now, |now| *now == 2);

@@ -1,4 +1,4 @@
-//! Ports of the host that lead to containers: who gets them, how they are shown, and how long they last.
+//! Published ports: which container gets a port, how ports are shown, and how long they stay published.
 
 use anyhow::ensure;
 use vswitch_proto::api::{Problem, ProblemArea};
@@ -139,7 +139,7 @@ fn a_container_without_a_way_out_has_no_ports() {
     );
     assert_eq!(listening(&lab, "8080").len(), 0);
 
-    // The first network with a way out brings the ports, and the last one takes them along.
+    // The ports open when the container joins its first network with external access, and close when it leaves the last one.
     lab.ok(&["network", "connect", "bridge", "inside"]);
     assert_eq!(ports(&lab, "inside"), "0.0.0.0:8080->80/tcp, [::]:8080->80/tcp");
     lab.ok(&["network", "create", "open"]);
@@ -167,7 +167,7 @@ fn a_port_that_another_program_took_is_reported_and_comes_back() {
     wait_until("the problem is reported", problems, |problems| problems.iter().any(is_told));
     assert!(lab.ok(&["port", "ls"]).contains(taken));
     assert_eq!(listening(&lab, "8081").len(), 2, "the other port is there");
-    // The container has not lost its claim.
+    // The port is still reserved for the container.
     let run = ["run", "-d", "-p=8080:80", "--", "sleep", "100000"];
     assert!(lab.fails(&run, 4).contains("port 8080 is published by container web"));
     drop(program);
@@ -215,7 +215,7 @@ fn ports_are_added_and_removed_while_a_container_runs() {
     lab.start();
     assert_eq!((ports(&lab, "web").as_str(), listening(&lab, "8081").len()), (left, 2));
 
-    // One that has ended has them from its next start on.
+    // For a stopped container, port changes take effect at its next start.
     lab.ok(&["stop", "-t=0", "web"]);
     lab.ok(&["port", "add", "web", "8080:80"]);
     lab.ok(&["port", "rm", "web", "0.0.0.0:8081"]);

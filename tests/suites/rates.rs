@@ -1,15 +1,16 @@
-//! Limits on the traffic of containers.
+//! Rate limits on container traffic.
 
 use vswitch_tests::Lab;
 use vswitch_tests::ctl::Ping;
 
-/// Sends 25 pings of 1000 bytes within a quarter of a second. 8 kbit/s are one of them in a second.
+/// Sends 25 pings of 1000 bytes within a quarter of a second, and returns the number of replies. 8 kbit/s allows one such ping
+/// per second.
 fn answered(lab: &Lab, from: &str, to: &str) -> u32 {
     let command = ["busybox", "ping", "-c", "25", "-i", "0.01", "-s", "1000", "-W", "1", to];
     Ping::of(lab.exec(from, &command)).received
 }
 
-/// Limit and path of a container's port.
+/// Returns the rate limit and the forwarding path of a container's port.
 fn port(lab: &Lab, container: &str) -> (String, String) {
     let port = lab.port(container);
     (port.rate, port.path)
@@ -36,7 +37,7 @@ fn a_container_has_the_limit_of_its_network_or_its_own() {
     let before = port(&lab, "free");
     assert_eq!((port(&lab, "limited").0.as_str(), before.0.as_str()), ("8kbit", ""));
 
-    // A limit changes while the container runs, and both are there after a restart of the daemon.
+    // Limits can change while a container runs, and both changes survive a restart of the daemon.
     lab.ok(&["update", "--rate=8kbit", "free"]);
     lab.ok(&["update", "--rate=0", "limited"]);
     for _ in 0..2 {

@@ -42,7 +42,7 @@ impl Asker {
         Asker { socket, next: 1 }
     }
 
-    /// Sends a query with the next id, and repeats it if a datagram is lost.
+    /// Sends a query with the next ID, and repeats it if a datagram is lost.
     fn ask(&mut self, name: &str, kind: u16) -> Answer {
         self.next = self.next.wrapping_add(1);
         let mut query = self.next.to_be_bytes().to_vec();
@@ -183,7 +183,7 @@ fn addresses_have_names_while_somebody_has_them() {
         assert_eq!(asker.addresses(name, A), [four], "{name}");
         assert_eq!(asker.addresses(name, AAAA), [six], "{name}");
     }
-    // The machine does not reach a server that would know other names.
+    // The machine cannot reach any upstream DNS server.
     const SERVER_FAILURE: u8 = 2;
     const NO_SUCH_NAME: u8 = 3;
     for (address, code) in [

@@ -173,7 +173,7 @@ fn after_everything_is_removed_nothing_is_left() {
     assert_eq!(lab.ok(&["ps", "-aq"]), "");
 }
 
-/// Starts, connects and removes containers until the daemon is gone.
+/// Starts, connects and removes containers until the daemon is unreachable.
 fn churn(lab: &Lab, thread: usize) {
     for round in 0.. {
         let name = format!("c{thread}x{round}");
@@ -207,7 +207,7 @@ fn killed_in_the_middle_of_many_changes_it_stays_consistent() {
         });
         lab.kill9();
         lab.start();
-        // Changes that were not finished are taken back, which may take a while.
+        // Unfinished changes are rolled back, which may take a while.
         eventually("everything is consistent", || check_consistency(&lab));
         eventually("all containers are removed", || {
             let names = lab.ok(&["ps", "-a", "--format", "{{.Names}}"]);
@@ -267,7 +267,7 @@ fn a_second_daemon_on_the_same_data_is_refused() {
     assert_eq!(lab.ok(&["inspect", "a"]), before);
 }
 
-/// Checks that the daemon refuses this store with one line, and does not modify it.
+/// Checks that the daemon rejects the current store with a one-line error, and does not modify it.
 fn assert_store_refused(lab: &Lab, what: &str) -> String {
     let store = lab.path(format!("{DATA_DIR}/state.journal"));
     let before = std::fs::read(&store).unwrap();
@@ -300,7 +300,7 @@ fn a_corrupt_or_newer_store_is_refused_and_left_alone() {
         assert_store_refused(&lab, what);
     }
     std::fs::write(&store, &good).unwrap();
-    // Each copy of the header: magic number, checksum of the rest, then the level.
+    // Each copy of the header holds a magic number, a checksum of the rest, and then the protocol level.
     let set_format = |format: u8| {
         let mut bytes = good.clone();
         for copy in [0, 4096] {

@@ -1,13 +1,13 @@
-//! Daemons of ordinary users.
+//! Rootless daemons.
 //!
-//! All tests of a module are named `with_users`, so that they can be excluded: they switch to other users, which needs root.
+//! Tests that switch to other users need root. They are in the module `with_users`, so that they can be excluded by name.
 
 use vswitch_tests::Host;
 use vswitch_tests::rootless::User;
 
 mod with_users;
 
-/// Three daemons in one cluster, each on a loopback address of its own.
+/// Forms a cluster of three daemons, each on its own loopback address.
 fn three_daemons_are_three_hosts(user: &User<'_>) {
     let (_daemons, sockets) = user.starts_cluster(3);
     let does = |n: usize, args: &[&str]| user.ok_at(&sockets[n - 1], args);
@@ -26,7 +26,7 @@ fn three_daemons_are_three_hosts(user: &User<'_>) {
     }
 }
 
-/// Uses the machine itself, without any namespace around it.
+/// Runs directly on the real machine, outside any test namespace.
 #[test]
 #[ignore = "an ordinary user runs it, with make test"]
 fn daemons_of_this_user_are_three_hosts() {

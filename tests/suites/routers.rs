@@ -3,7 +3,7 @@
 use vswitch_tests::Lab;
 use vswitch_tests::wait::wait_until;
 
-/// Two networks, each with a route to the other through the container `router`.
+/// Creates two networks, each with a route to the other through the container `router`.
 fn lab(options: &[&str]) -> Lab {
     let lab = Lab::new();
     for (name, own, other) in [("left", 1, 9), ("right", 9, 1)] {
@@ -31,7 +31,7 @@ fn networks_are_joined_by_a_container() {
         if options.is_empty() {
             continue;
         }
-        // The router has no route to itself, and one that is in both networks reaches them directly.
+        // The router gets no route through itself, and a container in both networks reaches them directly.
         let routes = |container: &str| lab.exec_ok(container, &["ip", "route"]);
         assert!(!routes("router").contains(" via 10.1.0.7"), "{}", routes("router"));
         lab.ok(&["network", "connect", "right", "a"]);

@@ -106,7 +106,7 @@ fn pools_and_the_bridge_address_are_the_operators_to_choose() {
     assert_eq!(subnets, ["10.210.0.0/24", "fd00:210::/64"]);
 }
 
-/// The route is that of a Docker engine that was installed after the default network had got 172.17.0.0/16.
+/// Simulates installing Docker after the default network was assigned 172.17.0.0/16, so that Docker's route overlaps with it.
 #[test]
 fn the_advice_for_an_overlap_with_the_default_network_works() {
     let mut lab = Lab::new();
@@ -121,7 +121,7 @@ fn the_advice_for_an_overlap_with_the_default_network_works() {
         lab.start_with(arguments);
         (subnet(lab, "bridge"), lab.ctl(&["info"]).stderr)
     };
-    // First running containers are in the way, then a fixed address.
+    // The change is blocked first by running containers, and then by a static address.
     for step in [&["stop", "-t0", "c", "fixed"][..], &["network", "disconnect", "bridge", "fixed"]] {
         let (subnet, told) = restart(&mut lab, &[&bip]);
         assert_eq!(subnet, "172.17.0.0/16");

@@ -13,7 +13,7 @@ fn shows(lab: &Lab, flags: &[&str], script: &str) -> String {
     lab.ok(&[&["run", "--rm"], flags, &["--", "sh", "-c", script]].concat())
 }
 
-/// Runs a container with these flags, which must be refused with a line that says this.
+/// Checks that running a container with these flags fails with a one-line error that contains `said`.
 fn refused(lab: &Lab, flags: &[&str], said: &str) {
     let output = lab.ctl(&[&["run", "--rm"], flags, &["--", "true"]].concat());
     assert!(output.code != 0 && output.prints_nothing(), "{flags:?}: {output:?}");
@@ -54,7 +54,7 @@ fn names_and_resolver() {
         shows(&lab, flags, "cat /etc/resolv.conf"),
         "search a.example\nnameserver 192.0.2.53\nnameserver 2001:db8::53\noptions ndots:1\n"
     );
-    // They are preserved when names are added and removed.
+    // --add-host entries are preserved when other names are added and removed.
     lab.run_idle("c", &["--add-host=db:192.0.2.7"]);
     lab.run_idle("other", &[]);
     assert_says(&lab.exec_ok("c", &["cat", "/etc/hosts"]), &["192.0.2.7\tdb\n", "\tother\n"]);
@@ -288,7 +288,7 @@ fn init_passes_on_signals_codes_and_the_terminal() {
     lab.run_idle("s", &["--init"]);
     lab.ok(&["stop", "-t", "-1", "s"]);
     assert_eq!(lab.inspect("s").state.exit_code, 143);
-    // The shell handles the signal itself: one that is about to start a program may lose it.
+    // Let the shell trap the signal, because a shell that is about to start a program may otherwise lose it.
     let trap = "trap 'exit 3' INT; echo ready; while :; do sleep 0.05; done";
     let mut terminal = vswitch_tests::terminal::Terminal::spawn(
         &lab,
@@ -311,7 +311,7 @@ fn the_signal_and_the_time_to_stop() {
     assert_eq!(lab.inspect("c").config.stop_signal, "SIGUSR2");
     lab.ok(&["stop", "--time=100", "c"]);
     assert_eq!(lab.inspect("c").state.exit_code, 5);
-    // It ignores the signal, and is killed at once.
+    // The container ignores the stop signal and is killed at once.
     lab.run_idle("deaf", &["--stop-timeout=0"]);
     assert_eq!(lab.inspect("deaf").config.stop_timeout, Some(0));
     lab.ok(&["stop", "deaf"]);
@@ -376,7 +376,7 @@ fn a_container_shares_the_network_of_another_one() {
     for file in ["/etc/hosts", "/etc/resolv.conf", "/etc/hostname"] {
         assert_eq!(lab.exec_ok("guest", &["cat", file]), lab.exec_ok("owner", &["cat", file]), "{file}");
     }
-    // A name that is added later is in both files.
+    // A name that is added later appears in both containers' hosts files.
     lab.run_idle("later", &[]);
     lab.assert_reaches("guest", "later");
     let owner = lab.inspect("owner");
@@ -452,7 +452,7 @@ fn limits_hold_or_are_refused() {
     assert!(forks.code != 0, "an exec counts among the ten: {forks:?}");
     lab.ok(&["update", "--pids-limit=-1", "--memory=128m", "c"]);
     assert_eq!(limits(), "134217728\n50000 100000\nmax\n");
-    // A running container without limits can get some.
+    // Limits can be added to a running container that had none.
     lab.run_idle("free", &[]);
     lab.ok(&["update", "--pids-limit=5", "free"]);
     let forks = lab.exec("free", &["sh", "-c", "for i in 1 2 3 4 5 6 7; do sleep 5 & done; wait"]);

@@ -51,7 +51,7 @@ fn a_seed_is_replayed_exactly() {
     assert_ne!(runs[0].trace, other.trace);
 }
 
-/// Runs consecutive seeds for `SOAK_SECONDS`, or without an end. `SIM_SEED` sets the first one.
+/// Runs consecutive seeds for `SOAK_SECONDS`, or forever if that is not set. `SIM_SEED` sets the first seed.
 #[test]
 #[ignore = "minutes: make soak"]
 fn soak_simulator() {
@@ -70,7 +70,7 @@ fn is_found(bug: Bug) {
     println!("{bug:?}: {violation}");
 }
 
-/// Makes a test of each bug.
+/// Generates one test per injected bug.
 macro_rules! bugs {
     ($($test:ident: $bug:ident,)+) => {
         $(#[test]

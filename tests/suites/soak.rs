@@ -27,24 +27,23 @@ const NETWORK: &str = "net";
 /// Permanent containers and their hosts.
 const RESIDENTS: [(&str, usize); 3] = [("a", 0), ("b", 0), ("c", 1)];
 
-/// Bytes per connection, after which a new one begins.
+/// Number of bytes that each TCP connection transfers before a new one is opened.
 const CONNECTION: usize = 32 << 20;
 
-/// Guests during the warm-up, until everything that is allocated once exists.
+/// Number of short-lived containers ("guests") in the warm-up, after which all one-time allocations are done.
 const WARM_UP_GUESTS: usize = 5;
 
-/// Maximum growth of memory, KiB. It covers the last 4,096 events, remembered requests, the log, and 8 MiB of
-/// buffers for each of two workers. Measured without the buffers: 11 MiB in the first 5,000 guests, and none
-/// in the next 8,500.
+/// Maximum memory growth in KiB. It allows for the last 4,096 events, remembered requests, the log, and 8 MiB of buffers for each
+/// of two workers. Without the buffers, the measured growth is 11 MiB over the first 5,000 guests and none over the next 8,500.
 const GROWTH_KIB_MAX: u64 = 28 << 10;
 
-/// Number of guests after which all of these have reached their maximum size.
+/// Number of guests after which the daemons' memory use has stopped growing.
 const SETTLED_GUESTS: usize = 5000;
 
 /// Number of guests between two samples of the daemons' resources.
 const SAMPLE_GUESTS: usize = 50;
 
-/// Normal fluctuation of resident memory, KiB.
+/// Normal fluctuation of resident memory in KiB.
 const NOISE_KIB: u64 = 1024;
 
 fn seconds() -> u64 {
@@ -100,8 +99,8 @@ fn soak(engine: EngineKind, duration: Duration) {
     let lost = outcome.lost();
     let dropped = Account::of(&cluster).since(&before);
     println!("{outcome:?}; lost {lost}, of which accounted for: {dropped:?}");
-    // If the kernel has no room for a packet, it counts one, even if it had merged several datagrams into it.
-    // In these flows that is at most two datagrams, since only the last one may be shorter than the others.
+    // The kernel counts one drop per packet, even if GRO had merged several datagrams into it. In these flows a packet holds at
+    // most two datagrams, because only the last datagram may be shorter than the others.
     let put_together = dropped.overflows();
     assert!(
         lost <= dropped.total() + put_together,
@@ -246,7 +245,7 @@ fn guests(cluster: &Cluster, duration: Duration) -> usize {
         if count > WARM_UP_GUESTS {
             check_holdings(cluster, &first, count);
         } else {
-            // Connections come and go; the largest number during the warm-up counts.
+            // Connections open and close, so use the highest count seen during the warm-up.
             let before = std::mem::replace(&mut first, holdings(cluster));
             first.iter_mut().zip(before).for_each(|(now, before)| now.extend(before));
         }
@@ -290,7 +289,7 @@ fn reaches(lab: &Lab, address: &IpAddr) {
     lab.wait_until_reaches("guest", &address.to_string());
 }
 
-/// Resources of a daemon.
+/// Resources that a daemon uses.
 #[derive(Debug, Clone, Copy)]
 struct Holding {
     descriptors: usize,
@@ -333,7 +332,7 @@ fn check_holdings(cluster: &Cluster, first: &[Holding], guests: usize) {
     }
 }
 
-/// Reasons that cannot apply to datagrams between residents, since their interfaces are permanent.
+/// Drop reasons that cannot apply to datagrams between the permanent containers, whose interfaces never go away.
 const OF_GUESTS: [&str; 2] = ["no_receiver", "tap_gone"];
 
 const TUNNEL_OVERFLOWS: &str = "tunnel overflows";
@@ -363,7 +362,7 @@ impl Account {
         Account(drops)
     }
 
-    /// Differences to an earlier account, without zeros.
+    /// Returns the counters that have increased since `before`, with their increase.
     fn since(&self, before: &Account) -> Account {
         let added = self.0.iter().map(|(who, now)| (who.clone(), now - before.0[who]));
         Account(added.filter(|(_, count)| *count > 0).collect())
@@ -418,7 +417,7 @@ fn check_ledgers(cluster: &Cluster) {
     }
 }
 
-/// A resident in the common network.
+/// Returns the endpoint of a permanent container in the shared network.
 fn resident<'a>(cluster: &'a Cluster, container: &'a str) -> Endpoint<'a> {
     Endpoint::new(&cluster.labs[host_of(container)], container, NETWORK)
 }

@@ -111,7 +111,7 @@ fn a_container_whose_network_is_gone_is_disconnected_by_name() {
     lab.ok(&["network", "connect", "bridge", "c"]);
     lab.ok(&["start", "c"]);
     lab.assert_reaches("c", "172.17.0.1");
-    // The network's id can be used as well.
+    // The network's ID can be used as well.
     let id = lab.ok(&["network", "create", "other"]);
     lab.ok(&["network", "connect", "other", "c"]);
     lab.ok(&["stop", "--time=0", "c"]);

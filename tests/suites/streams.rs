@@ -44,7 +44,7 @@ fn a_slow_reader_of_an_exec_gets_everything_and_the_exit_code() {
 #[test]
 fn a_slow_reader_of_a_foreground_container_gets_everything_and_the_exit_code() {
     let lab = Lab::new();
-    // They wait for most of the time, so they run in parallel.
+    // These pipelines wait for most of the time, so they run in parallel.
     let slow = format!("vswitchctl run --rm -- sh -c 'seq 1 200000; exit 3' | {SLOW_READER}");
     thread::scope(|scope| {
         for (line, expected) in [
@@ -262,11 +262,11 @@ fn a_daemon_without_descriptors_kills_nobody() {
     // The last connections wait to be accepted.
     for _ in 0..300 {
         let mut stream = UnixStream::connect(lab.socket()).expect("the daemon listens");
-        // One that has no place may be closed already.
+        // The daemon may already have closed a connection that exceeded the limit.
         let _ = stream.write_all(b"GET /v1/events HTTP/1.1\r\nHost: x\r\n\r\n");
         streams.push(stream);
     }
-    // These requests require queries of the shims, which fail while the connections are open.
+    // These requests need to query the shims, which fails while the connections use up all file descriptors.
     let mut waiting = Process::spawn(&lab, &["vswitchctl", "wait", "c"]);
     let mut executing = Process::spawn(&lab, &["vswitchctl", "exec", "other", "true"]);
     eventually("the daemon has no descriptor left, or refuses clients", || {
@@ -332,7 +332,7 @@ fn clients_of_logs_that_do_not_read_cost_little_and_hold_nobody_up() {
     let before = resident_kib();
     let clients: Vec<_> =
         (0..120).map(|_| open(&lab, "GET /v1/containers/c/logs HTTP/1.1\r\nHost: x\r\n\r\n").0).collect();
-    // A final line, which is read, arrives after all others.
+    // Read the whole log with one more client, which finishes after the others have been served.
     assert_eq!(pipeline(&lab, "vswitchctl logs c | wc -l"), "20000 code 0");
     let used = resident_kib().saturating_sub(before);
     assert!(used < 120 * 1024, "{used} KiB for 120 clients");
@@ -353,7 +353,7 @@ fn a_root_directory_that_shows_the_data_is_refused() {
         );
         assert_eq!(lab.sh(&format!("ls {root}")), names);
     }
-    // A volume may contain the data directory, as `-v /:/host` does, but not lie in it.
+    // A volume may contain the data directory, as `-v /:/host` does, but must not be inside it.
     for volume in ["/tmp/vswitch", "/tmp/vswitch/inside", "/tmp/link", "/tmp/link/new", "/tmp/bound"] {
         let volume = format!("{volume}:/mnt");
         let refused = lab.ctl(&["run", "--rm", "-v", &volume, "--", "true"]);

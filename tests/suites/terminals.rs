@@ -93,7 +93,7 @@ fn a_single_ctrl_p_reaches_the_container() {
         logs = lab.ok(&["logs", "c"]);
     }
     terminal.type_keys("\x10x\x10");
-    // The second key may begin the detach sequence: it is sent when the next key shows that it does not.
+    // The last Ctrl-P could start the detach sequence, so it is only sent once the next key rules that out.
     terminal.type_keys("y");
     terminal.wait_for("10 78 10");
     assert_eq!(terminal.wait(), 0);

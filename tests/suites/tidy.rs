@@ -1,7 +1,7 @@
-//! Rules for the source code that clippy does not have, checked on the sources themselves.
+//! Source code rules that clippy does not cover.
 //!
-//! Each rule is a function from a file to a list of complaints. One test runs all rules over the tree,
-//! another proves with a bad example that each rule can complain.
+//! Each rule is a function that takes a file and returns a list of violations. One test runs all rules over the source tree, and
+//! another checks with a bad example that each rule can fail.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ use source::{Source, matches_at, paths};
 mod self_tests;
 mod source;
 
-/// A sign, not a rule: raise it for a longer file that has one job.
+/// Maximum number of lines in a file before its tests. This is a guideline, so raise it for a longer file that has a single job.
 const FILE_LINES_MAX: usize = 1000;
 
 /// Crates without access to clocks, sockets and files. Their dependencies ensure most of this; the rest is
@@ -22,7 +22,7 @@ const PURE: &[&str] = &["proto", "switch/datapath", "switch/state"];
 /// Modules of the standard library that pure crates must not use.
 const IMPURE: &[&str] = &["std::env", "std::fs", "std::process", "std::thread"];
 
-/// Modules of the daemon, lowest first: each imports only those before it.
+/// The daemon's modules, lowest layer first. Each may only import the modules before it.
 const ROOMS: &[&str] = &[
     "rootless",
     "config",
@@ -46,7 +46,7 @@ const SYSTEM_CALLS: &str = "switch/sys/src/";
 const VAGUE: &[&str] =
     &["utils", "util", "helpers", "helper", "common", "manager", "core", "data", "internal", "misc", "stuff"];
 
-/// First words of doc comments that a reader stumbles over.
+/// Opening words that make a doc comment hard to read on its own.
 const UNCLEAR: &[&str] = &["Of ", "What ", "The same", "Whose "];
 
 // --- rules over Rust files ---------------------------------------------------------------------------------
@@ -84,7 +84,7 @@ fn purity(source: &Source) -> Vec<String> {
     complaints
 }
 
-/// Finds imports between the daemon's modules that lead upwards.
+/// Finds imports from a lower layer of the daemon to a higher one.
 fn circles(source: &Source) -> Vec<String> {
     let Some(place) = source.path.strip_prefix("switch/daemon/src/") else { return Vec::new() };
     let rank = |room: &str| ROOMS.iter().position(|other| *other == room);
@@ -166,8 +166,8 @@ fn row_names(line: &str, name: &str) -> bool {
         .is_some_and(|cell| cell.contains(&format!("`{name}`")))
 }
 
-/// References to a particular machine or to unfinished work, which do not belong in the repository: fragments
-/// of paths, and whole words. They are assembled here, so that this file passes its own rule.
+/// Returns the path fragments and whole words that refer to a particular machine or to unfinished work, and so do not belong in
+/// the repository. They are assembled from halves, so that this file passes its own rule.
 fn forbidden() -> (Vec<String>, Vec<String>) {
     let join = |halves: &[(&str, &str)]| halves.iter().map(|(a, b)| format!("{a}{b}")).collect();
     (join(&[("/wo", "rk/"), ("/ho", "me/")]), join(&[("TO", "DO"), ("FIX", "ME"), ("XX", "X"), ("HA", "CK")]))
@@ -185,7 +185,7 @@ fn words(path: &str, text: &str) -> Vec<String> {
     complaints
 }
 
-/// Doc comments whose first words are not what the item is or does.
+/// Finds doc comments that begin with one of the `UNCLEAR` openings.
 fn first_words(path: &str, text: &str) -> Vec<String> {
     let (mut complaints, mut was_doc) = (Vec::new(), false);
     for (number, line) in text.lines().enumerate() {
@@ -198,7 +198,7 @@ fn first_words(path: &str, text: &str) -> Vec<String> {
             complaints
                 .push(format!("{path}:{number}: begins with \"{words}\": say what the item is or does"));
         }
-        // The first line of a paragraph counts, not those after it.
+        // Only the first line of a paragraph is checked.
         was_doc = doc.is_some_and(|doc| !doc.is_empty());
     }
     complaints
@@ -247,7 +247,7 @@ fn sources() -> Vec<Source> {
     sources
 }
 
-/// All rules in one test, since it takes longer to read the tree than to check it.
+/// Runs all rules in one test, because reading the tree takes longer than checking it.
 #[test]
 fn sources_follow_each_rule() {
     let sources = sources();

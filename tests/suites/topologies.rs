@@ -1,4 +1,4 @@
-//! Labs in the shapes of public topology files, with programs of this machine in place of their images.
+//! Labs modeled on public topology files, with this machine's programs in place of their images.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,7 @@ fn up(lab: &Lab, path: &str) -> String {
     up.stdout
 }
 
-/// Two hosts share an access point, as in `topo.clab.yml` of wide-vsix/qdisc-sandbox.
+/// A lab in which two hosts share an access point, as in `topo.clab.yml` from wide-vsix/qdisc-sandbox.
 const SHARED: &str = r#"
 name: shared_line
 topology:
@@ -79,7 +79,7 @@ fn hosts_at_a_bridge_reach_each_other_and_what_is_behind_a_router() {
     assert_eq!(forwards, "1\n1\n");
 }
 
-/// Routers find the settings of their daemons in the environment, as in `clos3.yml` of sflow-rt/containerlab.
+/// A lab whose routers read their configuration from environment variables, as in `clos3.yml` from sflow-rt/containerlab.
 const CLOS: &str = r#"
 name: clos
 mgmt:
@@ -153,7 +153,7 @@ topology:
     - endpoints: ["h2:eth1","leaf2:eth3"]
 "#;
 
-/// Writes the settings of a router with BGP, whose neighbours have no addresses but their own of IPv6.
+/// Script that writes the configuration of a BGP router whose peers have only IPv6 link-local addresses.
 const BGP: &str = r#"
 until [ -e /tmp/linked ]; do sleep 0.1; done
 id=$(ip -4 -o address show dev eth0 | sed 's/.* inet \([0-9.]*\).*/\1/')
@@ -185,7 +185,8 @@ fn leaves_and_spines_find_their_settings_in_the_environment() {
     lab.wait_until_reaches("clab-clos-h1", "192.0.2.130");
 }
 
-/// Routers share a bridge and have two links between them, as in `is-is/topology.yml` of holo-routing/containerlab-topologies.
+/// A lab whose routers share a bridge and have two links between them, as in `is-is/topology.yml` from
+/// holo-routing/containerlab-topologies.
 const BROADCAST: &str = r#"
 name: is-is
 
@@ -238,7 +239,7 @@ topology:
     - endpoints: ["r3:eth2", "r4:eth3"]
 "#;
 
-/// Builds the settings of router `n`, whose interfaces are in these networks. The first one is that of the bridge.
+/// Builds the IS-IS configuration of router `n`, whose interfaces are in `networks`. Network 1 is the bridge.
 fn isis(n: usize, networks: &[usize]) -> String {
     let mut config = format!("ip forwarding\ninterface lo\n ip address 10.255.0.{n}/32\n ip router isis 1\n");
     for (interface, network) in (1..).zip(networks) {
@@ -251,7 +252,7 @@ fn isis(n: usize, networks: &[usize]) -> String {
     config + &format!("router isis 1\n net 49.0000.0000.0000.000{n}.00\n lsp-gen-interval 1\n")
 }
 
-/// Builds a script that starts a daemon of FRR in the background, after this beginning.
+/// Builds a script that runs `begin` and then an FRR daemon, all in the background.
 fn in_background(begin: &str, daemon: &str) -> String {
     ["{\n", begin, &frr::script(daemon), "} >/tmp/log 2>&1 &\n"].concat()
 }
@@ -273,8 +274,8 @@ fn routers_at_a_bridge_and_at_wires_learn_routes_by_isis() {
     lab.wait_until_reaches("clab-is-is-r4", "10.255.0.1");
 }
 
-/// Two routers have an address together, which the host reaches at their bridge, as in `vrrpv3-ipv4/topology.yml` of
-/// holo-routing/containerlab-topologies. Only the master answers for it.
+/// A lab in which two routers share a VRRP address that the host reaches through their bridge, as in `vrrpv3-ipv4/topology.yml`
+/// from holo-routing/containerlab-topologies. Only the master responds on that address.
 const VIRTUAL: &str = r#"
 name: vrrp
 
@@ -341,7 +342,7 @@ fn the_host_reaches_a_virtual_router_of_which_one_fails() {
     wait_for_answer();
 }
 
-/// Hosts with MAC addresses of their own choice, behind leaves and spines, as in `dc/vxlan-dc.clab.yaml` of martimy/clab_vxlan_frr.
+/// A leaf-spine lab whose hosts set their own MAC addresses, as in `dc/vxlan-dc.clab.yaml` from martimy/clab_vxlan_frr.
 const DC: &str = r#"
 name: dc
 

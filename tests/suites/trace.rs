@@ -1,4 +1,4 @@
-//! `vswitchctl trace`: what it says of a packet, beside what happens to a real one.
+//! Compares what `vswitchctl trace` predicts for a packet with what happens to a real packet.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use vswitch_tests::ctl::assert_says;
 use vswitch_tests::process::Output;
 use vswitch_tests::{Cluster, Host, Lab};
 
-/// Traces a packet and returns its way, whatever its end.
+/// Traces a packet and returns its path, whether it is delivered or dropped.
 fn trace(lab: &Host, args: &[&str]) -> Trace {
     let Output { stdout, stderr, code } = lab.ctl(&[&["trace", "--format=json"], args].concat());
     let trace: Trace =
@@ -16,13 +16,13 @@ fn trace(lab: &Host, args: &[&str]) -> Trace {
     trace
 }
 
-/// Result of a step.
+/// Returns the result of the last step with this name.
 fn step<'a>(trace: &'a Trace, name: &str) -> &'a str {
     let found = trace.steps.iter().rfind(|step| step.step == name);
     &found.unwrap_or_else(|| panic!("no step {name} in {trace:?}")).result
 }
 
-/// Name of the reason for which a packet is dropped, which has a cause and a remedy.
+/// Returns the drop reason of a trace, and checks that it comes with a cause and a remedy.
 fn reason(trace: &Trace) -> &str {
     let drop = trace.drop.as_ref().unwrap_or_else(|| panic!("{trace:?}"));
     assert!(drop.cause.ends_with('.') && drop.remedy.ends_with('.'), "{drop:?}");

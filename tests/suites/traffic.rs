@@ -10,10 +10,10 @@ use vswitch_tests::pattern::{self, Pattern};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Endpoint, Host, Lab};
 
-/// Size of a TCP transfer, bytes.
+/// Size of a TCP transfer in bytes.
 const TRANSFER: usize = 50 << 20;
 
-/// Payload of a TCP segment over Ethernet without offloads, bytes.
+/// Payload size in bytes of a TCP segment over Ethernet without offloads.
 const SEGMENT: usize = 1448;
 
 /// Starts the containers a and b in a network with IPv4 and IPv6.
@@ -46,7 +46,7 @@ fn tcp_passes_in_few_long_frames() {
         let lab = two_containers(&["--workers", workers]);
         assert_eq!(lab.stats().workers.to_string(), workers);
         let frames = transfers(&lab);
-        // The count includes acknowledgements. A frame of up to 64 KB is read at once.
+        // The count includes acknowledgments. A frame of up to 64 KB is read at once.
         assert!(frames < (TRANSFER / SEGMENT / 4) as u64, "{frames} frames");
     }
 }
@@ -82,7 +82,7 @@ fn tunnels_between_containers_stay_intact() {
     }
 }
 
-/// Size of a transfer in `make soak`, bytes.
+/// Size in bytes of a transfer in `make soak`.
 const LONG_TRANSFER: usize = 200 << 20;
 
 #[test]

@@ -1,5 +1,5 @@
-//! Node-by-node upgrades of a cluster. The next version is simulated by this one, which reports a newer
-//! version and writes an additional field once the cluster has its level (`vswitch_proto::stored::pretend`).
+//! Rolling upgrades of a cluster. This build simulates the next version: it reports a newer version, and writes an additional
+//! field once the cluster has reached the new protocol level (`vswitch_proto::stored::pretend`).
 
 use anyhow::ensure;
 use vswitch_proto::api::ClusterLevels;
@@ -103,7 +103,7 @@ fn a_cluster_is_upgraded_node_by_node_and_can_go_back_until_it_is_committed() {
     let token = cluster.labs[0].ok(&["cluster", "token", "show", "-q"]);
     let refused = fourth.fails(&["cluster", "join", "--token", token.trim_end(), &address(0).to_string()], 1);
     assert!(refused.contains(&format!("vswitchd {THIS}")) && refused.contains(NEXT), "{refused}");
-    // So is what the cluster has written.
+    // The previous version also rejects snapshots that the upgraded cluster has written.
     cluster.labs[0].ok(&["cluster", "snapshot", "save", "/tmp/saved"]);
     std::fs::copy(cluster.labs[0].path("/tmp/saved"), fourth.path("/tmp/saved")).unwrap();
     assert_says(&fourth.fails(&["cluster", "snapshot", "inspect", "/tmp/saved"], 2), &[&wrote, &reads]);

@@ -12,7 +12,7 @@ fn wait_for_restarts(lab: &Lab, name: &str, count: u32) {
     wait_until("it is restarted", || lab.inspect(name), |shown| shown.restart_count >= count);
 }
 
-/// Number of starts of a container, each of which writes a line.
+/// Returns how often a container has started. Each start writes one log line.
 fn starts(lab: &Lab, name: &str) -> usize {
     lab.ok(&["logs", name]).lines().count()
 }
@@ -90,7 +90,7 @@ fn containers_restart_by_their_policies() {
     let count = lab.inspect("always").restart_count;
     assert!(!lab.inspect("always").state.restarting);
 
-    // Nothing is left of a container whose program does not exist, whatever its policy.
+    // A container whose program does not exist is removed, regardless of its restart policy.
     let missing = lab.ctl(&["run", "-d", "--name=missing", "--restart=always", "--", "no-such-program"]);
     assert_eq!(missing.code, 127, "{missing:?}");
     lab.fails(&["inspect", "missing"], 3);

@@ -16,7 +16,7 @@ use vswitch_tests::overlay::{CABLE, Cable, INTERFACE, Kind, Offloads, PORT, Pair
 use vswitch_tests::packet::{Packet, frame, holds};
 use vswitch_tests::wait::{eventually, wait_until};
 
-/// Size of a transfer, bytes.
+/// Size of a transfer in bytes.
 const TRANSFER: usize = 100 << 20;
 
 const IPV4: Cable = Cable { is_ipv6: false, offloads: true };
@@ -50,7 +50,7 @@ fn assert_segmented(pair: &Pair, host: usize) {
     assert!(tunnel.segmented_sends > 100 && tunnel.tx_datagrams > 10 * tunnel.segmented_sends, "{tunnel:?}");
 }
 
-/// Checks that frames for the container are much longer than a packet.
+/// Checks that the segments delivered to the container were merged into large frames.
 fn assert_joined(pair: &Pair, host: usize) {
     let port = pair.dataplane(host).port_counters(PORT).expect("it is attached");
     assert!(port.tx_bytes > 10 * 1450 * port.tx_frames / 2, "{port:?}");
@@ -66,8 +66,7 @@ fn two_of_our_hosts_exchange_frames() {
             assert_joined(&pair, host);
             assert!(totals(&pair, host).tunnel.coalesced_frames > 100);
             let flooded = totals(&pair, host).traffic.flooded_frames;
-            // Only IPv6's own multicast and announcements are flooded; the switch answers requests for
-            // addresses itself.
+            // Only IPv6 multicast and announcements are flooded. The switch answers ARP and ND requests itself.
             assert!(flooded < 40, "{flooded} frames were flooded");
         }
     }
@@ -117,7 +116,7 @@ fn datagrams_of_all_sizes_reach_the_kernel() {
     for v6 in [false, true] {
         pair.ping(0, v6);
         let packet = IPV6.mtu() as usize - if v6 { 48 } else { 28 };
-        // The containers' kernels send those above as fragments.
+        // The containers' kernels fragment datagrams that are larger than `packet`.
         let sizes = [0, 1, 2, 18, 19, 511, 1000, packet - 1, packet, packet + 1, 9000, 30_001, 65_507];
         pair.datagrams(0, v6, sizes);
         pair.datagrams(1, v6, sizes);
@@ -140,8 +139,8 @@ fn datagrams_that_were_sent_at_once() {
 /// Time after which a datagram counts as late, and may be lost.
 const LATE: Duration = Duration::from_secs(1);
 
-/// Sends numbered datagrams, fewer at a time than a socket can buffer, and checks their order. The kernel loses some
-/// when other tests fill its queues (`net.core.netdev_max_backlog`), which is not the switch's doing.
+/// Sends numbered datagrams in batches that fit into a socket buffer, and checks their order. Some loss is tolerated, because the
+/// kernel drops packets when other tests fill its queues (`net.core.netdev_max_backlog`).
 fn numbered_datagrams(pair: &Pair, from: usize, v6: bool) {
     const DATAGRAMS: u32 = 10_000;
     const WINDOW: u32 = 50;
@@ -169,8 +168,7 @@ fn each_flow_stays_in_order() {
     for engine in engines() {
         let pair = &Pair::with_engine(IPV4, [OURS, OURS], Some(engine));
         let flows = [(0, false), (0, true), (1, false), (1, true), (0, false), (1, false)];
-        // Neighbours are resolved first: after a resolution, the kernel sends queued datagrams concurrently
-        // with new ones.
+        // Resolve the neighbors first, because after resolution the kernel sends queued datagrams concurrently with new ones.
         flows.iter().for_each(|&(from, v6)| pair.ping(from, v6));
         std::thread::scope(|scope| {
             for (from, v6) in flows {
@@ -225,7 +223,7 @@ fn strangers_are_dropped_and_counted() {
     pair.ping(0, false);
 }
 
-/// Explicit congestion notification (RFC 6040).
+/// Tests explicit congestion notification through the tunnel (RFC 6040).
 #[test]
 fn marks_of_routers_reach_the_container() {
     const WITHOUT: u8 = 0;
@@ -236,7 +234,7 @@ fn marks_of_routers_reach_the_container() {
     let capture = Packet::open(&path(&pair.containers[1]), INTERFACE);
     let bind = || UdpSocket::bind((pair.cable.vtep(0), 0)).expect("it is an address of the host");
     let socket = pair.hosts[0].run(bind).expect("a namespace can be entered");
-    // Of a protocol for experiments (RFC 3692).
+    // Build an IP packet with a protocol number reserved for experiments (RFC 3692).
     let packet = |ecn: u8, text: &[u8; 8]| {
         let mut header = [0x45, ecn, 0, 28, 0, 0, 0, 0, 64, 253, 0, 0, 192, 0, 2, 1, 192, 0, 2, 2];
         let checksum = Sum::default().bytes(&header).checksum();

@@ -1,4 +1,4 @@
-//! Wires and networks without addresses, on one host and across two: what enters one end leaves the other, byte by byte.
+//! Wires and networks without addresses, on one host and across two. Whatever enters one end must leave the other unchanged.
 
 use std::io::ErrorKind;
 
@@ -22,14 +22,14 @@ with_each_interface!(
     a_ring_of_routers_goes_around_a_failed_link,
 );
 
-/// In the frames of the tests, and in none of the containers' own.
+/// Marker that distinguishes test frames from the frames that the containers send on their own.
 const MARK: &[u8] = b"<a frame of the test>";
 const LAST: &[u8] = b"<a frame of the test><the last one>";
 
-/// A tag of VLAN 5, and those of VLAN 7 in VLAN 6 (QinQ).
+/// VLAN tags: VLAN 5, and VLAN 7 inside VLAN 6 (QinQ).
 const TAGS: [&[u8]; 2] = [&[0x81, 0, 0, 5], &[0x88, 0xa8, 0, 6, 0x81, 0, 0, 7]];
 
-/// Frames of which a bridge drops some, and confuses the ends of others. The last one ends with [`LAST`].
+/// Builds frames that a bridge would drop or deliver to the wrong end. The last frame ends with [`LAST`].
 fn frames(source: MacAddr, mtu: usize) -> Vec<Vec<u8>> {
     let link_local = |last| MacAddr([0x01, 0x80, 0xc2, 0, 0, last]);
     let marked = |destination, source, ethertype| frame(destination, source, ethertype, MARK);
@@ -69,7 +69,7 @@ fn compare((from, sender): (&Lab, &str), (to, receiver): (&Lab, &str), mtu: usiz
     assert_eq!(arrived, sent, "from {sender} to {receiver}");
 }
 
-/// Sends TCP and datagrams whose segments have the whole MTU after their tags, and looks whether all of their payload arrives.
+/// Sends tagged TCP and UDP GSO frames whose segments fill the MTU, and checks that the whole payload arrives.
 fn compare_uncut((from, sender): (&Lab, &str), (to, receiver): (&Lab, &str), mtu: u16) {
     const SEVENS: usize = 50_000;
     let payload = [&[7; SEVENS][..], LAST].concat();
@@ -85,7 +85,7 @@ fn compare_uncut((from, sender): (&Lab, &str), (to, receiver): (&Lab, &str), mtu
         let (ip_bytes, transport_bytes) = (if is_ipv6 { 40 } else { 20 }, if is_udp { 8 } else { 20 });
         let uncut = Uncut { tags, is_ipv6, is_udp, segment_bytes: mtu - ip_bytes - transport_bytes };
         match out.send(&uncut.frame(addresses.0, addresses.1, &payload)) {
-            // Packet sockets have no such datagrams before Linux 6.2.
+            // Packet sockets do not support UDP GSO before Linux 6.2.
             Err(error) if is_udp && error.kind() == ErrorKind::InvalidInput => continue,
             sent => sent.expect("it is sent"),
         }
@@ -129,7 +129,7 @@ fn every_frame_passes_a_wire(ports: &str) {
         compare((&lab, "r2"), (&lab, "r1"), MTU);
         lab.ok(&["impair", "rm", "r1:eth1"]);
     }
-    // Both kernels have made themselves an address for IPv6, as on a cable.
+    // Both kernels have assigned themselves an IPv6 link-local address, as they would on a cable.
     let link_local =
         lab.exec_ok("r2", &["ip", "-6", "-br", "address", "show", "dev", "eth1", "scope", "link"]);
     let address = link_local.split_whitespace().find_map(|word| word.split_once("/64")).expect("it has one");
@@ -147,7 +147,7 @@ fn every_frame_passes_a_wire_between_hosts(ports: &str) {
     two.run_idle("r2", &["--net=name=r1-r2,interface=eth1"]);
     cluster.wait_until_equal();
     wait_for_wire((one, "r1"), (two, "r2"));
-    // Each end has the MTU that the network was made with, which leaves room for two tags.
+    // Each end has the MTU that the network was created with, which leaves space for two VLAN tags.
     for (lab, name) in [(one, "r1"), (two, "r2")] {
         assert_eq!(lab.exec_ok(name, &["cat", "/sys/class/net/eth1/mtu"]), "1442\n");
     }
@@ -205,7 +205,7 @@ fn a_bridge_without_addresses_spans_hosts() {
     cluster.labs[0].wait_until_reaches("c", "192.0.2.2");
 }
 
-/// Waits until a container sees whether its interface has a carrier.
+/// Waits until the carrier of a container's interface matches `has_carrier`.
 fn wait_for_carrier(lab: &Lab, container: &str, interface: &str, has_carrier: bool) {
     let shown = || lab.exec_ok(container, &["ip", "-o", "link", "show", "dev", interface]);
     wait_until(&format!("the carrier of {container} is {has_carrier}"), shown, |link| {
@@ -247,7 +247,7 @@ fn settings_that_a_container_has_made_outlast_the_daemon(ports: &str) {
         lab.run_idle(name, &["--net=lan"]);
     }
     lab.exec_ok("r1", &["ip", "link", "set", "eth0", "address", "02:00:00:00:00:07", "mtu", "1400"]);
-    // An ordinary user's daemon connects no host.
+    // A rootless daemon cannot connect the host.
     let has_host = !rootless::is_mode();
     if has_host {
         lab.ok(&["network", "connect", "--interface=up0", "lan", "host"]);
@@ -266,8 +266,8 @@ fn settings_that_a_container_has_made_outlast_the_daemon(ports: &str) {
     assert_eq!(settings(&lab), before);
 }
 
-/// Starts router `n` of three with FRR, whose interface `ethN` leads to router N. Neighbours that fall silent are not given up, so
-/// only a lost carrier tells that a link has failed.
+/// Starts FRR as router `n` of three. Its interface `ethN` leads to router N. Silent OSPF neighbors do not time out, so only a
+/// lost carrier can signal a link failure.
 fn run_router(lab: &Lab, n: usize) {
     let mut config = format!("interface lo\n ip address 10.255.0.{n}/32\n ip ospf area 0\n");
     let mut options = vec![format!("--name=r{n}"), "--sysctl=net.ipv4.ip_forward=1".into()];
@@ -308,7 +308,7 @@ fn a_ring_of_routers_goes_around_a_failed_link(ports: &str) {
     wait_for_way("r1", "10.255.0.3", "eth3");
 }
 
-/// Starts one of two routers at a wire with two virtual ones, of which each router prefers one.
+/// Starts one of two routers on a wire. They share two VRRP virtual routers, and each is the preferred master of one.
 fn run_virtual_routers(lab: &Lab, n: usize) {
     let mut config = format!("interface eth1\n ip address 192.0.2.{n}/24\n");
     let mut script = String::new();
@@ -333,7 +333,7 @@ fn routers_take_over_from_each_other_by_vrrp() {
     let lab = Lab::new();
     lab.ok(&["network", "create", "--wire", "r1-r2"]);
     (1..=2).for_each(|n| run_virtual_routers(&lab, n));
-    // The virtual router's interface is down at its backup.
+    // The virtual router's interface is down on the backup router.
     let wait_for = |router: &str, id: usize, is_master: bool| {
         let path = format!("/sys/class/net/vrrp{id}/proto_down");
         let look = || lab.exec(router, &["cat", &path]).stdout;
@@ -342,7 +342,7 @@ fn routers_take_over_from_each_other_by_vrrp() {
     };
     for (id, master, backup) in [(1, "r1:eth1", "r2"), (2, "r2:eth1", "r1")] {
         wait_for(backup, id, false);
-        // The link is up, but nothing is heard of the master.
+        // The link stays up, but the master's advertisements are lost.
         lab.ok(&["impair", "set", master, "--loss=100%"]);
         wait_for(backup, id, true);
         lab.ok(&["impair", "rm", master]);
@@ -452,7 +452,7 @@ fn networks_without_addresses_say_so() {
         assert!(refused.code != 0 && refused.stderr.contains(told), "{arguments:?}: {refused:?}");
     }
 
-    // Three on a bridge, with addresses of their own.
+    // Connect three containers to a bridge network, and let them set their own addresses.
     for n in 1..=3 {
         lab.run_idle(&format!("c{n}"), &["--net=lan"]);
         lab.exec_ok(&format!("c{n}"), &["ip", "address", "add", &format!("192.0.2.{n}/24"), "dev", "eth0"]);

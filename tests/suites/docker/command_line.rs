@@ -7,7 +7,7 @@ use vswitch_tests::flags::{documented, helped};
 
 const PAGE: &str = include_str!("../../../docs/docker-cli.md");
 
-/// The engine's client, and the first one in PATH.
+/// The `docker` clients to check: the first one in PATH, and the one that matches the engine.
 const CLIENTS: &[&str] = &["docker", "/usr/bin/docker"];
 
 #[test]
@@ -70,8 +70,8 @@ fn verbs(help: &str) -> Vec<String> {
     lines.filter_map(|line| line.split_whitespace().next().map(String::from)).collect()
 }
 
-/// Both sides have the same networks, apart from the predefined ones. Filters of events also match the start of an id, and ids are
-/// random, so no name or filter value here consists of hexadecimal digits only.
+/// Docker and vswitch get the same networks, apart from the predefined ones. No name or filter value here consists only of
+/// hexadecimal digits, because event filters also match a prefix of the random IDs.
 #[test]
 #[expect(clippy::too_many_lines, reason = "one engine for all comparisons")]
 fn filters_and_templates_give_what_docker_gives() {
@@ -92,7 +92,7 @@ fn filters_and_templates_give_what_docker_gives() {
             "--attachable=true",
             name,
         ];
-        // The engine's subnets are in this host's routing table, ours are not.
+        // Create the vswitch network first, because Docker's subnets appear in the host's routing table and ours do not.
         docker.ok(&create);
         docker.does(&create);
     }
@@ -174,7 +174,8 @@ fn filters_and_templates_give_what_docker_gives() {
     the_past_of_a_log_is_that_of_docker(&docker);
 }
 
-/// Both sides have created the same networks. A filter that does not exist is refused here, while docker ignores it.
+/// Compares past events after Docker and vswitch have created the same networks. vswitch rejects an unknown filter, while Docker
+/// ignores it.
 fn past_events_are_those_of_docker(docker: &Docker) {
     let past = ["events", "--since=1h", "--until=0s"];
     for filters in [
@@ -205,7 +206,7 @@ fn past_events_are_those_of_docker(docker: &Docker) {
     }
 }
 
-/// A container runs three times on both sides, and each run writes a line.
+/// Runs a container three times in both Docker and vswitch, and compares the logs. Each run writes one line.
 fn the_past_of_a_log_is_that_of_docker(docker: &Docker) {
     docker.does(&["run", "--name=past", "busybox", "echo", "x"]);
     docker.ok(&["run", "--name=past", "--", "echo", "x"]);
@@ -243,7 +244,7 @@ fn numbers_of_chosen_lines(run: &dyn Fn(&[&str]) -> String) -> Vec<Vec<usize>> {
     choices.into_iter().map(numbers).collect()
 }
 
-/// Sorts lines: the two sides list networks in different orders.
+/// Sorts lines, because Docker and vswitch list networks in different orders.
 fn sorted(text: &str) -> Vec<&str> {
     let mut lines: Vec<&str> = text.lines().map(str::trim_end).collect();
     lines.sort_unstable();

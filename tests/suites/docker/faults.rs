@@ -1,4 +1,4 @@
-//! Crashes of the engine or of the daemon.
+//! Crashes of Docker Engine or of the daemon.
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn inspected(docker: &Docker, network: &str) -> Value {
     serde_json::from_str(&docker.does(&["network", "inspect", network])).expect("docker prints JSON")
 }
 
-/// Ends the daemon in both ways, and checks that the next one manages the interfaces of containers.
+/// Stops the daemon with SIGKILL and with SIGTERM, and checks that the next daemon takes over the containers' interfaces.
 fn outlives_a_daemon(docker: &mut Docker) {
     pair(docker);
     let before = inspected(docker, "net");
@@ -33,7 +33,8 @@ fn outlives_a_daemon(docker: &mut Docker) {
         let ports = || docker.ok(&["port", "ls", "--format={{.container}} {{.up}}"]);
         wait_until("all ports are up", ports, |ports| ports.lines().count() == 2 && !ports.contains("false"));
     }
-    // A container that exits while the daemon is down is not confused with another one. The engine tells its end until it is heard.
+    // A container that exits while the daemon is down is not confused with another container. Docker retries its teardown calls
+    // until the daemon responds.
     let process = docker.path(format!("/proc/{}", docker.pid("c2")));
     docker.kill9();
     let mut removal = docker.spawns(&["rm", "-f", "c2"]);
@@ -49,15 +50,15 @@ fn outlives_a_daemon(docker: &mut Docker) {
 
 #[test]
 fn containers_outlive_a_daemon_that_is_killed() {
-    // What is forgotten makes way for others, and not because time has passed.
+    // Use a long grace period, so that orphaned resources are freed because they are needed and not because they expired.
     let mut docker = Docker::with(&["--docker-grace-s=600"]);
     tell(&mut docker, outlives_a_daemon);
     tell(&mut docker, containers_that_end_without_a_daemon_leave_nothing_in_the_way);
     tell(&mut docker, interfaces_that_are_gone_from_containers_are_made_again);
 }
 
-/// As with snap, in a container, or with `PrivateMounts=`: the daemon cannot open the paths that the engine reports, and finds the
-/// containers by their processes.
+/// Docker has a private mount namespace, as with snap, in a container, or with `PrivateMounts=`. The daemon cannot open the paths
+/// that Docker reports, so it finds the containers through their processes.
 #[test]
 fn containers_of_an_engine_with_its_own_mounts_outlive_a_daemon_that_is_killed() {
     let mut docker = Docker::with_own_mounts(&[]);
@@ -75,8 +76,8 @@ fn containers_of_an_engine_with_its_own_mounts_outlive_a_daemon_that_is_killed()
     outlives_a_daemon(&mut docker);
 }
 
-/// Two containers end while there is no daemon. They do so at once, since the engine tries each of three calls about an end for 15
-/// seconds, and in two networks, since engine 20.10 may then count the endpoints of one wrongly.
+/// Two containers exit while the daemon is down. They exit concurrently, because Docker retries each of three teardown calls for
+/// 15 seconds. They are in separate networks, because Docker 20.10 may otherwise miscount a network's endpoints.
 fn containers_that_end_without_a_daemon_leave_nothing_in_the_way(docker: &mut Docker) {
     let create = ["network", "create", "-d", "vswitch", "--subnet=10.7.0.0/24", "removed"];
     docker.does(&create);
@@ -90,7 +91,7 @@ fn containers_that_end_without_a_daemon_leave_nothing_in_the_way(docker: &mut Do
         for end in ends {
             scope.spawn(move || engine.does(end));
         }
-        // The engine has the network, but cannot use it.
+        // Docker still lists the network, but cannot use it.
         let run = ["run", "--rm", "--net=removed", "busybox", "true"];
         assert_says(&engine.refuses(&run), &["vswitch"]);
     });
@@ -147,8 +148,7 @@ fn an_engine_that_has_lost_all_gets_its_subnets_again() {
     docker.lose_engine();
     docker.start_engine();
     docker.imports_image();
-    // The daemon waits before it removes the network, since an engine does not list a network while creating
-    // it.
+    // The daemon waits before it removes the network, because Docker does not list a network while creating it.
     let made = || docker.docker(&["network", "create", "-d", "vswitch", "--subnet=172.18.0.0/16", "net"]);
     wait_until("the subnet is free", made, |made| made.code == 0);
     let reclaimed = events.until(|event| {
@@ -158,7 +158,7 @@ fn an_engine_that_has_lost_all_gets_its_subnets_again() {
     docker.starts("c1", &["--net=net"]);
     docker.starts("c2", &["--net=net"]);
     docker.assert_pings("c1", "c2");
-    // The network is removed as if that engine had removed it.
+    // The network is removed just as if Docker had removed it.
     assert!(docker.inspect("guest").network_settings.networks.is_empty());
     docker.does(&["rm", "-f", "c1", "c2"]);
     docker.does(&["network", "rm", "net"]);
@@ -166,7 +166,8 @@ fn an_engine_that_has_lost_all_gets_its_subnets_again() {
     docker.wait_until_nothing_is_left();
 }
 
-/// The engine has no endpoint whose call was answered too late, and makes another one when the container is started again.
+/// If the response to an endpoint call comes too late, Docker discards the endpoint and creates a new one when the container is
+/// started again. Such orphaned endpoints must not occupy the ends of a wire.
 fn a_wire_has_room_in_place_of_ends_that_the_engine_does_not_have(docker: &Docker) {
     let wire = creates_wire(docker, "r1-r2");
     for endpoint in ["1", "2"] {
@@ -186,7 +187,7 @@ fn an_engine_keeps_what_it_has() {
     tell(&mut docker, networks_of_an_engine_stay_while_it_restarts);
 }
 
-/// Checks that the network cannot be removed by force, for a reason that has this part.
+/// Checks that even a forced removal of the network fails, with an error that contains `part`.
 fn keeps_network(docker: &Docker, part: &str) -> anyhow::Result<()> {
     let refused = docker.ctl(&["network", "rm", "-f", "net"]);
     ensure!(refused.code != 0 && refused.stderr.contains(part), "{refused:?}");
@@ -233,7 +234,7 @@ fn an_engine_may_start_first() {
     docker.term();
     docker.kill9_engine();
     docker.start_engine();
-    // The engine has the network, and looks for the daemon for some seconds.
+    // Docker still has the network, and retries reaching the daemon for a few seconds.
     let mut start = docker.spawns(&["start", "c1", "c2"]);
     wait_until("the daemon is missed", || docker.engine_log(), |log| log.contains("retrying in 1s"));
     docker.start();
@@ -251,7 +252,7 @@ fn engines_and_containers_that_are_killed_leave_nothing_in_the_way() {
     tell(&mut docker, an_engine_that_is_killed_finds_its_networks_and_brings_back_what_always_restarts);
 }
 
-/// Creates a wire, and returns its id.
+/// Creates a wire, and returns its ID.
 fn creates_wire(docker: &Docker, name: &str) -> String {
     docker.does(&["network", "create", "-d", "vswitch", "--ipam-driver=null", "-o", "vswitch.wire=on", name])
 }
@@ -275,7 +276,7 @@ fn an_engine_that_is_killed_finds_its_networks_and_brings_back_what_always_resta
     let format = "{{.Id}} {{(index .IPAM.Config 0).Subnet}}";
     let network = docker.says(format, "net");
     docker.kill9_engine();
-    // The containers run on, and nothing is taken from them.
+    // The containers keep running and keep their endpoints.
     let refused = creates_endpoint(docker, &wire, "3");
     assert_says(refused["Err"].as_str().unwrap_or_default(), &["is a wire, and both of its ends are in use"]);
     docker.start_engine();
@@ -293,7 +294,7 @@ fn an_engine_that_is_killed_finds_its_networks_and_brings_back_what_always_resta
     docker.does(&["network", "rm", "r1-r2"]);
 }
 
-/// The order of the installed units at boot: the engine starts first, and vswitchd last.
+/// Uses the boot order of the installed units, in which Docker starts first and vswitchd last.
 #[test]
 fn calls_of_an_engine_that_starts_first_wait_in_the_socket() {
     let mut docker = Docker::activated(&[]);
@@ -356,14 +357,14 @@ fn interfaces_that_are_gone_from_containers_are_made_again(docker: &mut Docker) 
     let pid = docker.pid("c1");
     docker.sh(&format!("nsenter --net=/proc/{pid}/ns/net sh -ec 'ip link del eth0; ip link del eth1'"));
     is_whole(docker);
-    // As if the daemon had had mounts of its own, which ended with it.
+    // Simulate a daemon whose private mount namespace was destroyed when it exited.
     docker.kill9();
     docker.sh("umount /run/vswitchd-tmp-vswitch.netns");
     let left = || addresses_and_route(docker, "c1");
     wait_until("the interfaces end with their other ends", left, String::is_empty);
     docker.start();
     is_whole(docker);
-    // The engine takes them for its own.
+    // Docker treats the recreated interfaces as its own.
     docker.does(&["network", "disconnect", "other", "c1"]);
     docker.does(&["restart", "-t0", "c1"]);
     docker.assert_pings("c2", "c1");

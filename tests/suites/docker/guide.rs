@@ -16,7 +16,7 @@ fn networks(docker: &Docker) -> Vec<String> {
 
 #[test]
 fn the_networking_guide_works_with_docker() {
-    // Docker's resolver asks it for names that the engine does not know, and would wait for seconds without an answer.
+    // Docker's resolver forwards unknown names to this DNS server, and would wait for seconds if there were none.
     let outside = Outside::new();
     let _names = NameServer::start(&outside, SERVER[0]);
     let docker = Docker::beside(Lab::with(outside.machine(), &["--docker-plugin"]));

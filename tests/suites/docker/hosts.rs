@@ -23,7 +23,7 @@ fn engines_and_others(arguments: &[&str], count: usize, others: usize) -> (Vec<D
     (labs.into_iter().map(Docker::beside).collect(), cluster)
 }
 
-/// Gives the hosts a name server that knows no name. Without an answer, Docker's resolver waits for seconds.
+/// Gives the hosts a DNS server with an empty zone. Without a response, Docker's resolver would wait for seconds.
 fn serve_names(hosts: &[Docker], cluster: &Cluster) -> NameServer {
     let server = IpAddr::V4(Ipv4Addr::new(10, 8, 0, 254));
     cluster.fabric().sh(&format!("ip address add {server}/24 dev bridge0"));
@@ -34,7 +34,7 @@ fn serve_names(hosts: &[Docker], cluster: &Cluster) -> NameServer {
     NameServer::start_within(&cluster.fabric().path("/proc/1/ns/net"), server)
 }
 
-/// Tells a story to hosts, and removes what it leaves on them and in the cluster.
+/// Runs a test scenario on the hosts, and then removes what it left on them and in the cluster.
 fn tell_hosts(hosts: &mut [Docker], story: impl FnOnce(&mut [Docker])) {
     tell(&mut *hosts, story);
     hosts.iter().for_each(Docker::clears);
@@ -235,7 +235,7 @@ fn one_that_is_internal(one: &Docker, two: &Docker) {
     one.does(&[&first[..], &shared[..], &["inner"]].concat());
     two.does(&[&["network", "create", "-d", "vswitch"], &shared[..], &["inner"]].concat());
     for (host, container) in [(one, "i1"), (two, "i2")] {
-        // Without a default route, queries do not pass the gateway.
+        // Without a default route, DNS queries do not pass through the gateway, so set it as the DNS server.
         host.starts(container, &["--net=inner", "--dns=10.7.0.1"]);
         let routes = host.within(container, &["ip", "route"]);
         assert!(!routes.contains("default"), "{routes}");
@@ -342,7 +342,7 @@ fn containers_on_two_hosts_outlive_a_daemon_and_an_engine_that_are_killed(hosts:
     hosts[1].starts("c2", &["--net=blue", "--restart=always"]);
     let before = hosts[1].started("c2");
     hosts[0].wait_for_ping("c1", "c2");
-    // The leases take effect again only when the cluster has a leader.
+    // Address leases take effect again only once the cluster has a leader.
     hosts[0].kill9();
     hosts[0].start();
     hosts[0].wait_for_ping("c1", "10.0.0.3");

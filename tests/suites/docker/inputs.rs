@@ -1,5 +1,5 @@
-//! Inputs as people type and save them, each given to a Docker engine and to vswitch. What one side takes the other takes too, with
-//! the same effect, or the table has the reason, in the words of `docs/docker-cli.md`.
+//! Gives realistic command lines and files to both Docker and vswitch. Both must accept the same inputs with the same effect.
+//! Where they differ, the test table quotes the reason from `docs/docker-cli.md`.
 
 use vswitch_tests::process::Output;
 
@@ -10,16 +10,16 @@ const PAGE: &str = include_str!("../../../docs/docker-cli.md");
 /// Section of the page whose points are the reasons in the tables here.
 const SECTION: &str = "## Differences in flag values";
 
-/// Words of a command line, and what becomes of them.
+/// Command line arguments, and how Docker and vswitch are expected to handle them.
 struct Input {
     words: &'static [&'static str],
-    /// Script that prints their effect in the container.
+    /// Script that prints the effect of the arguments inside the container.
     probe: &'static str,
     by_docker: bool,
     by_us: bool,
-    /// Reason why the two sides differ; empty if they agree.
+    /// Reason why Docker and vswitch differ, or empty if they agree.
     difference: &'static str,
-    /// Major version of Docker from which on the two sides agree all the same.
+    /// First major version of Docker that agrees with vswitch.
     agrees_since: u32,
 }
 
@@ -72,7 +72,7 @@ const SPELLINGS: &str = "Addresses are shown in their shortest form";
 const UTF16: &str = "UTF-16 files with a byte-order mark are accepted";
 const VOLUMES: &str = "Named volumes are not supported";
 
-/// Files of the tests. `latin` is not UTF-8.
+/// Script that creates the input files. The file `latin` is not valid UTF-8.
 const FILES: &str = r#"
 mkdir -p /tmp/in/a,b && cd /tmp/in
 printf '\357\273\277B1=bom\r\nB2=crlf \r\n\r\n# no\r\n  B3=indented\r\nB4' >bom
@@ -161,7 +161,7 @@ const RUN: &[Input] = &[
     refused(&["--network=container:none"]),
 ];
 
-/// Inputs of `network create`, before the name.
+/// Arguments for `network create`, which precede the network name.
 const NETWORKS: &[Input] = &[
     taken(&["--subnet=10.81.0.0/24", "--gateway=10.81.0.9", "--label=a", "--label=b=c=d"], ""),
     taken(&["--subnet=10.81.0.0/24", "--aux-address=one=10.81.0.7", "--internal=T", "--attachable=0"], ""),
@@ -176,20 +176,21 @@ const NETWORKS: &[Input] = &[
     refused(&["default"]),
 ];
 
-/// Arguments of date(1) for moments an hour before and an hour after a network was made.
+/// Output formats of date(1), used for the times one hour before and one hour after a network was created.
 const MOMENTS: [&str; 6] = ["-Iseconds", "+%FT%T", "+%FT%H:%M", "+%s.%N", "+%F %T", "+%FT%T%z"];
 
-/// Tells for each moment whether `$program` takes it, and whether a new network is left.
+/// Script that prints, for each timestamp, whether `$program` accepts it and whether a new network survives the prune.
 const EACH: &str = r#"for until; do
     $program network inspect old >/dev/null 2>&1 || $program network create old >/dev/null
     $program network prune -f --filter "until=$until" >/dev/null 2>&1 && echo taken || echo refused
     $program network ls -q --filter name=old | wc -l
 done"#;
 
-/// One side of the comparison: it runs a script in a container with these words.
+/// One side of the comparison: a function that runs a script in a container started with the given arguments.
 type Side<'a> = &'a dyn Fn(&[&str], &str) -> Output;
 
-/// Gives a side its inputs. Those that it should take share one container. Returns the effect of each, and complaints.
+/// Runs all inputs on one side. The inputs that it should accept share one container. Returns the effect of each input, and a
+/// list of errors.
 fn effects(run: Side<'_>, is_taken: &dyn Fn(&Input) -> bool) -> (Vec<Option<String>>, Vec<String>) {
     let mut wrong = Vec::new();
     for input in RUN.iter().filter(|input| !is_taken(input)) {
@@ -200,7 +201,7 @@ fn effects(run: Side<'_>, is_taken: &dyn Fn(&Input) -> bool) -> (Vec<Option<Stri
     }
     let inputs: Vec<&Input> = RUN.iter().filter(|input| is_taken(input)).collect();
     let words: Vec<&str> = inputs.iter().flat_map(|input| input.words.iter().copied()).collect();
-    // Each probe has the variable that its own words set.
+    // Each probe script gets the value of `AT` that its own arguments set.
     let own = |input: &Input| input.words.iter().find_map(|word| word.strip_prefix("-eAT=")).unwrap_or("");
     let probes = inputs.iter().map(|input| format!("AT={}; {}\necho --\n", own(input), input.probe));
     let output = run(&words, &probes.collect::<String>());

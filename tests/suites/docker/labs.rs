@@ -11,7 +11,7 @@ use super::*;
 
 const FILE: &str = "/tmp/images.clab.yml";
 
-// Where the tests run, not even root has all capabilities.
+// The nodes are unprivileged, because even root may lack some capabilities where the tests run.
 const IMAGES: &str = "
 name: images
 topology:
@@ -59,7 +59,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     let before = docker.does(&["ps", "-aq"]);
     let networks = docker.does(&["network", "ls", "-q"]);
     let up = || docker.ctl(&["lab", "up", FILE]);
-    // The next command completes what a killed one, and the `docker` that it has started, leave.
+    // The next `lab up` completes the work of a killed one, and of the `docker` command that it had started.
     let mut killed = Process::spawn(docker, &["vswitchctl", "lab", "up", FILE]);
     let names = || docker.does(&["ps", "-a", "--format={{.Names}}"]);
     wait_until("a container is there", names, |names| names.contains("clab-images"));
@@ -84,13 +84,13 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert_eq!(docker.ok(&["lab", "exec", "-t", FILE, "r2", "cat", "/sys/class/net/eth1/mtu"]), "9500\n");
     let ids = || docker.does(&["ps", "-q", "--no-trunc"]);
     let running = ids();
-    // A container of an image that was made of a node has its labels, but is not a node.
+    // A container whose image was committed from a node inherits the node's labels, but is not a node.
     docker.does(&["commit", "--pause=false", "clab-images-r1", "saved"]);
     docker.does(&["create", "--name=saved", "--net=none", "saved"]);
     assert_eq!(up(), first);
     assert_eq!(ids(), running);
 
-    // A container that its engine has started again has lost its links.
+    // A container loses its links when Docker restarts it.
     docker.does(&["restart", "-t", "0", "clab-images-r2"]);
     assert_eq!(up().code, 0);
     docker.wait_for_ping("clab-images-r1", "192.0.2.2");
@@ -103,7 +103,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert!(!docker.within("far", &["ls", "/sys/class/net"]).contains("eth5"));
     assert!(!docker.within("outside", &["ls", "/sys/class/net"]).contains("net0"));
 
-    // One that does not start takes the others back.
+    // If one node fails to start, the other nodes are rolled back.
     fs::write(docker.path(FILE), IMAGES.replace("sleep 100000", "no-such-program"))
         .expect("it can be written again");
     let refused = up();
@@ -113,7 +113,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
 
     a_node_ends_before_it_is_linked(docker);
 
-    // vswitchd knows no containers on the host's own network.
+    // vswitchd does not track containers that use the host's network.
     let settings = "{image: 'busybox:latest', image-pull-policy: Never, privileged: false, network-mode: host, cmd: sleep 9999}";
     fs::write(docker.path(FILE), format!("name: images\ntopology: {{nodes: {{r1: {settings}}}}}\n"))
         .expect("it can be written again");
@@ -123,7 +123,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert_eq!(docker.ok(&["lab", "ls", "-q"]), "");
 }
 
-/// A `docker` whose container ends just after it was said to run.
+/// A `docker` wrapper that kills the container right after reporting it as running.
 const LATE: &str = r#"#!/bin/sh
 /usr/bin/docker "$@" || exit
 if [ "$1 $2" = "container inspect" ]; then /usr/bin/docker kill "$3" >/dev/null 2>&1 && /usr/bin/docker wait "$3" >/dev/null; fi
@@ -178,7 +178,7 @@ pub(super) fn a_lab_with_an_image_on_another_host(hosts: &mut [Docker]) {
     two.wait_for_ping("clab-far-there", "192.0.2.1");
     assert_eq!(ssh.ok(&["lab", "exec", "--name=far", "there", "cat", "/page"]), "copied\n");
 
-    // The engine of that host has it, and all of it stays as it is.
+    // The node runs in the other host's Docker Engine, and another `lab up` changes nothing.
     let containers = || [one, two].map(|host| host.does(&["ps", "-aq", "--no-trunc"]));
     let nodes = || (one.ok(&["ps", "-aq"]), containers());
     let running = nodes();
@@ -186,14 +186,14 @@ pub(super) fn a_lab_with_an_image_on_another_host(hosts: &mut [Docker]) {
     assert_eq!(ssh.ok(&["lab", "up", file]), table);
     assert_eq!(nodes(), running);
 
-    // One that is gone is made anew there, and nothing else.
+    // A removed node is recreated on that host, and nothing else changes.
     two.does(&["rm", "-f", "clab-far-there"]);
     ssh.ok(&["lab", "up", file]);
     two.wait_for_ping("clab-far-there", "192.0.2.1");
     let repaired = nodes();
     assert!(repaired.0 == running.0 && repaired.1[1] != running.1[1], "{running:?}, then {repaired:?}");
 
-    // Without the adoption, it is as after a start that was cut short.
+    // Removing the node from vswitchd only leaves the same state as an interrupted start.
     two.ok(&["rm", "-f", "clab-far-there"]);
     assert_eq!(ssh.ok(&["lab", "down", file]), "far\n");
     assert_eq!((containers(), networks()), (<[String; 2]>::default(), before));

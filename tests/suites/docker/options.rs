@@ -305,7 +305,7 @@ fn containers_of_docker_are_shown_beside_others() {
         ("/web", "docker", 2)
     );
     assert_eq!(shown.network_settings.networks["blue"].aliases[0], "front");
-    // Changes of Docker's own objects are refused with a reference to docker.
+    // vswitchctl refuses to change objects that Docker owns, and points to the docker command.
     for (command, part) in [
         (&["network", "rm", "blue"][..], "docker network rm"),
         (&["stop", "web"], "use docker"),
@@ -380,7 +380,7 @@ pub fn composes(docker: &Docker, file: &str) {
     compose(docker, "up -d");
 }
 
-/// Runs a command of compose for that project.
+/// Runs a Compose command for the project.
 pub fn compose(docker: &Docker, command: &str) {
     docker.sh(&format!(
         "cd /tmp/project; if docker compose version >/dev/null 2>&1; then docker compose {command}; \
@@ -403,7 +403,7 @@ fn a_compose_file_names_the_driver(docker: &Docker) {
     docker.wait_until_nothing_is_left();
 }
 
-/// The network of [`SHARED_COMPOSE`], made by hand.
+/// Arguments that create the network of [`SHARED_COMPOSE`] manually.
 const SHARED_NETWORK: [&str; 8] = [
     "network",
     "create",
@@ -440,7 +440,7 @@ pub fn compose_files_of_two_hosts_have_one_network(hosts: &mut [Docker]) {
     let [one, two] = &*hosts else { panic!("there are two") };
     for (docker, name) in [(one, "web"), (two, "db")] {
         let mut file = SHARED_COMPOSE.replace("NAME", name);
-        // Compose 2 leaves out the options for addresses (docker/compose#9330), so the network is made before.
+        // Compose 2 drops the IPAM options (docker/compose#9330), so create the network beforehand.
         if docker.docker(&["compose", "version"]).code == 0 {
             docker.does(&SHARED_NETWORK);
             let (services, _) = file.split_once("    driver:").expect("the network has a driver");
@@ -449,7 +449,7 @@ pub fn compose_files_of_two_hosts_have_one_network(hosts: &mut [Docker]) {
         composes(docker, &file);
     }
     let (web, db) = (service(one, "web"), service(two, "db"));
-    // The service name and the short id can both be resolved.
+    // The service name and the short ID can both be resolved.
     one.wait_for_ping(&web, "db");
     two.wait_for_ping(&db, "web");
     one.wait_for_ping(&web, &db[..12]);
@@ -483,7 +483,7 @@ fn routes_that_the_engine_was_given_are_verified() {
         docker.sh(remedy(shown.lines().find(|line| line.contains(told)).unwrap()));
         nothing_differs();
     }
-    // The engine gives the default route to the first network by name, whatever its driver.
+    // Docker puts the default route on the network whose name sorts first, regardless of its driver.
     for network in ["a", "bridge"] {
         docker.does(&["network", "connect", network, "c1"]);
         nothing_differs();

@@ -16,7 +16,7 @@ pub fn a_subnet_is_free_as_soon_as_its_network_is_gone(docker: &Docker) {
         docker.does(&["rm", "-f", "c1"]);
         docker.does(&["network", "rm", "n"]);
     }
-    // Networks with and without IPv6, created more often than there are subnets for automatic selection.
+    // Create more networks, with and without IPv6, than there are subnets to allocate automatically.
     for round in 0..30 {
         let has_ipv6 = round % 3 == 0;
         let subnets = if has_ipv6 { json!([{"Subnet": "fd99::/64"}]) } else { json!([]) };
@@ -38,7 +38,7 @@ pub fn a_subnet_is_free_as_soon_as_its_network_is_gone(docker: &Docker) {
     docker.wait_until_nothing_is_left();
 }
 
-/// vswitchd starts first, and then both take turns, so each one chooses subnets before and after the other.
+/// vswitchd starts first, and then Docker and vswitch take turns, so that each chooses subnets both before and after the other.
 #[test]
 fn docker_and_vswitch_choose_different_subnets() {
     let docker =

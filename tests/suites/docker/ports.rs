@@ -1,4 +1,4 @@
-//! Published ports of Docker's containers, with clients beyond the engine's machine.
+//! Published ports of Docker containers, accessed from external hosts.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -14,7 +14,7 @@ use vswitch_tests::wait::{DEADLINE, wait_until};
 
 use super::*;
 
-/// A machine with an engine, and the world beyond it.
+/// A machine with Docker Engine, and the external network around it.
 struct DockerSite {
     docker: Docker,
     outside: Outside,
@@ -28,7 +28,7 @@ impl DockerSite {
         DockerSite { docker, outside }
     }
 
-    /// Tells a story to the machines, with the networks `a` and `b` in the engine, and removes what it leaves.
+    /// Runs a test scenario with the Docker networks `a` and `b`, and then removes what it left behind.
     fn tell(&mut self, story: impl FnOnce(&mut DockerSite)) {
         for name in ["a", "b"] {
             self.docker.does(&["network", "create", "-d", "vswitch", name]);
@@ -37,8 +37,8 @@ impl DockerSite {
         self.docker.clears();
     }
 
-    /// Checks that a port at an address of the engine's machine leads to the TCP port 80 of a container, and that the
-    /// container sees the client's own address and port.
+    /// Checks that a port on one of the machine's addresses leads to TCP port 80 of a container, and that the container sees the
+    /// client's real address and port.
     fn reach_at(&self, container: &str, ip: IpAddr, port: u16) {
         let server = inside(&netns(&self.docker, container), || {
             let server = TcpListener::bind((Ipv6Addr::UNSPECIFIED, 80))?;
@@ -74,7 +74,7 @@ impl DockerSite {
     }
 }
 
-/// Waits a while for a connection: one that the gateway has accepted may not get to the container.
+/// Waits a limited time for a connection, because a connection that the gateway has accepted may never reach the container.
 fn accept(server: &TcpListener) -> anyhow::Result<(TcpStream, SocketAddr)> {
     for _ in 0..1000 {
         match server.accept() {
@@ -179,7 +179,7 @@ fn ports_of_every_form(site: &mut DockerSite) {
     let docker = &site.docker;
     let ranges = ["-p", "9000-9001:80-81", "-p", "9010-9012:80", "-p", "0.0.0.0:9020:80"];
     docker.starts("one", &[&["--net=a"], &ranges[..]].concat());
-    // Of a range for one port, the first free one is used.
+    // If a range of host ports maps to one container port, the first free host port is used.
     docker.starts("two", &["--net=a", "-p", "9010-9012:80"]);
     let both = |port: u16, host: u16| {
         [format!("{port}/tcp -> 0.0.0.0:{host}"), format!("{port}/tcp -> [::]:{host}")]
@@ -190,7 +190,7 @@ fn ports_of_every_form(site: &mut DockerSite) {
     assert_eq!(published(docker, "one"), expected);
     assert_eq!(published(docker, "two"), both(80, 9011));
     site.reach("two", 9011);
-    // Any free port of the host.
+    // Without a host port, any free port is used.
     docker.starts("any", &["--net=b", "-p", "80"]);
     docker.starts("all", &["--net=b", "--expose=80", "-P"]);
     for name in ["any", "all"] {
@@ -204,7 +204,7 @@ fn ports_of_every_form(site: &mut DockerSite) {
         &docker.refuses(&["run", "--rm", "--net=a", "-p", "7:7/sctp", "busybox", "true"]),
         &["TCP and UDP ports only"],
     );
-    // An internal network has no way in, and Docker says nothing about that.
+    // Ports are not published on an internal network, and Docker does not warn about that.
     docker.does(&["network", "create", "-d", "vswitch", "--internal", "inside"]);
     docker.starts("closed", &["--net=inside", "-p", "9030:80"]);
     assert_eq!(published(docker, "closed"), [""; 0]);
@@ -271,11 +271,11 @@ fn ports_follow_the_default_route(site: &mut DockerSite) {
     site.reach("web", 8080);
 }
 
-/// A container whose IPv4 and IPv6 gateways are different endpoints: those in the networks `a` and `six`. No packaged engine has
-/// `--gw-priority`, so the engine's calls for it are made here, as the sources of 28 and 29 make them.
+/// A container whose IPv4 and IPv6 gateways are on different endpoints, in the networks `a` and `six`. No packaged Docker Engine
+/// supports `--gw-priority`, so the test sends the plugin calls itself, as the source code of Docker 28 and 29 does.
 struct TwoGateways<'a> {
     site: &'a DockerSite,
-    /// Ids of the network and of the endpoint, for each family.
+    /// Network ID and endpoint ID for each address family.
     endpoints: [(String, String); 2],
 }
 
@@ -292,7 +292,7 @@ impl<'a> TwoGateways<'a> {
         let two = TwoGateways { site, endpoints };
         two.revoke(0);
         two.revoke(1);
-        // Packaged engines have chosen `six` for both.
+        // The packaged Docker versions choose `six` for both families.
         let gateway = docker.says("{{(index .NetworkSettings.Networks \"a\").Gateway}}", "web");
         let pid = docker.pid("web");
         docker.sh(&format!("nsenter --net=/proc/{pid}/ns/net ip route replace default via {gateway}"));
@@ -310,7 +310,7 @@ impl<'a> TwoGateways<'a> {
         self.call(family, "RevokeExternalConnectivity", &Value::Null);
     }
 
-    /// The call that publishes 8080:80 and some port for 81.
+    /// Sends the call that publishes 8080:80, and port 81 on any host port.
     fn program(&self, family: usize, is_labelled: bool) {
         let binding =
             |port: u16, host: u16| json!({ "Proto": 6, "Port": port, "HostPort": host, "HostPortEnd": host });
@@ -321,7 +321,7 @@ impl<'a> TwoGateways<'a> {
         self.call(family, "ProgramExternalConnectivity", &options);
     }
 
-    /// Addresses of the host at which an endpoint has ports, sorted, and the number of the port for 81.
+    /// Returns the host addresses on which an endpoint has published ports, sorted, and the host port chosen for port 81.
     fn published(&self, family: usize) -> (String, Value) {
         let (network, endpoint) = &self.endpoints[family];
         let body = json!({ "NetworkID": network, "EndpointID": endpoint }).to_string();
@@ -333,7 +333,7 @@ impl<'a> TwoGateways<'a> {
         (addresses.join(" "), of(81).next().map_or(Value::Null, |port| port["HostPort"].clone()))
     }
 
-    /// Checks which endpoint has the ports at which addresses, under the same numbers.
+    /// Checks the host addresses on which each endpoint publishes the ports, and that both use the same port numbers.
     fn check(&self, ipv4: &str, ipv6: &str) {
         let found = [self.published(0), self.published(1)];
         assert_eq!([found[0].0.as_str(), found[1].0.as_str()], [ipv4, ipv6]);
@@ -350,7 +350,7 @@ fn ports_of_a_container_with_a_gateway_for_each_family(site: &mut DockerSite) {
             site.reach_at("web", ip, 8080);
         }
     };
-    // Engine 29, the IPv4 gateway first: it is not told of the other one.
+    // Docker 29 with the IPv4 gateway first. The first endpoint gets no new call when the second one is added.
     two.program(0, false);
     two.check("0.0.0.0 ::", "");
     two.program(1, false);
@@ -362,7 +362,7 @@ fn ports_of_a_container_with_a_gateway_for_each_family(site: &mut DockerSite) {
     two.revoke(1);
     two.check("0.0.0.0 ::", "");
     two.revoke(0);
-    // The other way round: the IPv6 gateway has been that of both, and is told again.
+    // In the reverse order, the IPv6 endpoint first serves both families and then gets a second call.
     two.program(1, false);
     two.program(1, false);
     two.program(0, true);
@@ -372,12 +372,12 @@ fn ports_of_a_container_with_a_gateway_for_each_family(site: &mut DockerSite) {
     two.program(1, false);
     two.check("", "0.0.0.0 ::");
     two.revoke(1);
-    // Engine 28 says the same of both.
+    // Docker 28 sends the same options for both endpoints.
     two.program(0, true);
     two.program(1, true);
     two.check("0.0.0.0", "::");
     reach_both();
-    // Another container is still another container.
+    // A different container still cannot publish the same port.
     assert_says(
         &site.docker.refuses(&["run", "--rm", "--net=b", "-p", "8080:80", "busybox", "true"]),
         &["container web"],
@@ -404,7 +404,7 @@ fn ports_outlive_the_daemon(site: &mut DockerSite) {
 
 fn ports_come_back_with_the_engine(site: &mut DockerSite) {
     let started = |docker: &Docker| ["web", "other"].map(|container| docker.started(container));
-    // The engine may give the address of one to the other one, so both earlier endpoints are in the way.
+    // After a restart, Docker may give one container the other's address, so both old endpoints conflict with the new one.
     site.docker.starts("gone", &["--net=a"]);
     site.docker.starts("web", &["--net=a", "--restart=always", "-p", "8080:80"]);
     site.docker.starts("other", &["--net=b", "--restart=always", "-p", "8081:80"]);
@@ -475,10 +475,10 @@ fn containers_reach_names_and_addresses_outside(site: &mut DockerSite) {
     fetch("http://page.example/");
     docker.assert_pings("web", "page.example");
     docker.assert_pings("web", "other");
-    // One interface, and no bridge of Docker's for the way out.
+    // The container has one interface, and no extra Docker bridge for outbound traffic.
     let interfaces = docker.within("web", &["ip", "-o", "link"]);
     assert_eq!(interfaces.lines().count(), 2, "{interfaces}");
-    // A second network changes the way.
+    // Connecting a second network changes the outbound path.
     docker.does(&["network", "connect", "a", "web"]);
     fetch("http://page.example/");
     docker.does(&["network", "create", "-d", "vswitch", "--internal", "inside"]);

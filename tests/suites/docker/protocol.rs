@@ -32,7 +32,7 @@ fn shown(docker: &Docker) -> String {
     let get = |path: &str| docker.http("GET", &format!("/v1/{path}"), "").body;
     let mut ports: Value = serde_json::from_str(&get("ports")).expect("it is JSON");
     for port in ports.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
-        // No engine sets these interfaces up, which is noticed at some time.
+        // No Docker Engine brings these interfaces up, and the daemon notices that at an unpredictable time.
         port.remove("up");
         port.remove("problem");
     }
@@ -48,7 +48,7 @@ fn unexpected_calls_are_answered_and_change_nothing() {
     docker.clears();
 }
 
-/// The engine never lists a network that was created by direct calls, so the daemon takes it for forgotten.
+/// Docker never lists a network that was created by direct plugin calls, so the daemon treats it as orphaned.
 #[test]
 fn a_refused_network_does_not_replace_a_forgotten_one() {
     let docker = Docker::with(&["--docker-grace-s=600"]);
@@ -61,7 +61,7 @@ fn a_refused_network_does_not_replace_a_forgotten_one() {
         )
     };
     let exists = || docker.ctl(&["network", "inspect", NETWORK]).code == 0;
-    // A second network, created later, shows when the daemon regards both as forgotten.
+    // A second network, created later, reveals when the daemon treats both as orphaned.
     let later = create_network().replace(NETWORK, ENDPOINT).replace("10.7.", "10.8.");
     assert_eq!(docker.call("/NetworkDriver.CreateNetwork", &later), json!({}));
     let replace_later =
@@ -305,7 +305,7 @@ fn remove_networks(docker: &Docker, ids: &[&str]) {
 }
 
 fn nonsense_is_refused_and_changes_nothing(docker: &Docker) {
-    // The engine makes it: a network that it does not list soon gives way to requests that overlap with it.
+    // Create this network through Docker. A network that Docker does not list would soon be replaced by an overlapping request.
     docker.does(&["network", "create", "-d", "vswitch", "--subnet=10.11.0.0/24", "listed"]);
     let before = wait_until("its name is learned", || shown(docker), |shown| shown.contains("\"listed\""));
     let drivers = [

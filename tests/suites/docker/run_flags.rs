@@ -1,5 +1,5 @@
-//! Flags of `run`: a Docker container and one of the lab runner, with the same root file system, produce the
-//! same output.
+//! Flags of `run`. With the same flags and root file system, a Docker container and a lab runner container produce the same
+//! output.
 
 use super::*;
 
@@ -10,7 +10,7 @@ pub(super) fn unpack_image(docker: &Docker) {
          printf 'A=file\\nB= two words\\n#C=3\\n\\nD=a=b\\n' >/tmp/env; printf 'A B=1\\n' >/tmp/bad");
 }
 
-/// Runs a script in a Docker container and in one of the lab runner. Returns output and exit code of each.
+/// Runs a script in a Docker container and in a lab runner container. Returns the output and exit code of each.
 fn both(docker: &Docker, flags: &[&str], script: &str) -> [(String, i32); 2] {
     let theirs =
         docker.docker(&[&["run", "--rm", "--net=none"], flags, &["busybox", "sh", "-c", script]].concat());
@@ -24,7 +24,7 @@ fn flags_of_run_mean_the_same_in_docker_and_in_the_lab_runner() {
     let docker = Docker::new();
     unpack_image(&docker);
     let account = "id -u; id -g; id -G; echo $HOME; grep -E 'Cap(Eff|Bnd)' /proc/self/status";
-    // Newer engines write it in another order, and with comments.
+    // Newer Docker versions write resolv.conf in a different order and add comments.
     let resolver = "grep -v '^#' /etc/resolv.conf | grep . | sort";
     let drop = ["--cap-drop=ALL", "--cap-add=NET_RAW"];
     let cases: Vec<(Vec<&str>, &str)> = vec![
@@ -39,7 +39,7 @@ fn flags_of_run_mean_the_same_in_docker_and_in_the_lab_runner() {
         (vec!["--mount", "type=bind,source=/tmp/data,target=/m,readonly"], "cat /m/file; >/m/x || echo ro"),
         (vec!["--hostname=www", "--domainname=a.example"], "hostname; cat /proc/sys/kernel/domainname"),
         (vec!["--hostname=my_host"], "hostname"),
-        // The name of a container has hexadecimal digits only.
+        // `sql` cannot match the container's own host name, which has only hexadecimal digits.
         (vec!["--add-host=sql:192.0.2.7", "--add-host=sql6:2001:db8::7"], "grep sql /etc/hosts"),
         (vec!["--dns=192.0.2.53", "--dns-search=a.example", "--dns-option=ndots:1"], resolver),
         (vec!["--dns=192.0.2.53", "--dns-search=."], resolver),
@@ -53,7 +53,7 @@ fn flags_of_run_mean_the_same_in_docker_and_in_the_lab_runner() {
     let mut wrong = Vec::new();
     for (flags, script) in cases {
         let [theirs, ours] = both(&docker, &flags, script);
-        // Docker uses its own exit codes for errors of its own.
+        // Compare only success or failure, because Docker has its own exit codes for its own errors.
         if theirs.0 != ours.0 || (theirs.1 == 0) != (ours.1 == 0) {
             wrong.push(format!("{flags:?} {script}: docker {theirs:?}, ours {ours:?}"));
         }

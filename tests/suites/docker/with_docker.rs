@@ -4,14 +4,14 @@ use vswitch_tests::ctl::{assert_says, remedy};
 use vswitch_tests::docker::Docker;
 use vswitch_tests::wait::{eventually, wait_until};
 
-/// Tells a story to machines that hear several, as they take longer to start than many stories take. Prints its name, so that a
-/// failure shows which one it was.
+/// Runs one test scenario ("story") on shared machines, which take longer to start than many scenarios take to run. Prints the
+/// scenario's name, so that a failure can be traced to it.
 fn tell<M>(machines: M, story: impl FnOnce(M)) {
     println!("story: {}", std::any::type_name_of_val(&story));
     story(machines);
 }
 
-/// Tells a story to an engine, and removes what it leaves. So the next one finds the engine as new.
+/// Runs a test scenario on a Docker Engine, and then cleans up so that the next scenario finds the engine empty.
 fn tell_engine(docker: &Docker, story: impl FnOnce(&Docker)) {
     tell(docker, story);
     docker.clears();

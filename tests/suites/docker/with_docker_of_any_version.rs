@@ -35,8 +35,8 @@ fn fifty_containers_start_at_once() {
         names.lines().filter(|name| name.starts_with('c')).count() == 50
     });
     docker.sh("docker ps -aq | xargs docker rm -f >/dev/null");
-    // The network is not removed: engine 20.10 sometimes still counts an endpoint of containers that exit
-    // simultaneously, although all calls for it succeeded.
+    // The network is not removed, because Docker 20.10 sometimes keeps counting an endpoint after containers exit simultaneously,
+    // even though all plugin calls succeeded.
     docker.wait_until_nothing_is_left();
 }
 
@@ -59,7 +59,7 @@ fn what_a_lost_engine_has_left_can_be_removed() {
     assert_says(&docker.ctl(&["network", "rm", "net"]).stderr, &["rm -f"]);
     let refused = || docker.ctl(&["network", "rm", "blue"]).stderr;
     wait_until("the cluster knows its container", refused, |told| told.contains("c3 on node host0"));
-    // The daemon takes the engine for lost when it has been away for a while.
+    // The daemon considers Docker Engine lost once it has been unreachable for a while.
     for container in ["c1", "c3"] {
         docker.ok_again(&["rm", "-f", container]);
     }
@@ -98,7 +98,7 @@ fn containers_of_an_engine_are_captured_and_impaired() {
 }
 
 fn a_capture_has_what_a_container_with_less_processor_time_sends(docker: &Docker) {
-    // Its control group is its own, so the low priority of captures does not count against it.
+    // The container has its own cgroup, so it does not compete for CPU time with the low-priority capture.
     docker.does(&["network", "create", "-d", "vswitch", "net"]);
     let serve = "mkdir /srv; seq 100000 139999 >/srv/index.html; dd if=/dev/zero of=/srv/zeros bs=1M count=60
                  exec httpd -f -p 80 -h /srv";
@@ -111,7 +111,7 @@ fn a_capture_has_what_a_container_with_less_processor_time_sends(docker: &Docker
         ensure!(answer.code == 0, "{answer:?}");
         Ok(())
     });
-    // The daemon learns its name after it has started.
+    // The daemon learns the container's name only after the container has started.
     docker.ok_again(&["inspect", "web"]);
 
     let running = capture(docker, &["web"]);

@@ -1,4 +1,4 @@
-//! Containers with veth interfaces, between which the kernel forwards.
+//! Containers with veth interfaces, whose traffic the kernel forwards.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -23,7 +23,7 @@ mod traced;
 mod wires;
 mod xdp;
 
-/// Pings that are answered while no daemon runs.
+/// Number of pings that must be answered while no daemon is running.
 const ALONE: usize = 100;
 
 fn lab(ports: &str) -> Lab {
@@ -34,7 +34,7 @@ fn path(lab: &Lab, container: &str) -> String {
     lab.port(container).path
 }
 
-/// A connection between two containers, over which data flow until it is ended.
+/// A connection between two containers that carries data until it is stopped.
 struct Stream<'a> {
     is_over: &'a AtomicBool,
     sender: thread::ScopedJoinHandle<'a, u64>,
@@ -58,7 +58,7 @@ impl<'a> Stream<'a> {
         out.set_write_timeout(Some(DEADLINE)).expect("it can be set");
         let sender = scope.spawn(move || {
             let (mut pattern, mut block, mut sent) = (Pattern(3), vec![0; 1 << 16], 0);
-            // A megabyte after all that has happened shows that the connection still works.
+            // Send one more megabyte at the end, to show that the connection still works.
             let mut last_blocks = 0..16;
             while !is_over.load(Ordering::Relaxed) || last_blocks.next().is_some() {
                 pattern.fill(&mut block);
@@ -84,7 +84,7 @@ impl<'a> Stream<'a> {
         Stream { is_over, sender, receiver }
     }
 
-    /// Ends the connection, by which all bytes must have arrived.
+    /// Closes the connection and checks that all bytes have arrived.
     fn end(self) {
         self.is_over.store(true, Ordering::Relaxed);
         let sent = self.sender.join().expect("the sender has not panicked");
@@ -167,7 +167,7 @@ fn hosts_exchange_frames_without_their_daemons() {
         assert!(now.rx_datagrams >= before.rx_datagrams + ALONE as u64, "{before:?} {now:?}");
         assert!(lab.ok(&["info"]).contains("VXLAN Received By: the kernel"), "{}", lab.ok(&["info"]));
     }
-    // A daemon that was killed leaves the tunnel to the next one.
+    // The tunnel keeps working after the daemon is killed, until the next daemon takes it over.
     let pinging = Pinging::start(&cluster.labs[0], "a", &address);
     cluster.labs[1].kill9();
     pinging.wait_for_more(ALONE);
@@ -237,7 +237,7 @@ fn the_interface_of_the_host_is_replaced_too() {
 fn interfaces_that_a_crash_has_left_are_removed() {
     let mut lab = lab("veth");
     let before = Footprint::of(&lab);
-    // The way to the host is made beside the daemon's start.
+    // Ignore the link to the host, which the daemon creates in the background during startup.
     let links =
         |lab: &Lab| lab.sh(&format!("nsenter --net={FABRIC} ip -o link | grep -v crossing")).lines().count();
     let none = links(&lab);
@@ -256,12 +256,12 @@ fn interfaces_that_a_crash_has_left_are_removed() {
     lab.ok(&["rm", "-f", "a", "b", "c"]);
     assert_eq!(links(&lab), none);
     lab.wait_for_footprint(&before);
-    // Nothing is left of the fabric when the last container has gone and the daemon ends.
+    // The fabric namespace is removed when the daemon exits with no containers left.
     assert_eq!(lab.term(), 0);
     assert!(!lab.path(FABRIC).exists());
 }
 
-/// Number of maps and programs in the kernel that the daemon holds.
+/// Returns the number of eBPF maps and programs that the daemon holds.
 fn kernel_objects(lab: &Lab) -> usize {
     let descriptors = fs::read_dir(lab.path(format!("/proc/{}/fd", lab.daemon_pid()))).expect("it runs");
     let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
@@ -280,7 +280,7 @@ fn connects_under_traffic_leave_nothing() {
         lab.ok(&["network", "disconnect", "net", "b"]);
     };
     reconnect();
-    // Its programs are loaded beside the daemon's start.
+    // The gateway's eBPF programs are loaded in the background during startup.
     let gateway = || lab.ok(&["info", "--format={{.DataPlane.Gateway}}"]);
     wait_until("the kernel carries connections to the outside", gateway, |gateway| gateway == "kernel\n");
     let footprint = Footprint::of(&lab);
@@ -292,7 +292,7 @@ fn connects_under_traffic_leave_nothing() {
     thread::scope(|scope| {
         scope.spawn(|| {
             while runs.strong_count() > 0 {
-                // While no container has the address, there may be an error.
+                // The send may fail while no container has the address.
                 let _ = socket.send_to(&[0; 100], "10.7.0.9:9");
                 thread::sleep(Duration::from_micros(100));
             }
@@ -339,7 +339,7 @@ fn an_interface_stays_what_it_is_until_its_container_starts_again() {
     assert_eq!(path(&lab, "a"), "fast");
     lab.assert_reaches("a", "b");
     lab.assert_reaches("c", "a");
-    // And back.
+    // Switch back to TAP ports.
     lab.term();
     lab.start_with(&["--ports", "tap"]);
     assert_eq!(path(&lab, "a"), "fast");
@@ -384,7 +384,7 @@ fn data_directories_with_similar_names_share_nothing_also_after_an_upgrade() {
     ["a", "b"].iter().for_each(|container| run("one", container));
     let before = index("one");
     kill(one);
-    // An earlier version gave both directories the same name.
+    // Simulate the old naming scheme, in which both data directories mapped to the same namespace name.
     let old = "/run/vswitchd-tmp-a-b.netns";
     host.sh(&format!(
         "new='/run/vswitchd-tmp-a%2db.netns'; touch {old}; mount --bind $new {old}; umount $new; rm $new; \

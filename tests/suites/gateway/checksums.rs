@@ -1,4 +1,4 @@
-//! Networks for programs that read frames as they are, for example those of a router.
+//! Networks with `vswitch.checksums=on`, for programs that read raw frames, such as software routers.
 
 use std::net::IpAddr;
 
@@ -9,10 +9,10 @@ use vswitch_tests::wait::DEADLINE;
 
 use super::site::{Site, connect, exchange, patient};
 
-/// Longest frame of an interface with an MTU of 1500.
+/// Maximum frame length on an interface with an MTU of 1500.
 const FRAME_BYTES_MAX: usize = 1514;
 
-/// Checksums of all frames to the container `a`, from any sender.
+/// Checks that all frames to container `a` have complete checksums, whoever sent them.
 fn frames_are_complete(arguments: &[&str]) {
     let site = Site::with(arguments);
     let subnets = ["--ipv6", "--subnet=10.4.0.0/24", "--subnet=fd04::/64"];

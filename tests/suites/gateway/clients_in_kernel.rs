@@ -1,4 +1,4 @@
-//! Clients of published ports whose connections the kernel carries, and those whom sockets serve.
+//! Connections to published ports, both those offloaded to the kernel and those proxied through host sockets.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -20,8 +20,7 @@ use super::in_kernel::fragments::{cut_packets, reassembled};
 use super::in_kernel::{exchange_some, flows, forge, path_to, reason_to, site as site_in_kernel};
 use super::site::{GATEWAY, Site, exchange, patient, reset, stop_listening};
 
-/// A daemon whose gateway uses the kernel where it can, the container `c`, and `web`, which serves on port 80 as port 8080 of
-/// the host.
+/// A daemon with kernel NAT enabled, the container `c`, and the container `web`, whose port 80 is published as host port 8080.
 struct Served {
     site: Site,
     listeners: [TcpListener; 2],
@@ -57,13 +56,13 @@ impl Served {
         served
     }
 
-    /// Accepts the next connection to the IP version of `host`.
+    /// Accepts the next connection on the listener for the IP version of `host`.
     fn accept(&self, host: IpAddr) -> (TcpStream, SocketAddr) {
         let (server, from) = self.listeners[usize::from(host.is_ipv6())].accept().expect("there is a client");
         (patient(server), from)
     }
 
-    /// Connects from outside, and returns the path that this took, and both ends, the client's first.
+    /// Connects from the external host. Returns the flow's path, the client's socket and the server's socket.
     fn visit(&self, host: IpAddr) -> (String, TcpStream, TcpStream) {
         let client = patient(self.site.outside.dial((host, 8080).into()).expect("it listens"));
         let (server, from) = self.accept(host);
@@ -83,7 +82,7 @@ fn clients_of_published_ports_pass_the_kernel() {
             flows(&served.site).into_iter().find(|flow| flow.remote == client.local_addr().ok()).unwrap();
         assert_eq!(flow.host, Some((host, 8080).into()));
         assert!(flow.sent_bytes >= 32 << 20 && flow.received_bytes >= 32 << 20, "{flow:?}");
-        // Each end sees how the other one ends.
+        // Each side sees how the other side closed the connection.
         let (_, client, mut server) = served.visit(host);
         reset(client);
         assert_eq!(server.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
@@ -115,7 +114,7 @@ fn clients_take_the_place_of_those_that_are_gone() {
     let stats = served.site.lab.stats().gateway;
     assert!(stats.translated_flows >= CLIENTS, "{stats:?}");
 
-    // No socket that has waited for a client keeps the port from a program without SO_REUSEADDR.
+    // Once the port is unpublished, no remaining socket prevents a program without SO_REUSEADDR from binding it.
     served.site.lab.ok(&["port", "rm", "web", "8080:80"]);
     for host in hosts {
         let family = if host.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
@@ -131,7 +130,7 @@ fn a_port_without_a_server_refuses_at_once() {
     let Served { site, listeners } = Served::new();
     listeners.into_iter().for_each(stop_listening);
     for host in address(0) {
-        // Without a gateway it would be the same: `wait-for-it` and health checks rely on that.
+        // The connection is refused just as it would be without a gateway. `wait-for-it` and health checks rely on that.
         let refused = site.outside.dial((host, 8080).into()).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{host}");
     }
@@ -140,7 +139,7 @@ fn a_port_without_a_server_refuses_at_once() {
     assert_eq!(listener.accept().unwrap().1, client.local_addr().unwrap());
 }
 
-/// Rules in the chain in which ufw and firewalld filter, too.
+/// Firewall rules that close port 8080 in the input chain, where ufw and firewalld also filter.
 const CLOSED: &str = "add table inet firewall
     add chain inet firewall input { type filter hook input priority filter; }
     add rule inet firewall input tcp dport 8080 reject with tcp reset";
@@ -154,7 +153,7 @@ fn the_hosts_firewall_judges_each_client() {
         served.site.lab.sh(&format!("nft '{CLOSED}'"));
         let refused = served.site.outside.dial((host, 8080).into()).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{host}");
-        // The rule does not spare established connections. While it applies, a client's data is answered with a reset.
+        // The rule also applies to established connections, so the client's data is answered with a reset.
         eventually("the connection is reset", || {
             ensure!((&client).write_all(b"?").is_err(), "it goes on");
             Ok(())
@@ -170,7 +169,7 @@ fn sockets_serve_clients_that_do_not_fit() {
     let served = Served::new();
     let site = &served.site;
     for (index, host) in address(0).into_iter().enumerate() {
-        // The host itself, and another container.
+        // Connect from the host itself, and from another container.
         let loopback: IpAddr = ["127.0.0.1", "::1"][index].parse().unwrap();
         for (netns, to) in [(site.netns(), loopback), (site.netns(), host), (site.lab.netns("c"), host)] {
             let client = super::site::connect(&netns, (to, 8080).into()).unwrap();
@@ -180,7 +179,8 @@ fn sockets_serve_clients_that_do_not_fit() {
             exchange(&client, &server, 1 << 20);
         }
     }
-    // Rules of the host's NAT, which the answers have to pass, too. The second one keeps the sum of address and port.
+    // Add host NAT rules, which the replies must pass through too. The second rule leaves the checksum of address and port
+    // unchanged.
     site.lab.sh("ip address add 198.51.100.11/32 dev w0
         nft add table ip t
         nft 'add chain ip t p { type nat hook prerouting priority -100; }'
@@ -193,7 +193,7 @@ fn sockets_serve_clients_that_do_not_fit() {
         exchange(&client, &server, 1 << 20);
     }
     assert_eq!(served.visit(address(0)[0]).0, "kernel");
-    // A program on the interface that keeps all frames for the host.
+    // Add a tc filter that passes all frames to the host's stack before our eBPF program sees them.
     site.lab.sh("tc filter add dev w0 ingress prio 1 bpf da bytecode '1,6 0 0 0'");
     let (path, client, server) = served.visit(address(0)[0]);
     assert_eq!(path, "socket");
@@ -204,7 +204,7 @@ fn sockets_serve_clients_that_do_not_fit() {
         || served.visit(address(0)[0]).0,
         |path| path == "kernel",
     );
-    // The kernel would send without encryption what a policy wants encrypted.
+    // Kernel NAT would bypass the IPsec policy and send unencrypted packets.
     site.lab.sh("ip xfrm policy add dir out src 198.51.100.10/32 dst 192.0.2.9/32 action block");
     thread::sleep(std::time::Duration::from_secs(2));
     let retransmitted = || site.outside.distant().sh("nstat -az TcpRetransSegs | tail -1");
@@ -214,7 +214,7 @@ fn sockets_serve_clients_that_do_not_fit() {
     exchange(&client, &server, 1 << 20);
 }
 
-/// Its answers would leave by the other interface, so the gateway stands in for it.
+/// The container's replies to this client would leave through its other interface, so the gateway substitutes its own address.
 #[test]
 fn a_client_that_the_container_cannot_answer_does_not_wait() {
     let served = Served::new();
@@ -233,7 +233,7 @@ fn a_client_that_the_container_cannot_answer_does_not_wait() {
     }
 }
 
-/// By a forged first packet of its client, a container would get a way to an address that is forbidden to it.
+/// A forged SYN from a forbidden address must not give the container a connection to that address.
 #[test]
 fn a_client_gives_the_container_no_way_to_a_forbidden_address() {
     let site = site_in_kernel();
@@ -280,18 +280,18 @@ fn connections_of_clients_outlive_the_daemon() {
         ensure!(path == "kernel", "{path}");
         Ok(())
     });
-    // A port that is removed is closed for new clients only.
+    // Unpublishing a port only affects new clients.
     served.site.lab.ok(&["port", "rm", "web", "8080"]);
     assert!(served.site.outside.dial((address(0)[0], 8080).into()).is_err());
     pairs.iter().for_each(|(_, client, server)| exchange_some(client, server));
-    // Connections end with their endpoint.
+    // Connections are reset when their endpoint is removed.
     served.site.lab.ok(&["network", "disconnect", "net", "web"]);
     for (_, mut client, _server) in pairs {
         assert_eq!(client.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     }
 }
 
-/// Connects from a port of the distant machine that the caller chooses.
+/// Connects from the given source port on the external host.
 fn dial_from(site: &Site, port: u16, to: SocketAddr) -> TcpStream {
     patient(try_from(site, port, to).unwrap_or_else(|e| panic!("from {port} to {to}: {e}")))
 }
@@ -306,7 +306,7 @@ fn try_from(site: &Site, port: u16, to: SocketAddr) -> nix::Result<TcpStream> {
     })
 }
 
-/// The host keeps the ends of a connection for two seconds after its end.
+/// The host keeps a connection's address and port pair for two seconds after the connection closes.
 #[test]
 fn a_removed_port_is_closed_for_its_last_client_too() {
     let served = Served::new();
@@ -336,7 +336,7 @@ fn a_client_uses_its_port_again_at_once() {
     assert_eq!(path_to(&served.site, (SERVER[0], 43_210).into()), "kernel");
 }
 
-/// For the container, both connections would have the same ends.
+/// Both connections would have the same addresses and ports as seen by the container.
 #[test]
 fn a_client_uses_a_port_for_two_connections() {
     let served = Served::new();
@@ -362,7 +362,7 @@ fn strangers_do_not_get_into_a_clients_connection() {
     assert_eq!(path, "kernel");
     let ends = [client.local_addr().unwrap(), client.peer_addr().unwrap()];
     let seen = Packet::open(&site.lab.netns("c"), "eth0");
-    // Resets, ends and first packets that the client has not sent, and packets from elsewhere.
+    // Forge RST, FIN and SYN segments in the client's name, and a segment from another address.
     for flags in [4, 1 | 16, 2] {
         forge(site, ends, 12_345, flags);
     }
@@ -374,18 +374,18 @@ fn strangers_do_not_get_into_a_clients_connection() {
     assert_eq!(with_tcp, 0);
 }
 
-/// The host protects itself better against a flood of first packets.
+/// During a SYN flood, new clients are left to the host socket, because SYN cookies cope better with a flood.
 #[test]
 fn a_flood_of_first_packets_keeps_no_client_out() {
     a_client_is_served_after_a_flood(&Served::new(), 1024);
 }
 
-/// With few descriptors, 1,024 half-open connections would be more than a container's share of the flows.
+/// With a low file descriptor limit, 1,024 half-open connections would exceed a container's share of the flows.
 #[test]
 fn a_flood_of_first_packets_keeps_no_client_out_with_few_descriptors() {
     let mut served = Served::with_few_descriptors();
     a_client_is_served_after_a_flood(&served, 1024);
-    // The next daemon takes over what the flood has begun.
+    // The next daemon takes over the half-open connections from the flood.
     served.site.lab.kill9();
     served.site.lab.start();
     a_client_is_served_after_a_flood(&served, 8192);
@@ -393,7 +393,7 @@ fn a_flood_of_first_packets_keeps_no_client_out_with_few_descriptors() {
 
 fn a_client_is_served_after_a_flood(served: &Served, first_port: u16) {
     let (site, host) = (&served.site, address(0)[0]);
-    // No machine has the addresses of these clients.
+    // The flood uses source addresses that no machine has.
     let script = "import socket,struct,sys
 def csum(b):
     n=sum(struct.unpack('>%dH'%(len(b)//2),b)); n=(n>>16)+(n&65535); n+=n>>16; return ~n&65535
@@ -410,12 +410,12 @@ for i in range(6000):
     exchange(&client, &server, 1 << 20);
     let open = site.lab.stats().gateway.present_flows;
     assert!(open <= 1100, "{open} flows");
-    // Neither does the container lose its way out.
+    // The container's outbound connections still work too.
     let (inner, outer) = site.pair("web", SERVER[0]);
     exchange(&inner, &outer, 1 << 20);
 }
 
-/// Connects the machine with the router a second time, by `w1`, and returns its address there.
+/// Adds a second link, `w1`, between the machine and the router, and returns the machine's address on it.
 pub fn add_second_way(site: &Site) -> IpAddr {
     let (host, router) = (site.lab.pid().to_string(), site.outside.router().pid().to_string());
     let pair =
@@ -440,13 +440,13 @@ fn clients_by_another_interface_pass_the_kernel_later() {
     });
 }
 
-/// With two providers, the host answers each client by the interface that it came by.
+/// With two providers, the host replies to each client through the interface on which the client's packets arrived.
 #[test]
 fn clients_whose_answers_follow_a_mark_are_served_by_sockets() {
     let served = Served::new();
     let site = &served.site;
     let second = add_second_way(site);
-    // A provider lets no addresses of the other one pass.
+    // Each provider drops packets with the other provider's source addresses.
     site.outside.router().sh("nft add table ip t
         nft 'add chain ip t f { type filter hook forward priority 0; }'
         nft add rule ip t f iifname lan ip saddr 192.0.2.2 drop");
@@ -497,7 +497,7 @@ fn complete_checksums_for_clients() {
     }
 }
 
-/// A usual firewall, which keeps track of connections and lets only known ones in.
+/// Uses a typical stateful firewall, which only admits known connections.
 #[test]
 fn a_firewall_that_tracks_connections_lets_clients_in() {
     let served = Served::new();
@@ -511,7 +511,8 @@ fn a_firewall_that_tracks_connections_lets_clients_in() {
         assert_eq!(path, "kernel");
         exchange(&client, &server, 1 << 20);
     }
-    // A client that does not fit is given back to the socket, by an interface that this firewall closes. The next attempt is served.
+    // A client that cannot be offloaded is handed back to the host socket through an interface that this firewall blocks. The
+    // client's retransmission is then served.
     served.site.lab.ok(&["network", "create", "--subnet=203.0.113.0/24", "other"]);
     served.site.lab.ok(&["network", "connect", "other", "web"]);
     let client = patient(served.site.outside.dial((address(0)[0], 8080).into()).unwrap());

@@ -1,4 +1,4 @@
-//! Thousands of connections of one container: within its bounds, and far beyond them.
+//! Thousands of connections from one container, both within its limits and far beyond them.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -17,23 +17,23 @@ use super::datagrams::any;
 use super::load::{descriptors, memory};
 use super::site::{Site, exchange};
 
-/// Connections that a container tries to open.
+/// Number of connections that a container tries to open.
 const TRIED: usize = 100_000;
 
-/// Attempts under way at the same time.
+/// Number of concurrent connection attempts.
 const AT_ONCE: usize = 1000;
 
-/// Most flows of one container (`docs/gateway.md`).
+/// Maximum number of flows per container (`docs/limits.md`).
 const FLOWS_MAX: usize = 16_384;
 
-/// Descriptors with which a container may have all of its flows: flows take at most half of them, and one container half of
-/// these.
+/// File descriptor limit that lets a container reach `FLOWS_MAX`. Flows may use half of all descriptors, and one container may
+/// use half of those.
 const DESCRIPTORS: u64 = 4 * FLOWS_MAX as u64;
 
-/// A site with one worker, and the number of flows that one of its containers may have.
+/// Starts a site with one worker, and returns it with the maximum number of flows per container.
 fn site() -> (Site, usize) {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    // Only root of the machine may raise the hard limit.
+    // Only root on the real machine may raise the hard limit.
     let is_raised = setrlimit(Resource::RLIMIT_NOFILE, DESCRIPTORS, DESCRIPTORS.max(hard)).is_ok();
     let descriptors = if is_raised { DESCRIPTORS } else { hard.min(DESCRIPTORS) };
     setrlimit(Resource::RLIMIT_NOFILE, descriptors, descriptors.max(hard)).unwrap();
@@ -44,7 +44,7 @@ fn site() -> (Site, usize) {
     (site, FLOWS_MAX.min(descriptors as usize / 4))
 }
 
-/// Begins to connect without waiting.
+/// Starts a non-blocking connect.
 pub fn begin(to: SocketAddr) -> TcpStream {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let socket =
@@ -67,7 +67,7 @@ fn open(to: SocketAddr, count: usize) -> Vec<TcpStream> {
     streams
 }
 
-/// Round trips of a container, in microseconds, ascending.
+/// Measures a container's round-trip times, and returns them in microseconds in ascending order.
 fn round_trips(site: &Site, count: usize) -> Vec<u128> {
     let far = site.outside.bind((SERVER[0], 0));
     let near = site.bind("good", any(SERVER[0]));
@@ -100,11 +100,11 @@ fn soak_a_hundred_thousand_flows() {
     let quiet = round_trips(&site, 5000);
     let mut held = Vec::new();
     let beside = thread::scope(|scope| {
-        // The greetings are not read.
+        // The server sends a greeting that the clients never read.
         let servers = scope.spawn(|| {
             let mut kept = Vec::new();
             while let Ok((mut stream, from)) = listener.accept() {
-                // The last one is not a container's.
+                // The final connection comes from the external host and stops this loop.
                 if !address(0).contains(&from.ip()) {
                     break;
                 }
@@ -144,8 +144,8 @@ fn soak_a_hundred_thousand_flows() {
         p99(quiet)
     );
     assert!(held.len() <= flows_max && held.len() > flows_max / 2, "{}", held.len());
-    // Some are given up before their packets are read.
+    // Some attempts are abandoned before the gateway reads their packets, so they are not counted.
     assert!(refused as usize > TRIED / 2, "{refused}");
-    // The other container has used a port for each of its measurements.
+    // Allow for the other container, which used one port per measurement.
     assert!(now.0 <= before.0 + flows_max + 2048, "{now:?}, before {before:?}");
 }

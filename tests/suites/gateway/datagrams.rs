@@ -1,4 +1,4 @@
-//! UDP and ICMP between containers and the world outside.
+//! UDP and ICMP between containers and external hosts.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -11,13 +11,13 @@ use vswitch_tests::wait::{DEADLINE, eventually};
 
 use super::site::{GATEWAY, Site};
 
-/// Address of this IP version that stands for all addresses of a machine.
+/// Returns the wildcard socket address for the IP version of `like`.
 pub fn any(like: IpAddr) -> SocketAddr {
     let text = if like.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     text.parse().expect("it is an address")
 }
 
-/// Creates a UDP socket on the distant machine, with a timeout.
+/// Creates a UDP socket with a read timeout on the external host.
 fn far(site: &Site, at: IpAddr) -> (UdpSocket, SocketAddr) {
     let socket = site.outside.bind((at, 0));
     socket.set_read_timeout(Some(DEADLINE)).expect("it is not zero");
@@ -47,7 +47,7 @@ fn datagrams_of_every_size_arrive_whole_or_in_fragments() {
     }
 }
 
-/// Servers that tell clients their address (RFC 8489) work only if other peers see the same address.
+/// STUN (RFC 8489) only works if all peers see the same source address and port.
 #[test]
 fn all_peers_see_the_same_source() {
     let site = Site::new();
@@ -65,7 +65,7 @@ fn all_peers_see_the_same_source() {
             peer.send_to(b"you", sources[0]).unwrap();
             assert_eq!(near.recv_from(&mut buffer).unwrap(), (3, *to));
         }
-        // Another socket of the container has another port.
+        // A second socket in the container gets a different host port.
         let second = site.bind("c", any(server));
         second.send_to(b"who am I", peers[0].1).unwrap();
         assert_ne!(peers[0].0.recv_from(&mut buffer).unwrap().1, sources[0]);

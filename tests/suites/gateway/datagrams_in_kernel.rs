@@ -1,4 +1,4 @@
-//! Datagrams that the kernel carries beside the host's socket, and what the host and its firewall still do with them.
+//! UDP flows that are offloaded to the kernel and bypass their host socket, and how the host and its firewall still affect them.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -15,13 +15,13 @@ use super::datagrams::any;
 use super::in_kernel::{flows, site};
 use super::site::Site;
 
-/// Time between two looks at the path, each after some datagrams.
+/// Number of datagrams exchanged between two checks of a flow's path.
 const ROUND: usize = 20;
 
-/// Longer than it takes until the kernel carries a flow.
+/// A duration longer than it takes to offload a flow.
 const LONG: Duration = Duration::from_secs(4);
 
-/// A container's socket, and that of a remote end which gives each datagram back.
+/// A container's UDP socket, and a remote socket that echoes each datagram.
 struct SocketPair<'a> {
     site: &'a Site,
     near: UdpSocket,
@@ -29,7 +29,7 @@ struct SocketPair<'a> {
 }
 
 impl SocketPair<'_> {
-    /// Between a container and a port of the distant machine.
+    /// Creates a socket in the container and one at `server` on the external host.
     fn new<'a>(site: &'a Site, container: &str, server: impl Into<SocketAddr>) -> SocketPair<'a> {
         let far = site.outside.bind(server);
         far.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -39,7 +39,7 @@ impl SocketPair<'_> {
         SocketPair { site, near, far }
     }
 
-    /// Sends a datagram and waits for it to come back. Returns the address that the remote end has seen.
+    /// Sends a datagram and waits for the echo. Returns the source address that the remote end saw.
     fn exchange(&self, bytes: usize) -> io::Result<SocketAddr> {
         let mut buffer = vec![0; bytes + 1];
         self.near.send(&vec![7; bytes])?;
@@ -49,7 +49,7 @@ impl SocketPair<'_> {
         Ok(from)
     }
 
-    /// Sends some datagrams, and returns the path of the last one.
+    /// Exchanges some datagrams, and returns the flow's current path.
     fn path(&self) -> String {
         (0..ROUND).for_each(|_| _ = self.exchange(100).expect("it comes back"));
         self.present_path()
@@ -66,7 +66,7 @@ impl SocketPair<'_> {
         wait_until("the path is another one", || self.path(), |found| found == path);
     }
 
-    /// Waits until datagrams to `host`, the container's address outside, take the way by the socket again.
+    /// Waits until the flow is proxied through the host socket again. `host` is the container's address after NAT.
     fn wait_until_ended(&self, host: SocketAddr) {
         wait_until(
             "the flow takes the way through the firewall",
@@ -80,11 +80,11 @@ impl SocketPair<'_> {
         );
     }
 
-    /// Waits until this host refuses all that the container sends, as it does with its own programs.
+    /// Waits until the host rejects everything that the container sends, as it would for a local program.
     fn wait_until_refused(&self) {
         eventually("the host refuses all", || {
             let before = self.site.dropped("egress_denied");
-            // The container is told, so some attempts fail at once.
+            // The container gets an ICMP error, so some sends fail at once.
             let sent = (0..10).filter(|_| self.near.send(b"?").is_ok()).count() as u64;
             thread::sleep(Duration::from_millis(50));
             ensure!(sent > 0 && self.site.dropped("egress_denied") >= before + sent);
@@ -93,7 +93,7 @@ impl SocketPair<'_> {
         assert_eq!(self.present_path(), "socket");
     }
 
-    /// The container gets nothing but what it has asked for.
+    /// Checks that the container has received no unsolicited datagrams.
     fn is_quiet(&self) {
         self.near.set_nonblocking(true).unwrap();
         assert_eq!(self.near.recv(&mut [0; 100]).unwrap_err().kind(), ErrorKind::WouldBlock);
@@ -109,11 +109,11 @@ fn many_datagrams_pass_the_kernel() {
         let source = pair.exchange(100).unwrap();
         assert_eq!(pair.present_path(), "socket");
         pair.wait_for("kernel");
-        // Longer ones than the interface takes are sent in fragments, which are the socket's.
+        // Datagrams that exceed the MTU are fragmented, and fragments go through the host socket.
         for bytes in [4000, 1, 0, 1472, 1473] {
             assert_eq!(pair.exchange(bytes).unwrap(), source, "{bytes} bytes");
         }
-        // Other remote ends see the same port, and those that the container has not sent to do not reach it.
+        // Other peers see the same port, but a peer cannot reach the container unless the container has sent to it.
         let stranger = site.outside.bind((other, pair.far.local_addr().unwrap().port()));
         stranger.send_to(b"a stranger", source).unwrap();
         pair.exchange(1).unwrap();
@@ -131,7 +131,7 @@ fn answered_datagrams_pass_the_kernel() {
     let site = site();
     let pair = SocketPair::new(&site, "c", (SERVER[0], 0));
     let host = pair.exchange(1).unwrap();
-    // A download for which the container sends nothing.
+    // Simulate a download during which the container sends nothing.
     let download = || {
         for _ in 0..ROUND {
             pair.far.send_to(b"data", host).unwrap();
@@ -140,7 +140,7 @@ fn answered_datagrams_pass_the_kernel() {
         pair.present_path()
     };
     wait_until("the kernel carries it", download, |path| path == "kernel");
-    // Without an answer, nothing says that the host's firewall lets them pass.
+    // A flow without replies is not offloaded, because nothing proves that the host's firewall allows it.
     let pair = SocketPair::new(&site, "c", (SERVER[0], 0));
     let began = Instant::now();
     while began.elapsed() < LONG {
@@ -150,7 +150,7 @@ fn answered_datagrams_pass_the_kernel() {
     assert_eq!(pair.present_path(), "socket");
 }
 
-/// One packet that stands for several datagrams, as programs for QUIC send it.
+/// Sends several datagrams as one GSO packet, as QUIC implementations do.
 #[test]
 fn datagrams_that_are_sent_at_once_arrive_with_complete_checksums() {
     const EACH: usize = 1000;
@@ -183,8 +183,8 @@ fn datagrams_that_are_sent_at_once_arrive_with_complete_checksums() {
     }
 }
 
-/// Some cards give the sum of a whole packet instead of a verdict about its checksum, and so does the kernel for what is in a tunnel
-/// whose packets have checksums. A receiver discards datagrams that differ from their sum.
+/// Some NICs report the checksum of the whole packet instead of verifying it (CHECKSUM_COMPLETE). The kernel does the same for
+/// the inner packets of a tunnel with outer checksums. The receiver drops a datagram that does not match the reported sum.
 #[test]
 fn datagrams_arrive_by_an_interface_that_sums_packets() {
     let site = site();
@@ -197,7 +197,7 @@ fn datagrams_arrive_by_an_interface_that_sums_packets() {
              ip address add 2001:db8:7::{last}/64 dev sums0 nodad"
         ));
     }
-    // Otherwise this host knows that the packets come from a kernel, and sums nothing.
+    // With checksum offload, this host would trust packets from the same kernel and compute no sum.
     site.outside.distant().sh("ethtool -K w0 tx off >/dev/null");
     for server in ["192.0.2.2", "2001:db8:7::2"] {
         let pair = SocketPair::new(&site, "c", (server.parse::<IpAddr>().unwrap(), 0));
@@ -209,7 +209,7 @@ fn datagrams_arrive_by_an_interface_that_sums_packets() {
     }
 }
 
-/// Two containers have the same port, and the same remote end.
+/// Two containers use the same source port and the same remote address.
 #[test]
 fn each_container_gets_its_own_datagrams() {
     let site = site();
@@ -244,7 +244,7 @@ fn each_container_gets_its_own_datagrams() {
     );
 }
 
-/// A stateful firewall, whose connection tracking forgets a flow after a few seconds.
+/// Script that sets up a stateful firewall whose conntrack entries expire after a few seconds.
 const STATEFUL: &str = "echo 3 > /proc/sys/net/netfilter/nf_conntrack_udp_timeout
     echo 3 > /proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream
     nft -f - <<'EOF'
@@ -269,7 +269,7 @@ fn the_host_knows_a_long_flow() {
         thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(pair.present_path(), "kernel");
-    // Only the socket can receive fragments and errors.
+    // Only the host socket can receive fragments and ICMP errors.
     let host = pair.exchange(4000).expect("fragments pass the firewall");
     thread::sleep(Duration::from_secs(1));
     pair.far.send_to(b"late", host).unwrap();
@@ -279,7 +279,7 @@ fn the_host_knows_a_long_flow() {
     assert_eq!(pair.near.recv(&mut [0; 100]).unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
 
-/// Connection tracking remembers a flow for longer once it has lasted for two seconds.
+/// Conntrack uses a longer timeout once a flow has lasted for two seconds.
 #[test]
 fn a_datagram_after_a_pause_passes_the_firewall() {
     let site = site();
@@ -293,7 +293,7 @@ fn a_datagram_after_a_pause_passes_the_firewall() {
     assert_eq!(pair.near.recv(&mut [0; 100]).expect("a late answer arrives"), 4);
 }
 
-/// Packets that the only counter in a chain has seen.
+/// Returns the packet count of the only counter in an nftables chain.
 pub fn counted(site: &Site, chain: &str) -> usize {
     let rules = site.lab.sh(&format!("nft list chain {chain}"));
     let count = rules.split("packets ").nth(1).and_then(|rest| rest.split(' ').next());
@@ -318,7 +318,7 @@ fn later_rules_of_the_firewall_end_a_flow() {
     wait_until("the firewall drops all", dropped, |now| *now >= before + 100);
     site.lab.sh("nft delete table t");
 
-    // What the host may not send, the container may not either.
+    // The container may not send anything that the host itself may not send.
     let pair = SocketPair::new(&site, "c", (SERVER[0], 0));
     pair.wait_for("kernel");
     site.lab.sh(&format!(
@@ -329,13 +329,13 @@ fn later_rules_of_the_firewall_end_a_flow() {
     pair.wait_until_refused();
 }
 
-/// The programs know nothing of the ports in a policy, and would send without encryption what it wants encrypted.
+/// The eBPF programs cannot match the ports in an IPsec policy, and would send the packets unencrypted.
 #[test]
 fn sockets_take_over_when_the_host_gets_ipsec_policies() {
     let site = site();
     let [free, protected] = [(); 2].map(|()| SocketPair::new(&site, "c", (SERVER[0], 0)));
     [&free, &protected].into_iter().for_each(|pair| pair.wait_for("kernel"));
-    // There are no keys, so nothing may leave.
+    // There are no IPsec keys, so no packet may leave.
     site.lab.sh(&format!(
         "ip xfrm policy add dir out src 198.51.100.10/32 dst 203.0.113.80/32 proto udp dport {} action block",
         protected.far.local_addr().unwrap().port()
@@ -352,7 +352,7 @@ fn sockets_take_over_when_the_host_gets_ipsec_policies() {
     assert_eq!(protected.far.recv(&mut [0; 100]).unwrap_err().kind(), ErrorKind::WouldBlock);
 }
 
-/// A quota has to see every datagram.
+/// A firewall quota only works if it sees every datagram.
 #[test]
 fn a_flow_ends_when_the_firewall_has_enough() {
     let site = site();
@@ -380,7 +380,7 @@ fn datagrams_follow_the_hosts_routes() {
     site.lab.sh("ip route add default via 192.0.2.1 metric 1000");
     let pair = SocketPair::new(&site, "c", (SERVER[0], 0));
     pair.wait_for("kernel");
-    // One datagram every 2 ms, for 4 s, of which the remote end gives all back.
+    // Send one datagram every 2 ms for 4 s. The remote end echoes all of them.
     const COUNT: usize = 2000;
     let echo = pair.far.try_clone().unwrap();
     let (near, mut seen) = (pair.near.try_clone().unwrap(), 0);
@@ -392,7 +392,7 @@ fn datagrams_follow_the_hosts_routes() {
                 if length == 1 {
                     return;
                 }
-                // The way back may be interrupted, too.
+                // The return path may be interrupted too.
                 let _ = echo.send_to(&buffer[..length], from);
             }
         });
@@ -440,7 +440,7 @@ fn a_flow_keeps_its_port_when_the_daemon_is_killed() {
     };
     wait_until("the kernel carries it", is_fast, |is_fast| *is_fast);
     site.lab.kill9();
-    // One datagram of each direction may be lost.
+    // One datagram may be lost in each direction.
     let passed = (0..ROUND).filter(|_| exchange().is_ok()).count();
     assert!(passed >= ROUND - 2, "{passed}");
     site.lab.start();
@@ -506,7 +506,7 @@ fn a_client_is_answered_from_the_address_that_it_sends_to() {
 #[test]
 fn datagrams_that_do_not_fit_pass_the_socket() {
     let site = site();
-    // A rule of the host's own NAT, as for its resolver.
+    // Add a host DNAT rule, like one that redirects queries to a local resolver.
     site.lab.sh("nft add table ip t
         nft 'add chain ip t o { type nat hook output priority -100; }'
         nft add rule ip t o ip daddr 203.0.113.81 udp dport 7001 dnat to 203.0.113.80:7000");
@@ -517,13 +517,13 @@ fn datagrams_that_do_not_fit_pass_the_socket() {
     while began.elapsed() < LONG {
         assert_eq!([changed.path(), queries.path()], ["socket"; 2]);
     }
-    // Rules apply to all.
+    // Network isolation also applies to flows that are already offloaded.
     let pair = SocketPair::new(&site, "c", (SERVER[0], 0));
     pair.wait_for("kernel");
     site.lab.ok(&["network", "create", "--subnet=203.0.113.0/24", "overlapping"]);
     eventually("nothing passes", || {
         let before = site.dropped("egress_isolated");
-        // An earlier one may have been refused, and this error be its.
+        // This send may report the error caused by an earlier datagram.
         let _ = pair.near.send(b"?");
         ensure!(site.dropped("egress_isolated") > before);
         Ok(())

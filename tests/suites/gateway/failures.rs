@@ -1,4 +1,4 @@
-//! Destinations that do not answer, and paths that fail: containers see what programs on the host see.
+//! Unresponsive destinations and failing paths. Containers must see the same errors as programs on the host.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -13,7 +13,7 @@ use vswitch_tests::wait::{eventually, wait_until};
 
 use super::site::{Site, connect, exchange};
 
-/// Addresses in the host's own networks that no machine has.
+/// Unused addresses in the host's own subnets.
 const ABSENT: [&str; 2] = ["198.51.100.200:80", "[2001:db8:1::c8]:80"];
 
 #[test]
@@ -34,7 +34,7 @@ fn errors_are_those_of_the_host() {
     }
 }
 
-/// The kernel of the container would wait for two minutes.
+/// On its own, the container's kernel would keep retrying for two minutes.
 #[test]
 fn a_silent_destination_fails_when_the_host_gives_up() {
     let site = Site::new();
@@ -73,13 +73,14 @@ fn counter(site: &Site, name: &str) -> u64 {
     values.nth(at).expect("a value").parse().expect("a number")
 }
 
-/// Without these settings the host's kernel would find out after a quarter of an hour.
+/// The container's keepalive and user timeout settings must take effect. Otherwise the host's kernel would need 15 minutes to
+/// notice.
 #[test]
 fn a_container_notices_a_dead_server_as_soon_as_it_wants_to() {
     let site = Site::new();
     let pairs = SERVER.map(|server| [(); 3].map(|()| site.pair("c", server)));
     for [(asking, _), (sending, _), (idle, _)] in &pairs {
-        // After two probes without an answer.
+        // Time out after two unanswered keepalive probes.
         setsockopt(asking, sockopt::KeepAlive, &true).unwrap();
         setsockopt(asking, sockopt::TcpKeepIdle, &1).unwrap();
         setsockopt(asking, sockopt::TcpKeepInterval, &1).unwrap();
@@ -87,7 +88,7 @@ fn a_container_notices_a_dead_server_as_soon_as_it_wants_to() {
         setsockopt(sending, sockopt::TcpUserTimeout, &3000).unwrap();
         setsockopt(idle, sockopt::TcpUserTimeout, &3000).unwrap();
     }
-    // A server that is there answers more of them.
+    // While the server is alive, the connection survives many more probes than that.
     let before = counter(&site, "TCPKeepAlive");
     wait_until("the container asks", || counter(&site, "TCPKeepAlive") - before, |asked| *asked >= 8);
     for pair in &pairs {
@@ -116,7 +117,7 @@ fn exchange_some(one: &TcpStream, other: &TcpStream) {
     }
 }
 
-/// Number of TCP segments that a machine has sent again, or to ask whether a full receiver has room again.
+/// Returns the number of TCP retransmissions and zero-window probes that a machine has sent.
 fn repeated(counters: &str) -> u64 {
     let lines: Vec<Vec<&str>> = counters.lines().map(|line| line.split(' ').collect()).collect();
     let named = lines.chunks_exact(2).flat_map(|pair| pair[0].iter().zip(&pair[1]));
@@ -140,7 +141,7 @@ fn a_transfer_survives_a_cut() {
                     sent.expect("it is accepted in the end")
                 });
                 let receiving = scope.spawn(|| Pattern(1).receive_to_end(&mut to).expect("it arrives"));
-                // Either the host or the container sends to the distant machine.
+                // The sender to the external host is either the host or the container, so count both.
                 let read = "grep -h ^Tcp /proc/net/snmp /proc/net/netstat";
                 let count = || {
                     let of_container = site.lab.exec_ok("c", &["sh", "-c", read]);
@@ -165,7 +166,7 @@ fn transfers_pass_a_path_with_a_smaller_mtu() {
     for server in SERVER {
         let (inner, outer) = site.pair("c", server);
         exchange(&inner, &outer, 8 << 20);
-        // A datagram that is too long is lost. The sender's kernel learns why, and fragments the next one.
+        // An oversized datagram is lost. The sender's kernel learns the path MTU and fragments the next one.
         let far = site.outside.bind((server, 0));
         let near = site.bind("c", (site.address("c", server), 0));
         near.connect(far.local_addr().unwrap()).unwrap();
@@ -175,7 +176,7 @@ fn transfers_pass_a_path_with_a_smaller_mtu() {
             ensure!(route.contains("mtu 1300"), "{route}");
             Ok(())
         });
-        // An error about an earlier datagram may be left.
+        // Clear any pending error from an earlier datagram.
         let _ = near.take_error();
         near.send(&[8; 1400]).unwrap();
         let mut received = [0; 2000];
@@ -185,11 +186,11 @@ fn transfers_pass_a_path_with_a_smaller_mtu() {
     }
 }
 
-/// Servers do not keep the connections of a container that is gone.
+/// Servers must not be left with open connections to a removed container.
 #[test]
 fn a_removed_container_leaves_no_connection() {
     let site = Site::new();
-    // The sockets of this test keep the namespace, but not the interface.
+    // The test's sockets keep the namespace alive, but not the interface.
     let pairs = SERVER.map(|server| site.pair("c", server));
     site.lab.ok(&["rm", "-f", "c"]);
     for (_inner, outer) in &pairs {

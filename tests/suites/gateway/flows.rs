@@ -1,4 +1,4 @@
-//! The list of flows.
+//! The output of `vswitchctl flow ls`.
 
 use vswitch_tests::outside::{SERVER, address};
 use vswitch_tests::rootless;
@@ -39,14 +39,14 @@ fn flows_are_listed_while_they_exist() {
         drop((inner, outer));
         wait_until("the flow is gone", || flows(&site, "c"), Vec::is_empty);
     }
-    // Datagrams and pings are flows, too.
+    // UDP and ping traffic are listed as flows too.
     let far = site.outside.bind((SERVER[0], 0));
     let near = site.bind("c", any(SERVER[0]));
     near.send_to(b"hello", far.local_addr().unwrap()).unwrap();
     let (_, from) = far.recv_from(&mut [0; 10]).unwrap();
     site.lab.assert_reaches("c", &SERVER[1].to_string());
     let listed = flows(&site, "c").join("\n");
-    // The socket is for all destinations, so it has no address of its own.
+    // The host socket serves all destinations, so it is bound to the wildcard address.
     assert!(listed.contains("udp") && listed.contains(&format!("0.0.0.0:{}", from.port())), "{listed}");
     assert!(listed.contains("icmp") && listed.contains("socket (ping)"), "{listed}");
 }

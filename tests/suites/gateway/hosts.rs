@@ -1,4 +1,4 @@
-//! Hosts with one IP version, hosts that change under traffic, and several hosts.
+//! Single-stack hosts, hosts whose configuration changes under traffic, and clusters of several hosts.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpListener, UdpSocket};
@@ -39,13 +39,13 @@ fn a_host_changes_its_address_and_its_route() {
     let site = Site::new();
     let server = site.outside.serve_page();
     let (inner, outer) = site.pair("c", SERVER[0]);
-    // The new address is preferred, the old one stays for the connections that use it.
+    // New connections use the new address, and existing connections keep the old one.
     site.lab.sh("ip address add 198.51.100.99/24 dev w0");
     site.lab.sh("ip route replace default via 198.51.100.1 src 198.51.100.99");
     assert_eq!(site.fetch("c", &urls()[0]), PAGE);
     server.wait_for("[::ffff:198.51.100.99]:");
     exchange(&inner, &outer, 1 << 20);
-    // Without the interface nothing is left; with it, everything works again.
+    // Connections fail while the interface is down, and work again once it is up.
     site.lab.sh("ip link set w0 down");
     assert!(site.connect("c", (SERVER[0], 80)).is_err_and(|e| e.raw_os_error().is_some()));
     site.lab.sh("ip link set w0 up; ip route replace default via 198.51.100.1");
@@ -69,7 +69,7 @@ fn a_container_leaves_by_its_own_host() {
 
 const CLUSTER_PORT: &str = "published=8080,target=80,mode=cluster";
 
-/// Starts a container with the alias `web` and a port that all hosts publish, and listens in it.
+/// Starts a container with the alias `web` and a cluster-wide published port, and listens inside it.
 fn serve(lab: &Lab, name: &str) -> Vec<TcpListener> {
     lab.run_idle(name, &["--net=net", "--network-alias=web", "-p", CLUSTER_PORT]);
     wait_for_addresses(lab, name);
@@ -94,7 +94,8 @@ fn every_host_publishes_a_port_of_the_cluster() {
             exchange(&patient(client), &patient(server), 8 << 20);
         }
     }
-    // Containers of the accepting host have their own address: by a server there, and by a neighbour's on the other host.
+    // A container that connects to the port on its own host keeps its source address, whether the server runs on that host or
+    // another.
     for (host, lab) in cluster.labs.iter().enumerate() {
         lab.run_idle("client", &["--net=net"]);
         wait_for_addresses(lab, "client");

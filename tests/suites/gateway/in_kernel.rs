@@ -1,4 +1,4 @@
-//! Connections that the kernel carries between containers and the outside, and those that it cannot carry.
+//! Outbound TCP connections that are offloaded to the kernel, and connections that cannot be offloaded.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
@@ -29,7 +29,7 @@ mod host;
 mod like_the_host;
 mod reuse;
 
-/// Starts a daemon whose gateway uses the kernel where it can, and the container `c` in `net`.
+/// Starts a daemon with kernel NAT enabled, and the container `c` in `net`.
 pub fn site() -> Site {
     let site = Site::with(&["--gateway=auto"]);
     site.run("c", &["--net=net"]);
@@ -37,7 +37,7 @@ pub fn site() -> Site {
     site
 }
 
-/// Waits until connections of `c` pass the kernel. The way there is prepared beside the container's start.
+/// Waits until connections from `c` are offloaded. Offloading is set up in the background while the container starts.
 pub fn wait_until_ready(site: &Site) {
     eventually("the kernel carries connections", || {
         let _pair = site.pair("c", SERVER[0]);
@@ -66,12 +66,12 @@ pub fn path_to(site: &Site, to: SocketAddr) -> String {
     flow_to(site, to).path
 }
 
-/// Why a socket carries the flow to `to`; empty if the kernel does.
+/// Returns the reason why the flow to `to` is proxied through a socket, or an empty string if it is offloaded.
 pub fn reason_to(site: &Site, to: SocketAddr) -> String {
     flow_to(site, to).reason
 }
 
-/// Connects from `c`, and returns the path that this took, and both ends.
+/// Connects from `c`. Returns the flow's path, the container's socket and the server's socket.
 fn pair(site: &Site, server: IpAddr) -> (String, TcpStream, TcpStream) {
     let (inner, outer) = site.pair("c", server);
     (path_to(site, outer.local_addr().unwrap()), inner, outer)
@@ -83,13 +83,13 @@ fn streams_pass_the_kernel() {
     for server in SERVER {
         let (path, inner, outer) = pair(&site, server);
         assert_eq!(path, "kernel", "{server}");
-        // The container's own port is kept, so the remote end can tell its connections apart as without a gateway.
+        // NAT preserves the container's source port, so the remote end sees the same ports as it would without a gateway.
         let port = outer.peer_addr().unwrap().port();
         assert_eq!(port, inner.local_addr().unwrap().port());
         exchange(&inner, &outer, 32 << 20);
         let flow = flows(&site).into_iter().find(|flow| flow.remote == outer.local_addr().ok()).unwrap();
         assert!(flow.sent_bytes >= 32 << 20 && flow.received_bytes >= 32 << 20, "{flow:?}");
-        // No data has passed a socket of the host, or a worker.
+        // No data has passed through a host socket or a worker.
         let own = site.lab.sh(&format!("ss -Htn 'sport = :{port}'"));
         assert_eq!(own.lines().count(), 1, "{own}");
         drop((inner, outer));
@@ -150,7 +150,7 @@ fn both_ends_see_how_the_other_one_ends() {
     }
 }
 
-/// Connects from a port of `c` that the caller chooses.
+/// Connects from the given source port in `c`.
 fn connect_from(site: &Site, port: u16, to: SocketAddr) -> TcpStream {
     connect_within(&site.lab.netns("c"), port, to)
 }
@@ -183,14 +183,15 @@ fn a_port_is_used_again_at_once() {
         reset(inner);
     }
     assert_eq!(path_to(&site, to), "kernel");
-    // Two containers have the same port: the second one gets another one of the host.
+    // If two containers use the same source port, the second gets a different host port.
     site.run("d", &["--net=net"]);
     let first = connect_from(&site, 43_210, to);
     let second = inside(&site.lab.netns("d"), || std::net::TcpStream::connect(to)).unwrap();
     drop((first, second));
 }
 
-/// The ends of a connection are reserved, not its port. Otherwise the host could have no more connections than ports.
+/// An offloaded connection reserves its address and port pairs, not the whole port. Otherwise the number of ports would limit the
+/// number of connections.
 #[test]
 fn connections_to_several_servers_share_a_port() {
     let site = site();
@@ -210,7 +211,7 @@ fn ports_of_services_are_not_for_containers() {
     let site = site();
     let listener = site.outside.listen((SERVER[0], 0));
     let to = listener.local_addr().unwrap();
-    // A server may trust the first one, since only root can use it.
+    // Servers may trust source port 700, because only root can bind it.
     for port in [700, 4321] {
         let _inner = connect_from(&site, port, to);
         let (_outer, from) = listener.accept().unwrap();
@@ -254,7 +255,7 @@ fn the_last_data_arrives_after_a_failure_of_the_way() {
     assert_eq!(seen, "last");
 }
 
-/// Words of a command that sends a segment of which the kernel there does not know.
+/// Builds a command that sends a forged TCP segment through a raw socket.
 fn forgery([from, to]: [SocketAddr; 2], seq: u32, flags: u8) -> Vec<String> {
     let script = "import socket,struct,sys
 def csum(b):
@@ -276,7 +277,7 @@ r.sendto(struct.pack('>BBHHHBBH',0x45,0,40,0,0,64,6,0)+a+t,(dst,0))";
     ["python3", "-c", script].map(String::from).into_iter().chain(words).collect()
 }
 
-/// Sends a segment from the distant machine, see [`forgery`].
+/// Sends a forged segment from the external host. See [`forgery`].
 pub fn forge(site: &Site, ends: [SocketAddr; 2], seq: u32, flags: u8) {
     let words = forgery(ends, seq, flags);
     let done = site.outside.distant().run(&words.iter().map(String::as_str).collect::<Vec<_>>());
@@ -290,7 +291,7 @@ fn a_forged_reset_does_not_end_an_idle_connection() {
     exchange_some(&inner, &outer);
     let ends = [outer.local_addr().unwrap(), outer.peer_addr().unwrap()];
     forge(&site, ends, 12_345, 4);
-    // The flow would be removed by then.
+    // Wait long enough that a closed flow would have been removed.
     thread::sleep(std::time::Duration::from_secs(5));
     assert_eq!(path_to(&site, ends[0]), "kernel");
     exchange_some(&inner, &outer);
@@ -305,9 +306,9 @@ fn a_forged_end_does_not_cut_off_a_paused_download() {
     assert_eq!((&outer).read(&mut [0]).unwrap(), 0);
     let ends = [outer.local_addr().unwrap(), outer.peer_addr().unwrap()];
     forge(&site, ends, 12_345, 1 | 16);
-    // A reset with almost the right number, for which the container's window is too small.
+    // Forge a reset whose sequence number is almost right, but outside the container's window.
     forge(&site, ends, 54_321, 4);
-    // The flow would be removed by then.
+    // Wait long enough that a closed flow would have been removed.
     thread::sleep(std::time::Duration::from_secs(5));
     assert_eq!(path_to(&site, ends[0]), "kernel");
     thread::scope(|scope| {
@@ -331,7 +332,8 @@ fn forged_packets_to_the_host_do_not_end_an_idle_connection() {
     let (_, inner, outer) = pair(&site, SERVER[0]);
     exchange_some(&inner, &outer);
     let ends = [outer.local_addr().unwrap(), outer.peer_addr().unwrap()];
-    // The programs leave a SYN to the host, whose socket expects no packet. The flow is looked at every 10 s, at first more often.
+    // The eBPF programs pass a SYN to the host, whose socket expects no packets. The daemon checks the flow every 10 s, and more
+    // often at first.
     for seq in 0..5 {
         forge(&site, ends, seq, 2);
         thread::sleep(std::time::Duration::from_secs(5));
@@ -340,7 +342,7 @@ fn forged_packets_to_the_host_do_not_end_an_idle_connection() {
     exchange_some(&inner, &outer);
 }
 
-/// Sends a little in both directions, and leaves the connection open.
+/// Sends a few bytes in both directions, and leaves the connection open.
 pub fn exchange_some(mut inner: &TcpStream, mut outer: &TcpStream) {
     let mut seen = [0; 8];
     inner.write_all(b"question").unwrap();
@@ -353,7 +355,7 @@ pub fn exchange_some(mut inner: &TcpStream, mut outer: &TcpStream) {
 #[test]
 fn the_hosts_own_rules_are_obeyed() {
     let site = site();
-    // A rule for the host's own NAT, as for the services of Kubernetes, sends the answers elsewhere.
+    // With a host DNAT rule, as for Kubernetes services, the replies come from a different address.
     let listener = site.outside.listen((SERVER[0], 7000));
     site.lab.sh("nft add table ip t
         nft 'add chain ip t o { type nat hook output priority -100; }'
@@ -380,7 +382,7 @@ fn the_hosts_own_rules_are_obeyed() {
 fn programs_of_others_on_the_uplink_come_first() {
     let site = site();
     let (_, inner, outer) = pair(&site, SERVER[0]);
-    // A program that keeps all frames for the host: answers do not reach the container.
+    // Add a tc filter that passes all frames to the host's stack, so that replies do not reach the container.
     site.lab.sh("tc filter add dev w0 ingress prio 1 bpf da bytecode '1,6 0 0 0'");
     let (path, other_inner, other_outer) = pair(&site, OTHER_SERVER[0]);
     assert_eq!(path, "socket");
@@ -390,8 +392,8 @@ fn programs_of_others_on_the_uplink_come_first() {
     let offloaded_pair = || {
         wait_until("the kernel carries connections", || pair(&site, SERVER[0]), |(path, ..)| path == "kernel")
     };
-    // The program is restored after it was removed, also beside the discipline that older programs add in place of its own. The
-    // daemon may restore its own first.
+    // The daemon restores its eBPF program after it is removed, even if older software replaces `clsact` with an `ingress` qdisc.
+    // The loop is needed because the daemon may restore `clsact` first.
     for removal in [
         "tc qdisc del dev w0 clsact",
         "until tc qdisc add dev w0 handle ffff: ingress; do tc qdisc del dev w0 clsact; done",
@@ -410,7 +412,7 @@ fn later_programs_on_the_uplink_get_all_packets() {
     let pings =
         || site.outside.distant().run(&["busybox", "ping", "-c", "1", "-W", "1", "198.51.100.10"]).code;
     assert_eq!(pings(), 0);
-    // It drops all that it gets.
+    // This filter drops every packet that reaches it.
     site.lab.sh("tc filter add dev w0 ingress prio 65500 bpf da bytecode '1,6 0 0 2'");
     assert_ne!(pings(), 0);
     let to = outer.local_addr().unwrap();
@@ -425,7 +427,7 @@ fn later_programs_on_the_uplink_get_all_packets() {
     exchange(&inner, &outer, 1 << 20);
 }
 
-/// As with any connection of the host, `tcpdump` sees it there.
+/// `tcpdump` on the host's external interface sees an offloaded connection, just like any connection of the host.
 #[test]
 fn the_uplink_shows_all_packets() {
     let site = site();
@@ -467,7 +469,7 @@ fn packets_are_as_long_as_the_path_allows() {
         site.outside.set_path_mtu(1300);
         exchange(&inner, &outer, 4 << 20);
         site.outside.set_path_mtu(1500);
-        // The host's own interface becomes narrower than that of the container, which nothing else tells it.
+        // Lower the MTU of the host's interface below the container's. Only the gateway can report that to the container.
         let (path, inner, outer) = pair(&site, server);
         assert_eq!(path, "kernel");
         site.lab.sh("ip link set w0 mtu 1290");
@@ -484,7 +486,7 @@ fn packets_are_as_long_as_the_path_allows() {
 #[test]
 fn connections_that_do_not_fit_are_sockets() {
     let site = site();
-    // The host itself, by its own and by the gateway's address.
+    // Connections to the host itself, through its own address and through the gateway address.
     for to in [address(0)[0], address(0)[1], GATEWAY[0].parse().unwrap(), GATEWAY[1].parse().unwrap()] {
         let service = inside(&site.netns(), || std::net::TcpListener::bind("[::]:0")).unwrap();
         let to = SocketAddr::new(to, service.local_addr().unwrap().port());
@@ -497,7 +499,7 @@ fn connections_that_do_not_fit_are_sockets() {
         );
         exchange(&inner, &patient(outer), 1 << 20);
     }
-    // Networks that ask for sockets, or whose frames the kernel must not forward.
+    // Networks that are configured to use sockets, or whose frames the kernel must not forward.
     for (name, option, reason) in [
         ("s", "vswitch.gateway=sockets", "-o vswitch.gateway=sockets"),
         ("f", "vswitch.fastpath=off", "slow path"),
@@ -517,14 +519,14 @@ fn connections_that_do_not_fit_are_sockets() {
             .fails(&["network", "create", "-o", "vswitch.gateway=fast", "bad"], 2)
             .contains("auto or sockets")
     );
-    // An interface without Ethernet frames, as those of WireGuard.
+    // An interface without Ethernet headers, like a WireGuard interface.
     site.lab.sh("ip tuntap add dev p0 mode tun; ip link set p0 up; ip route add 192.0.2.77 dev p0");
     let service = SocketAddr::from(([192, 0, 2, 77], 80));
     let _attempt = inside(&site.lab.netns("c"), || begin(service));
     let found = || flows(&site).into_iter().find(|flow| flow.remote == Some(service));
     let found = wait_until("there is a flow", found, Option::is_some);
     assert_eq!(found.unwrap().path, "socket");
-    // With the first flow, the daemon begins to look at the interface.
+    // The daemon only inspects the interface once the first flow uses it.
     let mut ports = 81_u16..;
     eventually("flows name the interface", || {
         let service = SocketAddr::from(([192, 0, 2, 77], ports.next().unwrap()));
@@ -533,7 +535,7 @@ fn connections_that_do_not_fit_are_sockets() {
         ensure!(found.as_ref().is_some_and(|flow| flow.reason == "interface p0"), "{found:?}");
         Ok(())
     });
-    // A rule that sends what is for one port there, as VPNs have them.
+    // A policy routing rule that sends one port's traffic through that interface, as VPNs do.
     site.lab.sh("ip route add default dev p0 table 100; ip rule add ipproto tcp dport 7004 table 100");
     eventually("flows name the rule", || {
         let _attempt = inside(&site.lab.netns("c"), || begin((SERVER[0], 7004).into()));
@@ -541,7 +543,7 @@ fn connections_that_do_not_fit_are_sockets() {
         ensure!(found.iter().any(|flow| flow.reason == "ip rule for its port"), "{found:?}");
         Ok(())
     });
-    // The kernel would send without encryption what a policy wants encrypted.
+    // Kernel NAT would bypass the IPsec policy and send unencrypted packets.
     let (_, mut before, _outer) = pair(&site, SERVER[0]);
     site.lab.sh("ip xfrm policy add dir out src 198.51.100.10/32 dst 192.0.2.9/32 action block");
     assert_eq!(before.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
@@ -551,7 +553,8 @@ fn connections_that_do_not_fit_are_sockets() {
     assert_eq!(told.trim_end(), "sockets: the host has IPsec policies; ip rule 32765 selects table 100");
 }
 
-/// As nested containers and virtual routers do. The programs would give it no answer.
+/// The container sends from a different MAC address, as nested containers and virtual routers do. The eBPF programs would not
+/// deliver replies to that address.
 #[test]
 fn another_mac_address_of_a_container_is_a_socket() {
     let site = site();
@@ -562,8 +565,8 @@ fn another_mac_address_of_a_container_is_a_socket() {
     exchange(&inner, &outer, 1 << 20);
 }
 
-/// As keepalived does from its floating address. The programs would never see the end of such a connection, which would count against the
-/// container's bound for hours.
+/// The container sends from a second IP address, as keepalived does with a floating address. The eBPF programs would never see
+/// such a connection close, so it would count against the container's limit for hours.
 #[test]
 fn another_ip_address_of_a_container_is_a_socket() {
     const FLOATING: &str = "10.3.0.77";
@@ -589,7 +592,7 @@ fn a_network_can_ask_for_the_kernel() {
     let (_inner, outer) = site.pair("other", SERVER[0]);
     assert_eq!(path_to(&site, outer.local_addr().unwrap()), "socket");
     assert_eq!(reason_to(&site, outer.local_addr().unwrap()), "--gateway=sockets");
-    // The host's own interface for this comes and goes with the network.
+    // The host's `vswitch0` interface is created and removed together with the network that needs it.
     assert!(interfaces().contains("vswitch0"), "{}", interfaces());
     site.lab.ok(&["rm", "-f", "c"]);
     site.lab.ok(&["network", "rm", "fast"]);
@@ -598,7 +601,7 @@ fn a_network_can_ask_for_the_kernel() {
     wait_until("its program is gone", disciplines, |disciplines| !disciplines.contains("clsact"));
 }
 
-/// The remote end accepts no reset with a wrong number, so the connection is not over.
+/// The remote end ignores a reset with a wrong sequence number, so the connection stays open.
 #[test]
 fn a_connection_that_goes_on_after_a_reset_follows_the_hosts_routes() {
     let site = site();
@@ -616,7 +619,7 @@ fn a_connection_that_goes_on_after_a_reset_follows_the_hosts_routes() {
     });
 }
 
-/// The programs would send them to the usual router.
+/// The eBPF programs would ignore the routing rule and send the packets to the default router.
 #[test]
 fn connections_end_when_a_rule_is_for_their_port() {
     let site = site();
@@ -630,7 +633,7 @@ fn connections_end_when_a_rule_is_for_their_port() {
     exchange_some(&other_inner, &other_outer);
 }
 
-/// As those of a laptop that comes to another place, or back to the same one.
+/// Simulates a laptop that moves to another network, or back to the same one.
 #[test]
 fn connections_end_with_their_address_when_the_host_has_another_one() {
     let site = site();
@@ -650,7 +653,7 @@ fn connections_end_with_their_address_when_the_host_has_another_one() {
     exchange_some(&inner, &patient(outer));
 }
 
-/// The host translates addresses for it, as routers do, and Docker for its containers.
+/// The host masquerades for another machine, as a router does, or as Docker does for its containers.
 #[test]
 fn a_machine_behind_the_host_keeps_its_connections() {
     let site = site();
@@ -673,7 +676,7 @@ fn a_machine_behind_the_host_keeps_its_connections() {
         let (stream, from) = listener.accept().unwrap();
         (patient(stream), from.port())
     };
-    // The container begins from the same port.
+    // The container connects from the same source port as the other machine.
     let first = connect_within(&netns, 43_210, to);
     let (first_server, port) = accept();
     assert_eq!(port, 43_210);
@@ -682,7 +685,7 @@ fn a_machine_behind_the_host_keeps_its_connections() {
     assert_ne!(port, 43_210);
     exchange_some(&second, &second_server);
     exchange_some(&first, &first_server);
-    // The other way round. The host has forgotten the first packet at once, and is told again.
+    // Now the container connects first. The conntrack entry for its SYN expires at once, so the daemon must restore it.
     let forget_after = |seconds: u32| {
         let file = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_syn_sent";
         site.lab.sh(&format!("echo {seconds} > {file}"))
@@ -701,7 +704,7 @@ fn a_machine_behind_the_host_keeps_its_connections() {
     exchange_some(&first, &first_server);
 }
 
-/// Packets pass the rules for address translation before the bridge's own interface has them.
+/// With br_netfilter, packets pass the NAT rules before they reach the bridge's own interface.
 #[test]
 fn a_bridge_with_the_hosts_rules_is_left_to_sockets() {
     // Loading the module here would send the traffic of this machine's own bridges through its firewall.
@@ -739,7 +742,7 @@ fn a_bridge_with_the_hosts_rules_is_left_to_sockets() {
     });
 }
 
-/// Packets of IPv6 have another header there.
+/// With BIG TCP, large IPv6 packets have an additional header.
 #[test]
 fn an_interface_with_longer_frames_is_left_to_sockets() {
     let mut site = site();
@@ -762,13 +765,13 @@ fn connections_end_when_the_rules_change() {
     let (path, mut inner, mut outer) = pair(&site, SERVER[0]);
     assert_eq!(path, "kernel");
     let (_, other_inner, other_outer) = pair(&site, SERVER[1]);
-    // The remote end's address is one of a network from then on.
+    // The new network's subnet contains the remote address, so the connection is reset.
     site.lab.ok(&["network", "create", "--subnet=203.0.113.0/24", "overlapping"]);
     assert_eq!(inner.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     let outer_end = outer.read(&mut [0]);
     assert!(outer_end.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionReset), "{outer_end:?}");
     exchange_some(&other_inner, &other_outer);
-    // So they do with their endpoint.
+    // Connections are also reset when their endpoint is removed.
     site.lab.ok(&["network", "disconnect", "net", "c"]);
     let mut other_outer = other_outer;
     assert_eq!(other_outer.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
@@ -832,7 +835,7 @@ fn connections_of_an_impaired_container_end() {
     let (_, inner, mut outer) = aborted;
     reset(inner);
     assert_eq!(outer.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
-    // The host's firewall sees what such a container sends.
+    // The host's firewall sees the packets of an impaired container.
     let (_, mut inner, outer) = refused;
     exchange_some(&inner, &outer);
     let port = outer.local_addr().unwrap().port();
@@ -872,7 +875,7 @@ fn connections_outlive_the_daemon() {
     assert_eq!(pair(&site, SERVER[0]).0, "kernel");
     drop(pairs);
     wait_until("closed flows are removed", || flows(&site).len(), |count| *count == 0);
-    // With another way of the gateway, the next daemon ends them.
+    // If the next daemon uses a different gateway mode, it resets the offloaded connections.
     let (_, mut inner, _outer) = pair(&site, SERVER[0]);
     site.lab.term();
     site.lab.start_with(&["--gateway=sockets"]);
@@ -883,14 +886,14 @@ fn connections_outlive_the_daemon() {
     wait_until("its way is gone", left, String::is_empty);
 }
 
-/// As after an upgrade to a version in which the maps of connections have another layout. A daemon finds those of the last one by a program
-/// on the loopback interface of the fabric.
+/// Simulates an upgrade that changes the layout of the connection maps. A daemon finds the previous daemon's maps through an eBPF
+/// program on the loopback interface of the fabric namespace.
 #[test]
 fn both_ends_are_told_of_connections_that_the_next_daemon_does_not_know() {
     let mut site = site();
     let (path, inner, outer) = pair(&site, SERVER[0]);
     assert_eq!(path, "kernel");
-    // By an interface that few connections use.
+    // Also open a connection through an interface that few connections use.
     add_second_way(&site);
     site.lab.sh("ip route add 203.0.113.81 via 192.0.2.1");
     let other = eventually("the kernel carries connections there", || {
@@ -914,7 +917,8 @@ fn both_ends_are_told_of_connections_that_the_next_daemon_does_not_know() {
     wait_until_ready(&site);
 }
 
-/// Without that, packets from the remote end would go nowhere, also those of the next connection between the same ends.
+/// Without a reset, the remote end's packets would be silently dropped, including those of a later connection with the same
+/// addresses and ports.
 #[test]
 fn a_remote_end_is_told_of_a_container_that_has_ended_without_a_daemon() {
     let mut site = site();
@@ -932,7 +936,7 @@ fn a_remote_end_is_told_of_a_container_that_has_ended_without_a_daemon() {
     });
     exchange_some(&inner, &outer);
     site.lab.kill9();
-    // It says nothing at its end.
+    // Take the link down, so that the container's reset is never sent.
     site.lab.sh("ip -n gone link set eth0 down");
     reset(inner);
     site.lab.sh("ip netns del gone");
@@ -941,7 +945,7 @@ fn a_remote_end_is_told_of_a_container_that_has_ended_without_a_daemon() {
     assert_eq!(outer.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
-/// As where the daemon has mounts of its own, which end with it.
+/// Simulates a daemon with a private mount namespace, which is destroyed when the daemon exits.
 #[test]
 fn nothing_is_left_of_a_fast_path_that_has_lost_its_mount() {
     let mut site = site();
@@ -959,7 +963,7 @@ fn nothing_is_left_of_a_fast_path_that_has_lost_its_mount() {
     assert_eq!(programs.matches("direct-action").count(), 1, "{programs}");
 }
 
-/// As during an upgrade.
+/// Simulates the gap between two daemons during an upgrade.
 #[test]
 fn new_connections_wait_for_the_next_daemon() {
     let mut site = site();
@@ -1008,10 +1012,10 @@ fn another_way_out_is_prepared_when_it_is_used() {
         ensure!(path == "kernel", "{path}");
         Ok(())
     });
-    // It keeps the address that it began with, and takes the other way.
+    // The connection keeps its original source address and follows the new route.
     site.lab.sh("ip route del 203.0.113.81");
     exchange(&inner.unwrap(), &outer.unwrap(), 1 << 20);
-    // Others have the usual one.
+    // New connections use the default source address.
     site.pair("c", OTHER_SERVER[0]);
 }
 
@@ -1031,7 +1035,7 @@ fn strangers_on_the_way_reach_nobody() {
     site.run("d", &["--net=net"]);
     let (_, inner, outer) = pair(&site, SERVER[0]);
     let seen = Packet::open(&site.lab.netns("d"), "eth0");
-    // From another port, and from another address.
+    // Forge segments from another port and from another address.
     let to = outer.peer_addr().unwrap();
     forge(&site, [SocketAddr::new(SERVER[0], 1), to], 1, 16);
     forge(&site, [SocketAddr::new(OTHER_SERVER[0], outer.local_addr().unwrap().port()), to], 1, 16);

@@ -1,4 +1,4 @@
-//! The gateway leads to the world outside, never into another network or to services for the host alone.
+//! The gateway leads only to external networks, never into another vswitch network or to services that are private to the host.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -45,7 +45,7 @@ impl Forbidden {
     }
 }
 
-/// Sends frames of a container to the gateway.
+/// Sends raw frames from a container to the gateway.
 struct Sender {
     socket: Packet,
     mac: MacAddr,
@@ -105,7 +105,7 @@ fn wait_for_refusals(site: &Site, before: u64, more: u64, what: &str) {
     wait_until(&format!("{what} is refused"), || site.refused() - before, |count| *count >= more);
 }
 
-/// Starts the container `d` in another network, which must never hear of `c`.
+/// Starts the container `d` in another network. It must never receive anything from `c`.
 fn with_another_network(arguments: &[&str]) -> (Site, Forbidden, [IpAddr; 2]) {
     let site = Site::with(arguments);
     site.run("c", &["--net=net"]);
@@ -125,7 +125,7 @@ fn containers_of_other_networks_are_not_reached() {
         let error = site.connect("c", (to, PORT)).expect_err("it is another network");
         assert_ne!(error.kind(), ErrorKind::TimedOut, "{to}");
         site.wait_for_drops("egress_isolated", before);
-        // One packet, and fragments.
+        // Send one unfragmented and one fragmented datagram.
         let socket = site.bind("c", any(to));
         for size in [10, 5000] {
             let before = site.refused();
@@ -134,11 +134,11 @@ fn containers_of_other_networks_are_not_reached() {
         }
         assert_eq!(site.lab.ping_in_vain("c", &to.to_string()).received, 0);
     }
-    // A name that leads inside does not help.
+    // A DNS name that resolves to the other network does not help.
     let fetched = site.lab.exec("c", &["busybox", "wget", "-q", "http://inside.example:9000/"]);
     assert_ne!(fetched.code, 0);
     assert!(!names.asked("inside.example").is_empty());
-    // The other network's gateway is not a way in, either, nor are its other addresses.
+    // The other network's gateway and its unused addresses are not reachable either.
     for gateway in ["10.4.0.1", "fd04::1", "10.4.0.77"] {
         assert!(site.connect("c", (gateway.parse::<IpAddr>().unwrap(), PORT)).is_err(), "{gateway}");
     }
@@ -173,7 +173,7 @@ fn packets_that_no_kernel_sends() {
         forbidden.assert_unvisited(&to.to_string());
         host.assert_unvisited(&to.to_string());
     }
-    // Loose source routing (RFC 791 section 3.1) by an allowed address.
+    // Try loose source routing (RFC 791 section 3.1) through an allowed address.
     let datagram = [&40_000_u16.to_be_bytes()[..], &PORT.to_be_bytes(), &[0, 12, 0, 0], b"hop!"].concat();
     let IpAddr::V4(server) = SERVER[0] else { panic!("it is IPv4") };
     let mut header = sender.header(server, datagram.len());
@@ -188,7 +188,7 @@ fn packets_that_no_kernel_sends() {
     (second.identification, second.fragment_offset) = (77, IpFragOffset::try_new(1).unwrap());
     sender.send_ipv4(first, &datagram[..8]);
     sender.send_ipv4(second, &datagram[8..]);
-    // Neither packet gets whole. This one is refused after they were read.
+    // Neither packet can be reassembled. Once this next packet is rejected, the fragments have been processed.
     let before = site.refused();
     sender.send_to(v4);
     wait_for_refusals(&site, before, 2, "a packet after the fragments");
@@ -213,12 +213,13 @@ fn nodes_and_networks_of_the_cluster_are_not_reached() {
     let connect = |ip: IpAddr, port| super::site::connect(&one.netns("c"), (ip, port).into());
     let now = || one.inspect_network("there").containers.len();
     wait_until("the first host knows the container of the second", now, |now| *now == 1);
-    // Both hosts have a cluster port, on the network between them and no other.
+    // Each host listens on the cluster port, but only on the network between the hosts.
     let hosts = [0, 1].map(|index| IpAddr::from(host_address(index)));
     for (ip, port) in [("10.4.0.2".parse().unwrap(), PORT), (hosts[0], 7946), (hosts[1], 7946)] {
         assert!(connect(ip, port).is_err(), "{ip}:{port}");
     }
-    // The tunnels accept frames from the addresses of the other hosts, so containers must not use them.
+    // The tunnels trust frames from the other hosts' addresses, so a container must not be able to send VXLAN packets through
+    // NAT.
     let mac = two.mac("d", "there");
     let mut frame = vec![8, 0, 0, 0, 0, 0x13, 0x8c, 0];
     let ethernet = PacketBuilder::ethernet2([2, 0x42, 10, 4, 0, 1], mac.0);

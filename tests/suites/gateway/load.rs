@@ -19,20 +19,19 @@ use super::datagrams::any;
 use super::in_kernel::wait_until_ready;
 use super::site::{Site, exchange, patient};
 
-/// Connections one after the other.
+/// Number of connections that are opened one after the other.
 const SEQUENTIAL: u32 = 2000;
 
-/// Connections at the same time.
+/// Number of connections that are open at the same time.
 const PARALLEL: u32 = 500;
 
-/// Ports of the machine for connections, fewer than there are: that of a closed one has to serve again at once.
+/// Ephemeral port range of the machine. It has fewer ports than the test has connections, so ports must be reused at once.
 const PORTS: &str = "32768 33767";
 
-/// Exchanges of a container while another one overloads the gateway.
+/// Number of round trips that one container makes while another overloads the gateway.
 const ROUND_TRIPS: u32 = 200;
 
-/// Answers each connection with the bytes that it sends first, until `count` connections were made. Each is kept
-/// until its client closes it.
+/// Accepts `count` connections and echoes the first bytes of each. Each connection stays open until its client closes it.
 fn answer(listener: &TcpListener, count: u32) {
     thread::scope(|scope| {
         for _ in 0..count {
@@ -59,7 +58,7 @@ pub fn descriptors(site: &Site) -> usize {
     fs::read_dir(site.lab.path(format!("/proc/{}/fd", site.lab.daemon_pid()))).expect("it runs").count()
 }
 
-/// Sockets that a worker keeps ready for further connections through the kernel, of both versions of IP.
+/// Number of spare sockets that a worker keeps ready for offloaded connections, for IPv4 and IPv6 together.
 const SPARE: usize = 64;
 
 #[test]
@@ -72,9 +71,10 @@ fn many_connections_are_open_at_once_by_sockets() {
     open_many(&["--gateway=sockets"], 0);
 }
 
-/// Opens connections one after the other, and others at the same time. In the end, at most `spare` descriptors are left of them.
+/// Opens many connections, first sequentially and then concurrently. Afterward, at most `spare` additional file descriptors may
+/// remain open.
 fn open_many(arguments: &[&str], spare: usize) {
-    // Both ends of the connections are here, and a shell may allow 1024 descriptors.
+    // This process holds both ends of each connection, and the shell's limit may be only 1024 file descriptors.
     limits::raise_descriptors(None);
     let mut site = Site::with(arguments);
     site.lab.term();
@@ -85,7 +85,7 @@ fn open_many(arguments: &[&str], spare: usize) {
     let listener = site.outside.listen((SERVER[0], 0));
     let to = listener.local_addr().unwrap();
     let connect = || patient(TcpStream::connect_timeout(&to, DEADLINE).expect("it listens"));
-    // A worker opens some descriptors for the first one.
+    // A worker opens some permanent file descriptors for its first connection.
     drop(site.pair("c", SERVER[0]));
     let before = descriptors(&site) + spare;
     thread::scope(|scope| {
@@ -105,7 +105,7 @@ fn open_many(arguments: &[&str], spare: usize) {
     });
 }
 
-/// Number of first packets that a container's kernel has sent again.
+/// Returns the number of SYN retransmissions in a container.
 pub fn repeated(netns: &std::path::Path) -> u64 {
     let text = inside(netns, || fs::read_to_string("/proc/thread-self/net/netstat")).unwrap();
     let mut lines = text.lines().filter(|line| line.starts_with("TcpExt:"));
@@ -114,7 +114,7 @@ pub fn repeated(netns: &std::path::Path) -> u64 {
     found.expect("the kernel counts them").1.parse().unwrap()
 }
 
-/// Closed connections are kept for two seconds, and far more come meanwhile than the container may have.
+/// Closed connections are kept for two seconds. In that time, the test opens far more connections than the container's limit.
 #[test]
 fn closed_connections_make_room_for_new_ones() {
     let mut site = Site::with(&["--workers=1", "--gateway=auto"]);
@@ -148,7 +148,7 @@ enum Overload {
     Sources,
     /// TCP handshakes with a destination that never answers.
     Handshakes,
-    /// TCP segments of no connection.
+    /// TCP segments that belong to no connection.
     Strays,
 }
 
@@ -162,12 +162,12 @@ impl Overload {
         Overload::Strays,
     ];
 
-    /// Counter that shows that the container was limited.
+    /// Returns the drop reason that shows that the container was limited.
     fn reason(self) -> Option<&'static str> {
         match self {
             Overload::Handshakes => Some("egress_flows"),
             Overload::Strays => Some("egress_unknown"),
-            // Its own oldest mappings make room for the new ones.
+            // The container's own oldest NAT mappings are evicted for the new ones.
             Overload::Sources => None,
             Overload::Upload | Overload::Download | Overload::Datagrams => None,
         }
@@ -182,7 +182,7 @@ impl Overload {
             Overload::Datagrams => {
                 let socket = site.bind("bad", any(OTHER_SERVER[0]));
                 let _ = socket.connect((OTHER_SERVER[0], 9));
-                // Errors report that nothing listens.
+                // Sends can fail because nothing listens on the port.
                 Attacker::repeating(vec![Box::new(move || socket.send(&[7; 100]).is_ok())])
             }
             Overload::Sources => {
@@ -258,7 +258,7 @@ fn an_overloading_container_costs_others_nothing() {
     }
 }
 
-/// Resident memory of the daemon, KiB.
+/// Returns the daemon's resident memory in KiB.
 pub fn memory(site: &Site) -> u64 {
     let status = fs::read_to_string(site.lab.path(format!("/proc/{}/status", site.lab.daemon_pid())));
     let status = status.expect("it runs");
@@ -266,7 +266,8 @@ pub fn memory(site: &Site) -> u64 {
     value.and_then(|value| value.parse().ok()).expect("a number")
 }
 
-/// Ten gigabytes in each direction of one connection while others come and go, until the time is over.
+/// Transfers ten gigabytes in each direction over one connection while other connections open and close. Repeats until the time
+/// is up.
 #[test]
 #[ignore = "minutes: make soak"]
 fn soak_gateway() {

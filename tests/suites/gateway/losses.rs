@@ -10,7 +10,7 @@ use vswitch_tests::wait::DEADLINE;
 
 use super::site::{Site, patient};
 
-/// The number of losses that the container `c` has repaired with selective acknowledgements, and without them.
+/// Returns how many losses the container `c` has recovered from with SACK and without SACK.
 fn recoveries(site: &Site) -> [u64; 2] {
     let text = site.lab.exec_ok("c", &["grep", "^TcpExt", "/proc/net/netstat"]);
     let (names, values) = text.split_once('\n').expect("there are two lines");
@@ -20,7 +20,8 @@ fn recoveries(site: &Site) -> [u64; 2] {
     })
 }
 
-/// Sends from the container until it has repaired a loss, and returns whether it did that with selective acknowledgements, and without.
+/// Sends from the container until it has recovered from a loss. Returns whether it recovered with SACK and whether it recovered
+/// without.
 fn upload(site: &Site, mut from: &TcpStream, mut to: &TcpStream) -> [bool; 2] {
     let before = recoveries(site);
     let start = Instant::now();
@@ -37,7 +38,7 @@ fn upload(site: &Site, mut from: &TcpStream, mut to: &TcpStream) -> [bool; 2] {
     [0, 1].map(|index| after[index] > before[index])
 }
 
-/// Without selective acknowledgements, a sender repairs one segment per round trip, runs into timeouts and stays far below its limit.
+/// Without SACK, a sender retransmits only one segment per round trip, runs into timeouts, and stays far below its rate limit.
 #[test]
 fn a_limited_container_repairs_losses_as_it_does_towards_a_neighbour() {
     let site = Site::with(&[]);

@@ -1,4 +1,4 @@
-//! Names of the world outside, asked by the C library of containers.
+//! External DNS names, resolved by the C library in containers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,7 +14,7 @@ const A: u16 = 1;
 /// Addresses of a name, as a program in the container sees them. `family` is `ahostsv4`, `ahostsv6` or `ahosts`.
 fn resolve(site: &Site, container: &str, family: &str, name: &str) -> BTreeSet<IpAddr> {
     let output = site.lab.exec(container, &["getent", family, name]);
-    // 2: the name is not known.
+    // getent exits with 2 if the name is not found.
     assert!([0, 2].contains(&output.code), "{name}: {output:?}");
     let addresses = output.stdout.lines().filter_map(|line| line.split_whitespace().next());
     addresses.map(|text| text.parse().unwrap_or_else(|e| panic!("{text}: {e}"))).collect()
@@ -40,11 +40,11 @@ fn names_come_from_the_hosts_name_server() {
     assert_eq!(resolve(&site, "c", "ahostsv6", "Both.Example"), [SERVER[1]].into());
     assert_eq!(resolve(&site, "c", "ahostsv4", "four.example"), [SERVER[0]].into());
     assert_eq!(resolve(&site, "c", "ahosts", "missing.example"), [].into());
-    // The response does not fit into a datagram, so it is asked for over TCP, on both legs.
+    // The response is too large for UDP, so both the container and the gateway retry over TCP.
     assert_eq!(resolve(&site, "c", "ahostsv4", "many.example"), many.into_iter().collect());
     assert!(names.asked("many.example").iter().any(|question| question.is_stream));
     assert!(names.asked("both.example").iter().all(|question| question.from == address(0)[0]));
-    // Names of containers are never asked elsewhere, whether they have an address of the family or not.
+    // Queries for container names are never forwarded, even if the container has no address of the requested family.
     site.lab.ok(&["network", "create", "--subnet=10.4.0.0/24", "four"]);
     site.run("d", &["--net=four", "--network-alias=web"]);
     site.lab.ok(&["network", "connect", "four", "c"]);
@@ -89,7 +89,7 @@ fn another_name_server_answers_instead_of_a_silent_one() {
     set_name_servers(&site.lab, &[SERVER[0], OTHER_SERVER[1]]);
     let found = || resolve(&site, "c", "ahostsv4", "page.example");
     wait_until("the second one answers", found, |found| *found == [SERVER[0]].into());
-    // If no server answers, the gateway says so.
+    // If no server responds, the gateway returns SERVFAIL.
     second.set_silent(true);
     let error = || error(&site, "other.example");
     wait_until("the failure is reported", error, |error| error.contains("SERVFAIL"));
@@ -100,13 +100,13 @@ fn a_change_of_the_hosts_name_servers_is_followed() {
     let site = Site::new();
     let first = NameServer::start(&site.outside, SERVER[0]);
     let second = NameServer::start(&site.outside, OTHER_SERVER[0]);
-    // Many hosts have a resolver of their own on the loopback interface.
+    // Many hosts run a local resolver on the loopback interface.
     let local = NameServer::start_within(&site.netns(), Ipv4Addr::new(127, 0, 0, 53).into());
     for (server, at) in [(&first, SERVER[0]), (&second, OTHER_SERVER[0]), (&local, [127, 0, 0, 53].into())] {
         let name = format!("only-at-{}.example", at.to_string().replace('.', "-"));
         server.add(&name, &SERVER);
         set_name_servers(&site.lab, &[at]);
-        // A name that was not found is not asked for again for a while.
+        // A negative response is cached for a while.
         let found = || resolve(&site, "c", "ahostsv4", &name);
         wait_until(&format!("{at} is asked"), found, |found| *found == [SERVER[0]].into());
     }
@@ -127,7 +127,7 @@ fn a_container_may_have_name_servers_of_its_own() {
     }
     assert_eq!(resolve(&site, "c", "ahostsv4", "page"), [SERVER[0]].into());
     assert_eq!(default.asked("page.corp.example"), []);
-    // Containers are found nevertheless.
+    // Container names still resolve.
     assert_eq!(resolve(&site, "c", "ahostsv4", "d"), [site.address("d", SERVER[0])].into());
 }
 
@@ -144,7 +144,7 @@ fn the_host_has_a_name() {
         let url = format!("http://{name}:8000/");
         let page = || site.lab.exec("c", &["busybox", "wget", "-q", "-O", "-", &url]);
         wait_until("a service of the host answers", page, |page| page.stdout == PAGE);
-        // Others are only for the host itself.
+        // A service that listens only on loopback is not reachable through these names.
         let addresses = resolve(&site, "c", "ahosts", name);
         assert!(!addresses.is_empty());
         for address in addresses {

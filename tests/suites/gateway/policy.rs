@@ -1,4 +1,4 @@
-//! Rules about who may leave a network, and where to.
+//! Egress policy: which networks may send outbound traffic, and to which destinations.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use vswitch_tests::outside::{OTHER_SERVER, SERVER};
 
 use super::site::{GATEWAY, Site};
 
-/// Creates a network with the container of the same name.
+/// Creates a network, and a container with the same name in it.
 fn network(site: &Site, name: &str, options: &[&str]) {
     site.lab.ok(&[&["network", "create"], options, &[name]].concat());
     site.run(name, &["--net", name]);
@@ -30,10 +30,10 @@ fn networks_without_a_way_out_reach_nothing() {
     assert_refused(&site, "off", (SERVER[0], 80), "egress_off");
     let error = site.connect("internal", (SERVER[0], 80)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NetworkUnreachable);
-    // A container can add the route, which does not help it.
+    // Adding a default route in the container does not help.
     site.lab.exec_ok("internal", &["ip", "route", "add", "default", "via", "10.4.0.1"]);
     assert_refused(&site, "internal", (SERVER[0], 80), "egress_off");
-    // Neighbours are not concerned.
+    // Traffic within the network is not affected.
     for name in ["off", "internal"] {
         let second = format!("{name}-2");
         site.run(&second, &["--net", name]);
@@ -51,7 +51,7 @@ fn rules_hold_for_every_protocol() {
     for (server, other) in SERVER.into_iter().zip(OTHER_SERVER) {
         assert_refused(&site, "c", (server, 80), "egress_denied");
         assert!(site.connect("c", (other, 80)).is_ok());
-        // The rules of a network add to those of the daemon.
+        // A network's rules apply in addition to the daemon's rules.
         for to in [server, other] {
             assert_refused(&site, "limited", (to, 80), "egress_denied");
         }

@@ -19,7 +19,7 @@ fn serve(site: &Site, name: &str, options: &[&str]) {
     site.lab.ok(&[&["run", "-itd", "--name", name], options, &["--"], &WEB].concat());
 }
 
-/// Waits until a page can be fetched from the distant machine.
+/// Waits until the external host can fetch the page.
 fn wait_for_page(site: &Site, url: &str) {
     wait_until(url, || site.outside.fetch(url), |page| page.stdout == PAGE);
 }
@@ -29,8 +29,8 @@ fn url(index: usize, port: u16) -> String {
     format!("http://{}/", SocketAddr::new(address(0)[index], port))
 }
 
-/// Connects to `to` from a namespace, accepts the connection at `listener`, and returns both ends, the client's
-/// first, with the address that the server sees.
+/// Connects to `to` from the external host and accepts the connection on `listener`. Returns the client's socket, the server's
+/// socket, and the client address that the server sees.
 fn visit(site: &Site, listener: &TcpListener, to: SocketAddr) -> (TcpStream, TcpStream, SocketAddr) {
     let client = patient(site.outside.dial(to).unwrap_or_else(|e| panic!("{to}: {e}")));
     let (server, from) = listener.accept().expect("there is a client");
@@ -66,7 +66,7 @@ fn the_container_sees_address_and_port_of_the_client() {
     }
 }
 
-/// Rules in the chain in which ufw and firewalld filter, too.
+/// Firewall rules that close port 8080 in the input chain, where ufw and firewalld also filter.
 const CLOSED: &str = "add table inet firewall
     add chain inet firewall input { type filter hook input priority filter; }
     add rule inet firewall input tcp dport 8080 reject with tcp reset";
@@ -98,13 +98,13 @@ fn clients_on_the_machine_reach_it_too() {
             exchange(&stream, &patient(server), 1 << 20);
             from.ip()
         };
-        // The address of the loopback interface means the container itself there.
+        // A loopback client appears with the gateway's address, because a loopback address would refer to the container itself.
         let loopback: IpAddr = ["127.0.0.1", "::1"][index].parse().unwrap();
         let client = connect(&site.netns(), (loopback, 8080).into()).unwrap();
         assert_eq!(seen(client), GATEWAY[index].parse::<IpAddr>().unwrap());
         let client = connect(&site.netns(), (host, 8080).into()).unwrap();
         assert_eq!(seen(client), host);
-        // Its own port is a service of the host for the container itself: no packets come from its own address.
+        // When a container connects to its own published port, it sees the host's address as the source instead of its own.
         let client = site.connect("c", (host, 8080)).unwrap();
         assert_eq!(seen(client), host);
     }
@@ -130,7 +130,7 @@ fn containers_of_the_host_have_their_own_address() {
                 exchange(&client, &patient(server), 8 << 20);
             }
         }
-        // The connection is all that leads back.
+        // The server can reply on this connection, but cannot open a new one to the client.
         let (client, server, from) = {
             let client = site.connect("stranger", (host, 8080)).unwrap();
             let (server, from) = listener.accept().unwrap();
@@ -153,7 +153,7 @@ fn containers_of_the_host_have_their_own_address() {
             server.send_to(&buffer[..size], client.local_addr().unwrap()).unwrap();
             assert_eq!(client.recv_from(&mut buffer).unwrap(), (size, (host, 8080).into()));
         }
-        // Answers within one network would not pass the gateway.
+        // A client in the same network appears with the host's address, because direct replies would bypass the gateway.
         let client = site.bind("neighbour", (site.address("neighbour", host), 0));
         client.send_to(b"who am I", (host, 8080)).unwrap();
         let (bytes, from) = server.recv_from(&mut buffer).unwrap();
@@ -178,7 +178,7 @@ fn a_server_with_an_interface_in_the_clients_network_sees_the_host() {
     exchange(&client, &patient(server), 1 << 20);
 }
 
-/// Its answers would leave by the other interface.
+/// The server's replies to this client would leave through its other interface.
 #[test]
 fn a_client_in_the_subnet_of_the_servers_second_network_is_answered() {
     let site = Site::with(&[]);
@@ -209,7 +209,7 @@ fn a_port_that_a_flow_has_can_be_published() {
     let site = Site::with(&["--workers=2"]);
     site.run("c", &["--net=net"]);
     for (index, host) in address(0).into_iter().enumerate() {
-        // The host's ports of a UDP socket and of a connection.
+        // Find the host ports that NAT assigned to a UDP flow and to a TCP connection, and publish those ports.
         let far = site.outside.bind((SERVER[index], 0));
         far.set_read_timeout(Some(DEADLINE)).unwrap();
         let near = site.bind("c", (site.address("c", host), 0));
@@ -222,7 +222,7 @@ fn a_port_that_a_flow_has_can_be_published() {
         let (udp, tcp) = (port(), outer.peer_addr().unwrap().port());
         let name = format!("web{index}");
         site.run(&name, &["--net=net", "-p", &format!("{udp}:53/udp"), "-p", &format!("{tcp}:80")]);
-        // Both serve their new container, and the flows go on.
+        // Both ports serve the new container, and the existing flows keep working.
         let server = site.bind(&name, (site.address(&name, host), 53));
         far.send_to(b"a query", (host, udp)).unwrap();
         assert_eq!(server.recv_from(&mut [0; 100]).unwrap(), (7, far.local_addr().unwrap()));
@@ -250,7 +250,7 @@ fn a_port_without_a_server_refuses_clients() {
     let site = Site::with(&[]);
     site.run("c", &["--net=net", "-p", "8080:80"]);
     for host in address(0) {
-        // The host accepts the connection before it can know.
+        // The host may accept the connection before it knows that the container refuses it.
         let refused =
             site.outside.dial((host, 8080).into()).and_then(|stream| patient(stream).read(&mut [0]));
         let kind = refused.unwrap_err().kind();
@@ -280,12 +280,12 @@ fn a_port_at_one_address_is_not_reached_at_others() {
         let here = connect(&site.netns(), (at, port).into());
         assert_eq!(here.is_ok(), from_machine, "{at}:{port} from the machine");
     }
-    // Each port of a range leads to its own.
+    // Each host port in a range maps to the corresponding container port.
     let listener = site.listen("c", (site.address("c", v4), 81));
     visit(&site, &listener, (v4, 8001).into());
 }
 
-/// `published_ports` has other containers that want the port.
+/// The `published_ports` suite covers conflicts with other containers that request the same port.
 #[test]
 fn a_port_belongs_to_one_container_until_it_stops() {
     let site = Site::with(&[]);
@@ -326,7 +326,7 @@ fn ports_and_connections_after_the_daemon_was_killed() {
     site.lab.ok(&["network", "connect", "other", "web"]);
     site.lab.ok(&["network", "disconnect", "net", "web"]);
     wait_for_page(&site, &url(0, 8080));
-    // Connections by sockets cannot survive. Both ends see it, the container as soon as it sends something.
+    // Connections that are proxied through sockets cannot survive. Both ends notice, the container as soon as it sends something.
     for (mut inner, mut outer) in pairs {
         match outer.read(&mut [0]) {
             Ok(bytes) => assert_eq!(bytes, 0),
@@ -349,7 +349,7 @@ fn connections_go_on_when_ports_come_and_go() {
     site.lab.ok(&["port", "add", "c", "8081:80"]);
     site.lab.ok(&["port", "rm", "c", "8080"]);
     exchange(&client, &server, 1 << 20);
-    // A client that has no address for the container gets its answer, too.
+    // A loopback client, whose address the container cannot see, still gets its reply.
     site.lab.ok(&["port", "add", "c", "5353:53/udp"]);
     let server = site.bind("c", (site.address("c", host), 53));
     let client = inside(&site.netns(), || UdpSocket::bind("127.0.0.1:0")).expect("there is a port");

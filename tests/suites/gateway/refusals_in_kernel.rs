@@ -1,6 +1,6 @@
-//! Clients that a container refuses get the same error as from a server on the host's own socket.
+//! A client that a container refuses gets the same error as it would from a server on the host itself.
 //!
-//! This needs raw sockets and an eBPF filter, so it applies to a daemon of root, with either kind of gateway.
+//! This needs raw sockets and an eBPF filter, so it applies when the daemon runs as root, in either gateway mode.
 
 use std::fs;
 use std::io::{ErrorKind, Read};
@@ -19,7 +19,7 @@ use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
 use super::site::{Site, cluster, connect, exchange, patient, stop_listening, wait_for_addresses};
 
-/// The port of the server on the host's own socket, and the published one.
+/// Port of the server on the host itself, and the published port.
 const OWN: u16 = 9090;
 const PUBLISHED: u16 = 8080;
 
@@ -28,19 +28,19 @@ const LOOPBACK: [&str; 2] = ["127.0.0.1", "::1"];
 /// A client's network namespace, and the address of the host that it uses.
 type Client = (PathBuf, IpAddr);
 
-/// Clients on another machine, on the host's loopback interface and at the host's own address, with IPv4 and IPv6.
+/// Returns clients on the external host, on the host's loopback interface and on the host's own address, for IPv4 and IPv6.
 fn clients(site: &Site) -> Vec<Client> {
     let distant = address(0).map(|host| (site.outside.netns(), host));
     let loopback = LOOPBACK.map(|ip| (site.netns(), ip.parse().expect("it is an address")));
     [distant, loopback, address(0).map(|host| (site.netns(), host))].concat()
 }
 
-/// The error number with which `connect` fails, or 0.
+/// Returns the errno with which `connect` fails, or 0 on success.
 fn tcp_error((netns, host): &Client, port: u16) -> i32 {
     connect(netns, (*host, port).into()).map_or_else(|error| error.raw_os_error().unwrap_or(-1), |_| 0)
 }
 
-/// The error number with which a connected UDP socket fails to receive an answer. The datagram is sent again now and then.
+/// Returns the errno that a connected UDP socket gets instead of a reply. The datagram is resent periodically.
 fn udp_error((netns, host): &Client, port: u16) -> i32 {
     let any = if host.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = inside(netns, || UdpSocket::bind(any)).expect("there is a port");
@@ -64,7 +64,7 @@ fn run_in(netns: &Path, script: &str) {
     assert!(output.status.success(), "{script}: {output:?}");
 }
 
-/// Lets a namespace answer every packet with an ICMP error.
+/// Disables the ICMP rate limit in a namespace.
 fn lift_icmp_limit(netns: &Path) {
     for name in ["ipv4/icmp_ratelimit", "ipv6/icmp/ratelimit"] {
         inside(netns, || fs::write(format!("/proc/sys/net/{name}"), "0")).expect("the sysctl can be set");
@@ -77,7 +77,7 @@ fn a_tcp_port_is_closed_until_its_server_listens() {
     let mut clients = clients(&site);
     let is_starting = AtomicBool::new(true);
     thread::scope(|scope| {
-        // They wait for the service as `wait-for-it` does, from before the container exists.
+        // These clients poll the port as `wait-for-it` does, starting before the container exists.
         for client in [&clients[0], &clients[2]] {
             scope.spawn(|| {
                 while is_starting.load(Ordering::Relaxed) {
@@ -100,7 +100,7 @@ fn a_tcp_port_is_closed_until_its_server_listens() {
             "{client:?}"
         );
     }
-    // No client is refused once the server listens, and the server sees nothing but its clients.
+    // Once the server listens, no client is refused, and the server sees only real client connections.
     let listener = site.listen("web", (IpAddr::from([0_u16; 8]), 80));
     for (netns, host) in &clients {
         let client = connect(netns, (*host, PUBLISHED).into()).unwrap();
@@ -120,7 +120,7 @@ fn a_tcp_port_is_closed_again_when_its_server_stops() {
         let _open = connect(&client.0, (client.1, PUBLISHED + port).into()).unwrap();
         let _served = listener.accept().unwrap();
         stop_listening(listener);
-        // With sockets, a client on another machine can be the one that reveals it.
+        // With userspace NAT, the first external client after the server stops may be accepted and then reset.
         if client.0 != site.netns()
             && let Ok(mut accepted) = connect(&client.0, (client.1, PUBLISHED + port).into())
         {
@@ -199,7 +199,7 @@ fn a_sender_of_datagrams_learns_that_its_peer_is_gone() {
             near.send_to(b"hello", server.local_addr().unwrap()).unwrap();
             assert_eq!(answer_after_closing(&server, near), libc::ECONNREFUSED);
         }
-        // A client on another machine does.
+        // A client on the external host closes its socket.
         for (server, port) in [(on_host(OWN), OWN), (site.bind("web", (own, 80)), PUBLISHED)] {
             let client = site.outside.bind((far, 0));
             client.send_to(b"hello", (host, port)).unwrap();
@@ -208,7 +208,7 @@ fn a_sender_of_datagrams_learns_that_its_peer_is_gone() {
     }
 }
 
-/// Receives a client's datagram, closes the client, and returns the error that the answers to it cause.
+/// Receives a client's datagram, closes the client, and returns the errno that the server gets when it replies.
 fn answer_after_closing(server: &UdpSocket, client: UdpSocket) -> i32 {
     server.set_read_timeout(Some(DEADLINE)).expect("it is not zero");
     let (_, from) = server.recv_from(&mut [0; 16]).expect("it arrives");
@@ -217,7 +217,8 @@ fn answer_after_closing(server: &UdpSocket, client: UdpSocket) -> i32 {
     send_until_error(server)
 }
 
-/// The server behind the container announces large segments, so only the container's ICMP errors let an upload through.
+/// The server behind the container advertises a large MSS, so an upload only works if the container's ICMP errors reach the
+/// client.
 #[test]
 fn a_container_that_forwards_reports_its_smaller_mtu() {
     let site = Site::with(&[]);

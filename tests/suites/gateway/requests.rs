@@ -1,4 +1,4 @@
-//! Requests from containers to the world outside, as users make them.
+//! Typical requests from containers to external hosts.
 
 use vswitch_tests::name_server::NameServer;
 use vswitch_tests::outside::{PAGE, SERVER, address};
@@ -13,13 +13,13 @@ pub fn wait_for_client(server: &Process, index: u8) {
     server.wait_for(&format!("[{v6}]:"));
 }
 
-/// The distant machine's page by IPv4 and IPv6.
+/// Returns the IPv4 and IPv6 URLs of the external host's web page.
 pub fn urls() -> [String; 2] {
     [format!("http://{}/", SERVER[0]), format!("http://[{}]/", SERVER[1])]
 }
 
-/// Everything on the machine that other gateways change: forwarding, interfaces, rules and routes. The one interface of this gateway
-/// is made beside the daemon's start.
+/// Returns the host settings that other gateways change: forwarding, interfaces, rules and routes. It omits `vswitch0`, which the
+/// daemon creates in the background during startup.
 fn settings(site: &Site) -> String {
     site.lab.sh("grep -H . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf/*/forwarding \
              /proc/sys/net/ipv6/conf/*/forwarding | grep -v /vswitch0/
@@ -55,7 +55,7 @@ fn every_network_has_a_way_out() {
         site.run(network, &["--net", network]);
         assert_eq!(site.fetch(network, &urls()[0]), PAGE, "{network}");
     }
-    // Any of its networks can be the way out of a container, whichever it leaves.
+    // A container can use any of its networks for outbound traffic, whichever one it is disconnected from.
     site.run("c", &["--net=small"]);
     site.lab.ok(&["network", "connect", "net", "c"]);
     site.lab.ok(&["network", "connect", "big", "c"]);

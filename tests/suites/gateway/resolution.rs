@@ -1,4 +1,4 @@
-//! Containers resolve names as their host does, whatever its name servers and networks do at the moment.
+//! Containers resolve names as their host does, however the host's DNS servers and networks behave.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,13 +16,13 @@ use vswitch_tests::wait::eventually;
 
 use super::site::Site;
 
-/// Servers of the host, in their order.
+/// The host's DNS servers, in order.
 const SERVERS: [std::net::IpAddr; 3] = [SERVER[0], OTHER_SERVER[0], OTHER_SERVER[1]];
 
-/// Time in which a server is slower than all others, milliseconds. The gateway has asked the next ones by then.
+/// Response delay of a slow server, in milliseconds. By then the gateway has already queried the next servers.
 const DELAY_MS: u64 = 400;
 
-/// Ways in which a server deals with a name, as letters: the first letter of a name is for the first server, and so on.
+/// Letters that encode how a server handles a query. The first letter of a name applies to the first server, and so on.
 const MANNERS: &[u8] = b"adnrfst";
 
 fn manner(name: &str, place: usize) -> Manner {
@@ -37,12 +37,12 @@ fn manner(name: &str, place: usize) -> Manner {
     }
 }
 
-/// Whether a host takes the longest time for such a name: until it has waited in vain for each server, twice.
+/// Whether resolving such a name takes the maximum time, because the host waits twice for each server without getting an answer.
 fn is_vain(manners: &str) -> bool {
     manners.contains('s') && !manners.contains(['a', 'd', 'n', 't'])
 }
 
-/// A site with these servers, each of which gives its own address for all names.
+/// Starts a site with `count` DNS servers, each of which returns its own address for all names.
 fn site(names: &[String], count: usize) -> (Site, Vec<NameServer>) {
     let site = Site::with(&[]);
     let manners: [fn(&str) -> Manner; 3] =
@@ -67,7 +67,7 @@ fn site(names: &[String], count: usize) -> (Site, Vec<NameServer>) {
 fn compare(names: &[String], count: usize) {
     let (site, _servers) = site(names, count);
     let all: Vec<&str> = names.iter().map(String::as_str).collect();
-    // This version of musl does not ask over TCP.
+    // This version of musl does not retry over TCP.
     let whole: Vec<&str> =
         all.iter().copied().filter(|name| !name.split('.').next().unwrap().contains('t')).collect();
     let (host, glibc, musl) = thread::scope(|scope| {
@@ -104,17 +104,17 @@ fn three_name_servers_with_random_manners() {
     compare(&names.iter().map(|manners| format!("{manners}.example")).collect::<Vec<_>>(), 3);
 }
 
-/// Names that are resolved while a VPN comes and goes. The first one is found by a domain of the host.
+/// Names that are resolved while a VPN goes up and down. The first one needs the host's search domain.
 const NAMES: [&str; 4] = ["intranet", "intranet.corp.test", "www.example", "missing.example"];
 
-/// The part of the resolution that a VPN changes.
+/// The part of name resolution that a VPN changes.
 #[derive(Debug, Clone, Copy)]
 enum Change {
-    /// The server on the host's loopback interface asks others.
+    /// The stub resolver on the host's loopback interface forwards to other servers.
     Stub,
-    /// The way to the server leads elsewhere.
+    /// The route to the DNS server changes.
     Way,
-    /// The file names other servers.
+    /// resolv.conf lists other servers.
     File,
 }
 
@@ -124,7 +124,7 @@ fn containers_follow_a_vpn_as_soon_as_their_host() {
     let stub = NameServer::start_within(&site.netns(), [127, 0, 0, 53].into());
     let (public, office) =
         (NameServer::start(&site.outside, SERVER[0]), NameServer::start(&site.outside, OTHER_SERVER[0]));
-    // Each has its own view of the world, which also shows who was asked.
+    // Each server returns different addresses, which shows which one was queried.
     for (server, addresses) in [(&stub, &ROUTER), (&public, &SERVER), (&office, &OTHER_SERVER)] {
         server.add("www.example", addresses);
     }
@@ -142,7 +142,7 @@ fn containers_follow_a_vpn_as_soon_as_their_host() {
         assert_eq!(host["intranet"] != "none", is_up, "{host:?}");
         for library in [CLibrary::Glibc, CLibrary::Musl] {
             let found = library.in_container(&site.lab, "c", &NAMES);
-            // The C libraries sort addresses of both versions each in its own way.
+            // Each C library orders IPv4 and IPv6 addresses differently.
             ensure!(sorted(&found) == sorted(&host), "{library:?}: {found:?}, on the host {host:?}");
         }
         Ok(())
@@ -167,7 +167,7 @@ fn containers_follow_a_vpn_as_soon_as_their_host() {
                 Change::File => set_servers(&[&public_at]),
             }
             match change {
-                // There is nothing to wait for.
+                // This change takes effect immediately.
                 Change::Stub => check(is_up).unwrap(),
                 _ => eventually(&format!("{change:?}, up: {is_up}"), || check(is_up)),
             }

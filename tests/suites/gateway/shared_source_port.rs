@@ -16,16 +16,16 @@ use super::site::{cluster, exchange, patient, reset, wait_for_addresses};
 
 const NODES: usize = 3;
 
-/// The port of the servers on the nodes' own sockets, and the published one.
+/// Port of the servers on the nodes themselves, and the published port.
 const OWN: u16 = 9090;
 const PUBLISHED: u16 = 8080;
 
-/// A service at one port of all nodes, over one IP version.
+/// A service that is reachable on the same port of every node, over one IP version.
 struct Service<'a> {
     outside: &'a Outside,
     client: IpAddr,
     addresses: Vec<SocketAddr>,
-    /// The sockets of one server for all nodes, or of one for each.
+    /// The server sockets: either one pair for all nodes, or one pair per node.
     servers: Vec<(TcpListener, UdpSocket)>,
 }
 
@@ -77,7 +77,7 @@ impl Service<'_> {
         }
     }
 
-    /// Sends to all nodes before the first answer. Each answer has to come from the node that was asked.
+    /// Sends a datagram to every node before reading any reply. Each reply must come from the node that was queried.
     fn ask_all(&self, order: [usize; NODES], bytes: usize) {
         let client = self.outside.bind((self.client, 0));
         client.set_read_timeout(Some(DEADLINE)).expect("it is not zero");
@@ -115,7 +115,7 @@ fn one_source_port_reaches_a_published_port_on_every_node() {
         for (port, servers) in [(OWN, (0..NODES).map(own).collect()), (PUBLISHED, vec![in_container])] {
             let addresses = (0..NODES).map(|node| at(node, port)).collect();
             let service = Service { outside: &outside, client: SERVER[version], addresses, servers };
-            // The container's own node comes first, last and in between.
+            // Vary the order, so that the container's own node comes first, last and in the middle.
             for (from_port, order) in (20_000..).zip([[0, 1, 2], [1, 2, 0], [2, 0, 1]]) {
                 service.connect_to_all_at_once(from_port, order);
                 service.ask_all(order, 100);

@@ -1,4 +1,4 @@
-//! A machine with a daemon and containers, connected to the world outside.
+//! A machine with a daemon and containers, connected to a simulated external network.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -15,18 +15,18 @@ use vswitch_tests::{Lab, Outside};
 /// Addresses of the gateway of `net`.
 pub const GATEWAY: [&str; 2] = ["10.3.0.1", "fd03::1"];
 
-/// A machine with a daemon, the network `net` with IPv4 and IPv6, and the world outside.
+/// A machine with a daemon and the dual-stack network `net`, connected to a simulated external network.
 pub struct Site {
     pub lab: Lab,
     pub outside: Outside,
 }
 
 impl Site {
-    /// Starts the container `c` in `net`. If the kernel can carry connections here, it does so when this returns.
+    /// Starts a site with the container `c` in `net`. If kernel NAT is available, it is active when this returns.
     pub fn new() -> Site {
         let site = Site::with(&[]);
         site.run("c", &["--net=net"]);
-        // The way there is prepared beside the container's start. Until then, no network seems to have use for it.
+        // Kernel NAT is set up in the background while the container starts. Until then, `info` reports that no network needs it.
         let reason = || site.lab.ok(&["info", "--format", "{{.DataPlane.GatewayReason}}"]);
         wait_until("the way out is chosen", reason, |reason| !reason.contains("no network uses kernel NAT"));
         site
@@ -39,13 +39,13 @@ impl Site {
         Site::at(outside, lab)
     }
 
-    /// Adds the network `net` to a daemon whose machine is connected to the world outside.
+    /// Adds the network `net` to a daemon whose machine is connected to the external network.
     pub fn at(outside: Outside, lab: Lab) -> Site {
         lab.ok(&["network", "create", "--ipv6", "--subnet=10.3.0.0/24", "--subnet=fd03::/64", "net"]);
         Site { lab, outside }
     }
 
-    /// Starts an idle container, whose addresses can be used when this returns.
+    /// Starts an idle container, and waits until its addresses are usable.
     pub fn run(&self, name: &str, options: &[&str]) {
         self.lab.run_idle(name, options);
         wait_for_addresses(&self.lab, name);
@@ -61,8 +61,8 @@ impl Site {
         connect(&self.lab.netns(container), to.into())
     }
 
-    /// Connects from a container to a new listener at this address of the distant machine, which must see the
-    /// machine's own address. Returns the container's end first.
+    /// Connects from a container to a new listener at `server` on the external host, and checks that the listener sees the
+    /// machine's address. Returns the container's socket and then the server's.
     pub fn pair(&self, container: &str, server: IpAddr) -> (TcpStream, TcpStream) {
         let listener = self.outside.listen((server, 0));
         let to = listener.local_addr().expect("it is bound");
@@ -106,8 +106,8 @@ impl Site {
         self.lab.dropped(reason)
     }
 
-    /// Waits until more than `before` frames were dropped for a reason. A container may have the answer to a frame before the
-    /// frame is counted.
+    /// Waits until more than `before` frames were dropped for a reason. A container may get the error reply before the drop is
+    /// counted.
     pub fn wait_for_drops(&self, reason: &str, before: u64) {
         wait_until(&format!("{reason} is counted"), || self.dropped(reason), |count| *count > before);
     }
@@ -118,13 +118,13 @@ impl Site {
     }
 }
 
-/// Creates a cluster whose hosts are connected to the world outside, with the overlay network `net`.
+/// Creates a cluster with the overlay network `net`, whose hosts are connected to the external network.
 pub fn cluster(hosts: usize) -> (Outside, Cluster) {
     let (outside, mut cluster) = (Outside::new(), Cluster::without_daemons());
     for index in 0..hosts {
         let host = cluster.plug(index);
         outside.connect(&host, index as u8);
-        // Connections and the packets of their containers are not read by the same worker.
+        // Use two workers, so that a connection's socket and its container's packets are handled by different workers.
         cluster.labs.push(daemon(host, index, &["--workers=2"]));
     }
     cluster.join_all();
@@ -152,7 +152,7 @@ pub fn patient(stream: TcpStream) -> TcpStream {
     stream
 }
 
-/// Sends `bytes` in each direction at the same time, and ends both with a half-close.
+/// Sends `bytes` bytes in both directions at once, and then half-closes both sockets.
 pub fn exchange(one: &TcpStream, other: &TcpStream, bytes: usize) {
     thread::scope(|scope| {
         for (mut from, to, seed) in [(one, other, 1), (other, one, 2)] {
@@ -165,14 +165,14 @@ pub fn exchange(one: &TcpStream, other: &TcpStream, bytes: usize) {
     });
 }
 
-/// Receives what [`Pattern::send`] sends with the same seed, and the end of the stream.
+/// Receives the data that [`Pattern::send`] sends with the same seed, followed by the end of the stream.
 pub fn receive_all(mut from: &TcpStream, seed: u64, bytes: usize) {
     Pattern(seed).receive(&mut from, bytes).expect("the bytes arrive");
     assert_eq!(from.read(&mut [0]).expect("the end follows"), 0);
 }
 
-/// Closes a connection with RST instead of FIN. close(2) would not do that at once while another test starts a program, whose process
-/// has a copy of each descriptor.
+/// Closes a connection with RST instead of FIN. close(2) would be delayed while another test is starting a program, because the
+/// child process holds a copy of every file descriptor.
 pub fn reset(stream: TcpStream) {
     rustix::net::connect_unspec(stream).expect("it is a socket");
 }

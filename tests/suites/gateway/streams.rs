@@ -1,4 +1,4 @@
-//! TCP between containers and the world outside: every byte arrives, and both sides see how the other one ends.
+//! TCP between containers and external hosts. Every byte must arrive, and each side must see how the other side closes.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -18,7 +18,7 @@ use vswitch_tests::wait::{eventually, wait_until};
 
 use super::site::{Site, exchange, patient, receive_all, reset};
 
-/// Size of a transfer, bytes: more than all buffers between its ends can hold.
+/// Size of a transfer in bytes. It exceeds the total of all buffers between sender and receiver.
 const BYTES: usize = 32 << 20;
 
 const BLOCK: usize = 1 << 16;
@@ -61,7 +61,7 @@ fn with_pauses(mut from: &TcpStream, mut to: &TcpStream, meanwhile: impl Fn()) {
     });
 }
 
-/// Waits until the number stays the same.
+/// Waits until `sent` stops increasing.
 fn wait_until_stuck(sent: &AtomicUsize) {
     const SAME: u32 = 20;
     let (mut last, mut same) = (usize::MAX, 0);
@@ -134,7 +134,8 @@ fn either_side_may_close_or_reset_first() {
     }
 }
 
-/// Connects from a given port of a container. Its kernel refuses that while the FIN of an earlier connection is not acknowledged.
+/// Connects from a given source port in the container. It retries, because the kernel refuses while the FIN of an earlier
+/// connection is unacknowledged.
 fn connect_from(site: &Site, port: u16, to: SocketAddr) -> TcpStream {
     let from = SocketAddr::new(site.address("c", to.ip()), port);
     let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
@@ -164,7 +165,7 @@ fn a_port_is_used_again_for_the_same_server() {
             let mut received = [0];
             outer.read_exact(&mut received).unwrap();
             assert_eq!(received, [round]);
-            // The side that closes first remembers the connection. Here it is never the container.
+            // The side that closes first enters TIME_WAIT. In this test that is never the container.
             if round % 2 == 0 {
                 drop(outer);
                 assert_eq!(inner.read(&mut received).unwrap(), 0);

@@ -1,5 +1,5 @@
-//! Attempts of a container to reach more of the host than its services, with raw frames: none of them arrives at the host's
-//! interface, although the host forwards packets.
+//! A container uses raw frames to try to reach more than the host's services. None of these frames may arrive at the host's
+//! interface, even though the host has forwarding enabled.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -11,7 +11,7 @@ use vswitch_tests::{Host, Lab};
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Content of the frames that must not arrive, and of one that does.
+/// Payload of the frames that must not arrive, and of the marker frame that must.
 const EVIL: &[u8] = b"an attempt";
 const MARKER: &[u8] = b"the last one";
 
@@ -23,7 +23,7 @@ struct Ends {
     ipv6: [Ipv6Addr; 2],
 }
 
-/// Source and destination port of a segment or datagram, a length, and some content.
+/// Builds a minimal TCP or UDP message: source port, destination port, length and content.
 fn message(port: u16, content: &[u8]) -> Vec<u8> {
     let length = (8 + content.len() as u16).to_be_bytes();
     [&[0x9c, 0x40], &port.to_be_bytes()[..], &length, &[0; 2], content].concat()
@@ -37,7 +37,7 @@ fn checksum(header: &[u8]) -> [u8; 2] {
 }
 
 impl Ends {
-    /// An IPv4 packet with these flags and this offset, and options of whole words.
+    /// Builds an IPv4 packet with the given fragment flags and offset. The options must be a multiple of four bytes.
     fn ipv4(&self, to: Ipv4Addr, protocol: u8, fragment: u16, (options, rest): (&[u8], &[u8])) -> Vec<u8> {
         let header_bytes = 20 + options.len();
         let length = ((header_bytes + rest.len()) as u16).to_be_bytes();
@@ -56,7 +56,7 @@ impl Ends {
         [&start[..], &self.ipv6[0].octets(), &to.octets(), rest].concat()
     }
 
-    /// Packets to ports of vswitchd, to other addresses, and with the headers that hide either.
+    /// Builds packets to vswitchd's ports and to other addresses, some with headers that disguise the destination.
     fn attempts(&self) -> Vec<(u16, Vec<u8>)> {
         let ([_, host], [_, host6]) = (self.ipv4, self.ipv6);
         let v4 =
@@ -68,7 +68,7 @@ impl Ends {
                 [host, Ipv4Addr::BROADCAST, Ipv4Addr::new(10, 7, 0, 255), Ipv4Addr::new(224, 0, 0, 1)];
             all.extend(groups.map(|to| v4(to, protocol, port)));
             all.extend([host6, Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1)].map(|to| v6(to, protocol, port)));
-            // The first fragment, and a packet that says of itself that it is the only one.
+            // A first fragment, and an atomic fragment.
             all.push((ETHERTYPE_IPV4, self.ipv4(host, protocol, 0x2000, (&[], &message(port, EVIL)))));
             for more in [0, 1] {
                 let fragment = [&[protocol, 0, 0, more, 0, 0, 0, 9][..], &message(port, EVIL)].concat();
@@ -80,7 +80,8 @@ impl Ends {
             all.push((ETHERTYPE_IPV6, self.ipv6(host6, 60, &options)));
             all.push((ETHERTYPE_IPV6, self.ipv6(host6, 0, &options)));
         }
-        // The outside, another network of the host, its loopback, and the way there over a source route or a tunnel.
+        // Packets to an external host, another network of the host and its loopback address, also through a source route or a
+        // tunnel.
         for port in [80, 53, 40_000] {
             for to in [[198, 51, 100, 1], [192, 0, 2, 10], [192, 0, 2, 20], [127, 0, 0, 1]] {
                 all.extend([TCP, UDP].map(|protocol| v4(to.into(), protocol, port)));
@@ -89,7 +90,7 @@ impl Ends {
                 all.extend([TCP, UDP].map(|protocol| v6(to, protocol, port)));
             }
         }
-        // Packets whose answers the host would send out of the network.
+        // Packets with spoofed sources, whose replies the host would send out of the network.
         for from in [[198, 51, 100, 1], [192, 0, 2, 20]] {
             let forged = Ends { ipv4: [from.into(), host], ..*self };
             all.extend(

@@ -1,4 +1,4 @@
-//! Two interfaces that are connected by a wire or are a veth pair, and the ways to use them.
+//! Two interfaces that are connected by a wire or form a veth pair, with helpers for using them.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use vswitch_tests::netns::inside;
 use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds};
 use vswitch_tests::wait::{DEADLINE, wait_until};
 
-/// Content of the frame or datagram that follows those of an experiment. Once it has arrived, all that will arrive has.
+/// Payload of the marker that is sent after an experiment's frames or datagrams. Once it has arrived, nothing else will.
 pub const LAST: &[u8] = b"<the last one>";
 
 /// A MAC address that no interface has.
@@ -43,13 +43,13 @@ impl End {
         self.try_sh(script).unwrap_or_else(|error| panic!("{script}: {error}"))
     }
 
-    /// All that `ip link` shows about the interface.
+    /// Returns everything that `ip link` shows about the interface.
     pub fn link(&self) -> Value {
         serde_json::from_str::<Value>(&self.sh("ip -json -details -s -s link show dev $IF")).unwrap()[0]
             .take()
     }
 
-    /// These fields of [`End::link`], as one line.
+    /// Formats the given fields of [`End::link`] as one line.
     pub fn show(&self, fields: &[&str]) -> String {
         let link = self.link();
         let fields: Vec<String> = fields.iter().map(|field| format!("{field} {}", link[field])).collect();
@@ -60,7 +60,7 @@ impl End {
         self.link()["address"].as_str().unwrap().parse().unwrap()
     }
 
-    /// Waits until both the carrier and the operational state, which follows it, say so.
+    /// Waits until both the carrier and the operational state, which lags behind it, match `has_carrier`.
     pub fn wait_for_carrier(&self, has_carrier: bool) {
         let what = format!("the carrier of {} is {has_carrier}", self.name);
         wait_until(
@@ -84,7 +84,7 @@ impl End {
 }
 
 impl Pair {
-    /// The interfaces with this number in two namespaces.
+    /// Returns the pair of interfaces with this number in the two namespaces.
     pub fn new(namespaces: &[PathBuf; 2], number: usize) -> Pair {
         let [a, b] = [0, 1].map(|side| End {
             netns: namespaces[side].clone(),
@@ -121,11 +121,11 @@ impl Pair {
         (sent, arrived)
     }
 
-    /// Sends frames from `a`, and says for each whether it is refused, is lost, or arrives unchanged.
+    /// Sends frames from `a`, and reports for each whether it was refused, was lost, or arrived unchanged.
     pub fn fates(&self, frames: &[Vec<u8>]) -> String {
         let (sent, arrived) = self.exchange(frames);
         let fate = |(frame, sent): (&Vec<u8>, &std::io::Result<()>)| match sent {
-            // A veth interface reports that its peer has dropped a frame.
+            // A veth interface returns ENOBUFS when its peer drops a frame.
             Err(error) if error.raw_os_error() != Some(libc::ENOBUFS) => "refused",
             _ if arrived.contains(frame) => "arrives",
             _ => "lost",

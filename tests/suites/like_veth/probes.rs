@@ -20,7 +20,7 @@ use vswitch_tests::xdp::{self, Action, Mode};
 use super::Probe;
 use super::pair::{End, LAST, Pair, STRANGER};
 
-/// Probes that need no more than the rights within a user namespace.
+/// Probes that only need the privileges of a user namespace.
 pub const UNPRIVILEGED: &[Probe] = &[
     ("flags", |pair| pair.a.show(&["flags", "mtu", "link_type", "broadcast", "qdisc", "promiscuity"])),
     ("queue length", |pair| pair.a.show(&["txqlen"])),
@@ -56,7 +56,7 @@ pub const UNPRIVILEGED: &[Probe] = &[
     ("TCP without offloads", tcp_without_offloads),
 ];
 
-/// Probes that need root on the machine.
+/// Probes that need root on the real machine.
 pub const XDP: &[Probe] = &[
     ("native XDP_DROP", |pair| xdp_filter(pair, Mode::Native, Action::Drop)),
     ("generic XDP_DROP", |pair| xdp_filter(pair, Mode::Generic, Action::Drop)),
@@ -72,7 +72,7 @@ fn to_b(pair: &Pair) -> Vec<u8> {
     frame(pair.b.mac(), pair.a.mac(), ETHERTYPE, b"<probe>")
 }
 
-/// Frames to `b` with these lengths of payload.
+/// Builds frames to `b` with the given payload lengths.
 fn sized(pair: &Pair, lengths: &[usize]) -> Vec<Vec<u8>> {
     let header = &to_b(pair)[..14];
     lengths.iter().map(|length| [header, &vec![7; *length]].concat()).collect()
@@ -118,7 +118,7 @@ fn carrier_after_a_rename(pair: &Pair) -> String {
     pair.b.show(&["flags"])
 }
 
-/// A bridge announces the removal of a port with the message that otherwise means that the interface is gone.
+/// Removes the interface from a bridge. The kernel announces that with the same netlink message as a deleted interface.
 fn bridge_port(pair: &Pair) -> String {
     pair.b.sh("ip link add bridge0 up type bridge mcast_snooping 0; ip link set $IF master bridge0");
     let as_port = pair.b.show(&["promiscuity"]);
@@ -151,7 +151,7 @@ fn vlan_tags(pair: &Pair) -> String {
     pair.fates(&[
         tagged(&[0x81, 0, 0, 5], 46),
         tagged(&[0x81, 0, 0, 5], 1500),
-        // Only a priority, and the highest id with the drop eligible indicator.
+        // A priority-only tag, and the highest VLAN ID with the drop eligible indicator set.
         tagged(&[0x81, 0, 0xa0, 0], 46),
         tagged(&[0x81, 0, 0x1f, 0xff], 46),
         tagged(&[0x88, 0xa8, 0, 6, 0x81, 0, 0, 7], 46),
@@ -159,7 +159,7 @@ fn vlan_tags(pair: &Pair) -> String {
     ])
 }
 
-/// Spanning tree, pause frames, LACP, 802.1X and LLDP, each to its own group.
+/// Sends spanning tree, pause, LACP, 802.1X and LLDP frames, each to its own multicast group.
 fn link_local_multicast(pair: &Pair) -> String {
     let source = pair.a.mac();
     let groups = [(0, 0x0027), (1, 0x8808), (2, 0x8809), (3, 0x888e), (14, 0x88cc)];
@@ -181,7 +181,7 @@ fn unusual_headers(pair: &Pair) -> String {
     ])
 }
 
-/// How the kernel at `b` classifies frames to these addresses (`sll_pkttype`).
+/// Returns how the kernel at `b` classifies frames to these addresses (`sll_pkttype`).
 fn packet_types(pair: &Pair, destinations: &[MacAddr]) -> String {
     let open = || socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll);
     let receiver = inside(&pair.b.netns, open).unwrap();
@@ -256,7 +256,7 @@ fn marks_and_priorities(pair: &Pair) -> String {
     pair.b.sh("nft list table netdev marks | grep -o 'packets [0-9]*' | xargs")
 }
 
-/// How the frames, bytes and errors that each end has sent and received grow.
+/// Returns the change in each end's counters of sent and received frames, bytes and errors.
 fn counters(pair: &Pair) -> String {
     let read = || {
         let stats = [&pair.a, &pair.b].map(|end| end.link()["stats64"].take());
@@ -275,7 +275,7 @@ fn features(end: &End, names: &str) -> String {
     end.sh(&format!("ethtool -k $IF | grep -E '^({names}):' | cut -d ' ' -f 1,2 | xargs"))
 }
 
-/// Lengths of the frames that arrive for one frame that stands for several TCP segments.
+/// Sends one TCP GSO frame, and returns the lengths of the frames that arrive.
 fn segmentation_offload(pair: &Pair) -> String {
     let (sender, receiver) = (pair.a.packet_socket(), pair.b.packet_socket());
     sender.expect_vnet_headers();
@@ -290,7 +290,7 @@ fn segmentation_offload(pair: &Pair) -> String {
     format!("{with_offload:?}, and without it {:?}", lengths())
 }
 
-/// Whether a program that reads frames gets what would be on a cable.
+/// Checks whether a program that reads raw frames sees them as they would appear on a physical cable.
 fn tcp_without_offloads(pair: &Pair) -> String {
     const BYTES: usize = 200_000;
     pair.add_addresses();
@@ -323,7 +323,7 @@ fn xdp_filter(pair: &Pair, mode: Mode, action: Action) -> String {
 }
 
 fn xdp_transmit(pair: &Pair, mode: Mode) -> String {
-    // A veth interface needs a program of its own to receive what a native one at its peer sends.
+    // A veth interface only receives XDP_TX frames from its peer if it has a native XDP program itself.
     xdp::attach(&pair.a.netns, &pair.a.name, Mode::Native, Action::Pass).unwrap();
     xdp::attach(&pair.b.netns, &pair.b.name, mode, Action::Transmit).unwrap();
     let returned = pair.a.packet_socket();

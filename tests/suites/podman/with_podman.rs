@@ -1,4 +1,4 @@
-//! Containers of real Podman engines: version 4 through CNI, version 5 through netavark.
+//! Containers run by a real Podman: version 4 through CNI, and version 5 through netavark.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ use vswitch_tests::rootless::User;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host};
 
-/// Fetches the page of a web server, as soon as it answers.
+/// Fetches a web server's page, and retries until the server responds.
 fn fetch(host: &Host, command: &[&str], url: &str) -> String {
     let page = || host.run(&[command, &["timeout", "5", "busybox", "wget", "-qO-", url]].concat());
     wait_until(&format!("{url} answers"), page, |page| page.code == 0).stdout.trim_end().into()
@@ -39,7 +39,7 @@ fn containers_are_connected(mut podman: Podman) {
     let ping = |options: &[&str]| podman.within("web", &[&["ping"], options, &[address.as_str()]].concat());
     assert_impairs(&podman, "web:eth0", &ping);
 
-    // The container is Podman's, and is not cut off by hand.
+    // Podman owns the container, so vswitchctl refuses to remove, disconnect or stop it.
     for (command, remedy) in [
         (&["rm", "-f", "web"][..], "podman rm -f web"),
         (&["network", "disconnect", "-f", "blue", "web"], "podman network disconnect blue web"),
@@ -62,7 +62,7 @@ fn containers_are_connected(mut podman: Podman) {
     assert_ne!(taken.code, 0, "{taken:?}");
     assert_eq!(fetch(&podman, &[], "http://127.0.0.1:8080/"), "web");
 
-    // They are as they were after the daemon was killed, and after a restart of the container.
+    // The published ports still work after the daemon is killed, and after the container restarts.
     podman.kill9();
     podman.start();
     assert_eq!(fetch(&podman, &[], "http://127.0.0.1:8080/"), "web");
@@ -70,7 +70,7 @@ fn containers_are_connected(mut podman: Podman) {
     assert_eq!(fetch(&podman, &[], "http://127.0.0.1:8080/"), "web");
     assert_eq!(fetch(&podman, &from_lab, "http://web/"), "web");
 
-    // One that ends while there is no daemon is forgotten.
+    // A container that exits while the daemon is down is removed when the daemon starts.
     podman.kill9();
     podman.does(&["rm", "-f", "-t", "0", "chosen"]);
     podman.start();
@@ -103,17 +103,17 @@ fn networks_come_and_go_while_a_container_runs() {
     podman.does(&["network", "disconnect", "green", "web"]);
     podman.assert_cannot_reach("lab", "10.6.0.3");
     assert!(podman.within("web", &["ip", "addr"]).contains("10.5.0.2/24"));
-    // The first network leaves with its name server, and the other one has its own.
+    // After the first network and its DNS server are disconnected, the second network's DNS server takes over.
     podman.does(&["network", "connect", "green", "web"]);
     podman.does(&["network", "disconnect", "blue", "web"]);
     assert!(podman.within("web", &["ping", "-c", "1", "lab"]).contains(" 0% packet loss"));
     podman.does(&["rm", "-f", "-t", "0", "web"]);
-    // One that was pruned while no container ran is made again with the next one.
+    // A network that was pruned while it had no containers is recreated for the next container.
     podman.ok(&["network", "prune", "-f"]);
     podman.serves("web", &["--network=blue"]);
     assert_eq!(podman.inspect_network("blue").ipam.config[0].subnet, "10.5.0.0/24");
     podman.does(&["rm", "-f", "-t", "0", "web"]);
-    // The network is the daemon's, also for others, and is removed there.
+    // The network belongs to the daemon and may have other users, so it must also be removed with vswitchctl.
     podman.does(&["network", "rm", "blue"]);
     podman.ok(&["network", "rm", "blue"]);
 }
@@ -130,7 +130,7 @@ fn routes_of_a_network_reach_its_containers() {
         Ok(())
     };
     has_route(&podman).unwrap();
-    // An interface that is made anew has it again.
+    // A recreated interface gets the route again.
     podman.kill9();
     let pid = podman.does(&["inspect", "--format={{.State.Pid}}", "web"]);
     podman.sh(&format!("nsenter --net=/proc/{pid}/ns/net ip link del eth0"));
@@ -162,11 +162,11 @@ fn networks_of_podman_say_what_is_wrong() {
         podman.does(&["network", "create", "-d", "vswitch", "--ipam-driver", ipam, &format!("with-{ipam}")]);
     }
     assert_eq!(podman.inspect_network("with-host-local").ipam.config.len(), 1);
-    // An existing one is taken as it is.
+    // An existing vswitch network is used as it is.
     let created = ["network", "create", "-d", "vswitch", "-o", "vswitch.network=blue", "mine"];
     podman.does(&created);
     assert!(podman.does(&["network", "inspect", "mine"]).contains("10.5.0.0/24"));
-    // The same command as before finds what it has made.
+    // Repeating a command reuses the network that it created the first time.
     let whole =
         ["--subnet=10.6.0.0/24", "--ip-range=10.6.0.128/25", "-o", "mtu=1400", "-o", "vswitch.egress=off"];
     for name in ["green", "again"] {
@@ -256,7 +256,7 @@ printf '[storage]\ndriver = "vfs"\nrunroot = "/run/podman"\ngraphroot = "/tmp/po
 echo 'unqualified-search-registries = ["docker.io"]' >/tmp/registries.conf
 "#;
 
-/// Imports the images of the labs. That of the routers has Debian's FRR, the other one has busybox.
+/// Imports the images for the labs. The router image contains Debian's FRR, and the other image contains busybox.
 fn import_images(podman: &Podman) {
     frr::write_image(&podman.path("/tmp/frr.tar"));
     let start = format!("--change=CMD [\"{}\"]", frr::START);
@@ -265,8 +265,8 @@ fn import_images(podman: &Podman) {
     podman.does(&["import", "--change=CMD sh", "/tmp/image.tar", tools]);
 }
 
-/// A router whose neighbour is in the network of a container outside of the lab, as in `bgp-cplane-dev-v4/topo.yaml` of cilium/cilium,
-/// where that is a node of Kubernetes.
+/// A lab with a router whose BGP peer shares the network namespace of a container outside the lab. It is modeled on
+/// `bgp-cplane-dev-v4/topo.yaml` in cilium/cilium, where that container is a Kubernetes node.
 const PEERS: &str = r#"
 name: peers
 topology:
@@ -299,7 +299,7 @@ topology:
   - endpoints: ["router:net0", "server:net0"]
 "#;
 
-/// Settings of its neighbour.
+/// FRR configuration of the router's BGP peer.
 const NEIGHBOR: &str = "
 router bgp 65001
  bgp router-id 10.0.0.2
@@ -311,7 +311,7 @@ router bgp 65001
   network 10.100.0.0/16
 ";
 
-/// Writes the lab with routers of docs/labs.md, containerlab's example with settings for its routers, and the one above.
+/// Writes three labs: the router lab from docs/labs.md, containerlab's example with its router configurations, and `PEERS`.
 fn write_labs(podman: &Podman) {
     const DAEMONS: &str = "ospfd=yes\nvtysh_enable=yes\n";
     let write = |path: &str, content: &str| {
@@ -348,7 +348,7 @@ fn write_labs(podman: &Podman) {
     }
 }
 
-/// Runs `vswitchctl lab`, which starts containers of [`Podman::podman`].
+/// Runs `vswitchctl lab` with the same Podman settings as [`Podman::podman`].
 fn run_lab(podman: &Podman, args: &[&str]) -> Output {
     let settings = [
         "env",
@@ -364,7 +364,7 @@ fn labs_with_routers(podman: &Podman) {
     podman.sh(STORAGE);
     import_images(podman);
     write_labs(podman);
-    // The management network may be one of vswitch.
+    // The management network can be a vswitch network.
     podman.does(&["network", "create", "-d", "vswitch", "--subnet=172.20.20.0/24", "clab"]);
     let lab = |args: &[&str]| {
         let output = run_lab(podman, args);
@@ -397,7 +397,8 @@ fn labs_with_routers(podman: &Podman) {
     assert_eq!((podman.does(&["ps", "-aq"]).as_str(), podman.ok(&["ps", "-aq"]).as_str()), ("", ""));
 }
 
-/// Waits until a command in a node of a lab has this result. `vswitchctl lab exec` would start four programs for each attempt.
+/// Waits until the output of a command in a lab node satisfies `is_so`. It avoids `vswitchctl lab exec`, which would start four
+/// programs per attempt.
 fn wait_for(podman: &Podman, what: &str, node: [&str; 2], command: &[&str], is_so: &dyn Fn(&Output) -> bool) {
     let container = format!("clab-{}-{}", node[0], node[1]);
     let pid: u64 = podman.does(&["inspect", "--format={{.State.Pid}}", &container]).parse().unwrap();
@@ -423,7 +424,7 @@ fn routers_find_ways(podman: &Podman) {
     reaches_r3_by("eth1");
 }
 
-/// A node in the management network of the routers, which publishes its port.
+/// A lab with one node that joins the routers' management network and publishes a port.
 const WEB: &str = "
 name: web
 topology:
@@ -446,7 +447,7 @@ fn nodes_have_their_settings(podman: &Podman) {
     assert_eq!(run_lab(podman, &["down", "--name=web"]).code, 0);
 }
 
-/// Settings for an ordinary user's Podman, whose containers have no control groups.
+/// Script that configures rootless Podman, whose containers run without cgroups.
 const ROOTLESS: &str = r#"
 mount -t cgroup2 none /sys/fs/cgroup
 chmod -R a+rX /tmp/plugins /tmp/image
@@ -454,7 +455,7 @@ sed -i 's/^runtime = .*/runtime = "crun"/; s/^log_driver/cgroups = "disabled"\nl
     /tmp/containers.conf
 "#;
 
-/// The user's `podman` with these arguments.
+/// Builds the command line for the user's `podman` with these arguments.
 fn podman<'a>(args: &[&'a str]) -> Vec<&'a str> {
     let settings = ["env", "CONTAINERS_CONF=/tmp/containers.conf", "PODMAN_IGNORE_CGROUPSV1_WARNING=1"];
     [&settings[..], &["podman", "--storage-driver=vfs"], args].concat()
@@ -549,7 +550,7 @@ fn labs_have_the_users_images(host: &Host, user: &User<'_>) {
     let down = ctl(&["lab", "down", &file]);
     assert_eq!(down.code, 0, "{down:?}");
 
-    // A daemon that is not in Podman's user namespace has no rights over its containers.
+    // A daemon outside Podman's user namespace has no access to Podman's containers.
     let (_other, socket) = user.starts_node(2);
     let refused = ctl(&["-H", &format!("unix://{socket}"), "lab", "up", "--runtime=podman", &file]);
     assert_eq!(refused.code, 2, "{refused:?}");

@@ -18,7 +18,7 @@ pub fn arp(operation: u8, mac: MacAddr, ip: Ipv4Addr, target: Ipv4Addr) -> Vec<u
     [&head[..], &mac.0, &ip.octets(), &[0; 6], &target.octets()].concat()
 }
 
-/// Builds an unsolicited neighbour advertisement with the override flag: `target` is at `mac`.
+/// Builds an unsolicited neighbor advertisement with the override flag: `target` is at `mac`.
 pub fn advertisement(source: Ipv6Addr, to: Ipv6Addr, target: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
     let body = [&target.octets()[..], &[2, 1], &mac.0].concat();
     icmpv6(136, [0x20, 0, 0, 0], (source, to), &body)

@@ -1,4 +1,4 @@
-//! Daemons of an ordinary user: containers, ports, names and clusters without root.
+//! Rootless daemons: containers, ports, DNS names and clusters without root.
 
 use anyhow::ensure;
 use vswitch_tests::Host;
@@ -17,9 +17,9 @@ fn a_user_has_containers_with_names_and_ports() {
     let user = User::new(&host);
     let mut daemon = user.starts_daemon("", &[]);
     assert_says(&user.ok(&["info"]), &["Mode: user namespace", "/run/user/1717/vswitch/vswitchd.sock"]);
-    // With sudo, root inherits the user's variables. The user's links must not lead root's commands anywhere.
+    // Under sudo, root inherits the user's environment. Root's commands must not follow symlinks that the user controls.
     user.does(&["sh", "-ec", "mkdir /tmp/own/vswitch; ln -s /etc/passwd /tmp/own/vswitch/vswitchd.sock"]);
-    // Nor may they behind a link of root's.
+    // That also applies if a symlink owned by root points to the user's symlink.
     user.does(&["ln", "-s", "/run/real", "/tmp/own/way"]);
     host.sh("mkdir -p /run/real/vswitch; touch /run/real/vswitch/vswitchd.sock; ln -s /tmp/own/way /run/way");
     for directory in ["/run/user/1717", "/tmp/own", "/run/way"] {
@@ -59,10 +59,10 @@ fn a_user_has_containers_with_names_and_ports() {
         });
     };
     is_served("a container");
-    // The further ids of the user are those of other users inside.
+    // The user's subordinate IDs provide the other users inside the container.
     assert!(user.ok(&["run", "--rm", "-u", "1234", "id", "-u"]).starts_with("1234"));
 
-    // Containers go on without the daemon, and the next one finds them.
+    // Containers keep running without the daemon, and the next daemon finds them.
     daemon.signal("KILL");
     daemon.wait();
     let mut daemon = user.starts_daemon("", &[]);
@@ -81,8 +81,8 @@ fn daemons_on_three_loopback_addresses_are_three_hosts() {
     super::three_daemons_are_three_hosts(&User::new(&host));
 }
 
-/// A source of further ids, as a directory service provides one for shadow's programs (nsswitch.conf(5), `subid`). It gives the
-/// user `lab` two ranges.
+/// Script that builds a source of subordinate IDs, like one that a directory service provides to the shadow tools
+/// (nsswitch.conf(5), `subid`). It gives the user `lab` two ranges.
 const DIRECTORY_SERVICE: &str = r#"
 mkdir /run/own/lib
 cat >/run/own/ids.c <<'END'
@@ -141,12 +141,12 @@ fn a_missing_right_is_named_with_its_remedy() {
     host.sh("chmod 0666 /run/own/tun");
     refused(&["env", "-u", "XDG_RUNTIME_DIR", "/mnt/vswitchd"], "XDG_RUNTIME_DIR or HOME is not set");
     refused(&["/mnt/vswitchd", "--rootless=docker"], "systemctl --user start docker");
-    // The limit holds in one user namespace and below, so it is set in another one than the machine's.
+    // The limit applies to a user namespace and its descendants, so set it in a nested namespace instead of the machine's.
     let none = "echo 0 >/proc/sys/user/max_user_namespaces; exec /mnt/vswitchd --rootless=on";
     let inside = ["unshare", "--user", "--map-root-user", "sh", "-ec", none];
     refused(&inside, "sysctl user.max_user_namespaces=");
 
-    // Without further ids it works, for programs that stay the user.
+    // Without subordinate IDs, containers still work as long as they do not switch users.
     host.sh(": >/etc/subuid; echo 1 0 >/proc/sys/net/ipv4/ping_group_range; mkdir -p /run/systemd/system");
     let mut daemon = user.starts_daemon("", &[]);
     assert!(daemon.output().contains("usermod --add-subuids"), "{}", daemon.output());
@@ -158,12 +158,12 @@ fn a_missing_right_is_named_with_its_remedy() {
     {
         assert_eq!(missing.lines().filter(|line| line.contains(remedy)).count(), 1, "{remedy}: {missing}");
     }
-    // Who publishes a port below 1024 is told then.
+    // `doctor` does not warn about ports below 1024, because publishing such a port reports the problem.
     let found = user.ctl(&["doctor"]).stdout;
     assert_says(&found, &["Warnings:\n", "get subordinate IDs", "ping_group_range=", "enable-linger"]);
     assert!(!found.contains("ip_unprivileged_port_start"), "{found}");
 
-    // With all rights there is nothing to say.
+    // With all permissions in place, there are no warnings.
     daemon.signal("TERM");
     daemon.wait();
     host.sh("cat /etc/subgid >/etc/subuid; rm -r /run/systemd
@@ -172,7 +172,7 @@ fn a_missing_right_is_named_with_its_remedy() {
     let _daemon = user.starts_daemon("", &[]);
     assert_eq!(warnings(), "");
 
-    // It has no rights over the containers of others.
+    // The daemon has no access to other users' containers.
     let other = Process::spawn(&host, &["unshare", "--net", "sleep", "100000"]);
     let refused = user.ctl(&["adopt", "--pid", &other.pid().to_string(), "--name=other"]);
     assert_eq!((refused.code, refused.stderr.lines().count()), (2, 1), "{refused:?}");

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::systemd::{IMAGE_ROOT, Systemd};
 
-/// Prints what a process finds in its container, as lines of `KEY: VALUE`.
+/// Script that prints a process's environment and limits inside its container, as `KEY: VALUE` lines.
 const PROBE: &str = r#"
 echo "umask: $(umask)"
 echo "id: $(id -u) $(id -G)"
@@ -23,7 +23,7 @@ awk '$2 ~ "^/(dev|dev/(mqueue|pts|shm)|proc/sys|sys|sys/fs/cgroup|run/.*/tmp)$" 
 grep -r . /proc/sys/net /proc/sys/fs/mqueue /proc/sys/kernel/shm* /proc/sys/kernel/msg* 2>/dev/null | sed 's/:/: /'
 "#;
 
-/// Beginnings of the keys whose values are meant to differ. docs/containers.md lists them.
+/// Prefixes of the keys whose values intentionally differ from Docker. docs/containers.md lists them.
 const INTENDED: &[&str] = &[
     "Cap",
     "Max core file size",
@@ -34,7 +34,7 @@ const INTENDED: &[&str] = &[
     "/etc/mtab",
     "mount /sys/fs/cgroup",
     "/proc/sys/net/ipv6/conf/eth0/accept_ra",
-    // Random for each namespace.
+    // This value is random for each namespace.
     "/proc/sys/net/ipv4/tcp_fastopen_key",
 ];
 
@@ -103,8 +103,8 @@ fn a_container_has_the_defaults_of_a_docker_container() {
     assert_eq!(machine.sh(&format!("stat -c %a {IMAGE_ROOT}/tmp")), "1777\n");
     machine.sh("vswitchctl run --rm -u nobody -v /srv/new/data:/run/app/data -- ls /run/app/data /dev/net");
 
-    // The container's scope has the device policy of the service. No driver has the major number 60, so without a policy the error
-    // would be another one.
+    // The container's scope has the same device policy as the service. No driver uses major number 60, so without a policy the
+    // error would be different.
     let open_device = "sh -c 'mknod /dev/other c 60 0 && : </dev/other'";
     for run in ["docker run --rm busybox", "vswitchctl run --rm --"] {
         let output = machine.run(&format!("{run} {open_device}"));

@@ -6,14 +6,14 @@ use vswitch_tests::systemd::{PACKAGE, Systemd};
 
 const README: &str = include_str!("../../../README.md");
 
-/// Prints the files, units, control groups, processes, interfaces and group of vswitch.
+/// Script that prints vswitch's files, units, cgroups, processes, interfaces and group.
 const LEFT: &str = r"
     find /etc /opt /run /usr /var /sys/fs/cgroup -name '*vswitch*' -not -path '/run/systemd/units/*'
     systemctl list-units --all --plain --no-legend 'vswitch*'
     { ps -eo comm; ip -o link; cat /etc/group /proc/mounts; } | grep '^vswitch\|: vsw\| /run/vswitch' || true
     tc qdisc show | grep clsact || true";
 
-/// Types the commands of the README, with the package that is already built. Returns the output of the last one.
+/// Runs the commands from the README, using the prebuilt package. Returns the output of the last command.
 fn follow_readme(machine: &Systemd) -> String {
     let mut output = String::new();
     for typed in Page::read(README).commands().filter(|typed| !typed.command.starts_with("make ")) {
@@ -68,7 +68,7 @@ fn the_readme_a_reinstallation_and_a_purge_without_docker() {
     reinstall_under_traffic(&machine);
     assert_quiet_journal(&machine);
 
-    // Linux 6.1 and 6.12 get epoll as well.
+    // Block io_uring to test epoll, which the daemon also uses on Linux 6.1 and 6.12.
     machine.sh("mkdir /etc/systemd/system/vswitchd.service.d; cd /etc/systemd/system/vswitchd.service.d
                 printf '[Service]\\nSystemCallFilter=~io_uring_setup\\n' >no-uring.conf
                 systemctl daemon-reload; systemctl restart vswitchd; rm -r $PWD");
@@ -90,7 +90,7 @@ fn docker_is_told_why_the_daemon_cannot_start() {
     machine.install_package();
     machine.import_image();
     machine.sh("docker network create -d vswitch blue");
-    // Without an answer, Docker would wait for minutes.
+    // Docker would wait for minutes if the plugin socket did not respond.
     let run = "timeout 100 docker run --rm --net blue busybox true";
     for (file, typo, named) in [
         ("/etc/vswitch/vswitchd.toml", "mut = 1400", "/etc/vswitch/vswitchd.toml: line "),
@@ -98,7 +98,7 @@ fn docker_is_told_why_the_daemon_cannot_start() {
     ] {
         machine.sh(&format!("echo '{typo}' >>{file}; ! systemctl restart vswitchd"));
         assert_says(&machine.run(run).stderr, &["vswitchd cannot start: ", named]);
-        // An engine that starts meanwhile has to activate the plugin first.
+        // If Docker restarts in the meantime, it has to activate the plugin first.
         machine.sh("systemctl reset-failed docker; systemctl restart docker");
         assert_says(&machine.run(run).stderr, &["vswitchd cannot start: ", named]);
         machine.sh(&format!("sed -i '$d' {file}; systemctl restart vswitchd; {run}"));

@@ -2,8 +2,8 @@
 
 use vswitch_tests::systemd::Systemd;
 
-/// A server that needs two seconds and its network to stop cleanly. It records in /mnt what happens to it and to its worker, which
-/// must not get a signal from anyone else. The argument is the name of its stop signal.
+/// A server that needs two seconds and a working network to stop cleanly. It records in /mnt what happens to it and to its
+/// worker, which must not be signaled by anyone else. Its first argument is the name of its stop signal.
 const SERVER: &str = r#"
 note() { echo "$1" >>/mnt/notes; }
 trap 'note "unexpected TERM"' TERM
@@ -14,7 +14,7 @@ note started
 while :; do wait; sleep 0.1; done
 "#;
 
-/// Returns the command that starts [`SERVER`] with its notes in /srv/NAME, and waits until it is ready.
+/// Builds a script that starts [`SERVER`] with its notes in /srv/NAME and waits until it is ready.
 fn run_server(name: &str, signal: &str, flags: &str) -> String {
     format!(
         "vswitchctl network create net-{name}
@@ -43,18 +43,18 @@ fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
     machine.write("/srv/server", SERVER);
     machine.sh(&run_server("plain", "TERM", ""));
     machine.sh(&run_server("again", "USR1", "--restart always"));
-    // Older versions left their containers in the daemon's unit.
+    // Simulate a container from an older version, which left its containers in the daemon's unit.
     machine.sh(&run_server("unscoped", "HUP", ""));
     machine.sh("scope=$(systemctl whoami $(vswitchctl inspect --format '{{.State.Pid}}' unscoped))
                 cd /sys/fs/cgroup/system.slice
                 for pid in $(cat $scope/cgroup.procs); do echo $pid >vswitchd.service/cgroup.procs; done");
     machine.wait_for("! systemctl list-units '*.scope' | grep unscoped");
     machine.sh("vswitchctl run -d --name deaf --stop-timeout 1 -- sleep 100000");
-    // It exits long before the daemon does, which must not start it again.
+    // This container exits long before the daemon does, and the daemon must not restart it.
     machine.sh("vswitchctl run -d --name quick --init --restart unless-stopped -v /srv/quick:/mnt -- \
                 sh -c 'echo started >>/mnt/notes; exec sleep 100000'");
     machine.wait_for("test -s /srv/quick/notes");
-    // It uses up its only retry before the shutdown.
+    // This container uses up its only retry before the shutdown.
     machine.sh("vswitchctl run -d --name retried --init --restart on-failure:1 -v /srv/retried:/mnt -- \
                 sh -c 'echo started >>/mnt/notes; [ $(wc -l </mnt/notes) != 1 ] && exec sleep 100000'");
     machine.wait_for("[ $(wc -l </srv/retried/notes) = 2 ]");

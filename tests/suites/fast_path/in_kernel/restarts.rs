@@ -57,7 +57,7 @@ fn no_ping_is_lost_while_daemons_restart() {
             cluster.labs[index].log()
         );
     }
-    // The earlier programs are gone: they would still forward for a port that is slow now.
+    // The old eBPF programs must be gone, or they would keep forwarding for a port that has moved to the slow path.
     let one = &cluster.labs[0];
     one.ok(&["impair", "set", "a:net", "--loss=100%"]);
     for target in &targets[..2] {

@@ -1,5 +1,5 @@
-//! The way of frames between two hosts as `trace` tells it, beside what the kernel and the workers then do. While the sender's daemon
-//! stands still, only frames that the kernel forwards leave its containers.
+//! Compares the path that `trace` predicts for frames between two hosts with what the kernel and the workers really do. While the
+//! sender's daemon is paused, only frames on the fast path leave its containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -14,7 +14,7 @@ use vswitch_tests::packet::{ETHERTYPE, Packet, frame};
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Lab};
 
-/// Frames of both hosts.
+/// Total number of frames sent from both hosts.
 const FRAMES: u16 = 200;
 
 /// Networks, each with an option.
@@ -24,7 +24,7 @@ const NETWORKS: [(&str, &str); 3] = [
     ("strict", "vswitch.port-security=strict"),
 ];
 
-/// Containers of each host: the beginning of the name, the network, and the limit.
+/// Containers on each host: name prefix, network and rate limit.
 const CONTAINERS: [[&str; 3]; 4] = [
     ["free", "open", "--rate=0"],
     ["limited", "open", "--rate=1gbit"],
@@ -32,7 +32,7 @@ const CONTAINERS: [[&str; 3]; 4] = [
     ["strict", "strict", "--rate=0"],
 ];
 
-/// Address that no container has, and that none sends from.
+/// A MAC address that no container has or sends from.
 const NOBODY: MacAddr = MacAddr([6, 0, 0, 0, 0, 9]);
 
 struct Station {
@@ -59,7 +59,7 @@ impl Station {
     }
 }
 
-/// A frame with what a trace says of it.
+/// A frame, with the outcome that `trace` predicts for it.
 #[derive(Debug)]
 struct Traced {
     from: usize,
@@ -70,7 +70,7 @@ struct Traced {
     drop: Option<(usize, String)>,
 }
 
-/// A frame without an answer, mostly from the sender's own addresses. The number makes it unique.
+/// Builds a random frame that causes no reply, usually with the sender's own addresses. `number` makes the frame unique.
 fn random_frame(random: &mut StdRng, number: u16, sender: &Station, members: &[Station]) -> Vec<u8> {
     let neighbors: Vec<&Station> = members.iter().filter(|member| member.network == sender.network).collect();
     let [receiver, other] = [(); 2].map(|()| neighbors[random.random_range(0..neighbors.len())]);
@@ -117,8 +117,8 @@ fn trace(lab: &Lab, from: usize, frame: Vec<u8>, members: &[Station]) -> Traced 
     Traced { from, frame, is_fast, receivers, drop: told.drop.map(|drop| (host, drop.reason)) }
 }
 
-/// Waits until these frames, and no others, have arrived where their traces say. `seen` has all that have arrived up to now, each with
-/// its receiver.
+/// Waits until exactly the frames selected by `is_there` have arrived where their traces predict. `seen` holds the frames that
+/// have arrived so far, each with its receiver.
 fn wait_for(
     all: &[Traced],
     members: &[Station],
@@ -131,7 +131,7 @@ fn wait_for(
     eventually("the frames arrive", || {
         for (to, member) in members.iter().enumerate() {
             for frame in member.socket.drain() {
-                // The container's own system may send something, too.
+                // Ignore frames that the container's kernel sends on its own.
                 if let Some(number) = all.iter().position(|traced| traced.frame == frame) {
                     assert!(seen.insert((number, to)), "{} gets this twice: {:?}", member.name, all[number]);
                 }
@@ -181,7 +181,7 @@ fn frames_between_hosts_take_the_way_that_a_trace_tells() {
     let (mut seen, mut counted) = (BTreeSet::new(), drops(&cluster));
     for (host, lab) in cluster.labs.iter().enumerate() {
         lab.pause();
-        // When those are there that the kernel forwards, so would be any other that it should not have.
+        // Send the slow-path frames first. If the kernel wrongly forwarded one, it would arrive before the fast-path frames.
         for is_fast in [false, true] {
             let next = all.iter().filter(|traced| host_of(traced) == host && traced.is_fast == is_fast);
             next.for_each(|traced| members[traced.from].socket.send(&traced.frame).unwrap());

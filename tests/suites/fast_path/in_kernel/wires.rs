@@ -21,7 +21,7 @@ use super::{ALONE, Stream, lab, path};
 /// Address of the end that is connected second.
 const SECOND: &str = "192.0.2.2";
 
-/// Two containers with a wire between them, which is `eth1`.
+/// Starts two containers that are connected by a wire on `eth1`.
 fn wired(options: &[&str]) -> Lab {
     let lab = lab("veth");
     lab.ok(&[&["network", "create", "--wire"], options, &["r1-r2"]].concat());
@@ -40,17 +40,17 @@ fn paths(lab: &Lab) -> [String; 2] {
     ["r1", "r2"].map(|name| path(lab, name))
 }
 
-/// An end of the wire.
+/// Opens a packet socket on one end of the wire.
 fn end(lab: &Lab, container: &str) -> Packet {
     Packet::open(&lab.netns(container), "eth1")
 }
 
-/// A frame for all that has these bytes.
+/// Builds a broadcast frame that contains `words`.
 fn told(words: &str) -> Vec<u8> {
     frame(MacAddr::BROADCAST, MacAddr([2, 0, 0, 0, 0, 7]), ETHERTYPE, words.as_bytes())
 }
 
-/// Sends a frame until it arrives: an interface that got its carrier back may take a moment.
+/// Resends a frame until it arrives, because an interface may need a moment after its carrier returns.
 fn wait_until_passes(out: &Packet, into: &Packet, words: &str) {
     eventually(words, || {
         out.send(&told(words))?;
@@ -196,7 +196,7 @@ fn an_end_that_moves_to_another_wire_leaves_the_first_ones_frames_behind() {
     thread::scope(|scope| {
         scope.spawn(|| {
             while runs.strong_count() > 0 {
-                // While there is no other end, it may be refused.
+                // The send may fail while the wire has no other end.
                 let _ = sender.send(&told("<of the first wire>"));
                 thread::sleep(Duration::from_micros(50));
             }

@@ -20,7 +20,8 @@ use super::lab;
 const MODES: [Mode; 2] = [Mode::Native, Mode::Generic];
 const LAST: &[u8] = b"<the last bytes>";
 
-/// Attaches the program in each mode, causes traffic that ends with [`LAST`], and checks that the program saw all that arrived.
+/// Attaches the XDP program in each mode, generates traffic that ends with [`LAST`], and checks that the program saw every frame
+/// that arrived.
 fn assert_sees_all(netns: &Path, own: MacAddr, mut traffic: impl FnMut()) {
     for mode in MODES {
         xdp::attach(netns, "eth0", mode, Action::Pass).unwrap();
@@ -38,7 +39,7 @@ fn assert_sees_all(netns: &Path, own: MacAddr, mut traffic: impl FnMut()) {
     }
 }
 
-/// Sends enough for segmentation offload to be used, and then [`LAST`] in a segment of its own.
+/// Sends enough data to trigger segmentation offload, and then [`LAST`] in a separate segment.
 fn transfer(from: &mut TcpStream, to: &mut TcpStream) {
     to.set_read_timeout(Some(DEADLINE)).unwrap();
     for bytes in [&[7; 30_000][..], LAST] {
@@ -105,7 +106,7 @@ fn xdp_filters_from_the_moment_it_is_attached_whatever_the_daemon_does() {
     lab.pause();
     check("is paused");
     lab.kill9();
-    // The kernel ends direct delivery in a work item, just after the process has ended.
+    // The kernel disables direct delivery in a work item, shortly after the daemon has exited.
     let before = relayed(&lab);
     wait_until("frames take the relay", || passes() && relayed(&lab) > before, |is_relayed| *is_relayed);
     check("is dead");
@@ -114,7 +115,8 @@ fn xdp_filters_from_the_moment_it_is_attached_whatever_the_daemon_does() {
     assert!(!passes(), "a new daemon bypasses a program that was attached before its start");
 }
 
-/// Number of frames that the host ends in the fabric have transmitted, which frames that are delivered directly are not.
+/// Returns the number of frames transmitted by the veth peers in the fabric namespace. Directly delivered frames are not
+/// included.
 fn relayed(lab: &Lab) -> u64 {
     let links = lab.sh(&format!("nsenter --net={FABRIC} ip -json -statistics link show type veth"));
     let links: Vec<serde_json::Value> = serde_json::from_str(&links).unwrap();

@@ -1,4 +1,4 @@
-//! Segments that the kernel's programs leave to the host, such as those in fragments.
+//! TCP segments that the eBPF programs pass to the host's stack, such as fragmented segments.
 
 use vswitch_tests::outside::SERVER;
 use vswitch_tests::wait::wait_until;
@@ -6,13 +6,13 @@ use vswitch_tests::wait::wait_until;
 use super::{exchange_some, flows, pair, site};
 use crate::gateway::site::{Site, exchange};
 
-/// Has a router cut what the distant machine sends from here on.
+/// Makes the router fragment the packets that the external host sends.
 pub fn cut_packets(site: &Site) {
     site.outside.distant().sh("echo 1 > /proc/sys/net/ipv4/ip_no_pmtu_disc");
     site.outside.set_path_mtu(1300);
 }
 
-/// Number of packets that the machine has put together from fragments.
+/// Returns the number of packets that the machine has reassembled from fragments.
 pub fn reassembled(site: &Site) -> u64 {
     let text = site.lab.sh("nstat -az IpReasmOKs | tail -1");
     let count = text.split_whitespace().nth(1).and_then(|count| count.parse().ok());
@@ -27,16 +27,17 @@ fn a_stream_in_fragments_arrives() {
     assert_eq!(path, "kernel");
     exchange(&inner, &outer, 4 << 20);
     assert!(reassembled(&site) > 1000, "{} packets in fragments", reassembled(&site));
-    // Its end may have come in fragments, too.
+    // The FIN may have arrived in fragments too.
     drop((inner, outer));
     wait_until("the flow is gone", || flows(&site), Vec::is_empty);
 }
 
-/// Only packets of IPv4 are cut on their way. For the host, it is the same if another program keeps whole ones for it.
+/// Routers only fragment IPv4. A tc filter that passes whole packets to the host's stack has the same effect for both IP
+/// versions.
 #[test]
 fn segments_that_others_keep_for_the_host_arrive() {
     let site = site();
-    // Otherwise their checksums are left to a card that is not there.
+    // Disable checksum offload, because there is no real NIC to complete the checksums.
     site.outside.distant().sh("ethtool -K w0 tx off >/dev/null");
     for server in SERVER {
         let (path, inner, outer) = pair(&site, server);

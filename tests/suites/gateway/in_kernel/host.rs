@@ -1,4 +1,4 @@
-//! The host's shaping, firewall and connection tracking beside connections that the kernel carries.
+//! How the host's traffic shaping, firewall and conntrack interact with offloaded connections.
 
 use std::net::{SocketAddr, TcpStream};
 use std::thread;
@@ -17,14 +17,14 @@ use crate::gateway::datagrams_in_kernel::counted;
 use crate::gateway::load::repeated;
 use crate::gateway::site::{Site, exchange, patient};
 
-/// Disciplines that let 40 Mbit/s leave. Not every kernel has both.
+/// Qdiscs that limit outbound traffic to 40 Mbit/s. Not every kernel has both.
 const SHAPERS: [&str; 2] = [
     "tc qdisc add dev w0 root tbf rate 40mbit burst 32kb latency 100ms",
     "tc qdisc add dev w0 root handle 1: htb default 1
      tc class add dev w0 parent 1: classid 1:1 htb rate 40mbit burst 32kb",
 ];
 
-/// Bytes that have left by the host's interface, and the number of packets that had to wait for their turn.
+/// Returns the number of bytes sent through the host's qdisc, and the number of packets that it delayed.
 fn shaped(site: &Site) -> [u64; 2] {
     let text = site.lab.sh("tc -s -j qdisc show dev w0 root");
     let found: Value = serde_json::from_str(&text).unwrap();
@@ -34,7 +34,7 @@ fn shaped(site: &Site) -> [u64; 2] {
 #[test]
 fn an_upload_obeys_the_shaping_of_the_hosts_interface() {
     const BYTES: usize = 4 << 20;
-    // They take 0.84 s at that rate, without their headers.
+    // The payload alone takes 0.84 s at that rate.
     const SHORTEST: Duration = Duration::from_millis(800);
     let site = site();
     if !SHAPERS.iter().any(|shaper| site.lab.run(&["sh", "-ec", shaper]).code == 0) {
@@ -57,7 +57,7 @@ fn an_upload_obeys_the_shaping_of_the_hosts_interface() {
     }
 }
 
-/// Hooks of the firewall, and where port 7003 of a server is in the packets there.
+/// Netfilter hooks, each with the field that holds the server's port 7003 in the packets at that hook.
 const HOOKS: [(&str, &str); 5] = [
     ("output", "dport"),
     ("postrouting", "dport"),
@@ -83,19 +83,19 @@ fn the_hosts_firewall_sees_only_the_first_packet() {
     let outer = patient(listener.accept().unwrap().0);
     assert_eq!(path_to(&site, to), "kernel");
     let first = seen();
-    // The container may have sent it again.
+    // The container may have retransmitted its SYN.
     assert!(first[0] > 0 && first == [first[0], first[0], 0, 0, 0], "{first:?}");
     exchange(&inner, &outer, 1 << 20);
     assert_eq!(seen(), first);
 }
 
-/// Makes the host's connection tracking forget all connections of IPv4.
+/// Python script that flushes all IPv4 conntrack entries on the host.
 const FORGET: &str = "import socket,struct
 s=socket.socket(socket.AF_NETLINK,socket.SOCK_RAW,12)
 s.send(struct.pack('=IHHIII',20,0x102,5,0,0,2))
 s.recv(100)";
 
-/// Fills it with connections that it does not give up for new ones.
+/// Python script that fills the conntrack table with entries that cannot be evicted.
 const FILL: &str = r"import socket,struct
 def attribute(kind,*parts):
     value=b''.join(parts)
@@ -115,7 +115,7 @@ for first in range(0,most,400):
     many=range(first,first+400)
     s.send(b''.join(entry.replace(b'NEAR',struct.pack('>I',(11<<24)+at)) for at in many))";
 
-/// As on a router with many connections. For the sender of the first packet, there is no difference to a rule that forbids it.
+/// Simulates a router with a full conntrack table. To the sender of a SYN, that looks the same as a rule that drops it.
 #[test]
 fn a_connection_waits_for_room_in_the_hosts_connection_tracking() {
     let site = site();
@@ -141,8 +141,8 @@ fn a_connection_waits_for_room_in_the_hosts_connection_tracking() {
     assert_eq!(path_to(&site, to), "kernel");
 }
 
-/// Translates the address of a service for the host's sockets alone, as the eBPF programs of Cilium and Calico do. What a container has
-/// sent has one hop less left.
+/// Script that applies DNAT to a service address only for the host's own sockets, as the eBPF programs of Cilium and Calico do.
+/// It matches on the TTL, which is one lower for packets from a container.
 const ONLY_FOR_SOCKETS: &str = "nft add table ip t
     nft 'add chain ip t o { type nat hook output priority -100; }'
     nft add rule ip t o ip daddr 203.0.113.202 tcp dport 7001 ip ttl 64 dnat to 203.0.113.80:7000";
@@ -166,7 +166,7 @@ fn a_service_that_answers_only_sockets_is_left_to_them() {
     let before = repeated(&netns);
     (0..3).for_each(|_| connect());
     assert_eq!(repeated(&netns), before, "later connections wait, too");
-    // A destination that no socket reaches either is not one of sockets.
+    // If a socket cannot reach the destination either, later connections are offloaded again.
     let silent = SocketAddr::new(SILENT[0], 7002);
     let has = |path: &str| flows(&site).iter().any(|flow| flow.remote == Some(silent) && flow.path == path);
     let _attempt = inside(&netns, || begin(silent));

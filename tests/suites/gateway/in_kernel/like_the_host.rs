@@ -24,7 +24,7 @@ mod firewalls;
 mod packages;
 mod routes;
 
-/// Time for which a packet that must not arrive is awaited. What must arrive is awaited for much longer.
+/// Time to wait for a packet that must not arrive. Packets that must arrive get a much longer timeout.
 const SILENCE: Duration = Duration::from_millis(400);
 
 /// The outcome for an open connection when both ends send.
@@ -44,19 +44,20 @@ enum New {
     Works,
     Hangs,
     Refused,
-    /// It fails with another error.
+    /// The attempt fails with any other error.
     Fails,
 }
 
 struct Case {
-    /// Scripts for the host.
+    /// Scripts that apply and undo the change on the host.
     change: &'static str,
     undo: &'static str,
     /// The outcome for open connections, and for new ones from and to the host.
     open: Open,
     outbound: New,
     inbound: New,
-    /// The reasons that `flow ls` may give for the container's open connections after the change. An empty one stands for the kernel path.
+    /// The reasons that `flow ls` may give for the container's open connections after the change. An empty reason means that the
+    /// connection is offloaded.
     reasons: &'static [&'static str],
 }
 
@@ -64,7 +65,7 @@ struct Case {
 struct Subject {
     name: String,
     netns: PathBuf,
-    /// Its server, and the address at which the remote end reaches that.
+    /// The subject's server, and the address at which the remote end reaches it.
     listener: TcpListener,
     public: SocketAddr,
     /// The remote end's server.
@@ -86,7 +87,7 @@ struct Pair {
     far: TcpStream,
 }
 
-/// The host and a container, whose servers are at ports 8081 and 8080 of the host.
+/// The two sides of the comparison: the host with a server on port 8081, and a container with a server published on port 8080.
 struct Comparison {
     site: Site,
     remote_netns: PathBuf,
@@ -100,7 +101,7 @@ impl Comparison {
         Comparison::with(site, netns, &SERVER)
     }
 
-    /// Compares connections with these addresses of a remote end.
+    /// Sets up a comparison that connects to the given remote addresses.
     fn with(site: Site, remote_netns: PathBuf, remotes: &[IpAddr]) -> Comparison {
         site.run("web", &["--net=net", "-p", "8080:80"]);
         let mut subjects = Vec::new();
@@ -139,7 +140,7 @@ impl Comparison {
         attempts
     }
 
-    /// Opens a connection from and to each subject. The container's are offloaded.
+    /// Opens a connection from and to each subject, and waits until the container's connections are offloaded.
     fn offloaded_pairs(&self) -> Vec<Pair> {
         eventually("the kernel carries the connections", || {
             let pairs: Vec<Pair> = self.attempts().into_iter().map(Attempt::accept).collect();
@@ -153,7 +154,7 @@ impl Comparison {
         })
     }
 
-    /// Returns the reasons that `flow ls` gives for the container's connections among these.
+    /// Returns the reasons that `flow ls` gives for the container's connections in `pairs`.
     fn reasons(&self, pairs: &[Pair]) -> Vec<String> {
         let ends: Vec<_> =
             pairs.iter().map(|pair| (pair.far.local_addr().ok(), pair.near.local_addr().ok())).collect();
@@ -168,7 +169,7 @@ impl Comparison {
             eprintln!("case: {}", case.change);
             let pairs = self.offloaded_pairs();
             self.site.lab.sh(case.change);
-            // Connections that go on look the same before and after their check.
+            // Allow time for the daemon's check, which has no visible effect on connections that stay offloaded.
             thread::sleep(SILENCE);
             let is_checked =
                 |reasons: &Vec<String>| reasons.iter().all(|found| case.reasons.contains(&&**found));
@@ -249,7 +250,7 @@ impl<'a> Attempt<'a> {
 }
 
 impl Pair {
-    /// Sends one byte in each direction. An error shows when the connection is read.
+    /// Sends one byte in each direction. Any error is reported by the next read.
     fn send(&self) {
         for mut end in [&self.near, &self.far] {
             let _ = end.write_all(b"?");
@@ -276,7 +277,7 @@ impl Pair {
         assert_eq!(seen, expected, "{}: sent and received", self.name);
     }
 
-    /// Reads the two bytes, and goes on as [`Pair::finish`] does.
+    /// Reads the two bytes, and then continues with [`Pair::finish`].
     fn resume(self) {
         for mut end in [&self.near, &self.far] {
             end.read_exact(&mut [0]).unwrap();

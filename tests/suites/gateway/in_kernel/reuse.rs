@@ -1,4 +1,4 @@
-//! Connections that get the ends or the socket of one that is over.
+//! New connections that reuse the addresses and ports, or the socket, of a closed connection.
 
 use std::io::{Read, Write};
 use std::{fs, thread};
@@ -12,24 +12,24 @@ use super::{connect_from, connect_within, exchange_some, flows, forge, path_to, 
 use crate::gateway::load::repeated;
 use crate::gateway::site::{Site, patient, reset};
 
-/// Most flows of a container that is alone: a quarter of the daemon's descriptors.
+/// Maximum number of flows for a single container, which is a quarter of the daemon's file descriptors.
 const FLOWS: u16 = 128;
 
-/// As [`site`], with little room for flows.
+/// Like [`site`], but with a low limit on flows.
 fn small_site() -> Site {
     let mut site = Site::with(&["--workers=1", "--gateway=auto"]);
     site.lab.term();
     site.lab.limit_descriptors((4 * FLOWS).into());
     site.lab.start();
     site.run("c", &["--net=net"]);
-    // The tests choose ports below these, which no closed connection of the container may have.
+    // The tests pick source ports below this range, so that they cannot collide with the container's closed connections.
     let set_range = || fs::write("/proc/sys/net/ipv4/ip_local_port_range", "50000 60000");
     inside(&site.lab.netns("c"), set_range).expect("root may set it");
     wait_until_ready(&site);
     site
 }
 
-/// Each port is used again just after its last connection has given way, when that is not cleared away yet.
+/// Each port is reused right after its previous connection was evicted, before the cleanup has finished.
 #[test]
 fn ends_are_used_again_just_after_their_connection_has_given_way() {
     const PORTS: u16 = FLOWS + 2;
@@ -54,13 +54,13 @@ fn ends_are_used_again_just_after_their_connection_has_given_way() {
         assert!(outer.read(&mut seen).is_err(), "the reset arrives");
     }
     assert_eq!(repeated(&netns), 0);
-    // A socket carries a connection whose ends are being cleared at that very moment.
+    // A connection is proxied through a socket if it arrives at the very moment that its predecessor is being cleaned up.
     let translated = site.lab.stats().gateway.translated_flows - before;
     let most = CONNECTIONS - 40;
     assert!(translated >= most.into() && with_own_port >= most, "{translated}, {with_own_port}");
 }
 
-/// No container may have more flows than are left for the others, so many have to give way at once.
+/// A container may not have more flows than remain free for the others, so many closed connections must be evicted at once.
 #[test]
 fn closed_connections_make_room_after_another_container_has_taken_some() {
     let site = small_site();
@@ -75,7 +75,7 @@ fn closed_connections_make_room_after_another_container_has_taken_some() {
     assert_eq!((repeated(&c), site.dropped("egress_flows")), (0, 0));
 }
 
-/// Packets that come to a socket show that the host sends the answers of its connection elsewhere.
+/// The daemon treats a packet on a connection's host socket as a sign that replies bypass the eBPF programs.
 #[test]
 fn a_packet_for_the_last_connection_of_a_socket_does_not_count_against_the_next_one() {
     const PORT: u16 = 43_210;
@@ -92,7 +92,7 @@ fn a_packet_for_the_last_connection_of_a_socket_does_not_count_against_the_next_
     wait_until("the connection is over", || flows(&site), |flows| !flows.iter().any(is_open));
     forge(&site, [to, from], 0, SYN);
 
-    // The next one has no answer for a while.
+    // The next connection gets no reply for a while.
     site.outside.set_cut(true);
     let before = repeated(&netns);
     thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! A user's own Docker engine, started by rootlesskit, with the user's daemon as its plugin.
+//! Rootless Docker, started by rootlesskit, with the same user's daemon as its plugin.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,10 +14,10 @@ use vswitch_tests::wait::{eventually, wait_until};
 
 const SOCKET: &str = "unix:///run/user/1717/docker.sock";
 
-/// Debian has the script in a directory for examples.
+/// Path of the script that starts rootless Docker. Debian ships it in a contrib directory.
 const SCRIPT: &str = "/usr/share/docker.io/contrib/dockerd-rootless.sh";
 
-/// Address of the host's name server, and of a name that it knows.
+/// Address of the host's DNS server, and the address that it returns for a test name.
 const NAMES: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
 
@@ -64,7 +64,7 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
     let daemon = user.starts_daemon("", &["--rootless=docker", "--listen=127.0.0.1:7946", "--node-name=one"]);
     let (_second, second) = other.starts_node(2);
 
-    // A network of this host, with a published port.
+    // Test a local network with a published port.
     docker(&["network", "create", "-d", "vswitch", "blue"]);
     let server = "echo web >/index.html; exec httpd -f -p 80 -h /";
     docker(&["run", "-d", "--name=web", "--net=blue", "-p", "8080:80", "busybox", "sh", "-c", server]);
@@ -78,7 +78,7 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
     is_served(&[], "http://127.0.0.1:8080/");
     is_served(&["docker", "-H", SOCKET, "run", "--rm", "--net=blue", "busybox"], "http://web/");
 
-    // One of two hosts.
+    // Test an overlay network between two hosts.
     user.ok(&["cluster", "init"]);
     let token = user.ok(&["cluster", "token", "show", "-q"]);
     other.ok_at(&second, &["cluster", "join", "--token", token.trim(), "127.0.0.1:7946"]);
@@ -94,7 +94,7 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
     assert_eq!(other.ok_at(&second, &fetched), "web\n");
     docker(&["rm", "-f", "web"]);
 
-    // The engine's own file names a server that only the engine reaches.
+    // Docker's own resolv.conf names a DNS server that only Docker can reach.
     user.ok(&["run", "-d", "--name=lab", "sleep", "100000"]);
     let asked = ["exec", "lab", "busybox", "nslookup", "some.host.example"];
     eventually("a name of the host's server is found", || {
@@ -103,7 +103,7 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
         Ok(())
     });
 
-    // Labs have images of this engine.
+    // Labs can use images from this Docker Engine.
     let file = user.home("own.clab.yml");
     fs::write(host.path(&file), LAB).unwrap();
     let engine = format!("DOCKER_HOST={SOCKET}");

@@ -1,4 +1,4 @@
-//! Rights that a user's daemon has on the machine, and asks for.
+//! The privileges that a rootless daemon has and tries to use on the machine.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,11 +10,11 @@ use vswitch_tests::process::Process;
 use vswitch_tests::rootless::User;
 use vswitch_tests::wait::eventually;
 
-/// Programs with the setuid bit that may be executed: they map the further ids of a user.
+/// The only setuid programs that the daemon may execute. They map the user's subordinate IDs.
 const SETUID: [&str; 2] = ["newuidmap", "newgidmap"];
 
-/// Checks that no process of these users has rights on the machine itself: it has no capabilities, or is in a user namespace below the
-/// machine's, where they say nothing about the machine.
+/// Checks that no process of these users has privileges on the machine. Each process must either have no capabilities or run in a
+/// nested user namespace, where its capabilities do not apply to the machine.
 pub fn assert_unprivileged(host: &Host, users: &[u32]) {
     eventually("there are a daemon, shims and a command", || {
         let (below, beside) = check_unprivileged(host, users);
@@ -23,7 +23,7 @@ pub fn assert_unprivileged(host: &Host, users: &[u32]) {
     });
 }
 
-/// Returns the numbers of processes in user namespaces and beside them.
+/// Checks the processes once, and returns how many run inside and outside nested user namespaces.
 fn check_unprivileged(host: &Host, users: &[u32]) -> (u32, u32) {
     let own = fs::read_link(host.path("/proc/1/ns/user")).unwrap();
     let (mut below, mut beside) = (0, 0);
@@ -31,17 +31,17 @@ fn check_unprivileged(host: &Host, users: &[u32]) -> (u32, u32) {
         let status = fs::read_to_string(process.path().join("status")).unwrap_or_default();
         let value =
             |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim();
-        // Real, effective, saved and of the file system.
+        // The line holds the real, effective, saved and file system UID.
         let ids = value("Uid:").split('\t').filter_map(|id| id.parse::<u32>().ok()).collect::<Vec<_>>();
         if !ids.iter().all(|id| users.contains(id)) {
             assert!(!value("Name:").starts_with("vswitch"), "it has changed its user: {status}");
             continue;
         }
-        // It is just becoming the user.
+        // setpriv is in the middle of switching to the user.
         if value("Name:") == "setpriv" {
             continue;
         }
-        // A process that has ended has none.
+        // A process that has exited has no namespace.
         let Ok(namespace) = fs::read_link(process.path().join("ns/user")) else { continue };
         if namespace != own {
             below += 1;
@@ -55,7 +55,7 @@ fn check_unprivileged(host: &Host, users: &[u32]) -> (u32, u32) {
     (below, beside)
 }
 
-/// Calls of a trace by strace(1) that the kernel refused for lack of a right.
+/// Returns the system calls in an strace(1) log that failed with EPERM or EACCES.
 fn refused(trace: &str) -> BTreeSet<&str> {
     let lines = trace.lines().filter(|line| line.contains("= -1 EPERM") || line.contains("= -1 EACCES"));
     lines.map(|line| line.split_once(' ').map_or(line, |(_, call)| call.trim())).collect()

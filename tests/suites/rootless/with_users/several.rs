@@ -26,14 +26,14 @@ fn two_users_share_a_network_and_nothing_else() {
     assert_unprivileged(&host, &[1717, 1718]);
     drop(waits);
 
-    // The other user's daemon takes no commands.
+    // A user cannot send commands to the other user's daemon.
     let refused = two.ctl(&["-H", &format!("unix://{at_one}"), "ps"]);
     assert_eq!((refused.code, refused.stderr.lines().count()), (6, 1), "{refused:?}");
     assert!(refused.stderr.to_lowercase().contains("permission"), "{refused:?}");
-    // Its containers are not listed by one's own, nor can they be removed. (No id begins with the name.)
+    // A user's own daemon neither lists nor removes the other user's containers. (The name cannot match an ID prefix.)
     assert_eq!(two.ok_at(&at_two, &["ps", "-a", "--format={{.Names}}"]), "b\n");
     assert_eq!(two.ctl(&["-H", &format!("unix://{at_two}"), "rm", "-f", "x1"]).code, 3);
-    // Its files and processes are closed, although its home directory is open.
+    // The other daemon's files and processes are inaccessible, even though its user's home directory is readable.
     let pid = first.pid();
     let data = one.home("1");
     let container = fs::read_dir(host.path(&data).join("containers")).unwrap().flatten().next().unwrap();

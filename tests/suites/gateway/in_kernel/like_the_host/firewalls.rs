@@ -40,7 +40,7 @@ const DROPS_INPUT: Case = Case {
 
 const PASSES: Case = Case { open: Flows, outbound: Works, inbound: Works, reasons: KERNEL, ..DROPS_OUTPUT };
 
-/// Makes conntrack follow all connections.
+/// Script that makes conntrack track all connections.
 const TRACKS: &str =
     "nft 'table inet tracks { chain c { type filter hook input priority 0; ct state new counter; }; }'";
 
@@ -101,7 +101,7 @@ fn iptables_and_ss_stop_connections() {
 #[test]
 fn established_connections_pass_a_stateful_firewall() {
     let comparison = Comparison::new();
-    // Conntrack does not know the connections of the first case.
+    // The connections in the first case were opened before conntrack was active.
     let closed = Case {
         change: chain!("input priority 0", "ct state established accept; meta l4proto tcp drop"),
         inbound: Hangs,
@@ -153,7 +153,7 @@ fn rules_that_change_packets_apply_to_all_of_them() {
     assert_eq!(router.sh("nft list chain inet t c"), unchanged);
 }
 
-/// No offloaded packet passes conntrack, so its entry is all that makes a connection established.
+/// Offloaded packets bypass conntrack, so a connection only counts as established while its conntrack entry exists.
 #[test]
 fn a_ban_ends_connections_whose_conntrack_entries_are_deleted() {
     let mut comparison = Comparison::new();
@@ -181,13 +181,13 @@ fn idle_connections_are_offloaded_again_and_survive_the_daemon() {
     comparison.site.lab.sh(chain!("input priority 0", "tcp dport 9 drop; ct state invalid drop"));
     let pairs = comparison.offloaded_pairs();
     comparison.site.lab.sh("nft insert rule inet t c meta l4proto tcp counter");
-    // Only a probe's answer can be counted, since nothing else is sent.
+    // The counter can only see replies to probes, because nothing else is sent.
     let answers = || counted(&comparison.site, "inet t c");
     wait_until("each connection is probed", answers, |count| *count >= 4);
     wait_until("they are offloaded", || comparison.reasons(&pairs), |all| *all == [""; 4]);
     comparison.site.lab.kill9();
     pairs.iter().for_each(|pair| exchange_some(&pair.near, &pair.far));
-    // The next daemon applies what has changed in the meantime.
+    // The next daemon applies firewall changes that happened while no daemon was running.
     comparison.site.lab.sh("nft insert rule inet t c meta l4proto tcp drop");
     comparison.site.lab.start();
     wait_until("they are blocked", || comparison.reasons(&pairs), |all| *all == [BLOCKED[0]; 4]);

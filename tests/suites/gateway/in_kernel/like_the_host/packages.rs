@@ -1,4 +1,5 @@
-//! Debian's Docker, ufw and firewalld, each in its default configuration, leave the host plain.
+//! Checks that Debian's Docker, ufw and firewalld, each in its default configuration, still allow kernel offload (a "plain"
+//! host).
 
 use std::path::Path;
 
@@ -49,7 +50,7 @@ fn docker_leaves_the_host_plain() {
     let (earlier, lab) = (comparison.offloaded_pairs(), &comparison.site.lab);
     let mut engine = Process::spawn(lab, &["dockerd", "--data-root=/tmp/docker", "--storage-driver=vfs"]);
     engine.wait_for("API listen on");
-    // Its rules stay when it ends.
+    // Docker's firewall rules remain after it exits.
     let rules = lab.sh("iptables-save");
     assert!(rules.contains("MASQUERADE"), "{rules}");
     engine.signal("TERM");

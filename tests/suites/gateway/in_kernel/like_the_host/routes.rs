@@ -22,7 +22,7 @@ const PASSES: Case =
 const NO_ROUTE: Case =
     Case { open: OnlyReceives, outbound: Fails, inbound: Hangs, reasons: &["route"], ..PASSES };
 
-/// Connects the host to the router a second time, by `w1`, with IPv4 and IPv6. No machine filters by reverse path.
+/// Adds a second link, `w1`, between the host and the router, with IPv4 and IPv6. Disables reverse path filtering on both.
 fn add_second_link(site: &Site) {
     add_second_way(site);
     site.lab.sh("ip address add 2001:db8:3::2/64 dev w1 nodad");
@@ -37,7 +37,7 @@ fn a_blackhole_route_to_a_neighbor_stops_connections() {
     let site = site();
     let router = site.outside.router().path("/proc/1/ns/net");
     site.lab.sh("for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 > $file; done");
-    // The host could not answer the neighbor's ARP or ND requests.
+    // Add static neighbor entries, because the blackhole route keeps the host from answering the router's ARP and ND requests.
     let mac = site.lab.sh("cat /sys/class/net/w0/address");
     for own in vswitch_tests::outside::address(0) {
         site.outside.router().sh(&format!("ip neigh replace {own} dev lan nud permanent lladdr {mac}"));
@@ -69,7 +69,7 @@ fn connections_follow_a_vpn() {
             reasons: &["interface vpn0"],
             ..into_vpn
         },
-        // As wg-quick sets it up.
+        // These are the routing rules that wg-quick sets up.
         Case {
             change: "for ip in -4 -6; do ip $ip route add default dev vpn0 table 7
                 ip $ip rule add pref 8 table main suppress_prefixlength 0; ip $ip rule add pref 9 not fwmark 7 table 7; done",
@@ -91,7 +91,7 @@ fn connections_follow_the_default_route_to_an_unused_link() {
         .sh("ip route replace default via 192.0.2.1; ip -6 route replace default via 2001:db8:3::1");
     comparison.site.outside.router().sh("nft 'table inet t { chain c { type filter hook forward priority 0;
         iifname lan meta l4proto tcp drop; }; }'");
-    // The remote end's packets still arrive by the first link.
+    // The remote end's packets still arrive on the first link.
     pairs.into_iter().for_each(super::Pair::finish);
     comparison.attempts().into_iter().for_each(|attempt| attempt.accept().finish());
 }
@@ -160,7 +160,7 @@ fn a_mark_leads_to_a_second_router_on_the_same_link() {
     comparison.attempts().into_iter().for_each(|attempt| attempt.accept().finish());
 }
 
-/// As on a cloud machine with two interfaces, where each accepts only its own address.
+/// Simulates a cloud machine with two interfaces, each of which accepts only its own address.
 #[test]
 fn clients_of_a_second_address_are_answered_by_its_own_table() {
     let site = site();
@@ -246,7 +246,7 @@ fn a_connection_to_an_anycast_address_stays_with_its_server() {
     let pairs: Vec<_> = subjects.iter().flat_map(|netns| [netns; 40]).map(|netns| open(netns)).collect();
     assert!(served.iter().all(|count| *count > 0), "{served:?}");
     assert_eq!(path_to(&site, anycast), "kernel");
-    // The probes after a change of the firewall need the label, too.
+    // The probes that follow a firewall change must carry the same flow label.
     site.lab.sh("nft 'table ip6 t { chain c { type filter hook output priority 0; tcp dport 7000 counter; tcp dport 9 drop; }; }'");
     wait_until("they are probed", || counted(&site, "ip6 t c"), |count| *count >= 40);
     pairs.iter().for_each(|(client, server)| exchange_some(client, server));
