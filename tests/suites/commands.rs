@@ -168,7 +168,7 @@ fn default_stands_for_the_network_bridge() {
         ["c", "empty"].iter().all(|name| lab.inspect(name).network_settings.networks.contains_key("bridge"))
     );
     assert!(lab.fails(&["network", "create", "default"], 4).contains("is reserved as an alias"));
-    // As by a plugin.
+    // Create the network through the API, as a plugin would.
     assert_eq!(lab.http("POST", "/v1/networks", r#"{"name":"default"}"#).status, 201);
     assert!(lab.fails(&["run", "--rm", "--net=default", "--", "true"], 2).contains("ambiguous"));
 }

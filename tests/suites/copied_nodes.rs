@@ -156,7 +156,7 @@ fn a_voter_that_was_put_back_from_a_backup_is_refused_and_named() {
     let labs: Vec<&Lab> = others.iter().map(|index| &cluster.labs[*index]).collect();
     wait_for_log(&labs, &["rejected a node", "was restored from a backup"]);
     wait_for_log(&[&cluster.labs[restored]], &["rejected this node, so it is excluded from consensus"]);
-    // The other two are a majority without it.
+    // The other two nodes form a majority without the restored node.
     create(&cluster.labs[others[0]], &mut names);
     wait_for_all(&labs, &names);
 

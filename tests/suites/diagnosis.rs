@@ -120,7 +120,7 @@ fn the_network_between_hosts_is_tried() {
     two.sh("nft add table inet own; nft 'add chain inet own in { type filter hook input priority 0; }'
             nft add rule inet own in udp dport 4789 drop");
     let own: &[&str] = if rootless::is_mode() {
-        // An ordinary user's daemon does not see what comes to the interface.
+        // A rootless daemon cannot see the packets that arrive on the interface.
         &["are lost from host0 to host1, from host2 to host1: open the port"]
     } else {
         &["node host1: this host's firewall blocks", "4789", "`nft list ruleset`"]
@@ -482,7 +482,7 @@ fn limits_of_the_host_are_told() {
         "doctor",
         &["is limited to 1024 file descriptors", "raise LimitNOFILE= in its systemd unit"],
     );
-    // An ordinary user's daemon has no programs in the kernel anyway.
+    // A rootless daemon never uses eBPF programs.
     if !rootless::is_mode() {
         let slow = Lab::on_kernel_without("bpf", Host::new(), &[]);
         wait_for(&slow, "doctor", &["all frames are forwarded in userspace, which is slower: "]);
@@ -505,7 +505,7 @@ fn faults_of_the_cluster_are_told() {
         &["node host1: no tunnels", "UDP port 4789 on 10.8.0.2 is in use; stop the other"],
     );
     wait_for(one, "doctor", &["node host2: no tunnels", "10.8.77.1 is not an address of this host; set"]);
-    // An address that this host has, and no other one reaches.
+    // Add an address that this host has but no other host can reach.
     cluster.labs[2].sh("ip address add 10.8.77.1/32 dev lo");
     wait_for(one, "doctor", &["cannot send to 10.8.77.1, the tunnel endpoint of node host2", "`--vtep`"]);
 

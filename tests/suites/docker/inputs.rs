@@ -7,7 +7,7 @@ use super::run_flags::unpack_image;
 use super::*;
 
 const PAGE: &str = include_str!("../../../docs/docker-cli.md");
-/// Section of the page whose points are the reasons in the tables here.
+/// Heading of the section in the page that lists the reasons quoted in the tables below.
 const SECTION: &str = "## Differences in flag values";
 
 /// Command line arguments, and how Docker and vswitch are expected to handle them.

@@ -156,7 +156,7 @@ fn an_impairment_or_a_failed_link_takes_effect_in_a_wire_under_traffic() {
 
     lab.ok(&["link", "down", "r2:eth1"]);
     assert_eq!(paths(&lab), ["slow: the link is down"; 2]);
-    // Without a carrier, the kernel may refuse to send it.
+    // Without a carrier, the kernel may refuse to send the frame.
     (0..LOST).for_each(|_| drop(out.send(&told("<cut>"))));
     let mut arrived = into.drain();
     lab.ok(&["link", "up", "r2:eth1"]);
