@@ -63,7 +63,7 @@ pub enum Problem {
     Arguments(&'static str),
     #[error("undefined variable '{0}'")]
     UndefinedVariable(String),
-    #[error("'{{{{{0}}}}}' without its block")]
+    #[error("'{{{{{0}}}}}' has no matching opening action, such as if or range")]
     Stray(&'static str),
     #[error("a block without '{{{{end}}}}'")]
     MissingEnd,

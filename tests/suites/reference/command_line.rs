@@ -31,6 +31,7 @@ fn argument(argument: &Arg) -> [String; 2] {
 
 /// Converts help text to Markdown. Paragraphs with indented lines keep their layout.
 fn paragraphs(help: &str) -> String {
+    let help = help.replace("Example: ", "Example:\n  ");
     let paragraph = |paragraph: &str| match paragraph.split_once("\n  ") {
         Some((lead, rest)) => format!("{}\n\n```text\n{}\n```\n\n", text(lead), rest.replace("\n  ", "\n")),
         None => format!("{}\n\n", text(paragraph)),

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use vswitch_datapath::forward::tables::Map;
 
-/// Lifetime of an entry, and the maximum number of entries.
+/// Lifetime of an entry.
 const VALID_FOR: Duration = Duration::from_secs(600);
+/// Maximum number of entries.
 const NOTES_MAX: usize = 4096;
 
 /// An expiring cache with one value per destination.
