@@ -147,9 +147,9 @@ fn commands_show_the_state_of_the_cluster() {
     assert_eq!(value(&status, "Node:"), "2");
     assert_eq!(value(&status, "Confirmed:"), "yes, by a majority");
     assert_eq!(value(&status, "Voters:"), "1, 2, 3");
-    assert!(value(&status, "Certificate:").starts_with("good for 89 days, until 2"), "{status}");
+    assert!(value(&status, "Certificate:").starts_with("valid for 89 days, until 2"), "{status}");
     let stale = lab.ok(&["cluster", "status", "--stale"]);
-    assert_eq!(value(&stale, "Confirmed:"), "not asked for");
+    assert_eq!(value(&stale, "Confirmed:"), "not requested");
     let json: ClusterStatus = serde_json::from_str(&lab.ok(&["cluster", "status", "--format=json"])).unwrap();
     assert_eq!((json.membership, json.confirmed), (Membership::Member, Some(true)));
 
@@ -165,7 +165,7 @@ fn commands_show_the_state_of_the_cluster() {
     assert!(versions.lines().all(|line| version == format!("{line} host1\n")), "{version} {versions}");
 
     let health = lab.ok_again(&["cluster", "health"]);
-    assert_eq!(value(&health, "Voters:"), "3 of 3 answer");
+    assert_eq!(value(&health, "Voters:"), "3 of 3 reachable");
     assert_eq!(value(&health, "Failure tolerance:"), "1");
     assert!(value(&health, "Disk sync:").ends_with(" longest"), "{health}");
     assert!(health.ends_with("\nNo problems.\n"), "{health}");
@@ -244,7 +244,7 @@ fn a_host_joins_at_its_start() {
     late.run_idle("a", &[]);
     cluster.labs[0].start();
     wait_for_node(&cluster.labs[0], "host2", |node| node.role == Role::Voter);
-    late.wait_for_log("others may read the join token");
+    late.wait_for_log("the join token file is readable by other users");
 
     // A node that is already a member does not join again and does not need the token.
     assert_eq!(late.term(), 0);
@@ -277,11 +277,11 @@ fn a_host_joins_at_its_start() {
 fn a_store_that_is_no_raft_is_refused() {
     let host = Host::new();
     for (arguments, part) in [
-        (&["--cluster-store=consul://10.8.0.1:8500"][..], "needs no consul: its nodes replicate"),
-        (&["--cluster-store=etcd://10.8.0.1:2379"], "by an embedded Raft"),
-        (&["--cluster-store=raft://10.8.0.1"], "give --listen IP:PORT, too"),
-        (&["--cluster-store=raft://10.8.0.1", "--listen=10.8.0.2"], "give --join-token-file"),
-        (&["--listen=0.0.0.0"], "give an address of this host"),
+        (&["--cluster-store=consul://10.8.0.1:8500"][..], "does not use consul: its nodes replicate"),
+        (&["--cluster-store=etcd://10.8.0.1:2379"], "with built-in Raft"),
+        (&["--cluster-store=raft://10.8.0.1"], "requires --listen IP:PORT"),
+        (&["--cluster-store=raft://10.8.0.1", "--listen=10.8.0.2"], "specify --join-token-file"),
+        (&["--listen=0.0.0.0"], "specify an address of this host"),
     ] {
         let output = host.run(&[&["vswitchd", "--data-dir=/tmp/data"], arguments].concat());
         assert!(output.code != 0 && output.stdout.is_empty(), "{output:?}");
@@ -357,7 +357,7 @@ fn nodes_are_removed_as_far_as_the_quorum_allows() {
         let problem = "\nProblems:\n  - node host2 does not answer: restart it";
         ensure!(health.stdout.contains(problem), "{health:?}");
         let hash = cluster.labs[0].ctl(&["cluster", "hash"]);
-        ensure!(hash.code == 1 && hash.stderr.contains("not every node answers: host2: "), "{hash:?}");
+        ensure!(hash.code == 1 && hash.stderr.contains("some nodes did not respond: host2: "), "{hash:?}");
         Ok(())
     });
 
@@ -489,7 +489,7 @@ fn a_node_leaves_when_nothing_needs_it() {
     assert_eq!(two.ok(&["cluster", "leave"]), "This node has left the cluster.\n");
     two.fails(&["network", "inspect", "net"], 3);
     two.fails(&["cluster", "leave"], 2);
-    assert_says(&one.fails(&["cluster", "leave"], 4), &["the last of its cluster", "net"]);
+    assert_says(&one.fails(&["cluster", "leave"], 4), &["the last node of its cluster", "net"]);
     one.ok(&["cluster", "leave", "--force"]);
     one.fails(&["network", "inspect", "net"], 3);
     one.ok(&["cluster", "init"]);
@@ -559,7 +559,7 @@ fn recovery_is_for_a_stopped_voter() {
     let pid = cluster.labs[0].daemon_pid();
     let error = cluster.labs[0].ctl(&recover);
     assert_eq!(error.code, 1, "{error:?}");
-    assert!(error.stderr.contains(&format!("(pid {pid}) still runs")), "{error:?}");
+    assert!(error.stderr.contains(&format!("(pid {pid}) is still running")), "{error:?}");
     assert_eq!(learner.term(), 0);
     assert!(learner.ctl(&recover).stderr.contains("it was not a voter"));
     cluster.labs[1].kill9();
@@ -567,13 +567,17 @@ fn recovery_is_for_a_stopped_voter() {
     let lab = &cluster.labs[0];
     for (arguments, code, part) in [
         (&["vswitchctl", "cluster", "recover"][..], 2, "--force-new-cluster"),
-        (&["vswitchd", "recover"], 2, "say so with --force-new-cluster"),
+        (&["vswitchd", "recover"], 2, "confirm with --force-new-cluster"),
         (
             &["vswitchd", "recover", "--force-new-cluster", "--data-dir=/nowhere"],
             1,
             "no data directory /nowhere",
         ),
-        (&["vswitchd", "recover", "--force-new-cluster", "--data-dir=/tmp"], 1, "a node in no cluster"),
+        (
+            &["vswitchd", "recover", "--force-new-cluster", "--data-dir=/tmp"],
+            1,
+            "does not belong to a cluster member",
+        ),
     ] {
         let output = lab.run(arguments);
         assert!(output.code == code && output.stdout.is_empty(), "{output:?}");
@@ -582,7 +586,7 @@ fn recovery_is_for_a_stopped_voter() {
     assert!(!lab.path("/nowhere").exists());
 
     let said = lab.ok(&recover);
-    assert!(said.starts_with("Node 1 is its whole cluster now;"), "{said}");
+    assert!(said.starts_with("Node 1 is now the only member of its cluster."), "{said}");
     assert!(lab.path(DATA_DIR).join("cluster/log.before-recovery").exists());
     cluster.labs[0].start();
     let lab = &cluster.labs[0];

@@ -1,7 +1,7 @@
-//! The daemon's [`Config`], made once from arguments, environment and a TOML file.
+//! The daemon's [`Config`], built once from command-line flags, environment variables and a TOML file.
 //!
-//! A flag beats the environment, which beats the file. Every key has the same name in all three: `--data-dir`,
-//! `VSWITCH_DATA_DIR`, `data-dir = "..."`.
+//! Flags take precedence over the environment, which takes precedence over the file. A setting has the same name in all three:
+//! `--data-dir`, `VSWITCH_DATA_DIR`, `data-dir = "..."`.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
@@ -31,12 +31,12 @@ use egress::Destination;
 use metrics::MetricsAddress;
 pub use pools::AddressPool;
 
-/// Configuration file of the system's daemon, which may be missing.
+/// Default configuration file of the system daemon. It does not have to exist.
 const FILE_OF_SYSTEM: &str = "/etc/vswitch/vswitchd.toml";
 
 const DOCKER_PLUGIN: &str = "/run/docker/plugins/vswitch.sock";
 
-/// Longest time of polling: a second. More is a mistake in the unit.
+/// Maximum busy-polling time: one second. A larger value is probably in the wrong unit.
 const POLL_US_MAX: u32 = 1_000_000;
 
 #[derive(Debug, Parser)]
@@ -44,19 +44,18 @@ const POLL_US_MAX: u32 = 1_000_000;
     name = "vswitchd",
     version,
     about = "Userspace virtual switch for containers: the daemon",
-    long_about = "vswitchd gives each container an interface, learns MAC addresses and forwards Ethernet frames per \
-                  network. vswitchctl is its command.",
-    after_help = "A flag beats its VSWITCH_* variable, which beats the configuration file.\n\
-                  Stop it with SIGTERM: containers go on, and the next start finds them again.\n\
-                  After most nodes of a cluster are lost for good: vswitchd recover --help"
+    long_about = "vswitchd gives each container an interface, learns MAC addresses and forwards Ethernet frames per network. Use vswitchctl to control it.",
+    after_help = "Flags take precedence over VSWITCH_* variables, which take precedence over the configuration file.\n\
+                  Stop vswitchd with SIGTERM. Containers keep running, and vswitchd reconnects to them when it starts again.\n\
+                  To recover a cluster that has permanently lost its quorum, see vswitchd recover --help."
 )]
 pub struct Arguments {
-    /// TOML file whose keys are the names of these flags [default: /etc/vswitch/vswitchd.toml; of a user:
+    /// TOML file whose keys are the names of these flags [default: /etc/vswitch/vswitchd.toml; rootless:
     /// ~/.config/vswitch/vswitchd.toml]
     #[arg(long, value_name = "FILE", env = "VSWITCH_CONFIG")]
     config: Option<PathBuf>,
-    /// Whether to make a user namespace: auto, on, off, or docker to enter those of this user's Docker [default: auto, which
-    /// is on for an ordinary user]
+    /// Run in a user namespace: auto, on, off, or docker to enter the namespaces of this user's rootless Docker [default: auto,
+    /// which is on for an unprivileged user]
     #[arg(
         long,
         value_name = "MODE",
@@ -74,13 +73,12 @@ pub struct Arguments {
 #[command(
     name = "vswitchd recover",
     bin_name = "vswitchd recover",
-    about = "Goes on with this node alone, after the others are lost for good; vswitchd must be stopped",
-    after_help = "Takes all flags of vswitchd, of which the data directory is needed. The node keeps its networks, the \
-                  addresses of its containers and the authority of the cluster. Nodes that come back are refused: \
-                  they leave with 'vswitchctl cluster leave --force' and join again."
+    about = "Recover a cluster with this node as its only member, after a permanent loss of quorum; stop vswitchd first",
+    after_help = "Accepts all flags of vswitchd; only the data directory is needed. The node keeps its networks, the \
+                  addresses of its containers and the cluster's certificate authority. Other nodes are refused if they return: they must run 'vswitchctl cluster leave --force' and join again."
 )]
 pub struct RecoverArguments {
-    /// Confirm: discard the other nodes and any state only they hold
+    /// Confirm that the other nodes, and any state that only they hold, are discarded
     #[arg(long)]
     pub force_new_cluster: bool,
     #[command(flatten)]
@@ -88,9 +86,9 @@ pub struct RecoverArguments {
 }
 
 impl Arguments {
-    /// Chooses the configuration file of the system if it exists and no other one is given.
+    /// Selects the system configuration file if it exists and `--config` is not set.
     pub fn or_file_of_system(mut self) -> Arguments {
-        // A file that cannot be looked at is an error when it is read.
+        // If the file's existence cannot be checked, select it, so that reading it reports the error.
         let is_there = || !matches!(Path::new(FILE_OF_SYSTEM).try_exists(), Ok(false));
         if self.config.is_none() && is_there() {
             self.config = Some(FILE_OF_SYSTEM.into());
@@ -99,7 +97,8 @@ impl Arguments {
     }
 }
 
-/// Parses arguments and the environment, in which an empty variable counts as unset: units and scripts pass them on so.
+/// Parses the arguments and the environment. An empty variable counts as unset, because systemd units and scripts often pass
+/// unset variables as empty strings.
 pub fn parse<T: Parser>(words: impl Iterator<Item = OsString>) -> Result<T, clap::Error> {
     let is_empty =
         |flag: &Arg| flag.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
@@ -109,69 +108,71 @@ pub fn parse<T: Parser>(words: impl Iterator<Item = OsString>) -> Result<T, clap
     T::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 
-/// Settings as they can be given in each of the three places.
+/// Unvalidated settings from one source: flags and environment, the configuration file, or defaults.
 #[derive(Debug, Default, Clone, clap::Args, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct Raw {
-    /// Directory for networks, containers and their logs [default: /var/lib/vswitch; of a user: ~/.local/share/vswitch]
+    /// Directory for networks, containers and their logs [default: /var/lib/vswitch; rootless: ~/.local/share/vswitch]
     #[arg(long, value_name = "DIR", env = "VSWITCH_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// Unix socket of the API [default: /run/vswitch/vswitchd.sock; of a user: in $XDG_RUNTIME_DIR/vswitch]
+    /// Unix socket of the API [default: /run/vswitch/vswitchd.sock; rootless: in $XDG_RUNTIME_DIR/vswitch]
     #[arg(long, value_name = "PATH", env = "VSWITCH_SOCKET")]
     socket: Option<PathBuf>,
-    /// Group that may use the socket, by name or number [default: vswitch if it exists, or the daemon's own]
+    /// Name or ID of the group that may use the socket [default: vswitch if that group exists, otherwise the daemon's group]
     #[arg(long, value_name = "GROUP", env = "VSWITCH_SOCKET_GROUP")]
     socket_group: Option<String>,
-    /// Name of this host [default: its host name]
+    /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME", env = "VSWITCH_NODE_NAME")]
     node_name: Option<String>,
-    /// Address for other nodes of a cluster; the port is 7946 unless given [default: no cluster]
+    /// Address to listen on for other cluster nodes; the default port is 7946 [default: chosen by 'vswitchctl cluster init' or
+    /// 'cluster join']
     #[arg(long, value_name = "IP:PORT", env = "VSWITCH_LISTEN")]
     listen: Option<IpPort>,
-    /// Address at which other nodes reach this one, if it differs from --listen
+    /// Address at which other nodes reach this node, if it differs from --listen
     #[arg(long, value_name = "IP:PORT", env = "VSWITCH_ADVERTISE")]
     advertise: Option<IpPort>,
-    /// Address to which other nodes send VXLAN packets [default: that of --advertise or --listen]
+    /// Address to which other nodes send VXLAN packets [default: the address that this node advertises]
     #[arg(long, value_name = "IP", env = "VSWITCH_VTEP")]
     vtep: Option<IpAddr>,
-    /// UDP port of VXLAN, the same on all hosts [default: 4789]
+    /// UDP port for VXLAN; must be the same on all hosts [default: 4789]
     #[arg(long, value_name = "PORT", env = "VSWITCH_VXLAN_PORT")]
     vxlan_port: Option<u16>,
-    /// MTU of the network between the hosts, in bytes [default: that of the interface with the VXLAN address]
+    /// MTU of the network between the hosts, in bytes [default: the MTU of the interface with the VXLAN address]
     #[arg(long, value_name = "BYTES", env = "VSWITCH_UNDERLAY_MTU")]
     underlay_mtu: Option<u32>,
-    /// Nodes of a cluster to join at the start, unless this node is in one
+    /// Nodes of a cluster to join at startup, unless this node is already in a cluster
     #[arg(long, value_name = "raft://HOST:PORT[,HOST:PORT...]", env = "VSWITCH_CLUSTER_STORE")]
     cluster_store: Option<RaftStore>,
     /// File with the join token for --cluster-store
     #[arg(long, value_name = "FILE", env = "VSWITCH_JOIN_TOKEN_FILE")]
     join_token_file: Option<PathBuf>,
-    /// Threads that move frames, 1 to 64 [default: half of the processors, at most 4]
+    /// Number of worker threads that forward frames, 1 to 64 [default: half the CPUs, at most 4]
     #[arg(long, value_name = "N", env = "VSWITCH_WORKERS")]
     workers: Option<u32>,
-    /// How frames are moved: epoll, uring (io_uring), or auto for io_uring where it works well [default: auto]
+    /// I/O engine: epoll, uring (io_uring), or auto to use io_uring where it works well [default: auto]
     #[arg(long, value_name = "ENGINE", env = "VSWITCH_ENGINE")]
     engine: Option<Engine>,
     /// Do not use io_uring, even where it works
     #[arg(long, env = "VSWITCH_NO_URING", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     no_uring: Option<bool>,
-    /// Interfaces of containers: tap, veth (the kernel forwards between containers), or auto for veth where that works
-    /// [default: auto]
+    /// Type of container interfaces: tap, veth (forwarded in the kernel), or auto to use veth where it is supported [default:
+    /// auto]
     #[arg(long, value_name = "KIND", env = "VSWITCH_PORTS")]
     ports: Option<Ports>,
-    /// Carrier of connections beyond the networks: auto for the kernel alone where it can, or sockets of this host [default: auto]
+    /// NAT for outbound connections: auto offloads them to the kernel where possible, sockets proxies them through host sockets
+    /// [default: auto]
     #[arg(long, value_name = "WAY", env = "VSWITCH_GATEWAY")]
     gateway: Option<Gateway>,
-    /// Processors that workers are bound to, the first worker to the first one [default: to none]
+    /// CPUs to pin the workers to, one per worker, in order [default: no pinning]
     #[arg(long, value_name = "CPU[,CPU...]", env = "VSWITCH_PIN_CPUS", value_delimiter = ',')]
     pin_cpus: Option<Vec<usize>>,
-    /// Microseconds for which a worker looks for more frames before it sleeps; needs spare processors [default: 0]
+    /// Microseconds that an idle worker busy-polls for frames before it sleeps; needs spare CPUs [default: 0]
     #[arg(long, value_name = "US", env = "VSWITCH_POLL_US")]
     poll_us: Option<u32>,
-    /// MTU of containers' interfaces in bytes, unless their network sets one [default: 1500]
+    /// MTU of container interfaces in bytes, unless their network sets one [default: 1500]
     #[arg(long, value_name = "BYTES", env = "VSWITCH_MTU")]
     mtu: Option<u32>,
-    /// Pool for subnets of networks that ask for none; may be given several times [default: subnets of 10.112.0.0/12]
+    /// Address pool for networks that are created without --subnet; can be repeated [default: subnets of 10.112.0.0/12]
     #[arg(
         long,
         value_name = "base=PREFIX,size=LENGTH",
@@ -179,20 +180,21 @@ struct Raw {
         value_delimiter = ' '
     )]
     default_address_pool: Option<Vec<AddressPool>>,
-    /// Gateway address and prefix length of the network bridge; a change takes effect at a start when no container is running in it
+    /// Gateway address and prefix length of the default network 'bridge'; a change is applied at startup, if no container is
+    /// running in that network
     #[arg(long, value_name = "IP/LENGTH", env = "VSWITCH_BIP")]
     bip: Option<vswitch_proto::address::Prefix>,
-    /// Addresses and prefixes that no container may reach through its gateway; may be given several times
+    /// Addresses and prefixes that no container may reach through its gateway; can be repeated
     #[arg(long, value_name = "CIDR[,CIDR...]", env = "VSWITCH_EGRESS_DENY", value_delimiter = ',')]
     egress_deny: Option<Vec<Destination>>,
-    /// Seconds after which a learned address that was not seen is forgotten [default: 300]
+    /// Seconds after which an inactive learned MAC address expires [default: 300]
     #[arg(long, value_name = "S", env = "VSWITCH_FDB_AGEING_S")]
     fdb_ageing_s: Option<u32>,
-    /// Maximum number of learned addresses, in all networks together [default: 65536]
+    /// Maximum number of learned MAC addresses across all networks [default: 65536]
     #[arg(long, value_name = "N", env = "VSWITCH_FDB_CAPACITY")]
     fdb_capacity: Option<u32>,
-    /// Broadcast, unknown and multicast frames per second and port, and as many questions to the gateway; 0 for no limit
-    /// [default: 20000]
+    /// Maximum broadcast, unknown unicast and multicast frames per second on each port; the same limit applies separately to
+    /// requests to the gateway; 0 for no limit [default: 20000]
     #[arg(long, value_name = "FRAMES", env = "VSWITCH_STORM_LIMIT")]
     storm_limit: Option<u32>,
     /// Do not offer TCP segmentation offload to containers
@@ -201,14 +203,14 @@ struct Raw {
     /// Do not offer UDP segmentation offload to containers
     #[arg(long, env = "VSWITCH_NO_USO", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     no_uso: Option<bool>,
-    /// Serve Docker as a network and address plugin, on this socket [default without a path: /run/docker/plugins/vswitch.sock]
+    /// Serve the Docker network and IPAM plugin on this socket [default without a path: /run/docker/plugins/vswitch.sock]
     #[arg(long, value_name = "PATH", env = "VSWITCH_DOCKER_PLUGIN", num_args = 0..=1, require_equals = true,
           default_missing_value = DOCKER_PLUGIN)]
     docker_plugin: Option<PathBuf>,
-    /// API of the Docker engine that the plugin is for [default: unix:///var/run/docker.sock]
+    /// API socket of the Docker Engine that uses the plugin [default: unix:///var/run/docker.sock]
     #[arg(long, value_name = "URL", env = "VSWITCH_DOCKER_HOST")]
     docker_host: Option<String>,
-    /// Seconds after which leftovers of Docker are removed [default: 60]
+    /// Seconds after which orphaned Docker networks, endpoints and addresses are removed [default: 60]
     #[arg(long, value_name = "S", env = "VSWITCH_DOCKER_GRACE_S")]
     docker_grace_s: Option<u32>,
     /// Send VXLAN packets one by one, without UDP segmentation offload
@@ -217,17 +219,17 @@ struct Raw {
     /// Receive VXLAN packets one by one, without UDP receive offload
     #[arg(long, env = "VSWITCH_NO_UDP_GRO", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     no_udp_gro: Option<bool>,
-    /// Do not merge TCP segments from other hosts
+    /// Do not coalesce TCP segments that are received from other hosts
     #[arg(long, env = "VSWITCH_NO_COALESCE", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     no_coalesce: Option<bool>,
-    /// Address at which Prometheus reads GET /metrics over TCP, 127.0.0.1 unless an IP address is given [default: only the API's
-    /// socket has it]
+    /// TCP address on which to serve Prometheus metrics (GET /metrics); the default IP address is 127.0.0.1 [default: only on the
+    /// API socket]
     #[arg(long, value_name = "[IP:]PORT", env = "VSWITCH_METRICS_LISTEN")]
     metrics_listen: Option<MetricsAddress>,
-    /// text or json, to standard error [default: text]
+    /// Format of the log on standard error: text or json [default: text]
     #[arg(long, value_name = "FORMAT", env = "VSWITCH_LOG_FORMAT")]
     log_format: Option<LogFormat>,
-    /// error, warn, info, debug or trace [default: info]
+    /// Log level: error, warn, info, debug or trace [default: info]
     #[arg(long, value_name = "LEVEL", env = "VSWITCH_LOG_LEVEL")]
     log_level: Option<LogLevel>,
 }
@@ -260,25 +262,25 @@ pub enum Engine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ports {
-    /// `Veth` if the kernel and the rights allow it.
+    /// Uses `Veth` if the kernel supports it and the daemon has the privileges, otherwise `Tap`.
     Auto,
     Tap,
     Veth,
 }
 
-/// Carrier of the connections between containers and the outside.
+/// NAT mechanism for connections between containers and external hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Gateway {
-    /// The kernel where it can, otherwise sockets.
+    /// Offloads connections to the kernel where possible, and otherwise proxies them through host sockets.
     Auto,
     Sockets,
 }
 
-/// Reason why containers have TAPs although the kernel could forward.
+/// Reason shown when containers get TAP interfaces because offloads are disabled.
 pub const NO_OFFLOADS: &str = "offloads are switched off (--no-tso, --no-uso)";
 
-/// Checked settings, with every default filled in.
+/// Validated settings, with all defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     pub data_dir: PathBuf,
@@ -286,50 +288,50 @@ pub struct Config {
     pub socket_group: Option<String>,
     pub node_name: Name,
     pub follows_host_name: bool,
-    /// Address at which other nodes are answered. `None`: this node cannot be in a cluster.
+    /// Configured address to listen on for other nodes. If `None`, an address is chosen when this node enters a cluster.
     pub listen: Option<SocketAddr>,
-    /// Address at which other nodes reach this one, if that is not `listen`.
+    /// Address at which other nodes reach this node, if it differs from `listen`.
     pub advertise: Option<SocketAddr>,
-    /// Address of VXLAN packets, if that is not the one of `advertise` or `listen`.
+    /// Address of the VXLAN tunnel endpoint, if it differs from the address that this node advertises.
     pub vtep: Option<IpAddr>,
     pub vxlan_port: u16,
-    /// Bytes; `None`: that of the interface with the VXLAN address.
+    /// MTU of the network between hosts, in bytes. If `None`, the MTU of the interface with the VXLAN address is used.
     pub underlay_mtu: Option<u32>,
     pub cluster_store: Option<ClusterStore>,
     pub workers: u32,
     pub engine: Engine,
     pub ports: Ports,
-    /// For networks that do not say what they want.
+    /// Default NAT mechanism, for networks that do not set one.
     pub gateway: Gateway,
-    /// Empty, or one processor for each worker.
+    /// CPU to pin each worker to, or empty if workers are not pinned.
     pub pin_cpus: Vec<usize>,
     pub poll_us: u32,
-    /// Bytes.
+    /// Default MTU of container interfaces, in bytes.
     pub mtu: u32,
-    /// Default address pools in the order in which they are used; empty for the standard ones.
+    /// Default address pools, in the order in which they are used. If empty, the built-in pools are used.
     pub default_address_pools: Vec<AddressPool>,
-    /// The gateway of the network bridge, with the prefix length of its subnet.
+    /// Gateway address and prefix length of the default network `bridge`.
     pub bip: Option<IpNet>,
     pub egress_deny: Vec<IpNet>,
     pub fdb_ageing_s: u32,
     pub fdb_capacity: u32,
-    /// Frames per second; `None` for no limit.
+    /// Maximum number of flooded frames per second on each port, or `None` for no limit.
     pub storm_limit: Option<u32>,
     pub tso: bool,
     pub uso: bool,
-    /// The plugin socket; `None` for no plugin, unless a service manager passes a socket.
+    /// Socket of the Docker plugin. If `None`, the plugin only runs if a service manager passes a socket.
     pub docker_plugin: Option<PathBuf>,
     pub docker_host: PathBuf,
-    /// The engine, if it has namespaces of its own, made by an ordinary user.
+    /// The user's rootless Docker Engine, if the daemon has entered its namespaces.
     pub docker_of_user: Option<Arc<UserEngine>>,
     pub is_of_user: bool,
     pub docker_grace_s: u32,
-    /// Whether several VXLAN packets are sent, and received, at once.
+    /// Whether VXLAN packets are sent with UDP GSO. `udp_gro` is the counterpart for receiving.
     pub udp_gso: bool,
     pub udp_gro: bool,
-    /// Whether TCP segments from tunnels are put together; only if several packets are received at once.
+    /// Whether TCP segments from tunnels are coalesced. This only has an effect with `udp_gro`.
     pub coalesce: bool,
-    /// Address for readers of metrics that cannot use the socket.
+    /// TCP address on which metrics are served, in addition to the API socket.
     pub metrics_listen: Option<SocketAddr>,
     pub log_format: LogFormat,
     pub log_level: LogLevel,
@@ -337,42 +339,43 @@ pub struct Config {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cannot read {}: {error}; mend that, or give another file with --config", path.display())]
+    #[error("cannot read {}: {error}; fix the problem, or specify another file with --config", path.display())]
     Read { path: PathBuf, error: std::io::Error },
     #[error("{}: {error}", path.display())]
     Text { path: PathBuf, error: NotText },
-    #[error("{}: {message}; its keys are the long flags of vswitchd --help", path.display())]
+    #[error("{}: {message}; valid keys are the long flags in vswitchd --help", path.display())]
     Parse { path: PathBuf, message: String },
     #[error("workers is {0}, it must be between 1 and 64")]
     Workers(u32),
-    #[error("pin-cpus has {0} processors for {1} workers; give as many as there are workers")]
+    #[error("pin-cpus lists {0} CPUs for {1} workers; specify one CPU per worker")]
     PinCpus(usize, u32),
     #[error(
-        "poll-us needs a spare processor: with {workers} workers at least {needed}, here are {processors}; \
-         leave it out or lower workers"
+        "poll-us needs spare CPUs: {workers} workers need at least {needed}, but this host has {processors}; remove poll-us or use fewer workers"
     )]
     NoSpareProcessor { workers: u32, needed: usize, processors: usize },
     #[error("poll-us is {0}, it must be at most 1000000")]
     PollUs(u32),
-    #[error("engine is uring and no-uring is set; leave out one of them")]
+    #[error("engine is uring and no-uring is set; remove one of them")]
     NoEngine,
     #[error("mtu is {0}, it must be between 68 and 65521 bytes")]
     Mtu(u32),
     #[error("fdb-capacity is {0}, it must be between 1 and 16777216 addresses")]
     FdbCapacity(u32),
-    #[error("docker-host is {0:?}, it must be the engine's unix socket, as unix:///var/run/docker.sock")]
+    #[error(
+        "docker-host is {0:?}, it must be the Unix socket of Docker Engine, such as unix:///var/run/docker.sock"
+    )]
     DockerHost(String),
-    #[error("bip is {0}, it must be an IPv4 address of a host with its prefix length, as 192.168.5.1/24")]
+    #[error("bip is {0}, it must be an IPv4 host address with a prefix length, such as 192.168.5.1/24")]
     Bip(IpNet),
     #[error(
-        "XDG_RUNTIME_DIR or HOME is not set: log in as this user, for example with machinectl shell, or give --socket and \
+        "XDG_RUNTIME_DIR or HOME is not set: log in as this user, for example with machinectl shell, or specify --socket and \
          --data-dir"
     )]
     NoSession,
     #[error("data-dir and socket must not be empty")]
     EmptyPath,
     #[error(
-        "node-name is {name:?}: {error}; give the host one with --node-name",
+        "node-name is {name:?}: {error}; specify a valid name with --node-name",
         error = vswitch_proto::id::ParseIdError::Name
     )]
     NodeName { name: String },
@@ -381,7 +384,8 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Whether containers get veth interfaces where the host allows it. The switches for single offloads are those of TAPs.
+    /// Returns whether the settings allow veth interfaces. Disabling an offload selects TAP, because only TAP interfaces support
+    /// that.
     pub fn may_have_veth(&self) -> bool {
         match self.ports {
             Ports::Auto => self.tso && self.uso,
@@ -390,8 +394,8 @@ impl Config {
         }
     }
 
-    /// Settings from the arguments, the environment and the configuration file. `places` are the directories of an ordinary
-    /// user's daemon.
+    /// Loads the settings from the arguments, the environment and the configuration file. `places` holds the default paths of a
+    /// rootless daemon.
     pub fn load(
         arguments: Arguments,
         places: Option<&UserPaths>,
@@ -413,7 +417,8 @@ impl Config {
         }
         let mut config =
             Config { is_of_user: places.is_some(), ..Config::check(raw, host_name, processors)? };
-        // A container's processes have another working directory, and its mounts are compared with these.
+        // Paths must be absolute: container processes have another working directory, and their mounts are compared with these
+        // paths.
         for path in [&mut config.data_dir, &mut config.socket].into_iter().chain(&mut config.docker_plugin) {
             *path = std::path::absolute(&*path)
                 .map_err(|error| ConfigError::Read { path: path.clone(), error })?;
@@ -496,7 +501,7 @@ impl Config {
         if self.poll_us > POLL_US_MAX {
             return Err(ConfigError::PollUs(self.poll_us));
         }
-        // A worker that polls occupies its processor, and both ends of a conversation need one.
+        // A busy-polling worker occupies a whole CPU, and the sender and the receiver each need one more.
         let needed = workers as usize + 2;
         if self.poll_us > 0 && processors < needed {
             return Err(ConfigError::NoSpareProcessor { workers, needed, processors });
@@ -506,7 +511,7 @@ impl Config {
 }
 
 impl Raw {
-    /// These settings, and those `below` where these have none.
+    /// Merges two sources of settings. Values in `self` take precedence over values in `below`.
     fn over(self, below: Raw) -> Raw {
         macro_rules! first_given {
             ($($setting:ident),*) => { Raw { $($setting: self.$setting.or(below.$setting)),* } };
@@ -521,7 +526,7 @@ impl Raw {
     }
 }
 
-/// Settings that are one text in the file, as on the command line.
+/// Implements `TryFrom<String>` for settings that have the same text form in the file as on the command line.
 macro_rules! read_from_text {
     ($($setting:ty),*) => {$(
         impl TryFrom<String> for $setting {
@@ -548,7 +553,7 @@ fn read_file(path: &Path) -> Result<Raw, ConfigError> {
         .map_err(|error| ConfigError::Parse { path: path.into(), message: located(&text, &error) })
 }
 
-/// Message with the line, and the key in it.
+/// Formats a TOML error with its line number and, if that line has one, its key.
 fn located(text: &str, error: &toml::de::Error) -> String {
     let message = error.message().lines().next().unwrap_or_default();
     let Some(span) = error.span() else { return message.into() };
@@ -663,10 +668,7 @@ pub(super) mod tests {
         let config = path(&flags, 4).unwrap();
         assert_eq!((config.poll_us, config.pin_cpus), (50, vec![1, 3]));
         let refused = path(&flags, 3).unwrap_err().to_string();
-        assert!(
-            refused.starts_with("poll-us needs a spare processor: with 2 workers at least 4"),
-            "{refused}"
-        );
+        assert!(refused.starts_with("poll-us needs spare CPUs: 2 workers need at least 4"), "{refused}");
     }
 
     #[test]
@@ -683,7 +685,7 @@ pub(super) mod tests {
             (&[], Some("default-address-pool = [\"base=10.0.0.0/16,size=8\"]"), "the size 8 does not fit"),
             (&[], Some("default-address-pool = [\"10.0.0.0/16\"]"), "neither base=PREFIX nor size"),
             (&["--docker-host", "tcp://127.0.0.1:2375"], None, "docker-host is"),
-            (&["--pin-cpus", "0,1"], None, "pin-cpus has 2 processors for 1 workers"),
+            (&["--pin-cpus", "0,1"], None, "pin-cpus lists 2 CPUs for 1 workers"),
             (&["--poll-us", "2000000"], None, "poll-us is 2000000"),
             (&["--engine", "uring", "--no-uring"], None, "engine is uring and no-uring is set"),
             (&["--node-name", "host 1"], None, "node-name is \"host 1\": a name must start with"),

@@ -1,4 +1,4 @@
-//! The program `vswitchd`: arguments to [`Config`] to [`serve::run`].
+//! Entry point of `vswitchd`: parses the arguments into a [`Config`] and calls [`serve::run`].
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -11,11 +11,11 @@ use crate::config::{self, Arguments, Config, RecoverArguments};
 use crate::orchestrators::docker;
 use crate::{cluster, rootless, serve};
 
-/// Set, it makes a build with debug assertions pretend to be the next version, to rehearse an upgrade.
+/// Environment variable that makes a debug build act as the next version, for upgrade tests.
 #[cfg(debug_assertions)]
 const REHEARSAL: &str = "VSWITCH_PRETEND_NEXT_VERSION";
 
-/// Does what the arguments of this process say.
+/// Runs `vswitchd` with the arguments of this process. `commit` is the git commit that it was built from.
 pub fn main() -> ExitCode {
     #[cfg(debug_assertions)]
     if std::env::var_os(REHEARSAL).is_some() {
@@ -48,7 +48,7 @@ fn run() -> ExitCode {
     code
 }
 
-/// Helps another vswitchd to make its user namespace. It reports the reason of a failure.
+/// Writes the user and group ID maps for the user namespace of another vswitchd process, which reports any error printed here.
 fn map_ids(mut words: impl Iterator<Item = OsString>) -> ExitCode {
     let process = words.next().and_then(|word| word.into_string().ok()).unwrap_or_default();
     match rootless::map_ids(&process) {
@@ -60,7 +60,7 @@ fn map_ids(mut words: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Runs `vswitchd recover`, as vswitchctl does, too.
+/// Runs `vswitchd recover`. `vswitchctl cluster recover` executes this command.
 fn recover(words: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments = match config::parse::<RecoverArguments>(std::iter::once("recover".into()).chain(words)) {
         Ok(arguments) => arguments,
@@ -69,12 +69,12 @@ fn recover(words: impl Iterator<Item = OsString>) -> ExitCode {
     };
     if !arguments.force_new_cluster {
         return usage(
-            "recover gives up the other nodes, and what only they know: say so with --force-new-cluster",
+            "recover discards the other nodes and any state that only they hold: confirm with --force-new-cluster",
         );
     }
     match load(arguments.daemon).and_then(|config| cluster::recover_cluster(&config)) {
         Ok(said) => {
-            // Who asked for it may have gone.
+            // Standard output may already be closed.
             let _ = writeln!(std::io::stdout(), "{said}");
             ExitCode::SUCCESS
         }
@@ -91,7 +91,7 @@ fn load(arguments: Arguments) -> anyhow::Result<Config> {
     let host_name = host_name.unwrap_or_else(|_| "localhost".into());
     let config = Config::load(arguments, places.as_ref(), &host_name, processors);
     let config = config?;
-    // Before there are threads.
+    // Namespaces must be entered before any thread is started.
     let docker_of_user = rootless.enter(&config.data_dir)?.map(Arc::new);
     Ok(Config { docker_of_user, ..config })
 }

@@ -1,14 +1,13 @@
-//! Recovery at the start: from what a crash or a restart has left to what the state says.
+//! Startup recovery: reconciles what a crash or restart left on the host with the stored state.
 //!
-//! 1. Missing default networks are made.
-//! 2. Each container's shim is looked for, concurrently. One that runs is watched again; one that has ended makes its
-//!    container `exited`; one that began just before a crash makes it `running`.
-//! 3. Directories and shims of containers that the state does not have are removed.
-//! 4. Interfaces are opened again, or made, as on a host without any; interfaces with our names that the state does not
-//!    have are deleted.
+//! 1. Missing default networks are created.
+//! 2. The daemon reconnects to the shims of all containers concurrently. A running shim is watched again. If a shim has exited,
+//!    its container becomes `exited`. If a shim started its process just before a crash, the container becomes `running`.
+//! 3. Directories and shims of containers that are not in the state are removed.
+//! 4. Interfaces are reopened or created. Interfaces with vswitch's names that are not in the state are deleted.
 //!
-//! Nothing of this waits for a container that hangs. A shim that does not answer, and an interface that another process holds,
-//! are [tried again](crate::shared::waits) while the daemon serves all others.
+//! A hung container does not block recovery. An unresponsive shim, or an interface that another process holds, is
+//! [retried](crate::shared::waits) while the daemon serves all other containers.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,18 +48,19 @@ const BUILTIN: [(&str, Driver); 3] =
 
 const ASKED_AT_ONCE: usize = 64;
 
-/// Time without an answer from any shim after which the start goes on without those that are left.
+/// If no shim responds for this long, startup continues without waiting for the remaining shims.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// Time that the start waits for a busy lane when the fast path gets new maps, since interfaces that come later lose frames.
+/// Maximum time that startup waits for pending interface jobs when the fast path gets new eBPF maps. Interfaces that are set up
+/// later lose frames in the meantime.
 const TAKE_OVER: Duration = Duration::from_secs(20);
 
-/// Brings this host to what the state says, as far as it can be done at once.
+/// Reconciles this host with the stored state. Work that cannot be done immediately continues in the background.
 pub async fn recover(control: &Control) -> anyhow::Result<()> {
     for (name, driver) in BUILTIN {
         if !control.state().networks().any(|network| network.builtin && network.driver == driver) {
             let made = create_builtin(control, name, driver).await;
-            made.map_err(|error| anyhow::anyhow!("cannot make the network {name}: {}", error.message))?;
+            made.map_err(|error| anyhow::anyhow!("cannot create the network {name}: {}", error.message))?;
         }
     }
     let before = control.snapshot();
@@ -69,10 +69,10 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     control.host.remove_unknown_owned(&control.state()).await;
     remove_ended(control).await;
     if let Some(host) = control.state().host_port().map(|host| host.id) {
-        // After a boot it has another namespace, in which it is connected again.
+        // After a reboot, the host has a new network namespace, in which its port is connected again.
         vanished(control, host).await;
     }
-    // Containers that ended with the last boot no longer count as running, and none has been restarted yet.
+    // At this point, containers that exited in the last reboot are marked as exited, and none has been restarted yet.
     if let Err(error) = move_bridge(control).await
         && let Some(warning) = subnets::unmet_bip(&control.daemon.config, &control.snapshot())
     {
@@ -80,14 +80,15 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     }
     look_for_vanished(control);
     leave_to_podman(control).await;
-    // Ends that are not read in time are read when they are watched.
+    // Wire ends that are not read before the timeout are read later, when the daemon starts watching them.
     let _ = tokio::time::timeout(QUIET, control.host.read_wire_ends()).await;
     follow_from_nothing(control).await;
-    // The drivers of other programs have yet to learn of the containers that ended meanwhile.
+    // Notify third-party network drivers of the containers that exited while the daemon was down.
     for action in ends(before.view(), control.snapshot().view()) {
         Begun::default().push(&control.jobs, action, false, false);
     }
-    // After the interfaces that the state has, so that these do not wait for one that another process holds.
+    // Queued after the jobs for the interfaces in the state, so that those do not wait for an interface that another process
+    // holds.
     for container in control.state().containers().filter(|c| c.is_live() && c.owner().is_none()) {
         control.jobs.push((container.id, Part::Interfaces), HostJob::Clean);
     }
@@ -100,7 +101,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Opens the network namespaces of the containers that run, `None` for each that cannot be opened.
+/// Opens the network namespaces of all running containers. A namespace that cannot be opened yields `None`.
 pub async fn open_namespaces(config: &Config, state: &State) -> Vec<Option<NetNs>> {
     let mut paths = Vec::<PathBuf>::new();
     for container in state.containers().filter(|container| container.is_live()) {
@@ -122,11 +123,11 @@ pub async fn open_namespaces(config: &Config, state: &State) -> Vec<Option<NetNs
         paths.extend(path);
     }
     let opening = blocking(move || paths.iter().map(|path| NetNs::open(path).ok()).collect());
-    // Where a file system does not answer, nothing is certain.
+    // A timeout means that a file system hangs, so the namespaces are reported as unknown.
     tokio::time::timeout(QUIET, opening).await.unwrap_or_else(|_| vec![None])
 }
 
-/// Publishes or releases ports where the daemon was ended between a change of a container's networks and that of its ports.
+/// Publishes or releases ports, in case the daemon stopped after changing a container's networks but before updating its ports.
 fn publish_missing(control: &Control) {
     for container in control.state().containers().filter(|c| c.owner().is_none()) {
         let id = container.id;
@@ -138,8 +139,8 @@ fn publish_missing(control: &Control) {
     }
 }
 
-/// Looks for the shims of all live containers, until each has answered or none has for a while. The rest is looked for in
-/// the background.
+/// Reconnects to the shims of all live containers. Returns when all have responded, or when none has responded for `QUIET`. The
+/// remaining shims are handled in the background.
 async fn find_shims(control: &Control) {
     let state = control.state();
     let places = Arc::new(Semaphore::new(ASKED_AT_ONCE));
@@ -159,12 +160,16 @@ async fn find_shims(control: &Control) {
     }
     while let Ok(Some(_)) = tokio::time::timeout(QUIET, asked.join_next()).await {}
     if !asked.is_empty() {
-        tracing::warn!(containers = asked.len(), "some shims do not answer; the start goes on without them");
+        tracing::warn!(
+            containers = asked.len(),
+            "some shims do not respond; continuing startup without them"
+        );
     }
     asked.detach_all();
 }
 
-/// Looks for the shim of a container, and records what became of it. An error is the reason why that is not known.
+/// Reconnects to a container's shim and records the container's status. Returns an error, with the reason, if the status cannot
+/// be determined.
 async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
     let dir = control.daemon.container_dir(&id);
     let exit = match vswitch_runtime::reconnect(&dir).await {
@@ -178,9 +183,13 @@ async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
             return Ok(());
         }
         Found::Exited(exit) => exit,
-        Found::Gone => Exit { exit_code: 137, error: "its process went while vswitchd was away".into() },
+        Found::Gone => {
+            Exit { exit_code: 137, error: "the process exited while vswitchd was not running".into() }
+        }
         Found::Unknown(reason) => {
-            return Err(format!("cannot tell whether it runs, so it is left as it is: {reason}"));
+            return Err(format!(
+                "cannot determine whether the container is running, so it is left unchanged: {reason}"
+            ));
         }
     };
     ended(control, &id, exit).await;
@@ -197,11 +206,11 @@ async fn record_start(control: &Control, id: ContainerId) {
     });
     let ports = reserved.as_ref().map(Reserved::ports).unwrap_or_default();
     if let Err(error) = propose(control, random_request_id(), started(control, &id, ports)).await {
-        tracing::warn!(error = %error.message, "cannot record that a container runs");
+        tracing::warn!(error = %error.message, "cannot record that a container is running");
     }
 }
 
-/// Ends and removes, in the background, containers that the state does not have.
+/// Kills and removes containers that are not in the state, in the background.
 fn remove_unknown(control: &Control) -> anyhow::Result<()> {
     let dir = control.daemon.config.data_dir.join("containers");
     std::fs::create_dir_all(&dir)?;
@@ -221,18 +230,18 @@ fn remove_unknown(control: &Control) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ends a container whose creation or removal was cut short by a crash. `false` if it may still run.
+/// Kills a container whose creation or removal was interrupted by a crash. Returns `false` if it may still be running.
 async fn end_unknown(dir: &Path) -> bool {
     match vswitch_runtime::reconnect(dir).await {
         Found::Running(shim) => {
-            tracing::info!(dir = %dir.display(), "ending a container that a crash has left");
+            tracing::info!(dir = %dir.display(), "killing a container that was orphaned by a crash");
             let _ = shim.signal(nix::libc::SIGKILL).await;
             shim.wait().await;
             true
         }
         Found::Exited(_) | Found::Gone => true,
         Found::Unknown(reason) => {
-            tracing::warn!(dir = %dir.display(), reason, "cannot tell whether a container that a crash has left runs");
+            tracing::warn!(dir = %dir.display(), reason, "cannot determine whether an orphaned container is running");
             false
         }
     }

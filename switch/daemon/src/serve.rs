@@ -1,6 +1,6 @@
-//! The daemon from its start to its end: what is started in which order, and how it ends on a signal.
+//! Daemon lifecycle: the startup order of its components, and shutdown on a signal.
 //!
-//! SIGTERM and SIGINT end it at any time, whatever the rest waits for. Containers go on without it.
+//! SIGTERM and SIGINT stop the daemon at any time, even while it waits for something. Containers keep running.
 
 use std::io::IsTerminal;
 use std::num::{NonZeroU32, NonZeroUsize};
@@ -38,19 +38,19 @@ use vswitch_state::State;
 use vswitch_sys::limits;
 use vswitch_sys::vitals::Vitals;
 
-/// Events that wait for the control loop.
+/// Maximum number of events queued for the control loop.
 const QUEUE_MAX: usize = 256;
 
-/// Time for handing over to other nodes, at the end.
+/// Maximum time for handing over leadership and stopping the cluster service at shutdown.
 const RETIREMENT: Duration = Duration::from_secs(3);
 
-/// Time between SIGTERM and the end.
+/// Maximum time between SIGTERM and exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Threads for work that blocks: a container that hangs may occupy two.
+/// Maximum number of threads for blocking work. A hung container may occupy two.
 const BLOCKING_THREADS_MAX: usize = 1024;
 
-/// Runs until SIGTERM or SIGINT. Containers go on without it.
+/// Runs the daemon until SIGTERM or SIGINT. Containers keep running after it exits.
 pub fn run(config: Config) -> anyhow::Result<()> {
     start_log(&config);
     limits::raise_descriptors(None);
@@ -65,7 +65,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         .build()
         .context("cannot start the control threads")?;
     let served = runtime.block_on(serve_until_signal(config, replica));
-    // What still follows a log or an attached terminal is cut here.
+    // This disconnects clients that are still following a log or attached to a terminal.
     runtime.shutdown_timeout(Duration::from_secs(1));
     drop(lock);
     served
@@ -79,7 +79,7 @@ fn start_log(config: &Config) {
         LogLevel::Debug => tracing::Level::DEBUG,
         LogLevel::Trace => tracing::Level::TRACE,
     };
-    // It warns of every attribute that a newer kernel has and it does not know.
+    // netlink_packet_route warns about every attribute of a newer kernel that it does not know.
     let levels =
         Targets::new().with_default(level).with_target("netlink_packet_route", tracing::Level::ERROR);
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
@@ -93,11 +93,11 @@ fn start_log(config: &Config) {
     }
 }
 
-/// Serves until a signal comes, even during the start.
+/// Serves until SIGTERM or SIGINT arrives. A signal also interrupts startup.
 async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
-    // Before anything starts that the other daemon could notice.
+    // Check for another daemon on this socket before starting anything that could disturb it.
     socket::refuse_served(&config.socket).await?;
     let (stop, stopping) = watch::channel(false);
     let mut serving = tokio::spawn(serve(config.clone(), replica, stopping));
@@ -107,12 +107,12 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
         _ = interrupt.recv() => {}
     }
     stop_containers_without_scope(&config).await;
-    tracing::info!("stopping; containers go on");
+    tracing::info!("stopping; containers keep running");
     stop.send_replace(true);
     match tokio::time::timeout(STOP_TIMEOUT, &mut serving).await {
         Ok(served) => served.context("the control task failed")?,
         Err(_) => {
-            tracing::warn!("ending although something is not finished; the next start completes it");
+            tracing::warn!("exiting with unfinished work; it will be completed at the next start");
             Ok(())
         }
     }
@@ -151,7 +151,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
         }
     }
     control.open();
-    // Until the recovery is over, all its ports are down.
+    // Other nodes are only answered after recovery, because all ports are down until then.
     observe::answer_nodes(&control);
     restart_all(&control);
     let serving = http::serve(listener, control.clone());
@@ -172,21 +172,21 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let looping = events::run(control.clone(), docker, queue);
     let looping = tokio::spawn(vitals.clone().watch("the control loop", looping));
     let outcome = tokio::select! {
-        // An error means that the task that waits for signals has ended.
+        // An error means that the signal-handling task has exited.
         _ = stopping.wait_for(|stop| *stop) => Ok(()),
-        Some(failure) = failures.recv() => Err(anyhow!("{failure}; containers go on, start vswitchd again")),
+        Some(failure) = failures.recv() => Err(anyhow!("{failure}; containers keep running, start vswitchd again")),
     };
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     server.abort();
-    // The control loop goes on meanwhile, since requests may wait for it.
+    // The control loop keeps running during this call, because pending requests may depend on it.
     if tokio::time::timeout(STOP_TIMEOUT, control.finish()).await.is_err() {
-        tracing::warn!("something is not finished; the next start completes it");
+        tracing::warn!("some requests are unfinished; they will be completed at the next start");
     }
     looping.abort();
     keepers.abort_all();
     plugin.stop();
     if tokio::time::timeout(RETIREMENT, cluster.shut_down()).await.is_err() {
-        tracing::warn!("the other nodes were not told of the end of this one; they will notice");
+        tracing::warn!("timed out notifying the other nodes of the shutdown; they will detect it");
     }
     if let Ok(fabric) = &daemon.fabric {
         fabric.close();
@@ -195,48 +195,48 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     outcome
 }
 
-/// Gives the fast path of an earlier version its present name, if it is that of this daemon.
+/// Renames the fast path that an earlier version created to the current naming scheme, if it belongs to this daemon.
 async fn take_over_fabric(config: &Config, state: &State) {
     let Some(earlier) = fabric::Earlier::find(&config.data_dir) else { return };
     let containers = open_namespaces(config, state).await;
     if let Err(error) = earlier.settle(&containers) {
-        tracing::warn!(%error, "the fast path of an earlier version is not taken over");
+        tracing::warn!(%error, "cannot take over the fast path of an earlier version");
     }
 }
 
 fn start_early_keepers(daemon: &Arc<Daemon>, vitals: &Vitals) -> JoinSet<()> {
     let mut keepers = JoinSet::new();
     let name_servers = name_servers::follow(Arc::clone(daemon));
-    keepers.spawn(vitals.clone().watch("the task that follows the host's name servers", name_servers));
+    keepers.spawn(vitals.clone().watch("the task that tracks the host's DNS servers", name_servers));
     if let Ok(fabric) = &daemon.fabric {
         let paths = paths::follow(Arc::clone(daemon), fabric.nat());
-        keepers.spawn(vitals.clone().watch("the task that follows this host's ways to others", paths));
+        keepers.spawn(vitals.clone().watch("the task that tracks this host's egress paths", paths));
     }
     let waits = waits::keep(Arc::clone(daemon));
-    keepers.spawn(vitals.clone().watch("the task that tries again", waits));
+    keepers.spawn(vitals.clone().watch("the retry task", waits));
     keepers
 }
 
-/// Starts the tasks that follow the cluster and this host for as long as the daemon runs.
+/// Starts the background tasks that track the cluster and this host until the daemon exits.
 fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) {
     if let Some(store) = control.daemon.config.cluster_store.clone() {
         cluster::join::join_when_possible(&control.daemon, store);
     }
     if control.daemon.config.follows_host_name {
         let renaming = cluster::follow_host_name(control.daemon.cluster.clone());
-        keepers.spawn(vitals.clone().watch("the task that follows this host's name", renaming));
+        keepers.spawn(vitals.clone().watch("the task that tracks this host's name", renaming));
     }
     let leases = leases::keep(control.clone());
-    keepers.spawn(vitals.clone().watch("the task that keeps leases", leases));
+    keepers.spawn(vitals.clone().watch("the task that maintains address leases", leases));
     let surroundings = surroundings::keep(control.clone());
-    keepers.spawn(vitals.clone().watch("the task that follows this host's addresses", surroundings));
+    keepers.spawn(vitals.clone().watch("the task that tracks this host's addresses", surroundings));
     let nat = crate::read::doctor::nat::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that checks tunnels behind a NAT", nat));
     let overlaps = overlaps::keep(control.clone());
-    keepers.spawn(vitals.clone().watch("the task that follows this host's routes", overlaps));
+    keepers.spawn(vitals.clone().watch("the task that tracks this host's routes", overlaps));
 }
 
-/// Starts the server for readers of metrics that cannot use the API's socket, if there is to be one.
+/// Starts the TCP metrics server, if `--metrics-listen` is set.
 fn serve_metrics(
     keepers: &mut JoinSet<()>,
     listeners: Option<mpsc::Receiver<TcpListener>>,
@@ -245,32 +245,32 @@ fn serve_metrics(
 ) {
     if let Some(listeners) = listeners {
         let serving = http::metrics::serve(listeners, control.clone());
-        keepers.spawn(vitals.clone().watch("the server of metrics", serving));
+        keepers.spawn(vitals.clone().watch("the metrics server", serving));
     }
 }
 
-/// Receiver for the failures of vital threads and tasks: the first one ends the daemon.
+/// Creates the monitor for vital threads and tasks, and the receiver of their failures. The first failure stops the daemon.
 fn vitals() -> (Vitals, mpsc::Receiver<String>) {
     let (sender, failures) = mpsc::channel(1);
     let vitals = Vitals::new(move |failure| {
         tracing::error!("{failure}");
-        // When there is one already, that ends the daemon.
+        // If the channel is full, an earlier failure is already stopping the daemon.
         let _ = sender.try_send(failure);
     });
     (vitals, failures)
 }
 
-/// Opens the fabric, or returns the reason why there is none. With `--ports tap` there is one only while earlier containers
-/// have interfaces in it.
+/// Opens the kernel fast path (`Fabric`). The inner error is the reason why it is not used. With `--ports tap`, it is only opened
+/// while existing containers have interfaces in it.
 ///
 /// # Errors
-/// When `--ports veth` does not work on this host.
+/// Fails if `--ports veth` is set and not supported on this host.
 fn open_fabric(config: &Config) -> anyhow::Result<Result<Fabric, String>> {
     if config.ports == Ports::Tap && !Fabric::exists(&config.data_dir) {
         return Ok(Err("set by --ports".into()));
     }
     if config.ports == Ports::Auto && config.is_of_user {
-        return Ok(Err("programs in the kernel need root".into()));
+        return Ok(Err("eBPF programs need root".into()));
     }
     if !config.may_have_veth() && !Fabric::exists(&config.data_dir) {
         return Ok(Err(NO_OFFLOADS.into()));
@@ -298,7 +298,7 @@ fn start_dataplane(
     let limit = config.storm_limit.and_then(NonZeroU32::new);
     let storm = limit.map(|limit| StormLimit { frames_per_s: limit, burst: limit });
     let config = DataplaneConfig {
-        workers: NonZeroUsize::new(config.workers as usize).context("there must be a worker")?,
+        workers: NonZeroUsize::new(config.workers as usize).context("at least one worker is required")?,
         engine: match config.engine {
             Engine::Auto => None,
             Engine::Epoll => Some(EngineKind::Epoll),
@@ -313,7 +313,7 @@ fn start_dataplane(
         divert,
         nat,
         on_port_death: Arc::new(move |port| {
-            // A full queue means that the loop is busy; its next tick looks for dead ports anyway.
+            // If the queue is full, the control loop is busy. Its next tick checks for dead ports anyway.
             let _ = events.try_send(ControlEvent::PortDied(port));
         }),
         vitals,

@@ -14,14 +14,13 @@ use crate::listing::{ItemFormat, ListFormat};
 pub enum ClusterCommand {
     /// Create a cluster with this host as its first node
     #[command(
-        after_help = "Prints the command that adds further nodes. It contains a token; keep it secret like a password.\n\n\
-Requires that vswitchd listens for other nodes: vswitchd --listen IP:PORT."
+        after_help = "Prints the command that joins other hosts to the cluster. It contains a token; keep it secret.\n\n\
+vswitchd starts listening on the host's only suitable address. If the host has several, choose one with --advertise-addr."
     )]
     Init,
     /// Add this host to a cluster
     #[command(
-        after_help = "One address of a node is enough; several are tried in order. Other users can see a --token in the list of \
-processes; use --token-file to avoid that.\n\n\
+        after_help = "The address of one node is enough; several addresses are tried in order. Other users can see --token in the process list; use --token-file to avoid that.\n\n\
 Example: vswitchctl cluster join --token-file /root/token 10.8.0.1:7946"
     )]
     Join(JoinArgs),
@@ -38,7 +37,7 @@ Example: vswitchctl cluster join --token-file /root/token 10.8.0.1:7946"
 Templates use the keys of --format json."
     )]
     Status {
-        /// Do not ask other nodes for confirmation
+        /// Show this node's view without asking other nodes to confirm it
         #[arg(long)]
         stale: bool,
         /// Output format: json or a Go template [default: text]
@@ -47,30 +46,31 @@ Templates use the keys of --format json."
     },
     /// List the members of the cluster with their replication state
     #[command(
-        after_help = "LAG is the number of log entries that a node is behind the leader, SILENT the time since the leader last \
-received a message from it.\n\n\
+        after_help = "LAG is the number of log entries by which a node is behind the leader. SILENT is the time since the leader last heard from the node.\n\n\
 Templates use the keys of --format json."
     )]
     Members(LsArgs),
-    /// Make nodes voters
+    /// Promote nodes to voters
     Promote(Nodes),
-    /// Make nodes learners, which receive the state but do not vote
+    /// Demote nodes to learners, which receive the state but do not vote
     Demote(Nodes),
     /// Remove nodes from the cluster
     #[command(visible_alias = "rm", after_help = REMOVAL)]
     Remove(RemoveArgs),
-    /// Set the address of a node that moved while there was no quorum
-    #[command(after_help = "Not needed otherwise: a node reports its new address to the leader.\n\n\
-Example: vswitchctl cluster update-addr host3 10.8.0.33:7946")]
+    /// Set the address of a node whose address changed while there was no quorum
+    #[command(
+        after_help = "While there is a quorum, this is not needed: a node reports its new address to the leader.\n\n\
+Example: vswitchctl cluster update-addr host3 10.8.0.33:7946"
+    )]
     UpdateAddr {
-        /// Name or number of the node
+        /// Name or ID of the node
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         node: String,
         /// New address [default port: 7946]
         #[arg(value_name = "ADDR[:PORT]")]
         address: HostPort,
     },
-    /// Transfer the leadership to another voter
+    /// Transfer leadership to another voter
     TransferLeader {
         /// New leader [default: any other voter]
         #[arg(value_parser = NonEmptyStringValueParser::new())]
@@ -84,20 +84,19 @@ Templates use the keys of --format json.")]
         #[arg(long, value_name = "FORMAT")]
         format: Option<ItemFormat>,
     },
-    /// Show the version of every node and how far an upgrade is, or finish it
+    /// Show the version of every node and the progress of an upgrade, or commit the upgrade
     #[command(
-        after_help = "Nodes are updated one by one, in any order. Until --commit, each can go back to its former \
-version.\n\nFields of templates are the keys that --format json shows."
+        after_help = "Upgrade nodes one at a time, in any order. Until you run --commit, each node can be downgraded to its previous version.\n\nTemplates use the keys of --format json."
     )]
     Upgrade {
-        /// Let the nodes use what their new version brings; the former version is refused from then on
+        /// Raise the cluster's protocol level to enable new features; nodes cannot be downgraded afterward
         #[arg(long)]
         commit: bool,
-        /// 'json' or a template; text otherwise
+        /// Output format: json or a Go template [default: text]
         #[arg(long, value_name = "FORMAT")]
         format: Option<ItemFormat>,
     },
-    /// Manage the tokens with which hosts join the cluster
+    /// Manage the tokens that hosts use to join the cluster
     #[command(subcommand)]
     Token(TokenCommand),
     /// Manage the certificate authority of the cluster
@@ -106,7 +105,7 @@ version.\n\nFields of templates are the keys that --format json shows."
     /// Save, inspect and restore the state of the cluster
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Continue with this node alone after the others were lost
+    /// Recover the cluster with this node as its only member, after a permanent loss of quorum
     #[command(
         after_help = "Runs 'vswitchd recover' on this host; stop vswitchd first. The node keeps the networks, the addresses of its \
 containers and the certificate authority. Lost nodes that return are refused: they must leave with --force and join \
@@ -115,8 +114,10 @@ Example: systemctl stop vswitchd && vswitchctl cluster recover --force-new-clust
     )]
     Recover(RecoverArgs),
     /// Check that all nodes have the same state
-    #[command(after_help = "Exit codes: 0 equal, 1 different, or a node did not respond.\n\n\
-Fields of templates: {{.node}} {{.name}} {{.applied}} {{.digest}} {{.error}}")]
+    #[command(
+        after_help = "Exit codes: 0 if all states are equal, 1 if they differ or a node did not respond.\n\n\
+Template fields: {{.node}} {{.name}} {{.applied}} {{.digest}} {{.error}}"
+    )]
     Hash {
         /// Do not truncate digests
         #[arg(long)]
@@ -133,20 +134,20 @@ pub enum NodeCommand {
     #[command(
         visible_alias = "list",
         after_help = "The node that runs the command is marked with '*'.\n\n\
-Fields of templates: .ID .Hostname .Status .ManagerStatus .Role .Address .Endpoints .EngineVersion .Self"
+Template fields: .ID .Hostname .Status .ManagerStatus .Role .Address .Endpoints .EngineVersion .Self"
     )]
     Ls(LsArgs),
-    /// Remove nodes from the cluster, as 'cluster remove' does
+    /// Remove nodes from the cluster (same as 'cluster remove')
     #[command(visible_alias = "remove", after_help = REMOVAL)]
     Rm(RemoveArgs),
 }
 
-const REMOVAL: &str = "For lost nodes; their addresses in overlay networks become free. On a node that responds, run \
+const REMOVAL: &str = "Use this for permanently failed nodes. Their addresses in overlay networks are released. On a working node, run \
 'vswitchctl cluster leave' instead. A removal that would break the quorum is refused.";
 
 #[derive(Debug, Args)]
 pub struct LsArgs {
-    /// Only print numbers
+    /// Only print node IDs
     #[arg(short, long)]
     pub quiet: bool,
     /// Output format: table, 'table TEMPLATE', json or a Go template
@@ -156,7 +157,7 @@ pub struct LsArgs {
 
 #[derive(Debug, Args)]
 pub struct Nodes {
-    /// Names or numbers of nodes
+    /// Names or IDs of nodes
     #[arg(required = true, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     pub nodes: Vec<String>,
 }
@@ -172,12 +173,12 @@ pub struct RemoveArgs {
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Addresses of nodes of the cluster [default port: 7946]
+    /// Addresses of existing cluster nodes [default port: 7946]
     #[arg(required = true, value_name = "ADDR[:PORT]", value_delimiter = ',')]
     pub addresses: Vec<HostPort>,
     #[command(flatten)]
     pub token: TokenArgs,
-    /// Delete the cluster that this node is in, with its overlay networks, if it is the only node
+    /// If this node is the only member of another cluster, delete that cluster and its overlay networks
     #[arg(long)]
     pub discard: bool,
 }
@@ -197,11 +198,10 @@ pub struct TokenArgs {
 pub enum CaCommand {
     /// Replace the certificate authority; nodes receive new certificates automatically
     #[command(
-        after_help = "Existing join tokens become invalid. The former authority is trusted until every node has its new \
-certificate, but for a week at most."
+        after_help = "Existing join tokens become invalid. The previous certificate authority is trusted until every node has its new certificate, for at most one week."
     )]
     Rotate {
-        /// Complete a rotation now: nodes without a new certificate must join again
+        /// Complete a rotation immediately; nodes without a new certificate must join again
         #[arg(long)]
         finish: bool,
         /// Output format: json or a Go template [default: text]
@@ -212,7 +212,7 @@ certificate, but for a week at most."
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Show the join token, with the command that uses it
+    /// Show the join token and the join command
     Show(TokenOutputArgs),
     /// Replace the join token; the old one becomes invalid
     #[command(after_help = "Existing nodes are not affected.")]
@@ -234,9 +234,9 @@ pub struct TokenOutputArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RoleName {
-    /// Votes, once it has received the state
+    /// A node that votes once it has caught up with the cluster state
     Voter,
-    /// Receives the state, but does not vote
+    /// A node that receives the cluster state but does not vote
     Learner,
 }
 
@@ -265,26 +265,26 @@ pub enum SnapshotCommand {
         /// Output format: json or a Go template [default: text]
         #[arg(long, value_name = "FORMAT")]
         format: Option<ItemFormat>,
-        /// File with the snapshot
+        /// Snapshot file
         file: PathBuf,
     },
     /// Create a new cluster from a snapshot
     #[command(
-        after_help = "This node must not be in a cluster. It takes over the addresses of the node with the same name in the snapshot. \
+        after_help = "This node must not be in a cluster. If the snapshot has a node with the same name, this node takes over its container addresses. \
 All other nodes must join again."
     )]
     Restore {
-        /// File with the snapshot
+        /// Snapshot file
         file: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
-    /// Confirm: discard the other nodes and any state only they hold
+    /// Confirm that the other nodes, and any state that only they hold, are discarded
     #[arg(long, required = true)]
     pub force_new_cluster: bool,
-    /// Data directory of the daemon [default: that of the configuration file]
+    /// Data directory of the daemon [default: taken from the configuration file]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Configuration file of the daemon

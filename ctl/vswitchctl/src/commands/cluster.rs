@@ -1,5 +1,5 @@
-//! `vswitchctl cluster ...`: commands that change the cluster. [`report`] has those that show it, [`snapshot`] those for
-//! its snapshots.
+//! `vswitchctl cluster ...`: commands that change the cluster. The commands that show its state are in [`report`], and the
+//! snapshot commands in [`snapshot`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ pub mod report;
 mod snapshot;
 mod upgrade;
 
-/// A join waits for an election and for the transfer of the state.
+/// Timeout of a join request, which may have to wait for an election and for the state transfer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 const LEADER_LOOKS_MAX: usize = 50;
 const LEADER_LOOK_INTERVAL: Duration = Duration::from_millis(100);
@@ -117,7 +117,7 @@ fn read_token(args: TokenArgs) -> Result<JoinToken, Failure> {
             };
             decode(&bytes).map_err(|error| Failure::usage(format_args!("{}: {error}", path.display())))?
         }
-        (None, None) => return Err(Failure::usage("give --token or --token-file")),
+        (None, None) => return Err(Failure::usage("specify --token or --token-file")),
     };
     Ok(JoinToken(text.trim().into()))
 }
@@ -168,7 +168,7 @@ async fn token(client: &Client, command: TokenCommand) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Replaces this process by `vswitchd recover`. Returns only when that fails.
+/// Replaces this process with `vswitchd recover`. Returns only if that fails.
 fn recover(args: &RecoverArgs) -> Failure {
     let beside = std::env::current_exe().ok().map(|path| path.with_file_name("vswitchd"));
     let program = beside.filter(|path| path.exists()).unwrap_or_else(|| "vswitchd".into());
@@ -199,7 +199,7 @@ mod tests {
         let expected = JoinToken("vswitch-1-voter-aa-bb".into());
         assert_eq!(from(None, Some(path.clone())).unwrap(), expected);
         assert_eq!(from(Some("vswitch-1-voter-aa-bb"), None).unwrap(), expected);
-        // As Notepad and Windows PowerShell save it.
+        // Notepad and Windows PowerShell save text files in this form.
         let line = "vswitch-1-voter-aa-bb\r\n";
         let utf16 = format!("\u{feff}{line}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         for file in [format!("\u{feff}{line}").into_bytes(), utf16] {
@@ -214,7 +214,7 @@ mod tests {
     async fn names_become_addresses() {
         let ip = resolve(&"[::1]:80".parse().unwrap()).await.unwrap();
         assert_eq!(ip, ["[::1]:80".parse().unwrap()]);
-        // A name with a hyphen in front is refused without a question to any server.
+        // A name with a leading hyphen is rejected without a DNS query.
         let failure = resolve(&"-no-such-host.invalid".parse().unwrap()).await.unwrap_err();
         assert_eq!(failure.code(), NOT_FOUND);
     }

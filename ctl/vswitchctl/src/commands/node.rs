@@ -1,4 +1,4 @@
-//! `vswitchctl node ...`, with the columns and fields of docker.
+//! `vswitchctl node ...`, with the same columns and template fields as `docker node`.
 
 use serde::Serialize;
 use vswitch_proto::api::{Node, NodeState};
@@ -24,7 +24,7 @@ const LISTING: Listing = Listing {
     quiet: "{{.ID}}",
 };
 
-/// A row of docker's `node ls`, whose fields are all strings.
+/// A row of `node ls`. All fields are strings, as in Docker.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NodeRow {
@@ -35,7 +35,7 @@ struct NodeRow {
     #[serde(rename = "ID")]
     id: String,
     manager_status: String,
-    /// The host name, as other listings call it.
+    /// Alias of `Hostname`, for consistency with the other listings.
     name: String,
     role: String,
     #[serde(rename = "Self")]

@@ -1,7 +1,7 @@
-//! Joining at the start: `--cluster-store` and `--join-token-file`.
+//! Automatic join at daemon startup, configured with `--cluster-store` and `--join-token-file`.
 //!
-//! Other nodes may be started later than this one, so an attempt that reached none waits. A refusal by the cluster is final: the log
-//! says what to do. In any case the daemon goes on with the networks and containers of its own.
+//! Other nodes may start later than this one, so the join is retried while no node is reachable. If the cluster refuses this
+//! node, the daemon logs the reason and does not retry. Local networks and containers work in either case.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -25,20 +25,20 @@ use vswitch_consensus::service::{ClusterError, ClusterHandle};
 const PAUSES: Pauses = Pauses { first: Duration::from_secs(1), longest: Duration::from_secs(30) };
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// Reason why an attempt failed.
+/// Reason why a join attempt failed.
 #[derive(Debug, thiserror::Error)]
 enum Setback {
     #[error("cannot read the join token from {}: {error}; check --join-token-file", path.display())]
     Token { path: PathBuf, error: std::io::Error },
-    #[error("cannot find the address of {node}: {error}; check --cluster-store and the name service")]
+    #[error("cannot find the address of {node}: {error}; check --cluster-store and DNS")]
     Lookup { node: HostPort, error: std::io::Error },
-    #[error("this host does not have the address {0} yet, at which other nodes are to reach it (--listen)")]
+    #[error("this host does not have its cluster address {0} yet")]
     NoAddress(IpAddr),
     #[error(transparent)]
     Cluster(#[from] ClusterError),
 }
 
-/// Joins the cluster, with repeated attempts until this node is in it or is refused.
+/// Joins the cluster in the background, and retries until this node has joined or is refused.
 pub fn join_when_possible(daemon: &Arc<Daemon>, store: ClusterStore) {
     let daemon = Arc::clone(daemon);
     let store = Arc::new(store);
@@ -51,9 +51,9 @@ pub fn join_when_possible(daemon: &Arc<Daemon>, store: ClusterStore) {
     });
 }
 
-/// Joins the cluster. An error is the reason why that has to wait.
+/// Attempts to join the cluster once. Returns an error, with the reason, if the attempt should be retried.
 async fn join(daemon: &Daemon, store: &ClusterStore) -> Result<(), String> {
-    // By hand is as good. One of this node's own, in which it is alone, may be in the way or may be given up.
+    // The node may have been joined manually. A single-node cluster does not count: the join replaces it or reports a conflict.
     if daemon.cluster.state().nodes().count() >= 2 {
         return Ok(());
     }
@@ -71,7 +71,7 @@ async fn join(daemon: &Daemon, store: &ClusterStore) -> Result<(), String> {
 }
 
 async fn attempt(cluster: &ClusterHandle, store: &ClusterStore) -> Result<(), Setback> {
-    // Without a token the node is in a cluster already, if only in its own.
+    // The daemon only starts without a token file if the node is already in a cluster, possibly a single-node one.
     let Some(token_file) = &store.token_file else { return Ok(()) };
     let token = read_token(token_file)?;
     let addresses = look_up(&store.nodes).await?;
@@ -80,7 +80,7 @@ async fn attempt(cluster: &ClusterHandle, store: &ClusterStore) -> Result<(), Se
     Ok(())
 }
 
-/// Addresses of the nodes. One that is found is enough.
+/// Resolves the nodes' host names. Succeeds if at least one name resolves.
 async fn look_up(nodes: &[HostPort]) -> Result<Vec<SocketAddr>, Setback> {
     let mut addresses = Vec::new();
     let mut setback = None;
@@ -100,7 +100,7 @@ fn read_token(path: &Path) -> Result<JoinToken, Setback> {
     let failed = |error| Setback::Token { path: path.into(), error };
     let file = File::open(path).map_err(failed)?;
     if file.metadata().map_err(failed)?.permissions().mode() & 0o077 != 0 {
-        tracing::warn!(path = %path.display(), "others may read the join token; chmod 600 it");
+        tracing::warn!(path = %path.display(), "the join token file is readable by other users; run chmod 600 on it");
     }
     let mut bytes = Vec::new();
     file.take(TOKEN_BYTES_MAX).read_to_end(&mut bytes).map_err(failed)?;
@@ -113,7 +113,7 @@ impl Setback {
         let Setback::Cluster(error) = self else { return false };
         match error {
             ClusterError::NoQuorum { .. } | ClusterError::NobodyLeads { .. } => false,
-            // It may have had no way to the others yet.
+            // The network to the other nodes may not be up yet.
             ClusterError::NotReached(_) | ClusterError::Listen { .. } => false,
             ClusterError::Link(link) => matches!(
                 link,
@@ -138,7 +138,7 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "vswitch-1-voter-00").unwrap();
         assert_eq!(read_token(file.path()).unwrap().0, "vswitch-1-voter-00");
-        // As Notepad and Windows PowerShell save it.
+        // Notepad and Windows PowerShell save text files in this form.
         let text = "\u{feff}vswitch-1-voter-00\r\n";
         std::fs::write(file.path(), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
             .unwrap();
@@ -150,7 +150,7 @@ mod tests {
     #[tokio::test]
     async fn a_join_needs_one_name_that_resolves() {
         let nodes = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<_>>();
-        // A name with a hyphen in front is refused without a question to any server.
+        // A name with a leading hyphen is rejected without a DNS query.
         let found = look_up(&nodes(&["-no-such-host.invalid", "127.0.0.1"])).await.unwrap();
         assert_eq!(found, [SocketAddr::from(([127, 0, 0, 1], 7946))]);
         let setback = look_up(&nodes(&["-no-such-host.invalid:1"])).await.unwrap_err();

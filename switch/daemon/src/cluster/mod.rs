@@ -1,4 +1,4 @@
-//! This node's part in its cluster: taking part, joining at the start, leaving, and recovery without the others.
+//! This node's cluster membership: resuming it at startup, creating, joining and leaving a cluster, and disaster recovery.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,35 +16,35 @@ use vswitch_sys::vitals::Vitals;
 
 pub mod join;
 
-/// Time between two looks at the name of the host.
+/// Interval between checks of the host name.
 const HOST_NAME_LOOK: Duration = Duration::from_secs(5);
 
-/// Takes part again in the cluster that this node is in, if any.
+/// Starts the cluster service, and resumes this node's membership if it is in a cluster.
 ///
 /// # Errors
-/// When that fails, or when the node is in no cluster and has no token for the one that it is to join.
+/// Fails if the membership cannot be resumed, or if the node has to join `--cluster-store` but has no join token.
 pub async fn start(config: &Config, vitals: Vitals) -> anyhow::Result<ClusterHandle> {
     let cluster = ClusterHandle::start(service::Config { vitals, ..settings(config) })
         .await
-        .context("cannot take part in the cluster")?;
+        .context("cannot resume this node's cluster membership")?;
     let lacks_token = config.cluster_store.as_ref().is_some_and(|store| store.token_file.is_none());
     if lacks_token && cluster.node().is_none() {
         bail!(
-            "cluster-store needs a join token; give --join-token-file, see `vswitchctl cluster token show`"
+            "cluster-store needs a join token; specify --join-token-file (see `vswitchctl cluster token show`)"
         );
     }
     Ok(cluster)
 }
 
-/// Renames this node when its host is renamed, for as long as the daemon runs.
+/// Renames this node whenever the host name changes. Runs until the daemon exits.
 pub async fn follow_host_name(cluster: ClusterHandle) {
     loop {
         sleep(HOST_NAME_LOOK).await;
         let host_name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
-        // One that cannot be a node's leaves the node its name.
+        // If the host name is not a valid node name, the node keeps its current name.
         let name: Option<Name> = host_name.and_then(|name| name.parse().ok());
         if let Some(name) = name.filter(|name| *name != cluster.name()) {
-            tracing::info!(%name, "the host has another name, and so has this node");
+            tracing::info!(%name, "the host name changed; renaming this node");
             cluster.rename(name);
         }
     }
@@ -60,38 +60,41 @@ fn settings(config: &Config) -> service::Config {
     }
 }
 
-/// Makes a cluster of this node alone, after the others are lost for good, and says so. No daemon may be running.
+/// Recovers the cluster with this node as its only member, after the other nodes are permanently lost. Returns the message for
+/// the user. The daemon must not be running.
 pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
     let dir = &config.data_dir;
     if !dir.is_dir() {
-        bail!("there is no data directory {}; name it with --data-dir", dir.display());
+        bail!("there is no data directory {}; specify it with --data-dir", dir.display());
     }
     let _lock = socket::lock_data_dir(dir).map_err(|error| match error.downcast::<socket::InUse>() {
         Ok(socket::InUse { pid, dir }) => anyhow::anyhow!(
-            "the daemon (pid {pid}) still runs on {}; stop it first, containers go on without it",
+            "the daemon (pid {pid}) is still running on {}; stop it first (containers keep running)",
             dir.display()
         ),
         Err(other) => other,
     })?;
     let node = match service::recover(&settings(config)) {
         Err(ClusterError::NotInACluster) => {
-            bail!("{} is of a node in no cluster; name another one with --data-dir", dir.display())
+            bail!(
+                "data directory {} does not belong to a cluster member; specify another with --data-dir",
+                dir.display()
+            )
         }
         recovered => recovered?.0,
     };
     let kept = dir.join("cluster/log.before-recovery");
     Ok(format!(
-        "Node {node} is its whole cluster now; the log as it was is kept in {}.\nStart vswitchd again. Nodes that come \
-         back are refused: run 'vswitchctl cluster leave --force' there, then join them again.",
+        "Node {node} is now the only member of its cluster. The previous log is kept in {}.\nStart vswitchd again. Other nodes are refused if they return: run 'vswitchctl cluster leave --force' on them, then join them again.",
         kept.display()
     ))
 }
 
-/// Leaves the cluster. With `force`, containers lose their overlay networks, and a cluster that does not answer is left all
-/// the same.
+/// Leaves the cluster. With `force`, containers lose their overlay networks, and the node leaves even if the cluster does not
+/// respond.
 ///
 /// # Errors
-/// Without `force`, when containers are in overlay networks or the cluster does not agree.
+/// Without `force`, fails if containers are connected to overlay networks or the cluster does not confirm the removal.
 pub async fn leave(cluster: &ClusterHandle, force: bool) -> Result<(), Error> {
     if !force {
         check_unused(cluster)?;
@@ -100,10 +103,10 @@ pub async fn leave(cluster: &ClusterHandle, force: bool) -> Result<(), Error> {
         Err(ClusterError::NotInACluster) => Err(cluster_failed(ClusterError::NotInACluster)),
         Err(refusal @ ClusterError::NoQuorum { .. }) if !force => Err(error(
             refusal.kind(),
-            format!("{refusal}; to leave without the consent of the others: --force"),
+            format!("{refusal}; use --force to leave without confirmation from the other nodes"),
         )),
         Err(refusal) if force => {
-            tracing::warn!("the cluster was left without its consent: {refusal}");
+            tracing::warn!("leaving the cluster without its confirmation: {refusal}");
             cluster.leave(true).await.map_err(cluster_failed)
         }
         other => other.map_err(cluster_failed),
@@ -126,7 +129,7 @@ fn check_unused(cluster: &ClusterHandle) -> Result<(), Error> {
     if is_last && state.networks().next().is_some() {
         let networks = list(state.networks().map(|network| network.name.as_str()));
         return Err(in_the_way(format!(
-            "this node is the last of its cluster, whose overlay networks would be lost: {networks}: remove them \
+            "this is the last node of its cluster, so these overlay networks would be lost: {networks}: remove them \
              first, or leave with --force"
         )));
     }

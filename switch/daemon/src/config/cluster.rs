@@ -1,4 +1,4 @@
-//! Settings about other hosts: the addresses of this one, and the cluster to join.
+//! Cluster settings: this node's addresses, and the cluster to join at startup.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -9,16 +9,16 @@ use vswitch_proto::address::{HostPort, ParseHostPortError};
 
 use super::Raw;
 
-/// Below it, IPv6 has no room (RFC 8200 section 5).
+/// Minimum MTU that IPv6 requires (RFC 8200 section 5).
 const UNDERLAY_MTU_MIN: u32 = 1280;
 const UNDERLAY_MTU_MAX: u32 = 65_535;
 
-/// The cluster to join at the start.
+/// The cluster to join at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterStore {
-    /// Nodes of it, tried in this order.
+    /// Nodes of the cluster, tried in this order.
     pub nodes: Vec<HostPort>,
-    /// Only a node that is in no cluster needs one.
+    /// File with the join token. It is only needed while this node is not in a cluster.
     pub token_file: Option<PathBuf>,
 }
 
@@ -26,40 +26,39 @@ pub struct ClusterStore {
 #[serde(try_from = "String")]
 pub(super) struct IpPort(pub(super) SocketAddr);
 
-/// `raft://HOST:PORT[,HOST:PORT...]`
+/// Value of `--cluster-store`: `raft://HOST:PORT[,HOST:PORT...]`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct RaftStore(Vec<HostPort>);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
-    #[error("an IP address with or without port is wanted, as 10.8.0.1:7946")]
+    #[error("expected an IP address with or without port, such as 10.8.0.1:7946")]
     NotIp,
     #[error(
-        "vswitchd needs no {0}: its nodes replicate the state among themselves by an embedded Raft; give \
-         raft://HOST:PORT of a node of the cluster"
+        "vswitchd does not use {0}: its nodes replicate the state with built-in Raft; specify a cluster node as raft://HOST:PORT"
     )]
     Provider(String),
-    #[error("raft://HOST:PORT[,HOST:PORT...] is wanted, with nodes of the cluster")]
+    #[error("expected cluster nodes as raft://HOST:PORT[,HOST:PORT...]")]
     NoProvider,
     #[error("{text:?}: {error}")]
     Node { text: String, error: ParseHostPortError },
 }
 
-/// Values that are valid by themselves.
+/// An invalid value or combination of cluster settings that were parsed successfully.
 #[derive(Debug, thiserror::Error)]
 pub enum Mistake {
     #[error(
-        "listen is {0}, where no other node finds this one; give an address of this host, or --advertise"
+        "listen is {0}, which other nodes cannot connect to; specify an address of this host, or add --advertise"
     )]
     Everywhere(SocketAddr),
-    #[error("{key} is {ip}, which is not the address of one host; give one that other nodes reach")]
+    #[error("{key} is {ip}, which is not a unicast address; specify an address that other nodes can reach")]
     NotOneHost { key: &'static str, ip: IpAddr },
-    #[error("{key} is for a node that other nodes reach; give --listen IP:PORT, too")]
+    #[error("{key} requires --listen IP:PORT")]
     NotListening { key: &'static str },
-    #[error("join-token-file is for joining at the start; give --cluster-store, too")]
+    #[error("join-token-file requires --cluster-store")]
     NoStore,
-    #[error("vxlan-port must not be 0; the usual one is 4789")]
+    #[error("vxlan-port must not be 0; the standard port is 4789")]
     VxlanPort,
     #[error("underlay-mtu is {0}, it must be between {UNDERLAY_MTU_MIN} and {UNDERLAY_MTU_MAX} bytes")]
     UnderlayMtu(u32),
@@ -155,16 +154,24 @@ mod tests {
     fn mistakes_are_named() {
         let store = ["--cluster-store", "raft://a"];
         for (flags, file, part) in [
-            (&["--listen", "0.0.0.0"][..], None, "listen is 0.0.0.0:7946, where no other"),
+            (&["--listen", "0.0.0.0"][..], None, "listen is 0.0.0.0:7946, which other nodes cannot"),
             (&["--listen", "10.8.0.1", "--advertise", "::"], None, "advertise is ::, which is not"),
             (&["--vtep", "239.1.1.1"], None, "vtep is 239.1.1.1"),
-            (&["--advertise", "10.8.0.1"], None, "advertise is for a node"),
-            (&store, None, "cluster-store is for a node"),
-            (&["--join-token-file", "/f"], None, "give --cluster-store"),
+            (&["--advertise", "10.8.0.1"], None, "advertise requires --listen"),
+            (&store, None, "cluster-store requires --listen"),
+            (&["--join-token-file", "/f"], None, "requires --cluster-store"),
             (&["--vxlan-port", "0"], None, "vxlan-port must not be 0"),
             (&["--underlay-mtu", "1000"], None, "underlay-mtu is 1000"),
-            (&[], Some("cluster-store = \"consul://10.0.0.1:8500\""), "needs no consul: its nodes replicate"),
-            (&[], Some("cluster-store = \"10.0.0.1\""), "raft://HOST:PORT[,HOST:PORT...] is wanted"),
+            (
+                &[],
+                Some("cluster-store = \"consul://10.0.0.1:8500\""),
+                "does not use consul: its nodes replicate",
+            ),
+            (
+                &[],
+                Some("cluster-store = \"10.0.0.1\""),
+                "expected cluster nodes as raft://HOST:PORT[,HOST:PORT...]",
+            ),
             (&[], Some("cluster-store = \"raft://a,,b\""), "\"\": expected HOST or HOST:PORT"),
             (&[], Some("listen = \"host1\""), "an IP address with or without port"),
         ] {

@@ -1,4 +1,4 @@
-//! The configuration file that is installed: a line for each setting, commented out, from the definition of the flags.
+//! Generates the default configuration file from the flag definitions, with one commented-out line per setting.
 
 use std::any::TypeId;
 
@@ -7,11 +7,11 @@ use clap::{Arg, Args, Command};
 use super::Raw;
 
 const INTRODUCTION: &str = "\
-# Settings of the system's vswitchd. To change one, remove the # at the beginning of its line, and restart the daemon:
+# Settings of the system-wide vswitchd. To change one, remove the # at the beginning of its line, and restart the daemon:
 #
 #     systemctl restart vswitchd
 #
-# Each line has the default, or an example where the default is not a fixed value. Flags of vswitchd and its variables
+# Each line shows the default, or an example if the default is not a fixed value. Command-line flags and the variables
 # VSWITCH_* take precedence over this file.
 
 ";
@@ -35,7 +35,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("docker-plugin", r#""/run/docker/plugins/vswitch.sock""#),
 ];
 
-/// The configuration file with all settings, of which none is in effect.
+/// Returns the default configuration file, in which every setting is commented out.
 pub fn default_file() -> String {
     let command = Raw::augment_args(Command::new("vswitchd"));
     command.get_arguments().fold(String::from(INTRODUCTION), |text, setting| text + &line(setting))
@@ -51,7 +51,7 @@ fn line(setting: &Arg) -> String {
         return format!("#{key} = false  # {help}\n");
     }
     let (text, default) = help.split_once(" [default: ").unwrap_or((help.as_str(), ""));
-    // Those of a user's daemon follow.
+    // The rootless default follows the semicolon.
     let default = default.trim_end_matches(']').split(';').next().unwrap_or_default();
     let value = if default.parse::<u32>().is_ok() { default.into() } else { format!("{default:?}") };
     format!("#{key} = {value}  # {text}\n")
@@ -73,7 +73,7 @@ mod tests {
         for line in settings {
             let line = line.strip_prefix('#').unwrap();
             let (key, _) = line.split_once(" = ").unwrap();
-            // Some settings need the address of this host.
+            // Some settings require `listen`.
             let listen = if key == "listen" { "" } else { "listen = \"10.8.0.1\"\n" };
             let store = if key == "join-token-file" { "cluster-store = \"raft://a\"\n" } else { "" };
             let changed = load(&[], Some(&format!("{listen}{store}{line}"))).unwrap();

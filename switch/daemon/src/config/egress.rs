@@ -1,4 +1,4 @@
-//! Destinations that no container may reach.
+//! Parsing of `--egress-deny`: destinations that no container may reach.
 
 use std::str::FromStr;
 
@@ -7,7 +7,7 @@ use serde::Deserialize;
 use vswitch_proto::address::canonical;
 use vswitch_state::egress;
 
-/// Address or prefix.
+/// A denied destination: an IP address or a prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Destination(pub(super) IpNet);

@@ -1,17 +1,17 @@
-//! The address for readers of metrics.
+//! Parsing of `--metrics-listen`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
 use serde::Deserialize;
 
-/// An address of this host, by default on its loopback interface.
+/// TCP address on which metrics are served. A port without an IP address means 127.0.0.1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct MetricsAddress(pub(super) SocketAddr);
 
 #[derive(Debug, thiserror::Error)]
-#[error("a port is wanted, as 9469, or an IP address with one, as 10.8.0.1:9469")]
+#[error("expected a port, such as 9469, or an IP address and a port, such as 10.8.0.1:9469")]
 pub struct NotAnAddress;
 
 impl FromStr for MetricsAddress {
@@ -43,6 +43,6 @@ mod tests {
         assert_eq!(listen("[::]:80").to_string(), "[::]:80");
         assert_eq!(load(&[], None).unwrap().metrics_listen, None);
         let mistake = load(&[], Some("metrics-listen = \"10.8.0.1\"")).unwrap_err().to_string();
-        assert!(mistake.contains("a port is wanted"), "{mistake}");
+        assert!(mistake.contains("expected a port"), "{mistake}");
     }
 }

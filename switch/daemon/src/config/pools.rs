@@ -8,12 +8,12 @@ use vswitch_proto::address::{Prefix, canonical};
 
 use super::{ConfigError, Raw};
 
-/// Docker's `base=PREFIX,size=LENGTH`.
+/// An address pool in Docker's syntax: `base=PREFIX,size=LENGTH`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct AddressPool {
     pub base: IpNet,
-    /// Prefix length of the subnets that the base is cut into.
+    /// Prefix length of the subnets that are allocated from `base`.
     pub size: u8,
 }
 
@@ -50,7 +50,7 @@ impl FromStr for AddressPool {
     }
 }
 
-/// The address of the gateway of the default network, with the prefix length of its subnet.
+/// Validates `--bip`: the gateway address and prefix length of the default network.
 pub(super) fn bip(raw: &Raw) -> Result<Option<IpNet>, ConfigError> {
     let Some(Prefix(bip)) = raw.bip else { return Ok(None) };
     let is_host = match bip {

@@ -1,4 +1,4 @@
-//! `/v1/cluster`: this node in its cluster, and the cluster as a whole.
+//! Handlers for `/v1/cluster`: this node's membership and cluster-wide operations.
 
 use axum::Json as Answer;
 use axum::extract::State;
@@ -41,7 +41,7 @@ fn voter() -> Role {
     Role::Voter
 }
 
-/// Does work to its end even if the client goes away: half of it would be worse than all or nothing.
+/// Runs `work` to completion even if the client disconnects, so that a change is never left half done.
 pub async fn whole<T: Send + 'static>(
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -53,7 +53,7 @@ fn ended<T>(outcome: Result<T, JoinError>) -> Result<T, Failure> {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(_) => Error {
             kind: ErrorKind::Failed,
-            message: "vswitchd is stopping; try again when it is back".into(),
+            message: "vswitchd is stopping; try again after it has restarted".into(),
             exit_code: None,
         }
         .into(),
@@ -155,7 +155,7 @@ pub async fn snapshot(State(control): State<Control>) -> Result<Response, Failur
 }
 
 pub async fn inspect_snapshot(Snapshot(bytes): Snapshot) -> Told<SnapshotSummary> {
-    // Tens of megabytes are digested and decoded.
+    // Hashing and decoding tens of megabytes would block the async runtime.
     let summary = ended(tokio::task::spawn_blocking(move || service::inspect(&bytes)).await)?;
     Ok(Answer(summary?))
 }

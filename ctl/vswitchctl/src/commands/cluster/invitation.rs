@@ -1,18 +1,18 @@
-//! Instructions for adding nodes, worded as those of `docker swarm init`.
+//! Instructions for adding nodes, modeled on the output of `docker swarm init`.
 
 use std::net::SocketAddr;
 
 use vswitch_proto::api::{ClusterFounded, JoinToken};
 use vswitch_proto::command::Role;
 
-/// Instructions for a new cluster.
+/// Returns the instructions that are printed after a cluster is created.
 pub fn invitation(founded: &ClusterFounded) -> String {
     let learner = "To add a node that does not vote, run 'vswitchctl cluster token show --role learner' and follow the \
                    instructions.";
     format!("{}\n{learner}\n", how_to_join(Role::Voter, &founded.token, founded.address))
 }
 
-/// The command that adds a node with a role.
+/// Returns the instructions for adding a node with the given role.
 pub fn how_to_join(role: Role, token: &JoinToken, address: SocketAddr) -> String {
     let what = match role {
         Role::Voter => "a node to this cluster",

@@ -1,4 +1,4 @@
-//! Commands that show the cluster. Rows are types of the API, whose fields templates use.
+//! Commands that show the state of the cluster. Table rows are API types, so templates use the API's field names.
 
 use jiff::Zoned;
 use vswitch_proto::api::{
@@ -68,7 +68,7 @@ pub async fn status(client: &Client, stale: bool, format: Option<&ItemFormat>) -
     print(show(format, &status, |status| status_text(status, &now()))?)?;
     match (status.membership, status.confirmed) {
         (Membership::Member, Some(false)) => {
-            let reason = status.reason.unwrap_or_else(|| "no quorum: the others do not answer".into());
+            let reason = status.reason.unwrap_or_else(|| "no quorum: the other nodes do not respond".into());
             Err(Failure::new(NO_QUORUM, reason))
         }
         (Membership::Fenced, _) if !stale => {
@@ -99,7 +99,7 @@ fn status_text(status: &ClusterStatus, now: &Zoned) -> String {
     let confirmed = match status.confirmed {
         Some(true) => "yes, by a majority",
         Some(false) => "no",
-        None => "not asked for",
+        None => "not requested",
     };
     rows.extend([
         row("Cluster:", status.cluster.map_or("-".into(), |cluster| cluster.to_string())),
@@ -130,8 +130,8 @@ fn expiry(expires_at_ms: u64, now: &Zoned) -> String {
     let left_s = end.as_second() - now.timestamp().as_second();
     match left_s {
         ..=0 => format!("expired {} ago, at {at}", duration(-left_s)),
-        TWO_DAYS_S.. => format!("good for {} days, until {at}", left_s / (24 * 60 * 60)),
-        _ => format!("good for {}, until {at}", duration(left_s)),
+        TWO_DAYS_S.. => format!("valid for {} days, until {at}", left_s / (24 * 60 * 60)),
+        _ => format!("valid for {}, until {at}", duration(left_s)),
     }
 }
 
@@ -143,12 +143,12 @@ pub async fn members(client: &Client, args: &LsArgs) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Problems of a node that are errors.
+/// Returns the problems of a node that have the severity `Error`.
 pub fn errors(node: &Node) -> impl Iterator<Item = &Problem> {
     node.problems.iter().filter(|problem| problem.severity == Severity::Error)
 }
 
-/// Prints the errors of nodes as warnings.
+/// Prints each node's errors to standard error, as warnings.
 pub fn warn_of_nodes(nodes: &[Node]) {
     for node in nodes {
         errors(node).for_each(|error| warn(format_args!("node {}: {}", node.name, error.message)));
@@ -191,7 +191,7 @@ fn rotation_text(rotation: &AuthorityRotation) -> String {
     let AuthorityRotation { generation, authority, waiting, former_is_trusted } = rotation;
     let names: Vec<&str> = waiting.iter().map(Name::as_str).collect();
     let former = match (former_is_trusted, names.is_empty()) {
-        (true, true) => "trusted for a moment longer".into(),
+        (true, true) => "still trusted, to be dropped shortly".into(),
         (true, false) => format!("trusted until these nodes have new certificates: {}", names.join(", ")),
         (false, true) => "no longer trusted".into(),
         (false, false) => format!("no longer trusted; these nodes must join again: {}", names.join(", ")),
@@ -213,9 +213,9 @@ fn health_text(health: &ClusterHealth, now: &Zoned) -> String {
     };
     let is_known = health.nodes.iter().any(|node| node.state != NodeState::Unknown);
     let voters = if is_known {
-        format!("{} of {} answer", health.reachable_voters, health.voters)
+        format!("{} of {} reachable", health.reachable_voters, health.voters)
     } else {
-        format!("{}, and no leader to tell which of them answer", health.voters)
+        format!("{} (reachability is unknown without a leader)", health.voters)
     };
     let mut rows = vec![
         row("Quorum:", if health.has_quorum { "yes" } else { "no" }.into()),
@@ -270,11 +270,11 @@ fn difference(nodes: &[NodeHash]) -> String {
     if silent.is_empty() {
         ClusterHash::UNEQUAL.into()
     } else {
-        format!("not every node answers: {}", silent.join("; "))
+        format!("some nodes did not respond: {}", silent.join("; "))
     }
 }
 
-/// docker's `MANAGER STATUS`.
+/// Returns the value of the `MANAGER STATUS` column, as in `docker node ls`.
 pub fn manager_status(node: &Node) -> &'static str {
     match (node.role, node.state) {
         (Role::Voter, _) if node.is_leader => "Leader",

@@ -31,7 +31,7 @@ pub async fn execute(client: &Client, command: SnapshotCommand) -> Result<u8, Fa
 async fn save(client: &Client, file: &Path) -> Result<u8, Failure> {
     let bytes = client.fetch_bytes(Call::get(&["cluster", "snapshot"])).await?;
     private_file::write(file, &bytes)?;
-    // Verifies what is on the disk, not what was received.
+    // Read the file back, to verify what was written to disk.
     let summary = inspect(client, private_file::read(file, SNAPSHOT_BYTES_MAX)?).await?;
     let index = summary.applied;
     let file = file.display();

@@ -1,4 +1,4 @@
-//! `vswitchctl cluster upgrade`: how far an upgrade is, and its last step.
+//! `vswitchctl cluster upgrade`: shows the progress of a rolling upgrade, or commits it.
 
 use vswitch_proto::api::{ClusterLevels, NodeLevels};
 
@@ -7,7 +7,7 @@ use crate::failure::{Failure, print};
 use crate::listing::{ItemFormat, show};
 use crate::table::layout;
 
-/// Shows the versions of all nodes; with `commit`, raises the level of the cluster first.
+/// Shows the versions of all nodes. With `commit`, it first raises the cluster's protocol level.
 pub async fn execute(client: &Client, commit: bool, format: Option<&ItemFormat>) -> Result<u8, Failure> {
     let path = ["cluster", "upgrade"];
     let call = if commit { Call::post(&path) } else { Call::get(&path) };
@@ -28,7 +28,7 @@ fn text(levels: &ClusterLevels) -> String {
     }));
     let next = if possible > level {
         format!(
-            "Every node reads level {possible}. Once no node is to go back to its former version, run:\n\n    \
+            "Every node supports level {possible}. When you are sure that no node will be downgraded, run:\n\n    \
              vswitchctl cluster upgrade --commit\n"
         )
     } else if newest > level {
@@ -36,7 +36,7 @@ fn text(levels: &ClusterLevels) -> String {
         let behind: Vec<String> = behind.map(|node| format!("{} ({})", node.name, node.version)).collect();
         format!("To raise the cluster to level {newest}, update vswitchd first on: {}\n", behind.join(", "))
     } else {
-        "No node reads a later level: there is nothing to commit.\n".into()
+        "No node supports a higher level, so there is nothing to commit.\n".into()
     };
     format!("The cluster is at level {level}.\n\n{}\n{next}", layout(&rows))
 }

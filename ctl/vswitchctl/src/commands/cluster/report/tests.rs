@@ -86,7 +86,7 @@ fn a_status_says_who_leads_or_why_nobody_does() {
          Term:          3\n\
          Committed:     20\n\
          Applied:       19\n\
-         Certificate:   good for 2 hours, until 2015-05-12 11:51:30 +0000 UTC\n"
+         Certificate:   valid for 2 hours, until 2015-05-12 11:51:30 +0000 UTC\n"
     );
     status.membership = Membership::Fenced;
     status.reason = Some("node 2 was removed".into());
@@ -120,16 +120,16 @@ fn health_ends_with_what_is_to_be_done() {
     let text = health_text(&health, &utc(0));
     for part in [
         "Quorum:                yes\n",
-        "Voters:                1 of 2 answer\n",
+        "Voters:                1 of 2 reachable\n",
         "Disk sync:             1.23 ms median, 20.00 ms longest\n",
-        "Certificate:           good for 4 days, until 1970-01-05 04:00:00 +0000 UTC\n",
+        "Certificate:           valid for 4 days, until 1970-01-05 04:00:00 +0000 UTC\n",
         "\nID        NAME      ADDRESS",
         "\nProblems:\n  - node host2 does not answer: start it again\nWarnings:\n  - node host1: slow\n",
     ] {
         assert!(text.contains(part), "{part:?} is not in\n{text}");
     }
     health.nodes = vec![node(1, NodeState::Unknown)];
-    assert!(health_text(&health, &utc(0)).contains("Voters:                2, and no leader to tell which"));
+    assert!(health_text(&health, &utc(0)).contains("Voters:                2 (reachability is unknown"));
     health.problems.clear();
     health.warnings.clear();
     assert!(health_text(&health, &utc(0)).ends_with("\nNo problems.\n"));
@@ -151,6 +151,6 @@ fn digests_are_compared() {
          1         host1     0         aa\n\
          2         host2     -         -\n"
     );
-    assert_eq!(difference(&rows), "not every node answers: host2: node 2 did not answer in time");
+    assert_eq!(difference(&rows), "some nodes did not respond: host2: node 2 did not answer in time");
     assert!(difference(&[hash(1, Some("aa"), None), hash(2, Some("bb"), None)]).contains("not equal"));
 }
