@@ -7,6 +7,7 @@ use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Host, Lab};
 
+use crate::cluster_address::{hosts, join};
 use crate::health::wait_for_problem;
 
 with_each_interface!(overlay_networks_work_behind_a_nat,);
@@ -16,6 +17,12 @@ const PRIVATE: &str = "172.31.0.5";
 
 /// Adds a machine behind a NAT, starts its daemon, and returns the NAT host. The public address is the next free cluster address.
 fn add_behind_nat(cluster: &mut Cluster, arguments: &[&str]) -> Host {
+    let advertise = format!("--advertise={}", address(cluster.labs.len()));
+    add_without_address(cluster, &[&[advertise.as_str()], arguments].concat())
+}
+
+/// Adds a machine like [`add_behind_nat`], whose daemon is not given the public address.
+fn add_without_address(cluster: &mut Cluster, arguments: &[&str]) -> Host {
     let index = cluster.labs.len();
     let (nat, machine, public) = (cluster.plug(index), Host::new(), address(index));
     let cable = format!("link add inside netns {} type veth peer name u0 netns {}", nat.pid(), machine.pid());
@@ -33,8 +40,8 @@ fn add_behind_nat(cluster: &mut Cluster, arguments: &[&str]) -> Host {
     machine.sh(&format!(
         "ip address add {PRIVATE}/24 dev u0; ip link set u0 mtu 1460 up; ip route add default via 172.31.0.1"
     ));
-    let (name, advertise) = (format!("--node-name=host{index}"), format!("--advertise={public}"));
-    cluster.labs.push(Lab::with(machine, &[&[name.as_str(), &advertise], arguments].concat()));
+    let name = format!("--node-name=host{index}");
+    cluster.labs.push(Lab::with(machine, &[&[name.as_str()], arguments].concat()));
     nat
 }
 
@@ -76,6 +83,22 @@ fn overlay_networks_work_behind_a_nat(ports: &str) {
         }
         cluster.labs.iter().for_each(Lab::resume);
     }
+}
+
+#[test]
+fn a_node_behind_a_nat_joins_with_its_public_address() {
+    let mut cluster = hosts(1);
+    let _nat = add_without_address(&mut cluster, &[]);
+    cluster.labs[0].ok(&["cluster", "init"]);
+    cluster.labs[0].ok(&["network", "create", "-d", "overlay", "net"]);
+    cluster.labs[0].run_idle("a", &["--net=net"]);
+    join(&cluster, 1, &["--advertise-addr=10.8.0.2", "10.8.0.1"]);
+    cluster.labs[1].run_idle("b", &["--net=net"]);
+    cluster.labs[1].wait_until_reaches("b", "a");
+    assert_eq!(cluster.labs[1].term(), 0);
+    cluster.labs[1].start();
+    cluster.wait_until_settled();
+    cluster.labs[0].wait_until_reaches("a", "b");
 }
 
 #[test]

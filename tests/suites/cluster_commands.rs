@@ -254,7 +254,7 @@ fn a_host_joins_at_its_start() {
     late.sh("ip address del 10.8.0.3/24 dev u0");
     late.start();
     late.run_idle("b", &[]);
-    late.wait_for_log("other nodes reach this one at 10.8.0.3 (--listen), which this host does not have yet");
+    late.wait_for_log("this host does not have its cluster address 10.8.0.3 yet");
     let leader = |lab: &Lab| lab.http("GET", "/v1/cluster?stale=true", "").parsed::<ClusterStatus>().leader;
     assert_eq!(leader(&late), None);
     late.sh("ip address add 10.8.0.3/24 dev u0");
@@ -279,7 +279,7 @@ fn a_store_that_is_no_raft_is_refused() {
     for (arguments, part) in [
         (&["--cluster-store=consul://10.8.0.1:8500"][..], "does not use consul: its nodes replicate"),
         (&["--cluster-store=etcd://10.8.0.1:2379"], "with built-in Raft"),
-        (&["--cluster-store=raft://10.8.0.1"], "requires --listen IP:PORT"),
+        (&["--cluster-store=raft://10.8.0.1"], "specify --join-token-file"),
         (&["--cluster-store=raft://10.8.0.1", "--listen=10.8.0.2"], "specify --join-token-file"),
         (&["--listen=0.0.0.0"], "specify an address of this host"),
     ] {
@@ -288,7 +288,7 @@ fn a_store_that_is_no_raft_is_refused() {
         assert_says(only_line(&output.stderr).unwrap_or_else(|| panic!("{output:?}")), &[part]);
     }
     let lab = Lab::with(host, &[]);
-    assert!(lab.fails(&["cluster", "init"], 2).contains("--listen IP:PORT"));
+    assert!(lab.fails(&["cluster", "init"], 2).contains("no suitable address"));
 }
 
 #[test]

@@ -21,6 +21,7 @@ mod bad_input;
 mod behind_nat;
 mod boot;
 mod captures;
+mod cluster_address;
 mod cluster_commands;
 mod cni;
 mod commands;

@@ -91,7 +91,12 @@ impl Worker {
                 Ok(Answer::Founded { at: founded.address, token: founded.token.0 })
             }
             Order::Join { at, token } => {
-                let join = ClusterJoin { addresses: vec![at], token: JoinToken(token), discard: false };
+                let join = ClusterJoin {
+                    addresses: vec![at],
+                    token: JoinToken(token),
+                    discard: false,
+                    advertise_addr: None,
+                };
                 self.handle.join(&join).await?;
                 Ok(Answer::Done)
             }

@@ -52,6 +52,10 @@ pub struct ClusterJoin {
     /// and has overlay networks.
     #[serde(default)]
     pub discard: bool,
+    /// Address for other nodes to reach this node at: `ADDRESS[:PORT]` or `INTERFACE[:PORT]`. By default, the daemon uses
+    /// its `--listen` address, or else the source address of the route to the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise_addr: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

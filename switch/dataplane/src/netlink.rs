@@ -41,7 +41,10 @@ mod veth;
 mod vxlan;
 
 pub use firewall::{RuleChanges, rules_apply_to_bridges};
-pub use host::{Addresses, Interface, address_changes, addresses, interfaces, path_changes, way_changes};
+pub use host::{
+    Addresses, Interface, StableAddress, address_changes, addresses, interfaces, path_changes,
+    stable_addresses, way_changes,
+};
 pub use ipv6::ignore_routers;
 pub use link_watch::LinkWatch;
 pub use moved::{Route, add_routes, move_link, return_link};

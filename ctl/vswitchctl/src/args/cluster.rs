@@ -17,7 +17,7 @@ pub enum ClusterCommand {
         after_help = "Prints the command that joins other hosts to the cluster. It contains a token; keep it secret.\n\n\
 vswitchd starts listening on the host's only suitable address. If the host has several, choose one with --advertise-addr."
     )]
-    Init,
+    Init(NewClusterArgs),
     /// Add this host to a cluster
     #[command(
         after_help = "The address of one node is enough; several addresses are tried in order. Other users can see --token in the process list; use --token-file to avoid that.\n\n\
@@ -172,6 +172,14 @@ pub struct RemoveArgs {
 }
 
 #[derive(Debug, Args)]
+pub struct NewClusterArgs {
+    /// Address or interface that other nodes reach this node at; behind a one-to-one NAT, the public address [default: this host's only suitable address;
+    /// default port: 7946]
+    #[arg(long, value_name = "ADDRESS|INTERFACE[:PORT]")]
+    pub advertise_addr: Option<String>,
+}
+
+#[derive(Debug, Args)]
 pub struct JoinArgs {
     /// Addresses of existing cluster nodes [default port: 7946]
     #[arg(required = true, value_name = "ADDR[:PORT]", value_delimiter = ',')]
@@ -181,6 +189,10 @@ pub struct JoinArgs {
     /// If this node is the only member of another cluster, delete that cluster and its overlay networks
     #[arg(long)]
     pub discard: bool,
+    /// Address or interface that other nodes reach this node at; behind a one-to-one NAT, the public address [default: the source address of the route to the cluster;
+    /// default port: 7946]
+    #[arg(long, value_name = "ADDRESS|INTERFACE[:PORT]")]
+    pub advertise_addr: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -274,6 +286,8 @@ pub enum SnapshotCommand {
 All other nodes must join again."
     )]
     Restore {
+        #[command(flatten)]
+        address: NewClusterArgs,
         /// Snapshot file
         file: PathBuf,
     },

@@ -40,7 +40,7 @@ const TOKEN_BYTES_MAX: usize = 4096;
 
 pub async fn execute(client: &Client, command: ClusterCommand) -> Result<u8, Failure> {
     match command {
-        ClusterCommand::Init => init(client).await,
+        ClusterCommand::Init(args) => init(client, args.advertise_addr).await,
         ClusterCommand::Join(args) => join(client, args).await,
         ClusterCommand::Leave { force } => {
             let call = Call::post(&["cluster", "leave"]).query("force", &force.to_string());
@@ -79,9 +79,9 @@ pub async fn remove(client: &Client, args: RemoveArgs) -> Result<u8, Failure> {
     each(client, args.nodes.nodes, |node| Call::delete(&["nodes", node]).query("force", &force)).await
 }
 
-async fn init(client: &Client) -> Result<u8, Failure> {
+async fn init(client: &Client, advertise_addr: Option<String>) -> Result<u8, Failure> {
     let founded: ClusterFounded =
-        client.fetch(Call::post(&["cluster", "init"]).body(&ClusterInit {})).await?;
+        client.fetch(Call::post(&["cluster", "init"]).body(&ClusterInit { advertise_addr })).await?;
     let node = founded.node.0;
     print(format!("Cluster initialized: this is node {node}, a voter.\n\n{}", invitation(&founded)))?;
     Ok(0)
@@ -93,7 +93,8 @@ async fn join(client: &Client, args: JoinArgs) -> Result<u8, Failure> {
     for address in &args.addresses {
         addresses.extend(resolve(address).await?);
     }
-    let request = ClusterJoin { addresses, token, discard: args.discard };
+    let request =
+        ClusterJoin { addresses, token, discard: args.discard, advertise_addr: args.advertise_addr };
     let call = Call::post(&["cluster", "join"]).body(&request).timeout(Some(JOIN_TIMEOUT));
     let joined: ClusterJoined = client.fetch(call).await?;
     let and = match joined.role {

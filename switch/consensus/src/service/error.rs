@@ -23,7 +23,7 @@ pub enum ClusterError {
     NotInACluster,
     #[error("this node is already in cluster {0}: run `vswitchctl cluster leave` first")]
     InACluster(ClusterId),
-    #[error("this node listens for no other nodes: start vswitchd with --listen IP:PORT")]
+    #[error("this node has no address for other nodes: specify one with --advertise-addr")]
     NotListening,
     #[error(
         "no quorum: {needed} of {voters} voters must agree, but {}{effect}: see `vswitchctl cluster health`",
@@ -58,7 +58,8 @@ pub enum ClusterError {
     #[error("{address} responded, but the cluster currently has no leader: try again in a moment")]
     NobodyLeads { address: SocketAddr },
     #[error(
-        "the cluster took this node in and cannot reach it at {0}: check --listen and the firewall, then join again"
+        "the cluster accepted this node but cannot reach it at {0}: check the firewall and the address (--advertise-addr, or \
+         --listen of vswitchd), then join again"
     )]
     NotReached(SocketAddr),
     #[error(transparent)]
@@ -77,7 +78,9 @@ pub enum ClusterError {
          create a new cluster from a snapshot"
     )]
     NoAuthority,
-    #[error("cannot listen on {address}: {source}: check --listen")]
+    #[error(
+        "cannot listen on {address}: {source}: free the port, or choose another address (--advertise-addr, or --listen of vswitchd)"
+    )]
     Listen { address: SocketAddr, source: std::io::Error },
     #[error("cannot start the cluster thread: {0}")]
     Thread(std::io::Error),

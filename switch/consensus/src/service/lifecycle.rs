@@ -11,12 +11,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
-use vswitch_proto::api::{ClusterFounded, ClusterJoin, ClusterJoined, ClusterToken, JoinToken};
-use vswitch_proto::command::{NodeStart, Role, SharedChange};
+use vswitch_proto::api::{ClusterFounded, ClusterJoin, ClusterJoined, JoinToken};
+use vswitch_proto::command::{NodeInfo, NodeStart, Role, SharedChange};
 use vswitch_proto::id::{ClusterId, NodeId, RequestId};
 use vswitch_proto::peer::Payload;
 use vswitch_proto::stored::newest;
 
+use super::address::{self, ADDRESS, OwnAddress};
 use super::cluster_thread::{GroupHandle, Thread};
 use super::duplicate_nodes::{STARTS, next_start};
 use super::error::{ClusterError, Effect};
@@ -89,7 +90,7 @@ impl RunningMember {
         identity: Identity,
         revision: watch::Sender<u64>,
     ) -> Result<RunningMember, ClusterError> {
-        let listen = config.listen.unwrap_or(UNREACHED);
+        let listen = config.own_address().map_or(UNREACHED, |own| own.listen);
         let failed = |source| ClusterError::Listen { address: listen, source };
         let listener = transport::listen(listen).map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
@@ -180,6 +181,9 @@ impl ClusterHandle {
         let config = &self.0.config;
         match Identity::load(&config.dir)? {
             Some(identity) => {
+                if config.listen.is_none() {
+                    *lock(&config.host_info.address) = address::read(&config.dir, identity.cluster)?;
+                }
                 self.run(identity).await?;
                 self.catch_up().await
             }
@@ -234,15 +238,29 @@ impl ClusterHandle {
     /// Creates a cluster with this node as its first member. If this node is already the only member of a cluster, returns that
     /// cluster and its join token.
     pub async fn init(&self) -> Result<ClusterFounded, ClusterError> {
-        if self.0.config.listen.is_none() {
+        self.init_at(None).await
+    }
+
+    /// Runs [`ClusterHandle::init`] with the address that was chosen for a node without a configured one. A node that is alone
+    /// in its cluster moves to that address.
+    pub async fn init_at(&self, chosen: Option<OwnAddress>) -> Result<ClusterFounded, ClusterError> {
+        if chosen.or(self.own_address()).is_none() {
             return Err(ClusterError::NotListening);
         }
-        let Ok(member) = self.member() else { return self.create_cluster(Shared::new(), newest()).await };
+        let membership_lock = self.0.membership_lock.lock().await;
+        let Ok(member) = self.member() else {
+            drop(membership_lock);
+            return self.create_cluster_at(Shared::new(), newest(), chosen).await;
+        };
         let identity = member.identity();
         if member.state().nodes().any(|node| node.id != member.node) {
             return Err(ClusterError::InACluster(identity.cluster));
         }
-        let ClusterToken { token, address, .. } = self.token(Role::Voter).await?;
+        let token = self.token(Role::Voter).await?.token;
+        if let Some(chosen) = chosen.filter(|chosen| Some(*chosen) != self.own_address()) {
+            member.move_to(chosen).await?;
+        }
+        let address = self.0.config.address();
         Ok(ClusterFounded { cluster: identity.cluster, node: member.node, address, token })
     }
 
@@ -281,13 +299,31 @@ impl ClusterHandle {
     /// Creates a cluster from the networks in a snapshot. All other nodes must rejoin. If the snapshot contains a node with this
     /// node's name, this node takes over its ID and its address allocations.
     pub async fn restore(&self, bytes: &[u8]) -> Result<ClusterFounded, ClusterError> {
-        self.create_cluster(snapshot::read(bytes)?.state, newest()).await
+        self.restore_at(bytes, None).await
+    }
+
+    /// Runs [`ClusterHandle::restore`] with the address that was chosen for a node without a configured one.
+    pub async fn restore_at(
+        &self,
+        bytes: &[u8],
+        chosen: Option<OwnAddress>,
+    ) -> Result<ClusterFounded, ClusterError> {
+        self.create_cluster_at(snapshot::read(bytes)?.state, newest(), chosen).await
     }
 
     pub(super) async fn create_cluster(
         &self,
+        state: Shared,
+        level: u8,
+    ) -> Result<ClusterFounded, ClusterError> {
+        self.create_cluster_at(state, level, None).await
+    }
+
+    async fn create_cluster_at(
+        &self,
         mut state: Shared,
         level: u8,
+        chosen: Option<OwnAddress>,
     ) -> Result<ClusterFounded, ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
         let config = &self.0.config;
@@ -297,7 +333,8 @@ impl ClusterHandle {
         let now_ms = (config.clock)();
         let cluster = ClusterId(rand::random());
         let authority = Authority::create(cluster, now_ms)?;
-        let node = snapshot::reduce(&mut state, None, &config.info(), authority.certificate(), now_ms)
+        let info = config.info_at(chosen.map_or(config.address(), OwnAddress::advertised));
+        let node = snapshot::reduce(&mut state, None, &info, authority.certificate(), now_ms)
             .map_err(SnapshotFileError::Misfit)?;
         let raise = SharedChange::RaiseLevel { level };
         snapshot::apply(&mut state, node, raise, now_ms).map_err(SnapshotFileError::Misfit)?;
@@ -313,8 +350,7 @@ impl ClusterHandle {
         make_private_dir(&config.dir)?;
         create(&config.dir.join(LOG), node, InitialLog::founder(&state))?;
         authority.save(&config.dir)?;
-        identity.save(&config.dir)?;
-        self.enter(identity).await?;
+        self.enter(identity, chosen).await?;
         let member = self.member()?;
         let deadline = Instant::now() + config.timeout;
         if member.wait_for(deadline, |view| view.status.leader == Some(node)).await.is_none() {
@@ -324,35 +360,53 @@ impl ClusterHandle {
     }
 
     /// Starts the member, and removes its files if that fails.
-    async fn enter(&self, identity: Identity) -> Result<(), ClusterError> {
-        let entered = self.run(identity).await;
+    async fn enter(&self, identity: Identity, chosen: Option<OwnAddress>) -> Result<(), ClusterError> {
+        let config = &self.0.config;
+        let entering = async {
+            address::write(&config.dir, identity.cluster, chosen)?;
+            identity.save(&config.dir)?;
+            *lock(&config.host_info.address) = chosen;
+            self.run(identity).await
+        };
+        let entered = entering.await;
         if entered.is_err() {
-            remove_files(&self.0.config.dir, true)?;
+            self.remove_member().await?;
         }
         entered
     }
 
     /// Joins the cluster that issued the token. The cluster state is available when this function returns.
     pub async fn join(&self, request: &ClusterJoin) -> Result<ClusterJoined, ClusterError> {
+        self.join_at(request, None).await
+    }
+
+    /// Runs [`ClusterHandle::join`] with the address that was chosen for a node without a configured one.
+    pub async fn join_at(
+        &self,
+        request: &ClusterJoin,
+        chosen: Option<OwnAddress>,
+    ) -> Result<ClusterJoined, ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
         let config = &self.0.config;
         let token: Token = request.token.0.parse()?;
-        if config.listen.is_none() {
-            return Err(ClusterError::NotListening);
-        }
+        let own = chosen.or(self.own_address()).ok_or(ClusterError::NotListening)?;
         self.check_may_join(&token, request.discard)?;
-        let (joined, join_attempt) = self.request_admission(request, &token).await?;
+        // The port is tested first, so that the cluster does not admit a node that cannot listen. The running member may hold it.
+        let held = self.member().ok().and_then(|member| member.config.own_address());
+        if held.is_none_or(|held| held.listen.port() != own.listen.port()) {
+            drop(address::listen(own.listen)?);
+        }
+        let info = config.info_at(own.advertised());
+        let (joined, join_attempt) = self.request_admission(request, &token, &info).await?;
         check_joined(&joined, &token)?;
-        self.stop().await;
-        remove_files(&config.dir, true)?;
+        self.remove_member().await?;
 
         let Joined { cluster, recoveries, node, issued, authority, cross, trusted, nodes } = joined;
         let key = join_attempt.key;
         let identity = Identity { cluster, recoveries, node, issued, key, authority, cross, trusted };
         make_private_dir(&config.dir)?;
         create(&config.dir.join(LOG), node, InitialLog::Joiner)?;
-        identity.save(&config.dir)?;
-        self.enter(identity).await?;
+        self.enter(identity, config.listen.is_none().then_some(own)).await?;
         self.wait_for_state(&nodes).await?;
         Ok(ClusterJoined { cluster, node, role: token.role, warnings: Vec::new() })
     }
@@ -361,12 +415,13 @@ impl ClusterHandle {
         &self,
         request: &ClusterJoin,
         token: &Token,
+        info: &NodeInfo,
     ) -> Result<(Joined, JoinAttempt), ClusterError> {
         let config = &self.0.config;
         let mut is_first = true;
         loop {
             let join_attempt = self.join_attempt(token.authority)?;
-            let outcome = ask_to_join(config, &request.addresses, token, &join_attempt).await;
+            let outcome = ask_to_join(config, &request.addresses, token, &join_attempt, info).await;
             if let Err(ClusterError::Denied(denied)) = &outcome {
                 // The rejection is final, so the next attempt needs a new request.
                 remove(&config.dir.join(JOINING))?;
@@ -422,9 +477,9 @@ impl ClusterHandle {
                 break;
             }
         }
-        self.stop().await;
-        remove_files(&self.0.config.dir, true)?;
-        Err(ClusterError::NotReached(self.0.config.address()))
+        let address = self.0.config.address();
+        self.remove_member().await?;
+        Err(ClusterError::NotReached(address))
     }
 
     /// Leaves the cluster permanently, which releases this node's address allocations. With `force`, the other nodes are not
@@ -441,8 +496,7 @@ impl ClusterHandle {
                 Err(error) => return Err(error),
             }
         }
-        self.stop().await;
-        remove_files(&self.0.config.dir, true)
+        self.remove_member().await
     }
 }
 
@@ -452,6 +506,7 @@ async fn ask_to_join(
     addresses: &[SocketAddr],
     token: &Token,
     join_attempt: &JoinAttempt,
+    info: &NodeInfo,
 ) -> Result<Joined, ClusterError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut queue: VecDeque<SocketAddr> = addresses.iter().copied().collect();
@@ -469,7 +524,7 @@ async fn ask_to_join(
             request: join_attempt.request,
             role: token.role,
             public_key: join_attempt.public_key,
-            info: config.info(),
+            info: info.clone(),
         };
         match transport::join(address, token, applicant, &config.clock).await {
             Ok(Response::Joined(joined)) => return Ok(*joined),
@@ -572,6 +627,7 @@ fn replay_log(path: &Path) -> Result<Shared, ClusterError> {
 fn remove_files(dir: &Path, also_joining: bool) -> Result<(), ClusterError> {
     for name in [
         "identity",
+        ADDRESS,
         STARTS,
         discovery::ADDRESSES_FILE,
         AUTHORITY,

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -47,6 +48,8 @@ pub(super) struct Member {
     pub(super) refusals: Refusals,
     pub(super) duplicates: DuplicateNodes,
     pub(super) clocks: ClockProblems,
+    /// Whether this node knows that it was removed. Its own state may never say so, because the leader stops replicating to it.
+    pub(super) is_removed: AtomicBool,
     transport: TransportSlot,
     pub(super) identity: Mutex<Arc<Identity>>,
     authority: Mutex<Option<Arc<Authority>>>,
@@ -105,6 +108,7 @@ impl Member {
             refusals: Refusals::default(),
             duplicates: DuplicateNodes::default(),
             clocks: ClockProblems::default(),
+            is_removed: AtomicBool::new(false),
             transport,
             identity: Mutex::new(Arc::new(identity)),
             authority: Mutex::new(authority.map(Arc::new)),
@@ -147,7 +151,8 @@ impl Member {
     /// one node rejects this node while the others accept it, or if the rejection is due to this node's version.
     pub(super) fn is_in_effect(&self) -> bool {
         let view = self.view();
-        let is_removed = view.state.membership(self.node) == Membership::Removed;
+        let is_removed = view.state.membership(self.node) == Membership::Removed
+            || self.is_removed.load(Ordering::Relaxed);
         let keeps_leases = || self.fenced().is_none_or(|refusal| matches!(refusal, Refusal::Level { .. }));
         !is_removed && (view.status.leader.is_some() || keeps_leases())
     }

@@ -44,6 +44,7 @@ use crate::problems::Problems;
 use vswitch_state::shared::{Shared, SharedApplied};
 use vswitch_sys::vitals::Vitals;
 
+mod address;
 mod answer;
 mod authority;
 mod cluster_thread;
@@ -62,6 +63,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
+pub use address::OwnAddress;
 pub use commit_times::CommitTimes;
 pub use error::{ClusterError, Effect};
 use lifecycle::RunningMember;
@@ -118,6 +120,8 @@ pub struct HostInfo {
     name: Mutex<Option<Name>>,
     /// IP prefixes that the host uses; see [`NodeInfo::prefixes`].
     prefixes: Mutex<Vec<IpNet>>,
+    /// Address that was chosen when this node entered its cluster. It is only set if no address is configured.
+    address: Mutex<Option<OwnAddress>>,
 }
 
 /// Placeholder address for the node of a single-node cluster that has no listen address.
@@ -145,14 +149,23 @@ impl Config {
     }
 
     fn address(&self) -> SocketAddr {
-        self.advertise.or(self.listen).unwrap_or(NOWHERE)
+        self.own_address().map_or(NOWHERE, OwnAddress::advertised)
+    }
+
+    fn own_address(&self) -> Option<OwnAddress> {
+        let configured = self.listen.map(|listen| OwnAddress { listen, advertise: self.advertise });
+        lock(&self.host_info.address).or(configured)
     }
 
     fn info(&self) -> NodeInfo {
+        self.info_at(self.address())
+    }
+
+    fn info_at(&self, address: SocketAddr) -> NodeInfo {
         NodeInfo {
             name: lock(&self.host_info.name).clone().unwrap_or_else(|| self.name.clone()),
-            address: self.address(),
-            vtep: self.vtep.unwrap_or_else(|| self.address().ip()),
+            address,
+            vtep: self.vtep.unwrap_or(address.ip()),
             version: self.version.clone(),
             certificate: None,
             levels: Levels::own(),
@@ -246,6 +259,11 @@ impl ClusterHandle {
     /// Reports the IP prefixes that this host uses to the other nodes; see [`NodeInfo::prefixes`].
     pub fn set_prefixes(&self, prefixes: Vec<IpNet>) {
         *lock(&self.0.config.host_info.prefixes) = prefixes;
+    }
+
+    /// Returns the configured address of this node, or else the address that was chosen when it entered its cluster.
+    pub fn own_address(&self) -> Option<OwnAddress> {
+        self.0.config.own_address()
     }
 
     pub fn name(&self) -> Name {

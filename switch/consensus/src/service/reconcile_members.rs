@@ -49,6 +49,9 @@ fn note_nodes(member: &Member, state: &Shared) {
     if state.nodes().next().is_none() {
         return;
     }
+    if state.membership(member.node) == Membership::Removed {
+        member.note_removal();
+    }
     let others = state.nodes().filter(|node| node.id != member.node);
     transport.set_addresses(others.clone().map(|node| (node.id, node.info.address)).collect());
     transport.learn_starts(others.map(|node| (node.id, node.info.start)));

@@ -93,6 +93,10 @@ impl Member {
 
     pub(super) fn note_refusal(&self, by: NodeId, refusal: Refusal) {
         let applied = self.view().status.applied;
+        // A learner must not be able to close this node's port.
+        if refusal == Refusal::Removed(self.node) && self.is_voter(by) {
+            self.note_removal();
+        }
         match refusal {
             // A learner must not be able to prevent this node from voting.
             Refusal::Duplicate { .. } | Refusal::Restored(_) if !self.is_voter(by) => {}

@@ -299,7 +299,7 @@ impl<S: Handler> ConnectedNode<S> {
             return Some(below_level(&self.version, level));
         }
         let is_past = self.open.as_ref().is_some_and(|open| !open.is_current());
-        let at = transport.addresses(node).first().copied().unwrap_or(transport.advertised);
+        let at = transport.addresses(node).first().copied().unwrap_or(transport.advertised());
         is_past.then_some(Refusal::Duplicate { node, at })
     }
 }

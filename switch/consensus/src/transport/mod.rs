@@ -160,7 +160,8 @@ impl<S> Clone for Transport<S> {
 
 pub(super) struct TransportState<S> {
     handler: Arc<S>,
-    advertised: SocketAddr,
+    advertised: Mutex<SocketAddr>,
+    accepting: Mutex<Option<Accepting>>,
     incarnation: Incarnation,
     incarnations: Mutex<Incarnations>,
     /// Proof that this node is a voter, or empty on a learner; see [`voter_proof`](crate::voter_proof).
@@ -176,6 +177,14 @@ pub(super) struct TransportState<S> {
     stop: watch::Receiver<()>,
     /// Sender that each task holds while it runs, so that shutdown can wait for all tasks.
     alive: mpsc::WeakSender<()>,
+}
+
+/// Handle to the task that owns the listener.
+struct Accepting {
+    /// Dropping this sender stops the task.
+    stop: oneshot::Sender<()>,
+    /// Completes when the listener is closed.
+    closed: oneshot::Receiver<()>,
 }
 
 #[derive(Clone)]
@@ -215,7 +224,8 @@ impl<S: Handler> Transport<S> {
         let (alive, ended) = mpsc::channel(1);
         let transport = Arc::new(TransportState {
             handler,
-            advertised,
+            advertised: Mutex::new(advertised),
+            accepting: Mutex::default(),
             incarnation,
             incarnations: Mutex::default(),
             proof: Mutex::default(),
@@ -228,8 +238,32 @@ impl<S: Handler> Transport<S> {
             stop,
             alive: alive.downgrade(),
         });
-        transport.spawn(incoming::run(transport.clone(), listener));
-        (Transport(transport), TransportGuard { stop: sender, alive, ended })
+        let transport = Transport(transport);
+        transport.accept(listener, advertised);
+        (transport, TransportGuard { stop: sender, alive, ended })
+    }
+
+    /// Accepts connections on `listener`, which other nodes reach at `advertised`. It replaces the previous listener.
+    pub fn accept(&self, listener: TcpListener, advertised: SocketAddr) {
+        let ((stop, stopped), (closing, closed)) = (oneshot::channel(), oneshot::channel());
+        *lock(&self.0.advertised) = advertised;
+        *lock(&self.0.accepting) = Some(Accepting { stop, closed });
+        let transport = self.0.clone();
+        self.0.spawn(async move {
+            tokio::select! {
+                () = incoming::run(transport, listener) => {}
+                _ = stopped => {}
+            }
+            drop(closing);
+        });
+    }
+
+    /// Closes the listener, if there is one, and returns a receiver that completes when the port is free. Established
+    /// connections stay open.
+    pub fn stop_accepting(&self) -> Option<oneshot::Receiver<()>> {
+        let Accepting { stop, closed } = lock(&self.0.accepting).take()?;
+        drop(stop);
+        Some(closed)
     }
 
     /// Queues a Raft message. Delivery is not guaranteed.
@@ -327,7 +361,7 @@ impl<S: Handler> TransportState<S> {
 
     fn guesses(&self, node: NodeId) -> Vec<SocketAddr> {
         let mut guesses = self.book().guesses(node);
-        guesses.retain(|guess| *guess != self.advertised);
+        guesses.retain(|guess| *guess != self.advertised());
         guesses
     }
 
@@ -337,7 +371,7 @@ impl<S: Handler> TransportState<S> {
             cluster: identity.cluster,
             recoveries: identity.recoveries,
             level: self.handler.level(),
-            address: self.advertised,
+            address: self.advertised(),
             incarnation: self.incarnation,
             proof: lock(&self.proof).clone(),
         }
@@ -367,5 +401,9 @@ impl<S: Handler> TransportState<S> {
                 _ = stop.changed() => {}
             }
         });
+    }
+
+    fn advertised(&self) -> SocketAddr {
+        *lock(&self.advertised)
     }
 }

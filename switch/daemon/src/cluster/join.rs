@@ -20,7 +20,7 @@ use crate::control::surroundings::missing_address;
 use crate::shared::Daemon;
 use crate::shared::waits::{Pauses, Wanted};
 use vswitch_consensus::LinkError;
-use vswitch_consensus::service::{ClusterError, ClusterHandle};
+use vswitch_consensus::service::ClusterError;
 
 const PAUSES: Pauses = Pauses { first: Duration::from_secs(1), longest: Duration::from_secs(30) };
 const TOKEN_BYTES_MAX: u64 = 4096;
@@ -34,6 +34,8 @@ enum Setback {
     Lookup { node: HostPort, error: std::io::Error },
     #[error("this host does not have its cluster address {0} yet")]
     NoAddress(IpAddr),
+    #[error("{0}")]
+    NoRoute(String),
     #[error(transparent)]
     Cluster(#[from] ClusterError),
 }
@@ -52,15 +54,15 @@ pub fn join_when_possible(daemon: &Arc<Daemon>, store: ClusterStore) {
 }
 
 /// Attempts to join the cluster once. Returns an error, with the reason, if the attempt should be retried.
-async fn join(daemon: &Daemon, store: &ClusterStore) -> Result<(), String> {
+async fn join(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), String> {
     // The node may have been joined manually. A single-node cluster does not count: the join replaces it or reports a conflict.
     if daemon.cluster.state().nodes().count() >= 2 {
         return Ok(());
     }
-    if let Some(address) = missing_address(daemon) {
+    if let Some(address) = daemon.config.listen.and_then(|_| missing_address(daemon)) {
         return Err(Setback::NoAddress(address).to_string());
     }
-    match attempt(&daemon.cluster, store).await {
+    match attempt(daemon, store).await {
         Ok(()) | Err(Setback::Cluster(ClusterError::InACluster(_))) => Ok(()),
         Err(setback) if setback.is_final() => {
             tracing::error!("this node cannot join the cluster: {setback}");
@@ -70,12 +72,13 @@ async fn join(daemon: &Daemon, store: &ClusterStore) -> Result<(), String> {
     }
 }
 
-async fn attempt(cluster: &ClusterHandle, store: &ClusterStore) -> Result<(), Setback> {
+async fn attempt(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), Setback> {
     // The daemon only starts without a token file if the node is already in a cluster, possibly a single-node one.
     let Some(token_file) = &store.token_file else { return Ok(()) };
     let token = read_token(token_file)?;
     let addresses = look_up(&store.nodes).await?;
-    let joined = cluster.join(&ClusterJoin { addresses, token, discard: false }).await?;
+    let request = ClusterJoin { addresses, token, discard: false, advertise_addr: None };
+    let joined = super::join(daemon, &request).await.map_err(|error| Setback::NoRoute(error.message))??;
     tracing::info!(cluster = %joined.cluster, node = joined.node.0, "this node has joined the cluster");
     Ok(())
 }

@@ -1,19 +1,22 @@
 //! This node's cluster membership: resuming it at startup, creating, joining and leaving a cluster, and disaster recovery.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use tokio::time::sleep;
-use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::api::{ClusterFounded, ClusterJoin, ClusterJoined, Error, ErrorKind};
 use vswitch_proto::id::Name;
 
 use crate::config::Config;
-use crate::shared::{cluster_failed, error};
+use crate::shared::{Daemon, cluster_failed, error};
 use crate::socket;
+use vswitch_consensus::LinkError;
 use vswitch_consensus::service::{self, ClusterError, ClusterHandle};
 use vswitch_sys::vitals::Vitals;
 
+mod address;
 pub mod join;
 
 /// Interval between checks of the host name.
@@ -34,6 +37,45 @@ pub async fn start(config: &Config, vitals: Vitals) -> anyhow::Result<ClusterHan
         );
     }
     Ok(cluster)
+}
+
+/// Creates a cluster with this node as its first member, and starts listening for other nodes.
+pub(crate) async fn init(
+    daemon: &Arc<Daemon>,
+    advertise_addr: Option<&str>,
+) -> Result<ClusterFounded, Error> {
+    let chosen = address::for_new_cluster(daemon, advertise_addr).await?;
+    daemon.cluster.init_at(chosen).await.map_err(cluster_failed)
+}
+
+/// Creates a cluster from a snapshot, and starts listening for other nodes.
+pub(crate) async fn restore(
+    daemon: &Arc<Daemon>,
+    snapshot: &[u8],
+    advertise_addr: Option<&str>,
+) -> Result<ClusterFounded, Error> {
+    let chosen = address::for_new_cluster(daemon, advertise_addr).await?;
+    daemon.cluster.restore_at(snapshot, chosen).await.map_err(cluster_failed)
+}
+
+/// Joins a cluster, and starts listening for other nodes. The outer error means that this node has no usable address.
+pub(crate) async fn join(
+    daemon: &Arc<Daemon>,
+    request: &ClusterJoin,
+) -> Result<Result<ClusterJoined, ClusterError>, Error> {
+    if request.advertise_addr.is_some() || daemon.config.listen.is_some() {
+        let chosen = address::specified(daemon, request.advertise_addr.as_deref()).await?;
+        return Ok(daemon.cluster.join_at(request, chosen).await);
+    }
+    // A host name can resolve to both IP versions, and this node has to use the version on which the cluster responds.
+    let mut outcome = Err(ClusterError::NoAddress);
+    for (chosen, addresses) in address::by_route(&request.addresses).await? {
+        outcome = daemon.cluster.join_at(&ClusterJoin { addresses, ..request.clone() }, Some(chosen)).await;
+        if !matches!(outcome, Err(ClusterError::Link(LinkError::Connect { .. } | LinkError::Silent(_)))) {
+            break;
+        }
+    }
+    Ok(outcome)
 }
 
 /// Renames this node whenever the host name changes. Runs until the daemon exits.

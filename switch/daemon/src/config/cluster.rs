@@ -54,8 +54,10 @@ pub enum Mistake {
     Everywhere(SocketAddr),
     #[error("{key} is {ip}, which is not a unicast address; specify an address that other nodes can reach")]
     NotOneHost { key: &'static str, ip: IpAddr },
-    #[error("{key} requires --listen IP:PORT")]
-    NotListening { key: &'static str },
+    #[error(
+        "advertise requires --listen IP:PORT; alternatively, pass --advertise-addr to `vswitchctl cluster init` or `join`"
+    )]
+    NotListening,
     #[error("join-token-file requires --cluster-store")]
     NoStore,
     #[error("vxlan-port must not be 0; the standard port is 4789")]
@@ -108,10 +110,8 @@ pub(super) fn check(raw: &Raw) -> Result<Option<ClusterStore>, Mistake> {
     if let Some(mtu) = raw.underlay_mtu.filter(|mtu| !(UNDERLAY_MTU_MIN..=UNDERLAY_MTU_MAX).contains(mtu)) {
         return Err(Mistake::UnderlayMtu(mtu));
     }
-    let needs_listen =
-        [("advertise", raw.advertise.is_some()), ("cluster-store", raw.cluster_store.is_some())];
-    if let Some((key, _)) = needs_listen.into_iter().find(|(_, given)| *given && raw.listen.is_none()) {
-        return Err(Mistake::NotListening { key });
+    if raw.advertise.is_some() && raw.listen.is_none() {
+        return Err(Mistake::NotListening);
     }
     match (&raw.cluster_store, &raw.join_token_file) {
         (Some(RaftStore(nodes)), token_file) => {
@@ -152,13 +152,11 @@ mod tests {
 
     #[test]
     fn mistakes_are_named() {
-        let store = ["--cluster-store", "raft://a"];
         for (flags, file, part) in [
             (&["--listen", "0.0.0.0"][..], None, "listen is 0.0.0.0:7946, which other nodes cannot"),
             (&["--listen", "10.8.0.1", "--advertise", "::"], None, "advertise is ::, which is not"),
             (&["--vtep", "239.1.1.1"], None, "vtep is 239.1.1.1"),
             (&["--advertise", "10.8.0.1"], None, "advertise requires --listen"),
-            (&store, None, "cluster-store requires --listen"),
             (&["--join-token-file", "/f"], None, "requires --cluster-store"),
             (&["--vxlan-port", "0"], None, "vxlan-port must not be 0"),
             (&["--underlay-mtu", "1000"], None, "underlay-mtu is 1000"),

@@ -53,7 +53,7 @@ pub async fn look(daemon: &Arc<Daemon>) -> bool {
 /// The address at which other nodes reach this one (`--listen`), while this host does not have it: that of a VPN, or one that DHCP
 /// assigns, comes later.
 pub fn missing_address(daemon: &Daemon) -> Option<IpAddr> {
-    let own = daemon.config.listen?.ip();
+    let own = daemon.cluster.own_address()?.listen.ip();
     let here = daemon.surroundings();
     let is_there = own.is_unspecified() || here.host.iter().any(|prefix| prefix.contains(&own));
     (!is_there).then_some(own)
@@ -64,8 +64,8 @@ pub async fn require_address(daemon: &Arc<Daemon>) -> Result<(), Error> {
     look(daemon).await;
     let Some(address) = missing_address(daemon) else { return Ok(()) };
     let message = format!(
-        "this host does not have the address {address}, at which other nodes are to reach it: bring up its interface, or \
-         start vswitchd with another --listen"
+        "this host does not have its cluster address {address}: bring up its interface, or choose another address \
+         (--advertise-addr, or --listen of vswitchd)"
     );
     Err(error(ErrorKind::Failed, message))
 }
@@ -79,7 +79,7 @@ pub fn await_address(daemon: &Arc<Daemon>) {
 
 fn without_address(daemon: &Daemon) -> Option<String> {
     missing_address(daemon).map(|address| {
-        format!("other nodes reach this one at {address} (--listen), which this host does not have yet")
+        format!("this host does not have its cluster address {address} yet; if the address has changed, start vswitchd with --listen")
     })
 }
 

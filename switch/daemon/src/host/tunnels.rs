@@ -61,7 +61,7 @@ impl Tunnels {
         if self.seen_locally == Some(announced) || nat_address(daemon) != Some(announced) {
             return announced;
         }
-        let listen = daemon.config.listen.map(|listen| listen.ip());
+        let listen = daemon.cluster.own_address().map(|own| own.listen.ip());
         let candidates = [listen, here.ipv4.map(IpAddr::V4), here.ipv6.map(IpAddr::V6)];
         let fits =
             |ip: &IpAddr| ip.is_ipv6() == announced.is_ipv6() && !ip.is_unspecified() && !ip.is_loopback();
@@ -169,7 +169,7 @@ impl Tunnels {
 
 /// Returns the advertised address if it is not assigned to this host, which means that a NAT translates it.
 pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
-    let advertised = daemon.config.advertise?.ip();
+    let advertised = daemon.cluster.own_address()?.advertise?.ip();
     let here = daemon.surroundings();
     // The list is empty until the addresses of this host have been read.
     let is_foreign = !here.host.is_empty() && !here.host.iter().any(|prefix| prefix.contains(&advertised));

@@ -15,8 +15,8 @@ use vswitch_proto::command::Role;
 use super::failure::{Done, Failure, Json, Made, Snapshot, Told, query};
 use crate::cluster;
 use crate::control::Control;
-use crate::control::surroundings::require_address;
 use crate::networks::overlaps;
+use crate::shared::cluster_failed;
 use vswitch_consensus::service;
 
 #[derive(Deserialize)]
@@ -67,20 +67,16 @@ pub async fn status(State(control): State<Control>, uri: Uri) -> Told<ClusterSta
 
 pub async fn init(
     State(control): State<Control>,
-    Json(ClusterInit {}): Json<ClusterInit>,
+    Json(ClusterInit { advertise_addr }): Json<ClusterInit>,
 ) -> Made<ClusterFounded> {
-    let founded = whole(async move {
-        require_address(&control.daemon).await?;
-        Ok(control.daemon.cluster.init().await?)
-    });
+    let founded = whole(async move { Ok(cluster::init(&control.daemon, advertise_addr.as_deref()).await?) });
     let founded = founded.await?;
     Ok((StatusCode::CREATED, Answer(founded)))
 }
 
 pub async fn join(State(control): State<Control>, Json(request): Json<ClusterJoin>) -> Told<ClusterJoined> {
     whole(async move {
-        require_address(&control.daemon).await?;
-        let joined = control.daemon.cluster.join(&request).await?;
+        let joined = cluster::join(&control.daemon, &request).await?.map_err(cluster_failed)?;
         let warnings = overlaps::look(&control.daemon).await.into_iter().collect();
         Ok(Answer(ClusterJoined { warnings, ..joined }))
     })
@@ -162,8 +158,12 @@ pub async fn inspect_snapshot(Snapshot(bytes): Snapshot) -> Told<SnapshotSummary
 
 pub async fn restore_snapshot(
     State(control): State<Control>,
+    uri: Uri,
     Snapshot(bytes): Snapshot,
 ) -> Made<ClusterFounded> {
-    let founded = whole(async move { Ok(control.daemon.cluster.restore(&bytes).await?) }).await?;
+    let ClusterInit { advertise_addr } = query(&uri)?;
+    let founded =
+        whole(async move { Ok(cluster::restore(&control.daemon, &bytes, advertise_addr.as_deref()).await?) });
+    let founded = founded.await?;
     Ok((StatusCode::CREATED, Answer(founded)))
 }

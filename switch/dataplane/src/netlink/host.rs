@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
 };
+use netlink_packet_route::link::{LinkAttribute, LinkInfo, LinkLayerType, LinkMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::MulticastGroup;
@@ -15,7 +16,8 @@ use rtnetlink::packet_core::NetlinkPayload;
 use tokio_stream::{Stream, StreamExt};
 
 use super::{
-    Link, NetlinkError, RT_TABLE_LOCAL, collect, destination_of, links, list_routes, request, visit,
+    Link, NetlinkError, RT_TABLE_LOCAL, collect, destination_of, get_links, link_of, links, list_routes,
+    request, visit,
 };
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;

@@ -8,6 +8,17 @@ use vswitch_tests::rootless::User;
 use super::rights::assert_unprivileged;
 
 #[test]
+fn users_form_a_cluster_without_listen() {
+    let host = Host::new();
+    let (one, two) = (User::new(&host), User::second(&host));
+    let _daemons = [one.starts_daemon("", &["--node-name=one"]), two.starts_daemon("", &["--node-name=two"])];
+    one.ok(&["cluster", "init", "--advertise-addr=127.0.0.2"]);
+    let token = one.ok(&["cluster", "token", "show", "-q"]);
+    two.ok(&["cluster", "join", "--token", token.trim(), "--advertise-addr=127.0.0.3", "127.0.0.2"]);
+    assert_eq!(two.ok(&["node", "ls", "--format={{.Address}}"]), "127.0.0.2:7946\n127.0.0.3:7946\n");
+}
+
+#[test]
 fn two_users_share_a_network_and_nothing_else() {
     let host = Host::new();
     let (one, two) = (User::new(&host), User::second(&host));

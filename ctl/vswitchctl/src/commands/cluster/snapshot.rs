@@ -24,7 +24,7 @@ pub async fn execute(client: &Client, command: SnapshotCommand) -> Result<u8, Fa
             print(show(format.as_ref(), &summary, |summary| text(summary, now().time_zone()))?)?;
             Ok(0)
         }
-        SnapshotCommand::Restore { file } => restore(client, &file).await,
+        SnapshotCommand::Restore { address, file } => restore(client, &file, address.advertise_addr).await,
     }
 }
 
@@ -43,10 +43,13 @@ async fn inspect(client: &Client, bytes: Vec<u8>) -> Result<SnapshotSummary, Fai
     client.fetch(Call::post(&["cluster", "snapshot", "inspect"]).bytes(bytes)).await
 }
 
-async fn restore(client: &Client, file: &Path) -> Result<u8, Failure> {
+async fn restore(client: &Client, file: &Path, advertise_addr: Option<String>) -> Result<u8, Failure> {
     let bytes = private_file::read(file, SNAPSHOT_BYTES_MAX)?;
-    let founded: ClusterFounded =
-        client.fetch(Call::post(&["cluster", "snapshot", "restore"]).bytes(bytes)).await?;
+    let mut call = Call::post(&["cluster", "snapshot", "restore"]).bytes(bytes);
+    if let Some(address) = &advertise_addr {
+        call = call.query("advertise_addr", address);
+    }
+    let founded: ClusterFounded = client.fetch(call).await?;
     let node = founded.node.0;
     print(format!(
         "Cluster restored from {}: this is node {node}, a voter.\n\n{}",

@@ -105,7 +105,12 @@ async fn learner_that_answers_a_joining_voter_does_not_become_one() {
     let ((voters_token, secret), (learners_token, _)) = (token_of(&voters), token_of(&learners));
 
     let fresh = Host::new("fresh").await;
-    let request = ClusterJoin { addresses: vec![trap.address], token: voters.token.clone(), discard: false };
+    let request = ClusterJoin {
+        addresses: vec![trap.address],
+        token: voters.token.clone(),
+        discard: false,
+        advertise_addr: None,
+    };
     let (_, own_key) = new_key().unwrap();
     let attack = async {
         let told = trap.listen(Levels::own()).await;
@@ -165,7 +170,12 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
     learner.stop().await;
     let trap = Eavesdropper::with_directory_of(&learner).await;
     let fresh = Host::new("fresh").await;
-    let request = ClusterJoin { addresses: vec![trap.address], token: voters.token, discard: false };
+    let request = ClusterJoin {
+        addresses: vec![trap.address],
+        token: voters.token,
+        discard: false,
+        advertise_addr: None,
+    };
 
     let former = Levels::new(OLDEST, PROVED_JOINS - 1);
     let (refused, told) = tokio::join!(fresh.join(&request), trap.listen(former));

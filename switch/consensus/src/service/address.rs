@@ -1,0 +1,96 @@
+//! The address of a node that has no configured one. It is chosen when the node enters a cluster, and stored until it leaves.
+//!
+//! The address has a file of its own, so versions that do not know the file can still open the directory.
+#![forbid(unsafe_code)]
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+use vswitch_proto::id::ClusterId;
+
+use super::error::ClusterError;
+use super::member::Member;
+use crate::identity::{load, remove, save};
+use crate::{lock, transport};
+
+pub(super) const ADDRESS: &str = "address";
+
+/// The address that a node listens on, and the address that other nodes connect to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnAddress {
+    pub listen: SocketAddr,
+    /// Address at which other nodes reach this node, if it differs from `listen`.
+    pub advertise: Option<SocketAddr>,
+}
+
+impl OwnAddress {
+    /// Returns the address that other nodes connect to.
+    pub fn advertised(self) -> SocketAddr {
+        self.advertise.unwrap_or(self.listen)
+    }
+}
+
+/// Content of the address file.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    /// Cluster that the address was chosen for. An older version leaves the file behind when the node leaves the cluster.
+    cluster: ClusterId,
+    address: OwnAddress,
+}
+
+/// Reads the address that was chosen for `cluster`.
+pub(super) fn read(dir: &Path, cluster: ClusterId) -> Result<Option<OwnAddress>, ClusterError> {
+    let stored = load::<Stored>(&dir.join(ADDRESS))?;
+    Ok(stored.filter(|stored| stored.cluster == cluster).map(|stored| stored.address))
+}
+
+/// Stores the address that was chosen for `cluster`, if there is one.
+pub(super) fn write(dir: &Path, cluster: ClusterId, chosen: Option<OwnAddress>) -> Result<(), ClusterError> {
+    let Some(address) = chosen else { return Ok(()) };
+    Ok(save(dir, ADDRESS, &Stored { cluster, address })?)
+}
+
+pub(super) fn listen(address: SocketAddr) -> Result<TcpListener, ClusterError> {
+    transport::listen(address).map_err(|source| ClusterError::Listen { address, source })
+}
+
+impl Member {
+    /// Moves the listener to `address` and stores the address. After an error, the node listens where it did before.
+    ///
+    /// The member keeps running, because containers would lose their overlay networks if it were restarted.
+    pub(super) async fn move_to(&self, address: OwnAddress) -> Result<(), ClusterError> {
+        let config = &self.config;
+        let (Some(transport), Some(before)) = (self.transport(), config.own_address()) else {
+            return Err(ClusterError::NotInACluster);
+        };
+        // The old listener is closed first, because both may need the same port.
+        if let Some(closed) = transport.stop_accepting() {
+            _ = closed.await;
+        }
+        let stored = |listener| write(&config.dir, self.identity().cluster, Some(address)).map(|()| listener);
+        match listen(address.listen).and_then(stored) {
+            Ok(listener) => transport.accept(listener, address.advertised()),
+            Err(error) => {
+                transport.accept(listen(before.listen)?, before.advertised());
+                return Err(error);
+            }
+        }
+        *lock(&config.host_info.address) = Some(address);
+        self.update_info().await
+    }
+
+    /// Records that this node was removed from the cluster, closes its port, and deletes the stored address.
+    pub(super) fn note_removal(&self) {
+        self.is_removed.store(true, Ordering::Relaxed);
+        if self.transport().and_then(|transport| transport.stop_accepting()).is_none() {
+            return;
+        }
+        tracing::info!("this node was removed from the cluster and has closed its cluster port");
+        if let Err(error) = remove(&self.config.dir.join(ADDRESS)) {
+            tracing::warn!("cannot delete the stored address of this node: {error}");
+        }
+    }
+}
