@@ -2,6 +2,8 @@
 
 use anyhow::ensure;
 use serde_json::Value;
+use vswitch_proto::api::Version;
+use vswitch_proto::stored::{NEWEST, OLDEST};
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::eventually;
 use vswitch_tests::{Host, Lab};
@@ -25,6 +27,26 @@ fn help_version_and_completion_need_no_daemon() {
         version.contains("lab-one") && version.matches(env!("CARGO_PKG_VERSION")).count() >= 2,
         "{version}"
     );
+}
+
+#[test]
+fn versions_name_the_commit_and_the_protocol_levels() {
+    let lab = Lab::new();
+    let levels = format!("{OLDEST} to {NEWEST}");
+    let commit = lab.ok(&["version", "--format={{.Client.GitCommit}}"]);
+    let commit = commit.trim();
+    assert!(!commit.is_empty());
+    let server = lab.ok(&["version", "--format={{.Server.GitCommit}}, {{.Server.ProtocolLevels}}"]);
+    assert_eq!(server, format!("{commit}, {levels}\n"));
+    let text = lab.ok(&["version"]);
+    let lines = format!("\n Git commit:       {commit}\n Protocol levels:  {levels}\n");
+    assert_eq!(text.matches(&lines).count(), 2, "{text}");
+    let expected =
+        format!("vswitchd {} (commit {commit}, protocol levels {levels})\n", env!("CARGO_PKG_VERSION"));
+    assert_eq!(lab.run(&["vswitchd", "--version"]).stdout, expected);
+
+    let older = r#"{"version": "0.1.0", "api": "v1", "node_name": "host1", "kernel": "6.1.0"}"#;
+    assert_eq!(serde_json::from_str::<Version>(older).unwrap().commit, None);
 }
 
 #[test]

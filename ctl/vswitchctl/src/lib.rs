@@ -36,13 +36,13 @@ use failure::{FAILED, Failure, complain};
 /// Parses this process's arguments and runs the command.
 pub fn main() -> ExitCode {
     let code = match args::parse_from(std::env::args_os()) {
-        Ok(cli) => run(cli),
+        Ok(cli) => run(cli, commit),
         Err(error) => usage::report(&error),
     };
     ExitCode::from(code)
 }
 
-fn run(cli: Cli) -> u8 {
+fn run(cli: Cli, commit: &str) -> u8 {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -50,7 +50,7 @@ fn run(cli: Cli) -> u8 {
             return FAILED;
         }
     };
-    match runtime.block_on(commands::execute(cli)) {
+    match runtime.block_on(commands::execute(cli, commit)) {
         Ok(code) => code,
         Err(Failure::OutputClosed) => 0,
         Err(failure) => {

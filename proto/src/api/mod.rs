@@ -66,6 +66,15 @@ pub struct Version {
     pub api: String,
     pub node_name: String,
     pub kernel: String,
+    /// Git commit that the daemon was built from, or `unknown`. Version 0.1.0 does not report it.
+    #[serde(default)]
+    pub commit: Option<String>,
+    /// Oldest protocol level that the daemon supports. Version 0.1.0 does not report it.
+    #[serde(default)]
+    pub oldest_level: Option<u8>,
+    /// Newest protocol level that the daemon supports. Version 0.1.0 does not report it.
+    #[serde(default)]
+    pub newest_level: Option<u8>,
 }
 
 /// Container or network that matches a reference. Containers take precedence over networks, and names over ID prefixes.

@@ -99,11 +99,14 @@ impl Arguments {
 
 /// Parses the arguments and the environment. An empty variable counts as unset, because systemd units and scripts often pass
 /// unset variables as empty strings.
-pub fn parse<T: Parser>(words: impl Iterator<Item = OsString>) -> Result<T, clap::Error> {
+pub fn parse<T: Parser>(
+    words: impl Iterator<Item = OsString>,
+    version: &'static str,
+) -> Result<T, clap::Error> {
     let is_empty =
         |flag: &Arg| flag.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
     let unset = |flag: Arg| if is_empty(&flag) { flag.env(None::<&str>) } else { flag };
-    let mut command = T::command().mut_args(unset);
+    let mut command = T::command().version(version).mut_args(unset);
     let matches = command.try_get_matches_from_mut(words)?;
     T::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
@@ -283,6 +286,8 @@ pub const NO_OFFLOADS: &str = "offloads are switched off (--no-tso, --no-uso)";
 /// Validated settings, with all defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
+    /// Git commit that this program was built from.
+    pub commit: &'static str,
     pub data_dir: PathBuf,
     pub socket: PathBuf,
     pub socket_group: Option<String>,
@@ -432,6 +437,7 @@ impl Config {
         let cluster_store = cluster::check(&raw)?;
         let bip = pools::bip(&raw)?;
         let config = Config {
+            commit: "unknown",
             data_dir: raw.data_dir.unwrap_or_else(|| "/var/lib/vswitch".into()),
             socket: raw.socket.unwrap_or_else(|| "/run/vswitch/vswitchd.sock".into()),
             socket_group: raw.socket_group,

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::CommandFactory;
+use vswitch_proto::stored::Levels;
 
 use crate::config::{self, Arguments, Config, RecoverArguments};
 use crate::orchestrators::docker;
@@ -16,7 +17,7 @@ use crate::{cluster, rootless, serve};
 const REHEARSAL: &str = "VSWITCH_PRETEND_NEXT_VERSION";
 
 /// Runs `vswitchd` with the arguments of this process. `commit` is the git commit that it was built from.
-pub fn main() -> ExitCode {
+pub fn main(commit: &'static str) -> ExitCode {
     #[cfg(debug_assertions)]
     if std::env::var_os(REHEARSAL).is_some() {
         vswitch_proto::stored::pretend();
@@ -25,14 +26,19 @@ pub fn main() -> ExitCode {
     match words.next().as_deref().and_then(|word| word.to_str()) {
         Some("man") => print_manual(),
         Some("default-config") => print_default_file(),
-        Some("recover") => recover(words),
+        Some("recover") => recover(words, commit),
         Some(rootless::MAP_IDS) => map_ids(words),
-        _ => run(),
+        _ => run(commit),
     }
 }
 
-fn run() -> ExitCode {
-    let arguments = match config::parse::<Arguments>(std::env::args_os()) {
+/// Returns the text that `--version` prints after the name of the program.
+fn version(commit: &str) -> &'static str {
+    format!("{} (commit {commit}, protocol {})", env!("CARGO_PKG_VERSION"), Levels::own()).leak()
+}
+
+fn run(commit: &'static str) -> ExitCode {
+    let arguments = match config::parse::<Arguments>(std::env::args_os(), version(commit)) {
         Ok(arguments) => arguments,
         Err(error) if error.use_stderr() => {
             let code = usage(&error.to_string());
@@ -41,7 +47,9 @@ fn run() -> ExitCode {
         }
         Err(help) => help.exit(),
     };
-    let Err(error) = load(arguments).and_then(serve::run) else { return ExitCode::SUCCESS };
+    let Err(error) = load(arguments).and_then(|config| serve::run(Config { commit, ..config })) else {
+        return ExitCode::SUCCESS;
+    };
     let reason = format!("{error:#}");
     let code = fail(&reason);
     docker::refuse_waiting_calls(&reason);
@@ -61,8 +69,11 @@ fn map_ids(mut words: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 /// Runs `vswitchd recover`. `vswitchctl cluster recover` executes this command.
-fn recover(words: impl Iterator<Item = OsString>) -> ExitCode {
-    let arguments = match config::parse::<RecoverArguments>(std::iter::once("recover".into()).chain(words)) {
+fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
+    let arguments = match config::parse::<RecoverArguments>(
+        std::iter::once("recover".into()).chain(words),
+        version(commit),
+    ) {
         Ok(arguments) => arguments,
         Err(error) if error.use_stderr() => return usage(&error.to_string()),
         Err(help) => help.exit(),

@@ -35,7 +35,7 @@ use crate::failure::Failure;
 ///
 /// # Errors
 /// When the command failed as a whole.
-pub async fn execute(cli: Cli) -> Result<u8, Failure> {
+pub async fn execute(cli: Cli, commit: &str) -> Result<u8, Failure> {
     let client = Client::new(cli.host.0);
     match cli.command {
         Command::Network(command) => network::execute(&client, command).await,
@@ -66,7 +66,7 @@ pub async fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::System(SystemCommand::Prune { prune, .. }) => prune::all(&client, prune).await,
         Command::Complete { words } => complete::complete(client, &words).await,
         Command::Completion { shell } => local::completion(shell),
-        Command::Version(args) => local::version(&client, args).await,
+        Command::Version(args) => local::version(&client, args, commit).await,
         Command::Man { out } => local::man(&out),
     }
 }

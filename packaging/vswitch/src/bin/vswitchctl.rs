@@ -4,5 +4,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    vswitch_ctl::main()
+    vswitch_ctl::main(env!("VSWITCH_BUILD_COMMIT"))
 }

@@ -4,5 +4,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    vswitchd::program::main()
+    vswitchd::program::main(env!("VSWITCH_BUILD_COMMIT"))
 }

@@ -1,6 +1,7 @@
 //! Read-only API queries, served from the published state.
 
 use vswitch_proto::api::Version;
+use vswitch_proto::stored::Levels;
 
 use crate::shared::Daemon;
 
@@ -34,5 +35,8 @@ pub fn version(daemon: &Daemon) -> Version {
         api: "v1".into(),
         node_name: daemon.cluster.name().to_string(),
         kernel: kernel.unwrap_or_default(),
+        commit: Some(daemon.config.commit.into()),
+        oldest_level: Some(Levels::own().oldest),
+        newest_level: Some(Levels::own().newest),
     }
 }
