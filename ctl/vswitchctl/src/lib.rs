@@ -34,7 +34,7 @@ pub use args::Cli;
 use failure::{FAILED, Failure, complain};
 
 /// Parses this process's arguments and runs the command.
-pub fn main() -> ExitCode {
+pub fn main(commit: &str) -> ExitCode {
     let code = match args::parse_from(std::env::args_os()) {
         Ok(cli) => run(cli, commit),
         Err(error) => usage::report(&error),

@@ -16,7 +16,12 @@ pub const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct ClusterInit {}
+pub struct ClusterInit {
+    /// Address for other nodes to reach this node at: `ADDRESS[:PORT]` or `INTERFACE[:PORT]`. By default, the daemon uses
+    /// its `--listen` address, or else the host's only suitable address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise_addr: Option<String>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

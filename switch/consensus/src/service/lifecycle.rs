@@ -375,6 +375,13 @@ impl ClusterHandle {
         entered
     }
 
+    /// Stops the member, if it runs, and removes its files and its chosen address.
+    async fn remove_member(&self) -> Result<(), ClusterError> {
+        self.stop().await;
+        *lock(&self.0.config.host_info.address) = None;
+        remove_files(&self.0.config.dir, true)
+    }
+
     /// Joins the cluster that issued the token. The cluster state is available when this function returns.
     pub async fn join(&self, request: &ClusterJoin) -> Result<ClusterJoined, ClusterError> {
         self.join_at(request, None).await

@@ -183,7 +183,7 @@ impl Member {
     }
 
     /// Updates this node's entry in the cluster state after its address, name or version has changed.
-    async fn update_info(&self) -> Result<(), ClusterError> {
+    pub(super) async fn update_info(&self) -> Result<(), ClusterError> {
         let view = self.view();
         let Some(known) = view.state.node(self.node) else { return Ok(()) };
         let mut info = self.info();

@@ -141,7 +141,7 @@ async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -
     }
     let nowhere =
         std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, "the node's address is not known yet");
-    Err(last.unwrap_or_else(|| LinkError::Connect { address: transport.advertised, source: nowhere }))
+    Err(last.unwrap_or_else(|| LinkError::Connect { address: transport.advertised(), source: nowhere }))
 }
 
 /// Checks that the peer is the current incarnation of the node.

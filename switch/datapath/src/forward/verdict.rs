@@ -171,7 +171,7 @@ drop_reasons! {
     TunnelTooBig = "tunnel_too_big": "Set `--underlay-mtu` to the smallest MTU between the hosts.",
     /// The frame must be sent over VXLAN, but this host has no tunnel endpoint address.
     UnderlayAbsent = "underlay_absent":
-        "Set this node's address with `--listen` or `--vtep`. `vswitchctl info` shows what is missing.",
+        "Set this node's address with `vswitchctl cluster init` or `--vtep`. `vswitchctl info` shows what is missing.",
     /// The send queue of the VXLAN socket or device is full (EAGAIN or ENOBUFS).
     UnderlayFull = "underlay_full":
         "Occasional drops are normal. If they are frequent, limit the senders with `--rate`.",

@@ -108,6 +108,54 @@ pub fn interfaces(ns: &NetNs) -> Result<Vec<Interface>, NetlinkError> {
     })
 }
 
+/// An address that other hosts can keep using: it is not loopback, link-local, tentative, deprecated or temporary (RFC 8981).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StableAddress {
+    pub ip: IpAddr,
+    /// Name of the interface that has the address.
+    pub interface: String,
+    /// Whether the interface is a hardware device, as opposed to a loopback, bridge, veth, tunnel or other virtual interface.
+    pub is_physical: bool,
+    /// Whether vswitch created the interface.
+    pub is_ours: bool,
+}
+
+/// Lists the stable addresses of all interfaces that are up.
+pub fn stable_addresses(ns: &NetNs) -> Result<Vec<StableAddress>, NetlinkError> {
+    visit(ns, async |handle| {
+        let links = collect(get_links(&handle).execute()).await;
+        let links = links.map_err(request(|| "listing interfaces".into()))?;
+        let links: Vec<_> = links.into_iter().map(|link| (is_physical(&link), link_of(link))).collect();
+        let assigned = collect(handle.address().get().execute()).await;
+        let assigned = assigned.map_err(request(|| "listing addresses".into()))?;
+        let stable = |address: &AddressMessage| {
+            let ((_, index, is_deprecated, is_secondary), ip) = rank(address, None)?;
+            let (is_physical, link) = links.iter().find(|(_, link)| link.index == index && link.up)?;
+            let is_unsuitable = match ip {
+                IpAddr::V4(ip) => ip.is_link_local(),
+                // IFA_F_TEMPORARY is the same bit as IFA_F_SECONDARY.
+                IpAddr::V6(_) => is_secondary,
+            };
+            (!is_deprecated && !is_unsuitable).then(|| StableAddress {
+                ip,
+                interface: link.name.clone(),
+                is_physical: *is_physical,
+                is_ours: link.is_ours,
+            })
+        };
+        Ok(assigned.iter().filter_map(stable).collect())
+    })
+}
+
+/// Whether an interface is a hardware device. Only virtual interfaces have a kind (`IFLA_INFO_KIND`).
+fn is_physical(link: &LinkMessage) -> bool {
+    let has_kind = |attribute: &LinkAttribute| match attribute {
+        LinkAttribute::LinkInfo(info) => info.iter().any(|info| matches!(info, LinkInfo::Kind(_))),
+        _ => false,
+    };
+    link.header.link_layer_type != LinkLayerType::Loopback && !link.attributes.iter().any(has_kind)
+}
+
 /// Returns a stream that yields whenever an address of the current namespace changes. Must be called inside a tokio runtime.
 pub fn address_changes() -> Result<impl Stream<Item = ()> + Send + Unpin, NetlinkError> {
     let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
