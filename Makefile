@@ -184,7 +184,7 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 
 bench-full: ## run every benchmark in docs/performance.md (about 30 minutes; some need root)
 	@packaging/setup test bench
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
+	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
 	$(if $(LAB),,$(RELEASE)/vswitch-perf captures)
 	$(if $(LAB),,$(RELEASE)/vswitch-perf impairments --rounds 2)

@@ -130,7 +130,7 @@ pub const GROUPS: &[(&str, &[Route])] = &[
         ("GET /v1/cluster/hash", Empty, json::<ClusterHash>(), "Show the hash of the replicated state."),
         ("GET /v1/cluster/snapshot", Empty, BYTES, "Download a snapshot of the replicated state."),
         ("POST /v1/cluster/snapshot/inspect", BYTES, json::<SnapshotSummary>(), "Describe a snapshot."),
-        ("POST /v1/cluster/snapshot/restore", BYTES, json::<ClusterFounded>(), "Create a cluster from a snapshot."),
+        ("POST /v1/cluster/snapshot/restore?advertise_addr=string", BYTES, json::<ClusterFounded>(), "Create a cluster from a snapshot."),
         ("GET /v1/nodes", Empty, json::<Vec<Node>>(), "List nodes."),
         ("DELETE /v1/nodes/{node}?force=boolean", Empty, Empty, "Remove a node from the cluster."),
         ("POST /v1/nodes/{node}/promote", Empty, Empty, "Promote a learner to a voter."),
