@@ -184,6 +184,6 @@ pub(super) fn a_thousand_queries_at_once(engine: EngineKind) {
         let answers: BTreeSet<_> = (0..COUNT).map(|_| receive(&asker.socket).0[..2].to_vec()).collect();
         (serving.join().unwrap(), answers.len())
     });
-    assert_eq!(answers, COUNT.into());
+    assert_eq!(answers, usize::from(COUNT));
     assert!(ports > usize::from(COUNT) * 9 / 10, "{ports} different ports");
 }
