@@ -170,12 +170,53 @@ fn listen_takes_precedence() {
     assert_eq!(lab.term(), 0);
     lab.start_with(&["--listen=10.8.0.1:7000"]);
     assert_eq!(listeners(lab), ["10.8.0.1:7000"]);
+    // The node stays at its new address when the flag is removed.
+    assert_eq!(lab.term(), 0);
+    lab.start_with(&["--node-name=host0"]);
+    assert_eq!(listeners(lab), ["10.8.0.1:7000"]);
+    assert_eq!(lab.term(), 0);
+    lab.start_with(&["--listen=10.8.0.1:7000"]);
     lab.ok(&["cluster", "leave"]);
     let refused = lab.fails(&["cluster", "init", "--advertise-addr=10.8.0.1"], 2);
     assert_says(&refused, &["--advertise-addr 10.8.0.1:7946 conflicts with --listen 10.8.0.1:7000"]);
     assert_is_outside(lab);
     assert_says(&lab.ok(&["cluster", "init", "--advertise-addr=u0:7000"]), &[" 10.8.0.1:7000\n"]);
     assert!(!lab.path(DATA_DIR).join("cluster/address").exists());
+}
+
+#[test]
+fn members_keep_their_addresses_when_listen_is_removed() {
+    let mut cluster = Cluster::without_daemons();
+    for index in 0..2 {
+        let arguments = [format!("--node-name=host{index}"), format!("--listen=10.8.0.{}:7000", index + 1)];
+        cluster.labs.push(Lab::with(cluster.plug(index), &[&arguments[0], &arguments[1]]));
+    }
+    cluster.labs[0].ok(&["cluster", "init"]);
+    join(&cluster, 1, &["10.8.0.1:7000"]);
+    cluster.wait_until_settled();
+    for (index, lab) in cluster.labs.iter_mut().enumerate() {
+        assert_eq!(lab.term(), 0);
+        lab.start_with(&[&format!("--node-name=host{index}")]);
+        assert_eq!(listeners(lab), [format!("10.8.0.{}:7000", index + 1)]);
+    }
+    cluster.labs[1].ok_again(&["network", "create", "-d", "overlay", "net"]);
+    assert_eq!(addresses(&cluster.labs[0]), "10.8.0.1:7000 10.8.0.1\n10.8.0.2:7000 10.8.0.2\n");
+}
+
+#[test]
+fn a_snapshot_is_restored_even_if_no_address_can_be_chosen() {
+    let cluster = hosts(1);
+    let lab = &cluster.labs[0];
+    lab.ok(&["cluster", "init"]);
+    lab.ok(&["cluster", "snapshot", "save", "/tmp/snapshot"]);
+    lab.ok(&["cluster", "leave"]);
+    lab.sh("ip link add lan type bridge; ip address add 10.7.0.1/24 dev lan; ip link set lan up");
+    let restored = lab.ctl(&["cluster", "snapshot", "restore", "/tmp/snapshot"]);
+    assert_eq!(restored.code, 0, "{restored:?}");
+    assert_says(&restored.stderr, &["vswitchctl cluster init", "several addresses"]);
+    assert!(listeners(lab).iter().all(|address| address.starts_with("127.")));
+    lab.ok(&["cluster", "init", "--advertise-addr=u0"]);
+    assert_eq!(listeners(lab), ["10.8.0.1:7946"]);
 }
 
 #[test]
@@ -187,12 +228,14 @@ fn a_single_node_with_overlay_networks_starts_listening_and_can_move() {
     let interface = || one.exec_ok("a", &["cat", "/sys/class/net/eth0/ifindex"]);
     let before = interface();
     // A mistyped address is taken for that of a NAT, and can be corrected.
-    one.ok(&["cluster", "init", "--advertise-addr=10.8.0.11"]);
+    let founded = one.ctl(&["cluster", "init", "--advertise-addr=10.8.0.11"]);
+    assert_eq!(founded.code, 0, "{founded:?}");
+    assert_says(&founded.stderr, &["10.8.0.11 is not an address of this host"]);
     assert_eq!(listeners(one), ["0.0.0.0:7946"]);
     let squatter = one.occupy("7000");
     one.fails(&["cluster", "init", "--advertise-addr=u0:7000"], 1);
     drop(squatter);
-    assert_says(&one.ok(&["cluster", "init"]), &[" 10.8.0.11:7946\n"]);
+    assert_says(&one.ctl(&["cluster", "init"]).stdout, &[" 10.8.0.11:7946\n"]);
     wait_until("the node listens where it did", || listeners(one), |open| open == &["0.0.0.0:7946"]);
     one.ok(&["cluster", "init", "--advertise-addr=u0"]);
     assert_eq!(listeners(one), ["10.8.0.1:7946"]);

@@ -53,7 +53,12 @@ fn the_way_within_a_network_is_that_of_a_packet() {
     let shown = lab.ok(&["trace", "a", "b", "--tcp=80"]);
     assert_says(
         &shown,
-        &["STEP ", "RESULT\n", "delivered to eth0 of b\n", "\nThe packet could still be dropped because of: "],
+        &[
+            "STEP ",
+            "RESULT\n",
+            "delivered to eth0 of b\n",
+            "\nThe packet could still be dropped because of: ",
+        ],
     );
     assert_eq!(lab.ok(&["trace", "a", "b", "--format={{len .steps}}"]), "8\n");
 }

@@ -270,7 +270,10 @@ fn mistakes_are_named_with_their_position() {
         ("{{else}}", "character 1: '{{else}}' has no matching opening action, such as if or range"),
         ("{{if .tty}}", "character 1: a block without '{{end}}'"),
         ("{{if .tty}}{{else}}", "character 12: a block without '{{end}}'"),
-        ("{{if .tty}}{{else}}{{else}}{{end}}", "character 20: '{{else}}' has no matching opening action, such as if or range"),
+        (
+            "{{if .tty}}{{else}}{{else}}{{end}}",
+            "character 20: '{{else}}' has no matching opening action, such as if or range",
+        ),
         ("{{if}}{{end}}", "character 1: an empty action"),
         ("{{range .args}}{{else .x}}{{end}}", "character 23: unexpected '.x'"),
         ("{{$x}}", "character 3: undefined variable '$x'"),

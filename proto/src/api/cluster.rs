@@ -32,6 +32,9 @@ pub struct ClusterFounded {
     pub address: SocketAddr,
     /// Join token that adds other nodes as voters.
     pub token: JoinToken,
+    /// Warnings about this node's address, one line each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Token that authorizes a node to join the cluster. It is hidden in debug output.

@@ -84,6 +84,7 @@ async fn init(client: &Client, advertise_addr: Option<String>) -> Result<u8, Fai
         client.fetch(Call::post(&["cluster", "init"]).body(&ClusterInit { advertise_addr })).await?;
     let node = founded.node.0;
     print(format!("Cluster initialized: this is node {node}, a voter.\n\n{}", invitation(&founded)))?;
+    founded.warnings.iter().for_each(warn);
     Ok(0)
 }
 

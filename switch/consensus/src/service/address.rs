@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use vswitch_proto::id::ClusterId;
 
+use super::Config;
 use super::error::ClusterError;
 use super::member::Member;
 use crate::identity::{load, remove, save};
@@ -51,6 +52,15 @@ pub(super) fn read(dir: &Path, cluster: ClusterId) -> Result<Option<OwnAddress>,
 pub(super) fn write(dir: &Path, cluster: ClusterId, chosen: Option<OwnAddress>) -> Result<(), ClusterError> {
     let Some(address) = chosen else { return Ok(()) };
     Ok(save(dir, ADDRESS, &Stored { cluster, address })?)
+}
+
+/// Replaces a stored address with the configured one, so that the node does not move back when the setting is removed.
+pub(super) fn follow_configuration(config: &Config, cluster: ClusterId) -> Result<(), ClusterError> {
+    let configured = config.listen.map(|listen| OwnAddress { listen, advertise: config.advertise });
+    match read(&config.dir, cluster)? {
+        Some(stored) if Some(stored) != configured => write(&config.dir, cluster, configured),
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn listen(address: SocketAddr) -> Result<TcpListener, ClusterError> {

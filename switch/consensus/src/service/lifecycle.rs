@@ -181,8 +181,11 @@ impl ClusterHandle {
         let config = &self.0.config;
         match Identity::load(&config.dir)? {
             Some(identity) => {
+                address::follow_configuration(config, identity.cluster)?;
                 if config.listen.is_none() {
-                    *lock(&config.host_info.address) = address::read(&config.dir, identity.cluster)?;
+                    let stored = address::read(&config.dir, identity.cluster)?;
+                    *lock(&config.host_info.address) =
+                        stored.or_else(|| known_to_peers(config, identity.node));
                 }
                 self.run(identity).await?;
                 self.catch_up().await
@@ -244,10 +247,10 @@ impl ClusterHandle {
     /// Runs [`ClusterHandle::init`] with the address that was chosen for a node without a configured one. A node that is alone
     /// in its cluster moves to that address.
     pub async fn init_at(&self, chosen: Option<OwnAddress>) -> Result<ClusterFounded, ClusterError> {
+        let membership_lock = self.0.membership_lock.lock().await;
         if chosen.or(self.own_address()).is_none() {
             return Err(ClusterError::NotListening);
         }
-        let membership_lock = self.0.membership_lock.lock().await;
         let Ok(member) = self.member() else {
             drop(membership_lock);
             return self.create_cluster_at(Shared::new(), newest(), chosen).await;
@@ -261,7 +264,13 @@ impl ClusterHandle {
             member.move_to(chosen).await?;
         }
         let address = self.0.config.address();
-        Ok(ClusterFounded { cluster: identity.cluster, node: member.node, address, token })
+        Ok(ClusterFounded {
+            cluster: identity.cluster,
+            node: member.node,
+            address,
+            token,
+            warnings: Vec::new(),
+        })
     }
 
     /// Creates a single-node cluster if this node is not in a cluster, because overlay networks need one. The creation completes
@@ -356,7 +365,8 @@ impl ClusterHandle {
         if member.wait_for(deadline, |view| view.status.leader == Some(node)).await.is_none() {
             return Err(member.no_quorum(Effect::Open));
         }
-        Ok(ClusterFounded { cluster, node, address: config.address(), token: JoinToken(token) })
+        let (address, token) = (config.address(), JoinToken(token));
+        Ok(ClusterFounded { cluster, node, address, token, warnings: Vec::new() })
     }
 
     /// Starts the member, and removes its files if that fails.
@@ -583,6 +593,7 @@ pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
     let reduced = snapshot::reduce(&mut state, Some(identity.node), &info, authority.certificate(), now_ms);
     reduced.map_err(SnapshotFileError::Misfit)?;
     authority.save(dir)?;
+    address::follow_configuration(config, identity.cluster)?;
 
     let recovered = dir.join("log.recovered");
     remove(&recovered)?;
@@ -609,6 +620,16 @@ fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> 
         (Some(authority), None) => Ok(authority),
         (None, None) => Err(ClusterError::NoAuthority),
     }
+}
+
+/// Returns the address at which the other nodes expect `node`, or `None` if there are no other nodes. A node that joined with a
+/// configured address has not stored one, and must stay reachable when that setting is removed.
+fn known_to_peers(config: &Config, node: NodeId) -> Option<OwnAddress> {
+    // Errors are reported when the member opens the log.
+    let log = config.dir.join(LOG);
+    let state = log.exists().then(|| replay_log(&log).ok())??;
+    let listen = state.node(node).filter(|_| state.nodes().nth(1).is_some())?.info.address;
+    Some(OwnAddress { listen, advertise: None })
 }
 
 fn replay_log(path: &Path) -> Result<Shared, ClusterError> {

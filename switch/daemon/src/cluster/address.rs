@@ -54,10 +54,18 @@ pub async fn specified(daemon: &Arc<Daemon>, requested: Option<&str>) -> Result<
     if daemon.surroundings().host.iter().any(|prefix| prefix.contains(&address.ip())) {
         return Ok(Some(local(address)));
     }
-    tracing::warn!(%address, "--advertise-addr is not an address of this host; assuming a one-to-one NAT");
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     Ok(Some(OwnAddress { listen: SocketAddr::new(any, address.port()), advertise: Some(address) }))
+}
+
+/// Returns a warning if `--advertise-addr` named an address that this host does not have, which may be a typing error.
+pub fn nat_warning(daemon: &Daemon) -> Option<String> {
+    let advertised = daemon.cluster.own_address().filter(|_| daemon.config.listen.is_none())?.advertise?;
+    Some(format!(
+        "{} is not an address of this host, so vswitchd assumes a one-to-one NAT and listens on all addresses",
+        advertised.ip()
+    ))
 }
 
 /// Groups `nodes` by the source address of the route to each, in their order. Nodes without a route are left out.

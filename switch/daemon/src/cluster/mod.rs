@@ -16,7 +16,7 @@ use vswitch_consensus::LinkError;
 use vswitch_consensus::service::{self, ClusterError, ClusterHandle};
 use vswitch_sys::vitals::Vitals;
 
-mod address;
+pub(crate) mod address;
 pub mod join;
 
 /// Interval between checks of the host name.
@@ -45,17 +45,32 @@ pub(crate) async fn init(
     advertise_addr: Option<&str>,
 ) -> Result<ClusterFounded, Error> {
     let chosen = address::for_new_cluster(daemon, advertise_addr).await?;
-    daemon.cluster.init_at(chosen).await.map_err(cluster_failed)
+    let founded = daemon.cluster.init_at(chosen).await.map_err(cluster_failed)?;
+    Ok(ClusterFounded { warnings: address::nat_warning(daemon).into_iter().collect(), ..founded })
 }
 
-/// Creates a cluster from a snapshot, and starts listening for other nodes.
+/// Creates a cluster from a snapshot, and starts listening for other nodes. If no address is requested and none is available, the
+/// snapshot is restored anyway, with a warning.
 pub(crate) async fn restore(
     daemon: &Arc<Daemon>,
     snapshot: &[u8],
     advertise_addr: Option<&str>,
 ) -> Result<ClusterFounded, Error> {
-    let chosen = address::for_new_cluster(daemon, advertise_addr).await?;
-    daemon.cluster.restore_at(snapshot, chosen).await.map_err(cluster_failed)
+    let (chosen, unreachable) = match address::for_new_cluster(daemon, advertise_addr).await {
+        Err(error) if advertise_addr.is_none() => (
+            None,
+            Some(format!(
+                "other nodes cannot join until you run `vswitchctl cluster init`: {}",
+                error.message
+            )),
+        ),
+        chosen => (chosen?, None),
+    };
+    let founded = daemon.cluster.restore_at(snapshot, chosen).await.map_err(cluster_failed)?;
+    Ok(ClusterFounded {
+        warnings: unreachable.or(address::nat_warning(daemon)).into_iter().collect(),
+        ..founded
+    })
 }
 
 /// Joins a cluster, and starts listening for other nodes. The outer error means that this node has no usable address.

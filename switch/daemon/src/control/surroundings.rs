@@ -50,8 +50,7 @@ pub async fn look(daemon: &Arc<Daemon>) -> bool {
     has_changed
 }
 
-/// The address at which other nodes reach this one (`--listen`), while this host does not have it: that of a VPN, or one that DHCP
-/// assigns, comes later.
+/// Returns this node's cluster address if the host does not have it. An address from a VPN or from DHCP can appear after startup.
 pub fn missing_address(daemon: &Daemon) -> Option<IpAddr> {
     let own = daemon.cluster.own_address()?.listen.ip();
     let here = daemon.surroundings();
@@ -59,7 +58,7 @@ pub fn missing_address(daemon: &Daemon) -> Option<IpAddr> {
     (!is_there).then_some(own)
 }
 
-/// Checks that others can reach this node, before it founds or joins a cluster at a client's request.
+/// Checks that the host has this node's cluster address, before a client creates or joins a cluster.
 pub async fn require_address(daemon: &Arc<Daemon>) -> Result<(), Error> {
     look(daemon).await;
     let Some(address) = missing_address(daemon) else { return Ok(()) };
@@ -85,7 +84,8 @@ fn without_address(daemon: &Daemon) -> Option<String> {
 
 fn surroundings(found: Addresses, daemon: &Daemon) -> Surroundings {
     let config = &daemon.config;
-    let cluster = [config.listen, config.advertise].into_iter().flatten().map(|address| address.port());
+    let own = daemon.cluster.own_address();
+    let cluster = own.into_iter().flat_map(|own| [own.listen.port(), own.advertised().port()]);
     let metrics = config.metrics_listen.map(|address| address.port());
     Surroundings {
         host: found.local,

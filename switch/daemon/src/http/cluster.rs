@@ -77,7 +77,8 @@ pub async fn init(
 pub async fn join(State(control): State<Control>, Json(request): Json<ClusterJoin>) -> Told<ClusterJoined> {
     whole(async move {
         let joined = cluster::join(&control.daemon, &request).await?.map_err(cluster_failed)?;
-        let warnings = overlaps::look(&control.daemon).await.into_iter().collect();
+        let nat = cluster::address::nat_warning(&control.daemon);
+        let warnings = overlaps::look(&control.daemon).await.into_iter().chain(nat).collect();
         Ok(Answer(ClusterJoined { warnings, ..joined }))
     })
     .await

@@ -33,6 +33,7 @@ mod tests {
     #[test]
     fn the_invitation_is_dockers() {
         let founded = ClusterFounded {
+            warnings: Vec::new(),
             cluster: ClusterId([1; 16]),
             node: NodeId(1),
             address: ([10, 8, 0, 1], 7946).into(),

@@ -10,7 +10,7 @@ use super::invitation::invitation;
 use crate::age::{as_docker, at_ms, now};
 use crate::args::SnapshotCommand;
 use crate::client::{Call, Client};
-use crate::failure::{Failure, print};
+use crate::failure::{Failure, print, warn};
 use crate::listing::show;
 use crate::private_file;
 use crate::table::layout;
@@ -56,6 +56,7 @@ async fn restore(client: &Client, file: &Path, advertise_addr: Option<String>) -
         file.display(),
         invitation(&founded)
     ))?;
+    founded.warnings.iter().for_each(warn);
     Ok(0)
 }
 
