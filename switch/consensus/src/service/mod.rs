@@ -11,12 +11,13 @@
 //! keeps returning the last applied state.
 //!
 //! # On disk
-//! The cluster directory contains `identity` and `authority` (see `identity.rs`), `log.journal`, and, while a join is in
-//! progress, `joining`. The identity is written last and removed first. If it is missing, the node is not a member, and any other
+//! The cluster directory contains `identity` and `authority` (see `identity.rs`), `log.journal`, `address` (see `address.rs`),
+//! and, while a join is in progress, `joining`.
+//! The identity is written last and removed first. If it is missing, the node is not a member, and any other
 //! files are left over from a failed attempt.
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
-//! `authority`, `refusals`, `duplicate_nodes`, `discovery`, `lifecycle`, `report`, `snapshot`.
+//! `authority`, `refusals`, `duplicate_nodes`, `discovery`, `address`, `lifecycle`, `report`, `snapshot`.
 #![forbid(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -90,7 +91,8 @@ pub struct Config {
     /// Directory for the cluster's files. It is created on demand.
     pub dir: PathBuf,
     pub name: Name,
-    /// Address on which this node listens for other nodes. Without it, the node can only form a single-node cluster.
+    /// Address on which this node listens for other nodes. If `None`, the node uses the address that was chosen when it entered its
+    /// cluster.
     pub listen: Option<SocketAddr>,
     /// Address at which other nodes reach this one, if it differs from `listen`.
     pub advertise: Option<SocketAddr>,
