@@ -154,7 +154,7 @@ book: ## build the manual as a website in target/book
 reference: ## regenerate the manual's reference pages from the code
 	@packaging/setup test
 	$(CARGO) build --locked --workspace --bins --tests
-	VSWITCH_WRITE_TABLES=yes $(LAB) $(CARGO) test --locked --offline --workspace --test suites reference::
+	VSWITCH_WRITE_TABLES=yes $(LAB) $(CARGO) test --locked --offline --workspace --bins --tests reference::
 
 lint: ## check formatting, clippy lints and documentation, treating warnings as errors
 	@packaging/setup lint
