@@ -109,7 +109,7 @@ fn follow(host: &Host) {
 
     assert_says(
         &dpkg(host, "--remove vswitch"),
-        &["kept in /var/lib/vswitch; containers that still run: 1;"],
+        &["kept in /var/lib/vswitch; containers still running: 1;"],
     );
     host.sh(&format!("kill -0 {first}"));
     // The containers' connections keep working until the package is purged.
