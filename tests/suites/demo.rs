@@ -17,9 +17,9 @@ fn the_demo_misses_no_mount_that_another_program_removes() {
     assert_eq!(said_after("umount /mnt"), (true, String::new()));
     let (is_clean, message) = said_after("umount /mnt; mount -t tmpfs own /opt");
     assert!(
-        !is_clean && message.starts_with("demo: mounts are left: ") && message.contains("/opt"),
+        !is_clean && message.starts_with("demo: mounts were left behind: ") && message.contains("/opt"),
         "{message}"
     );
     let (is_clean, message) = said_after("ip link add left0 type veth peer name left1");
-    assert!(!is_clean && message.contains("interfaces are left"), "{message}");
+    assert!(!is_clean && message.contains("interfaces were left behind"), "{message}");
 }
