@@ -1,4 +1,4 @@
-//! The documentation, followed to the letter: each command of a page is run and prints what the page says.
+//! Tests the documentation. Runs the commands on each page and compares their output with the output that the page shows.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,22 +7,22 @@ use vswitch_tests::Host;
 use vswitch_tests::pages::machine::{Machines, Reader};
 use vswitch_tests::pages::{Page, Step};
 
-/// Beginnings of commands that no machine of the tests can run, each with the test that shows the same, or the reason.
+/// Prefixes of commands that the test machines cannot run, each with the reason or with the test that covers the command.
 const ELSEWHERE: [(&str, &str); 3] = [
     ("make ", "CI runs `make lint` and `make test`; `packaging/install` changes the machine that it runs on"),
     ("apt install ", "it installs what `make deb` has built"),
     (PERF, "it measures for minutes; `arguments_in_sentences_are_understood` reads its arguments"),
 ];
 
-/// The program for measurements, as pages call it.
+/// Path of the benchmark program, as written in the pages.
 const PERF: &str = "target/release/vswitch-perf ";
 
-/// Makes a test for each page, so that they run side by side, and a list of the pages.
+/// Defines one test per page, so that the pages are tested in parallel, and `FOLLOWED`, the list of tested pages.
 macro_rules! pages {
     ($($test:ident: $path:literal, $reader:ident;)*) => {
         const FOLLOWED: &[&str] = &[$($path),*];
 
-        /// Tests that change files of the system, on machines of their own.
+        /// Tests that modify system files. Each runs on its own test machines.
         mod as_root {
             use super::{Reader, follow};
 
@@ -69,7 +69,7 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ is in the workspace")
 }
 
-/// Paths of all pages, from the root.
+/// Returns the paths of all pages, relative to the repository root.
 fn paths() -> Vec<String> {
     let mut paths = vec!["README.md".to_owned()];
     for directory in ["docs", "docs/adr"] {
@@ -85,7 +85,7 @@ fn read(path: &str) -> Page {
     Page::read(&fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}")))
 }
 
-/// Does everything that a page says, from top to bottom.
+/// Runs the steps of a page from top to bottom, and checks their output.
 fn follow(path: &str, reader: Reader) {
     if reader == Reader::NewerPodman && Host::with_debian13().is_none() {
         return;
@@ -151,15 +151,16 @@ fn the_manual_is_complete_and_self_contained() {
     }
 }
 
-/// Words in capital letters that stand for a value of their kind.
+/// Uppercase placeholders in inline commands, each with the example value that replaces it.
 const PLACEHOLDERS: [(&str, &str); 4] =
     [("COMMAND", "ps"), ("ADDRESS", "10.8.0.1"), ("FILE", "/tmp/file"), ("NAME", "name")];
 
-/// Complaints about words that a sentence leaves out, since it is about the command as such.
+/// Fragments of the errors about missing arguments. These errors are ignored, because prose often names a command without its
+/// arguments.
 const LEFT_OUT: [&str; 2] = ["not provided", "none was supplied"];
 
-/// Prints what our programs say about arguments that they do not understand. Nothing else happens: `vswitchctl` finds no daemon,
-/// and ends with another code than 2.
+/// Script that runs each command on its standard input and prints any usage error (exit code 2). Valid commands have no effect:
+/// `vswitchctl` finds no daemon and exits with a different code, and the other programs are given `--help`.
 const READ_ARGUMENTS: &str = r#"
 cd /tmp
 export PATH=/mnt:$PATH VSWITCH_HOST=unix:///tmp/nobody
@@ -168,7 +169,7 @@ while IFS= read -r command; do
 done
 "#;
 
-/// Has our programs read the arguments that are in sentences and tables, and those that are too slow to run.
+/// Checks that the vswitch programs accept the arguments of inline commands, and of commands that are too slow to run.
 fn read_arguments() {
     let mut commands = String::new();
     for path in paths() {
@@ -190,7 +191,7 @@ fn read_arguments() {
     assert!(output.code == 0 && wrong.is_empty(), "\n{}\n{}", wrong.join("\n"), output.stderr);
 }
 
-/// Whether code in a sentence is a command of ours with arguments.
+/// Returns whether an inline code span is a vswitch command with arguments.
 fn is_ours(code: &str) -> bool {
     let Some((program, _)) = code.split_once(' ') else { return false };
     program == "vswitchd" || program == "vswitchctl" || program.starts_with("vswitch-")

@@ -1,4 +1,4 @@
-# Completion of vswitchctl in bash. The candidates come from `vswitchctl __complete`.
+# bash completion for vswitchctl. The candidates come from `vswitchctl __complete`.
 
 _vswitchctl() {
     local words=() part joined='' at kind='' word rest before

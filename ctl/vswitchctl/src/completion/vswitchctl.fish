@@ -1,4 +1,4 @@
-# Completion of vswitchctl in fish. The candidates come from `vswitchctl __complete`.
+# fish completion for vswitchctl. The candidates come from `vswitchctl __complete`.
 
 function __vswitchctl_complete
     set -l before (commandline -opc)
