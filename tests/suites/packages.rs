@@ -144,10 +144,11 @@ fn an_installation_by_make() {
     clear(&host);
     connect(&host);
     let mut copy = Command::new("cp");
-    copy.args(["-r", PACKAGING]).arg(host.path("/tmp"));
+    copy.args(["-r", PACKAGING, &format!("{PACKAGING}/../docs")]).arg(host.path("/tmp"));
     assert_eq!(Output::of(copy, b"").code, 0);
     // Install twice, to simulate an upgrade.
     host.sh("/tmp/packaging/install /mnt; /tmp/packaging/install /mnt");
+    assert!(host.path("/usr/local/share/doc/vswitch/manual/adr/README.md").exists());
     let daemon = start(&host, "/usr/local/lib/systemd/system");
     host.sh("vswitchctl run --rm -- busybox true");
     end(daemon);
