@@ -95,7 +95,7 @@ fn a_mac_address_is_that_of_one_container(docker: &Docker) {
     docker.starts("c3", &["--net=net"]);
     assert_says(
         &docker.refuses(&["run", "--rm", "--net=net", mac, "busybox", "true"]),
-        &["MAC address 02:11:22:33:44:55 has "],
+        &["MAC address 02:11:22:33:44:55 already has "],
     );
     docker.assert_pings("c1", "c3");
     docker.does(&["restart", "--time=0", "c1"]);
