@@ -107,10 +107,7 @@ fn follow(host: &Host) {
     let line = only_line(&refused.stderr).unwrap_or_else(|| panic!("{refused:?}"));
     assert!(line.contains("/etc/vswitch/vswitchd.toml: line ") && line.contains("mtu"), "{line}");
 
-    assert_says(
-        &dpkg(host, "--remove vswitch"),
-        &["kept in /var/lib/vswitch; containers still running: 1;"],
-    );
+    assert_says(&dpkg(host, "--remove vswitch"), &["kept in /var/lib/vswitch; containers still running: 1;"]);
     host.sh(&format!("kill -0 {first}"));
     // The containers' connections keep working until the package is purged.
     assert_says(&host.sh(IN_KERNEL), &["clsact", "vswitch0@"]);

@@ -24,7 +24,7 @@ impl TranslatedFlow {
         let is_intact = transport[16..18] == sum.folded().to_be_bytes() || sum.bytes(transport).is_intact();
         // The segment may belong to a previous connection that used this socket.
         let has_ports = transport[..4] == *[remote, host].map(|end| end.port().to_be_bytes()).as_flattened();
-        let Ok([_, before]) = self.translation.sent() else { return };
+        let Ok([container, before]) = self.translation.sent() else { return };
         let is_first = segment.flags & (SYN | ACK | RST) == SYN;
         let fits = self.addresses.envelope.transport_at() + transport.len() <= io.room.len();
         if !is_intact
@@ -36,7 +36,7 @@ impl TranslatedFlow {
             return;
         }
         // If this fails, the connection is closed at its next check.
-        let _ = self.translation.set_received(add(before, &segment, payload.len()));
+        let _ = self.translation.set_received(add(before, &segment, payload.len(), container.finished_at));
         if let Some(translator) = &mut io.translator {
             self.note_passed(Direction::Inbound, translator, tx.now);
         }
@@ -55,14 +55,17 @@ impl TranslatedFlow {
     }
 }
 
-/// Adds a segment to the record of the remote peer's traffic, in the same way as the eBPF programs.
-fn add(before: Sent, segment: &Segment, payload_bytes: usize) -> Sent {
+/// Adds a segment to the record of the remote peer's traffic, in the same way as the eBPF programs. `container_fin`
+/// is the acknowledgment number for the container's FIN, if the container has sent one.
+fn add(before: Sent, segment: &Segment, payload_bytes: usize, container_fin: Option<u32>) -> Sent {
     let counted = Sent { packets: before.packets + 1, bytes: before.bytes + payload_bytes as u64, ..before };
     if segment.has(RST) {
         return Sent { reset_at: Some(segment.seq.0), ..counted };
     }
     let finished_at = segment.has(FIN).then(|| (segment.seq + segment.units(payload_bytes)).0);
-    Sent { acknowledged: segment.ack.0, finished_at: finished_at.or(before.finished_at), ..counted }
+    // The last ACK can pass through the kernel while older segments still wait for the worker. They must not reopen the connection.
+    let acknowledged = container_fin.filter(|fin| *fin == before.acknowledged).unwrap_or(segment.ack.0);
+    Sent { acknowledged, finished_at: finished_at.or(before.finished_at), ..counted }
 }
 
 #[cfg(test)]
@@ -75,12 +78,21 @@ mod tests {
     fn the_end_of_a_connection_is_noted() {
         let before = Sent { packets: 5, bytes: 100, acknowledged: 2, ..Sent::default() };
         let segment = |flags| Segment { seq: Seq(10), ack: Seq(3), flags, ..Segment::default() };
-        let finished = add(before, &segment(ACK | FIN), 50);
+        let finished = add(before, &segment(ACK | FIN), 50, None);
         assert_eq!(
             finished,
             Sent { packets: 6, bytes: 150, acknowledged: 3, finished_at: Some(61), ..before }
         );
-        assert_eq!(add(finished, &segment(ACK), 0), Sent { packets: 7, ..finished });
-        assert_eq!(add(before, &segment(RST), 0), Sent { packets: 6, reset_at: Some(10), ..before });
+        assert_eq!(add(finished, &segment(ACK), 0, None), Sent { packets: 7, ..finished });
+        assert_eq!(add(before, &segment(RST), 0, None), Sent { packets: 6, reset_at: Some(10), ..before });
+    }
+
+    #[test]
+    fn a_delayed_segment_does_not_undo_the_acknowledgment_of_the_fin() {
+        let acknowledged_after = |acknowledged, ack| {
+            let segment = Segment { ack: Seq(ack), flags: ACK, ..Segment::default() };
+            add(Sent { acknowledged, ..Sent::default() }, &segment, 0, Some(100)).acknowledged
+        };
+        assert_eq!([acknowledged_after(100, 40), acknowledged_after(40, 100)], [100, 100]);
     }
 }
