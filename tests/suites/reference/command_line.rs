@@ -1,5 +1,6 @@
 //! Generates the reference of `vswitchctl` from the definition of its command line.
 
+use clap::builder::PossibleValue;
 use clap::{Arg, Command, CommandFactory};
 
 use super::{check_file, table, text};
@@ -15,7 +16,7 @@ fn argument(argument: &Arg) -> [String; 2] {
     if argument.get_action().takes_values() {
         let choices = argument.get_possible_values();
         let choices: Vec<&str> =
-            choices.iter().filter(|value| !value.is_hide_set()).map(|value| value.get_name()).collect();
+            choices.iter().filter(|value| !value.is_hide_set()).map(PossibleValue::get_name).collect();
         if !choices.is_empty() && !argument.is_hide_possible_values_set() {
             help += &format!(" [possible values: {}]", choices.join(", "));
         }

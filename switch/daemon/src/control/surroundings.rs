@@ -102,7 +102,7 @@ fn surroundings(found: Addresses, daemon: &Daemon) -> Surroundings {
 pub async fn keep(control: Control) {
     let mut changes = netlink::address_changes()
         .inspect_err(|error| {
-            tracing::warn!("cannot watch the host's addresses, so changes are noticed with a delay: {error}")
+            tracing::warn!("cannot watch the host's addresses, so changes are noticed with a delay: {error}");
         })
         .ok();
     loop {
