@@ -49,7 +49,11 @@ fn a_root_on_a_file_system_that_does_not_answer() {
     wait_for_status(&lab, "first", "created");
     others_go_on(&lab, "a");
     assert_eq!(first.wait(), 1, "{}", first.output());
-    assert!(first.output().contains("check that its root file system is responding"), "{}", first.output());
+    assert!(
+        first.output().contains("check that the container's root file system is responding"),
+        "{}",
+        first.output()
+    );
     lab.wait_until_gone("first");
     let shims = || lab.run(&["pgrep", "-f", "[v]switch-shim"]);
     wait_until("its shim gives up", shims, |shims| shims.stdout.is_empty());

@@ -91,7 +91,7 @@ impl Bounds {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("this session has reached its limit of {max} {} at vswitchd; close some of them, or try again later", class.noun())]
+    #[error("this session has reached its limit of {max} {}; close some of them, or try again later", class.noun())]
     Client { class: Class, max: usize },
     #[error("vswitchd has reached its limit of {max} {}; try again later, or raise its file descriptor limit", class.noun())]
     All { class: Class, max: usize },

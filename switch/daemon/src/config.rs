@@ -360,7 +360,7 @@ pub enum ConfigError {
     NoSpareProcessor { workers: u32, needed: usize, processors: usize },
     #[error("poll-us is {0}, it must be at most 1000000")]
     PollUs(u32),
-    #[error("engine is uring and no-uring is set; remove one of them")]
+    #[error("the settings engine=uring and no-uring conflict; remove one of them")]
     NoEngine,
     #[error("mtu is {0}, it must be between 68 and 65521 bytes")]
     Mtu(u32),
@@ -688,12 +688,12 @@ pub(super) mod tests {
             (&[], Some("default-address-pool = [\"base=010.0.0.0/16,size=24\"]"), "not an address pool"),
             (&["--bip", "fd00::1/64"], None, "bip is fd00::1/64"),
             (&[], Some("default-address-pool = [\"base=10.0.0.1/8,size=24\"]"), "did you mean 10.0.0.0/8?"),
-            (&[], Some("default-address-pool = [\"base=10.0.0.0/16,size=8\"]"), "the size 8 does not fit"),
+            (&[], Some("default-address-pool = [\"base=10.0.0.0/16,size=8\"]"), "the size 8 is not a valid"),
             (&[], Some("default-address-pool = [\"10.0.0.0/16\"]"), "neither base=PREFIX nor size"),
             (&["--docker-host", "tcp://127.0.0.1:2375"], None, "docker-host is"),
             (&["--pin-cpus", "0,1"], None, "pin-cpus lists 2 CPUs for 1 workers"),
             (&["--poll-us", "2000000"], None, "poll-us is 2000000"),
-            (&["--engine", "uring", "--no-uring"], None, "engine is uring and no-uring is set"),
+            (&["--engine", "uring", "--no-uring"], None, "engine=uring and no-uring conflict"),
             (&["--node-name", "host 1"], None, "node-name is \"host 1\": a name must start with"),
             (&[], Some("mut = 1500"), "line 1, mut: unknown field `mut`"),
             (&[], Some("# size\r\n\r\nmtu = \"1400\"\r\n"), "line 3, mtu: invalid type: string \"1400\""),

@@ -80,7 +80,8 @@ fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
     };
     if !arguments.force_new_cluster {
         return usage(
-            "recover discards the other nodes and any state that only they hold: confirm with --force-new-cluster",
+            "recovery removes the other nodes from the cluster and discards any state that only they hold: confirm with \
+             --force-new-cluster",
         );
     }
     match load(arguments.daemon).and_then(|config| cluster::recover_cluster(&config)) {

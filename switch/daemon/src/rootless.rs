@@ -180,7 +180,7 @@ fn join_engine() -> anyhow::Result<UserEngine> {
         setns(mounts, CloneFlags::CLONE_NEWNS)?;
         Ok(UserEngine { network, root })
     };
-    join().with_context(|| format!("cannot enter the namespaces of Docker, process {engine}"))
+    join().with_context(|| format!("cannot enter the namespaces of Docker (pid {engine})"))
 }
 
 fn join(process: i32) -> anyhow::Result<()> {

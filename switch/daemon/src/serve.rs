@@ -200,7 +200,7 @@ async fn take_over_fabric(config: &Config, state: &State) {
     let Some(earlier) = fabric::Earlier::find(&config.data_dir) else { return };
     let containers = open_namespaces(config, state).await;
     if let Err(error) = earlier.settle(&containers) {
-        tracing::warn!(%error, "cannot take over the fast path of an earlier version");
+        tracing::warn!(%error, "cannot take over the fast path that an earlier version of vswitchd created");
     }
 }
 
@@ -277,7 +277,7 @@ fn open_fabric(config: &Config) -> anyhow::Result<Result<Fabric, String>> {
     }
     match Fabric::open(&config.data_dir, config.gateway == Gateway::Auto) {
         Err(error) if config.ports == Ports::Veth => {
-            Err(error).context("containers cannot have veth interfaces here (--ports veth)")
+            Err(error).context("containers cannot have veth interfaces on this host (--ports veth)")
         }
         Err(error) => {
             tracing::info!("frames between containers are not forwarded in the kernel: {error}");

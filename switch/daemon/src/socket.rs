@@ -16,7 +16,7 @@ use vswitch_sys::features::is_in_user_namespace;
 const USUAL_GROUP: &str = "vswitch";
 
 #[derive(Debug, thiserror::Error)]
-#[error("another vswitchd (pid {pid}) uses {}; stop it, or give this one its own --data-dir", dir.display())]
+#[error("another vswitchd (pid {pid}) uses {}; stop it, or give this daemon its own --data-dir", dir.display())]
 pub struct InUse {
     pub pid: String,
     pub dir: PathBuf,
@@ -41,7 +41,7 @@ pub fn lock_data_dir(dir: &Path) -> anyhow::Result<Flock<File>> {
         Ok(mut lock) => {
             lock.set_len(0)
                 .and_then(|()| writeln!(lock, "{}", std::process::id()))
-                .context("cannot write the lock")?;
+                .context("cannot write the pid to the lock file")?;
             Ok(lock)
         }
         Err((mut file, nix::errno::Errno::EWOULDBLOCK)) => {
@@ -55,7 +55,10 @@ pub fn lock_data_dir(dir: &Path) -> anyhow::Result<Flock<File>> {
 
 pub async fn refuse_served(path: &Path) -> anyhow::Result<()> {
     if UnixStream::connect(path).await.is_ok() {
-        bail!("another process serves {}; stop it, or give this daemon its own --socket", path.display());
+        bail!(
+            "another process is listening on {}; stop it, or give this daemon its own --socket",
+            path.display()
+        );
     }
     Ok(())
 }
@@ -76,7 +79,8 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
     }
     refuse_served(path).await?;
     if path.exists() {
-        std::fs::remove_file(path).with_context(|| format!("cannot replace the stale {}", path.display()))?;
+        std::fs::remove_file(path)
+            .with_context(|| format!("cannot replace the stale socket {}", path.display()))?;
     }
     // No other user may connect in the moment between bind and chmod.
     let before = umask(Mode::from_bits_truncate(0o177));
@@ -131,7 +135,9 @@ mod tests {
         drop(listen(&path, None).await.unwrap());
         let live = listen(&path, Some("0")).await.unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o660);
-        assert!(listen(&path, None).await.unwrap_err().to_string().contains("another process serves"));
+        assert!(
+            listen(&path, None).await.unwrap_err().to_string().contains("another process is listening on")
+        );
         drop(live);
         assert!(listen(&path, Some("no-such-group")).await.is_err());
     }

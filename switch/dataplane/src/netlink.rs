@@ -188,7 +188,7 @@ pub fn sign(ns: &NetNs, name: &str, owner: &str) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let alias = LinkAttribute::IfAlias(format!("{ALIAS} {owner}"));
         let signed = LinkUnspec::new_with_name(name).append_extra_attribute(alias).build();
-        handle.link().set(signed).execute().await.map_err(request(|| format!("marking {name}")))
+        handle.link().set(signed).execute().await.map_err(request(|| format!("setting the alias of {name}")))
     })
 }
 

@@ -163,7 +163,7 @@ pub async fn leave(cluster: &ClusterHandle, force: bool) -> Result<(), Error> {
             format!("{refusal}; use --force to leave without confirmation from the other nodes"),
         )),
         Err(refusal) if force => {
-            tracing::warn!("leaving the cluster without its confirmation: {refusal}");
+            tracing::warn!("leaving the cluster without confirmation from the other nodes: {refusal}");
             cluster.leave(true).await.map_err(cluster_failed)
         }
         other => other.map_err(cluster_failed),

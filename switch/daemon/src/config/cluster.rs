@@ -49,13 +49,13 @@ pub enum ParseError {
 #[derive(Debug, thiserror::Error)]
 pub enum Mistake {
     #[error(
-        "listen is {0}, which other nodes cannot connect to; specify an address of this host, or add --advertise"
+        "--listen is {0}, which other nodes cannot connect to; specify an address of this host, or add --advertise"
     )]
     Everywhere(SocketAddr),
     #[error("{key} is {ip}, which is not a unicast address; specify an address that other nodes can reach")]
     NotOneHost { key: &'static str, ip: IpAddr },
     #[error(
-        "advertise requires --listen IP:PORT; alternatively, pass --advertise-addr to `vswitchctl cluster init` or `join`"
+        "--advertise requires --listen IP:PORT; alternatively, pass --advertise-addr to `vswitchctl cluster init` or `join`"
     )]
     NotListening,
     #[error("join-token-file requires --cluster-store")]
@@ -153,10 +153,10 @@ mod tests {
     #[test]
     fn mistakes_are_named() {
         for (flags, file, part) in [
-            (&["--listen", "0.0.0.0"][..], None, "listen is 0.0.0.0:7946, which other nodes cannot"),
+            (&["--listen", "0.0.0.0"][..], None, "--listen is 0.0.0.0:7946, which other nodes cannot"),
             (&["--listen", "10.8.0.1", "--advertise", "::"], None, "advertise is ::, which is not"),
             (&["--vtep", "239.1.1.1"], None, "vtep is 239.1.1.1"),
-            (&["--advertise", "10.8.0.1"], None, "advertise requires --listen"),
+            (&["--advertise", "10.8.0.1"], None, "--advertise requires --listen"),
             (&["--join-token-file", "/f"], None, "requires --cluster-store"),
             (&["--vxlan-port", "0"], None, "vxlan-port must not be 0"),
             (&["--underlay-mtu", "1000"], None, "underlay-mtu is 1000"),

@@ -44,7 +44,7 @@ impl FromStr for AddressPool {
             return Err(format!("the base {base} has host bits set, did you mean {}?", base.trunc()));
         }
         if !sizes.contains(&size) || size < base.prefix_len() {
-            return Err(format!("the size {size} does not fit subnets of {base}"));
+            return Err(format!("the size {size} is not a valid prefix length for subnets of {base}"));
         }
         Ok(AddressPool { base, size })
     }

@@ -32,7 +32,8 @@ pub async fn connect_host(
         }
         (false, None) => {
             let name = &found.name;
-            let message = format!("network {name} has no addresses: name the interface with --interface");
+            let message =
+                format!("network {name} has no addresses, so you must name the interface with --interface");
             return Err(error(ErrorKind::Invalid, message));
         }
         _ => {}

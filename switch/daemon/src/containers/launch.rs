@@ -180,8 +180,10 @@ pub async fn end_process(shim: &Shim, failure: &Error) -> Exit {
 
 /// Returns the error for a step that timed out, which is usually caused by an unresponsive file system.
 fn no_answer(what: &str, timeout: Duration) -> Error {
-    let message =
-        format!("{what} within {} seconds: check that its root file system is responding", timeout.as_secs());
+    let message = format!(
+        "{what} within {} seconds: check that the container's root file system is responding",
+        timeout.as_secs()
+    );
     error(ErrorKind::Failed, message)
 }
 

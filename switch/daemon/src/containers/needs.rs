@@ -48,7 +48,8 @@ pub fn network_owner(control: &Control, owner: &ContainerId) -> Result<(Containe
     let state = control.state();
     let Some(owner) = state.container(owner) else {
         let message = format!(
-            "no such container: {}, whose network this container shares: remove this container and recreate it",
+            "no such container: {}; this container shares the network of that container, so remove this container \
+             and recreate it",
             owner.short()
         );
         return Err(error(ErrorKind::NotFound, message));

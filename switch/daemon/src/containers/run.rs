@@ -194,7 +194,9 @@ fn check(request: &api::Run) -> Result<(), Error> {
     let invalid = |message: String| Err(error(ErrorKind::Invalid, message));
     let mut texts = request.command.iter().chain(&request.env).chain(request.workdir.as_ref());
     if texts.any(|text| text.contains('\0')) {
-        return invalid("a command, variable or directory cannot contain a NUL byte".into());
+        return invalid(
+            "the command, environment variables and working directory cannot contain a NUL byte".into(),
+        );
     }
     if let Some(variable) = request.env.iter().find(|v| v.find('=').is_none_or(|at| at == 0)) {
         return invalid(format!("{variable:?} is not an environment variable; write it as KEY=VALUE"));

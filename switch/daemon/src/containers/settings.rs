@@ -89,7 +89,7 @@ fn check_ports(settings: &Settings) -> Result<(), Error> {
         let is_one_port = request.host_ports.is_some_and(|range| range.first == range.last);
         if request.mode == PublishMode::Cluster && (!is_one_port || request.host_ip.is_some()) {
             return refuse(
-                "mode=cluster needs a single port that is free on all nodes, and no host IP: \
+                "mode=cluster needs a single port that is free on all nodes, and no host IP: use \
                  published=PORT,target=PORT,mode=cluster",
             );
         }
@@ -182,7 +182,9 @@ fn check_privileges(settings: &Settings) -> Result<(), Error> {
         .chain(settings.cap_drop.iter().map(|name| (name, "CapDrop")))
     {
         if vswitch_runtime::capability_name(name).as_ref() != Some(name) {
-            return refuse(format!("invalid {flag}: unknown capability: {name:?}; write it as NET_ADMIN"));
+            return refuse(format!(
+                "invalid {flag}: unknown capability: {name:?}; use a name such as NET_ADMIN"
+            ));
         }
     }
     if let Some(name) = settings.cap_add.iter().find(|name| !vswitch_runtime::can_grant(name)) {

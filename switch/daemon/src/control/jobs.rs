@@ -140,7 +140,7 @@ impl<W: Job> Jobs<W> {
         while let Some(work) = self.next(id) {
             // Use a separate task, so that a panic fails only this job and the lane keeps running.
             if let Err(error) = tokio::spawn((self.inner.perform)(&self, id, work)).await {
-                tracing::error!(%error, "a job on the host has failed");
+                tracing::error!(%error, "a task that applies changes to the host has failed");
             }
         }
     }

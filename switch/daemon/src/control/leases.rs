@@ -192,7 +192,7 @@ async fn propose(control: &Control, claim: &SharedChange) -> Result<Option<Strin
     let effect = match claim {
         SharedChange::Reserve(_) => "the container has no interface in its overlay network".into(),
         SharedChange::Bind { docker, .. } => {
-            format!("other nodes may remove the network behind Docker network {}", docker.short())
+            format!("other nodes may remove the overlay network used by Docker network {}", docker.short())
         }
         SharedChange::Publish { .. } => "cannot publish a container's ports on other nodes".into(),
         SharedChange::SetLink { .. } => "cannot send the link state to the other end of a wire".into(),

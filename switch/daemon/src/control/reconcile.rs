@@ -145,7 +145,10 @@ fn announce(control: &Control, tables: &Tables, announcements: &[Announcement]) 
     for Announcement { vni, ip, mac } in announcements {
         let Some(network) = tables.networks.get(vni) else { continue };
         if copies.len() + network.ports.len() > ANNOUNCED_COPIES_MAX {
-            tracing::debug!(?ip, "skipping an address announcement: too many frames for one change");
+            tracing::debug!(
+                ?ip,
+                "skipping an address announcement: this configuration change would send too many announcement frames"
+            );
             continue;
         }
         let owner = network.endpoints.get(mac);

@@ -108,7 +108,8 @@ async fn attachment(
     let EndpointConfig { ipv4, ipv6, mut mac, aliases, interface, ingress, egress, is_bare, origin, .. } =
         wanted;
     if origin.len() > ORIGIN_BYTES_MAX {
-        let message = format!("origin has {} bytes, but the limit is {ORIGIN_BYTES_MAX}", origin.len());
+        let message =
+            format!("the field origin has {} bytes, but the limit is {ORIGIN_BYTES_MAX}", origin.len());
         return Err(error(ErrorKind::Invalid, message));
     }
     let mut ipv4 = ipv4.filter(|ip| *ip != Ipv4Addr::UNSPECIFIED);
@@ -145,8 +146,8 @@ fn check_connection(network: &Network) -> Result<(), Error> {
     }
     let name = &network.name;
     let message = format!(
-        "{name} is only a configuration; connect to a network created from it: vswitchctl network create --config-from {name} \
-         NETWORK"
+        "network {name} is only a configuration (--config-only); connect to a network created from it: vswitchctl network \
+         create --config-from {name} NETWORK"
     );
     Err(error(ErrorKind::Conflict, message))
 }

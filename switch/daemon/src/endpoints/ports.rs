@@ -199,7 +199,10 @@ async fn publish_now(
         return Ok(());
     }
     if !knows_networks(control, container) {
-        return Err("its ports are not published yet, because its networks are not known on this node".into());
+        return Err(
+            "the container's ports are not published yet, because its networks are not known on this node"
+                .into(),
+        );
     }
     follow_networks(control, &id).await.map_err(|failure| failure.message)
 }

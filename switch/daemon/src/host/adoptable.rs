@@ -96,7 +96,9 @@ fn cannot_adopt(failed: &NetNsError) -> Error {
         }
         // Rootless Podman mounts the namespace where only its own processes can see it.
         NetNsError::NotNetNs { .. } if is_in_user_namespace() => {
-            format!("{failed} here: for Podman containers, start the daemon with `podman unshare vswitchd`")
+            format!(
+                "{failed} in vswitchd's mount namespace: for Podman containers, start the daemon with `podman unshare vswitchd`"
+            )
         }
         _ => failed.to_string(),
     };

@@ -185,8 +185,9 @@ fn move_in(namespace: &NetNs, wanted: &External, joined: &Joined, lent: Option<&
         None => drop(netlink::delete_link(namespace, &wanted.interface)),
     };
     if let Some(lent) = lent {
-        lent.record(namespace, wanted, link)
-            .map_err(|error| format!("cannot borrow {source} from the host: {error}"))?;
+        lent.record(namespace, wanted, link).map_err(|error| {
+            format!("cannot record the host interface {source} before moving it into the container: {error}")
+        })?;
     }
     if let Err(error) = netlink::move_link(&host, source, namespace, &wanted.interface) {
         lent.iter().for_each(|lent| drop(lent.give_back(&wanted.endpoint)));

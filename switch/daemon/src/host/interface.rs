@@ -38,8 +38,8 @@ pub enum InterfaceError {
     #[error("the interface {0} is in use by another process")]
     InUse(String),
     #[error(
-        "{0} is not visible as a network namespace, as happens when Docker Engine has its own mount namespace; vswitchd needs \
-         a response from Docker (--docker-host) to find the namespace through the container's process"
+        "{0} is not visible as a network namespace, probably because Docker Engine has its own mount namespace; vswitchd \
+         can find the namespace only while Docker responds: check Docker and --docker-host"
     )]
     NoSandbox(String),
 }

@@ -86,7 +86,7 @@ impl Lent {
                 let name = loan.old_name;
                 tracing::warn!(
                     error,
-                    "cannot return interface {name}, which a driver lent to a container, to the host"
+                    "cannot move the network driver's interface {name} from its container back to the host"
                 );
             }
         }

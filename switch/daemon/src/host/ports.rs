@@ -300,7 +300,8 @@ fn hand_over(dataplane: &Dataplane, to: PortId, sockets: &[BoundPort]) -> Result
         |bound: &BoundPort| (bound.port.protocol, bound.port.container_port, address_of(&bound.socket).ok());
     let different = sockets.iter().filter(|bound| known.insert(name(bound)));
     let publications: io::Result<Vec<Publication>> = different.map(publication).collect();
-    let publications = publications.map_err(|error| format!("cannot publish its ports: {error}"))?;
+    let publications =
+        publications.map_err(|error| format!("cannot publish the container's ports: {error}"))?;
     dataplane.publish_ports(to, publications).map_err(|error| error.to_string())
 }
 
@@ -410,7 +411,7 @@ fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&s
 pub(super) fn publish_again(daemon: &Daemon, to: PortId) {
     let Some(open) = daemon.published.leading_to(to) else { return };
     if let Err(error) = hand_over(&daemon.dataplane, to, &open.sockets) {
-        tracing::warn!(error, port = %to, "cannot restore published ports; restart their container");
+        tracing::warn!(error, port = %to, "cannot restore published ports; restart the container that publishes them");
     }
 }
 

@@ -151,7 +151,9 @@ async fn wait_for_job(systemd: &mut Connection, unit: &str) -> io::Result<()> {
         if job.string()? == unit {
             return match job.string()?.as_str() {
                 "done" => Ok(()),
-                result => Err(io::Error::other(format!("its start job ended as {result:?}"))),
+                result => Err(io::Error::other(format!(
+                    "the systemd job that starts the scope finished with the result {result:?}"
+                ))),
             };
         }
     }

@@ -165,8 +165,8 @@ pub async fn trace(State(control): State<Control>, uri: Uri) -> Result<Answer<Tr
     let Packet { from, to, tcp, udp, frame } = query(&uri)?;
     let question = match (to, tcp, udp, frame) {
         (None, None, None, Some(digits)) => {
-            let bytes =
-                bytes_of(&digits).ok_or_else(|| invalid("frame: give pairs of hexadecimal digits"))?;
+            let bytes = bytes_of(&digits)
+                .ok_or_else(|| invalid("`frame` must consist of pairs of hexadecimal digits"))?;
             Question::Frame(bytes)
         }
         (Some(to), Some(port), None, None) => Question::Service(to, Service::Tcp(port)),

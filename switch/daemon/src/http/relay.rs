@@ -35,7 +35,7 @@ const LAST_READS_MAX: usize = 64;
 /// identifies the client's exec process, if there is one.
 pub async fn relay(upgraded: Upgraded, mut shim_stream: UnixStream, exec: Option<(Arc<Shim>, u64)>) {
     let Ok(parts) = upgraded.downcast::<TokioIo<UnixStream>>() else {
-        tracing::error!("an upgraded connection does not come from the API's socket");
+        tracing::error!("cannot relay an upgraded HTTP connection: it is not a Unix socket connection");
         return;
     };
     let client = parts.io.into_inner();
@@ -44,7 +44,7 @@ pub async fn relay(upgraded: Upgraded, mut shim_stream: UnixStream, exec: Option
         && let Err(error) = shim.hang_up(number).await
     {
         // Most likely the container has exited.
-        tracing::debug!(%error, "cannot hang up the exec process of a disconnected client");
+        tracing::debug!(%error, "cannot send a hangup to an exec process after its client disconnected");
     }
 }
 
@@ -52,7 +52,7 @@ pub async fn relay(upgraded: Upgraded, mut shim_stream: UnixStream, exec: Option
 /// disconnects.
 pub async fn pass_connection(upgraded: Upgraded, mut connection: TcpStream) {
     let Ok(parts) = upgraded.downcast::<TokioIo<UnixStream>>() else {
-        tracing::error!("an upgraded connection does not come from the API's socket");
+        tracing::error!("cannot relay an upgraded HTTP connection: it is not a Unix socket connection");
         return;
     };
     let mut client = parts.io.into_inner();

@@ -86,7 +86,7 @@ pub async fn forward(
     let seen = control.snapshot();
     let container = find_container(seen.view(), &reference)?;
     if container.kind.is_host() {
-        return Err(invalid("this is the host itself: connect to the port directly"));
+        return Err(invalid("the target is the host itself, not a container: connect to the port directly"));
     }
     if container.phase != Phase::Running {
         return Err(shims::not_running(container).into());

@@ -15,7 +15,7 @@ fn invalid(message: impl Into<String>) -> Error {
 pub(super) fn resolve(mut request: NetworkCreate, state: &State) -> Result<NetworkCreate, Error> {
     if let Some(option) = request.options.keys().find(|option| is_reserved(option)) {
         let flag = option.trim_start_matches("vswitch.");
-        return Err(invalid(format!("the option {option} cannot be given; use --{flag}")));
+        return Err(invalid(format!("the option {option} cannot be set directly; use --{flag}")));
     }
     match (request.config_only, request.config_from.take()) {
         (true, Some(_)) => Err(invalid(
@@ -35,7 +35,8 @@ fn only(request: NetworkCreate) -> Result<NetworkCreate, Error> {
         ));
     }
     let kept = NetworkCreate { config_only: false, ..request.clone() };
-    let text = serde_json::to_string(&kept).map_err(|e| invalid(format!("the configuration: {e}")))?;
+    let text = serde_json::to_string(&kept)
+        .map_err(|e| invalid(format!("cannot encode the network configuration: {e}")))?;
     Ok(NetworkCreate {
         driver: Some("null".into()),
         pools: Vec::new(),
@@ -99,8 +100,11 @@ pub(super) fn check_removal(network: &Network, state: &State) -> Result<(), Erro
     if made.is_empty() {
         return Ok(());
     }
-    let message =
-        format!("the configuration {} is used by {}: remove them first", network.name, made.join(", "));
+    let message = format!(
+        "the configuration {} is used by {}: remove those networks first",
+        network.name,
+        made.join(", ")
+    );
     Err(error(ErrorKind::Conflict, message))
 }
 

@@ -145,7 +145,7 @@ async fn create_local(
     }
     Err(error(
         ErrorKind::Conflict,
-        "other networks took every subnet that vswitchd chose: specify one with --subnet",
+        "every automatically chosen subnet was taken by another network in the meantime: specify one with --subnet",
     ))
 }
 

@@ -96,8 +96,8 @@ fn oversized_mtu(control: &Control, network: &NetworkId) -> Option<String> {
     let has_other_hosts = seen.shared.nodes().nth(1).is_some();
     (has_other_hosts && mtu > limit).then(|| {
         format!(
-            "the MTU is {mtu}, but only {limit} bytes fit between the hosts, so larger packets to other hosts are dropped: \
-             omit {MTU_OPTION}, or raise the MTU between the hosts by {}",
+            "the MTU is {mtu}, but only {limit} bytes fit through the tunnels between the hosts, so larger packets to other \
+             hosts are dropped: omit {MTU_OPTION}, or raise the MTU between the hosts by {}",
             mtu - limit
         )
     })

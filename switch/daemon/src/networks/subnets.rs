@@ -150,14 +150,16 @@ pub fn unmet_bip(config: &Config, seen: &Snapshot) -> Option<String> {
             .is_some()
     };
     let remedy = match others.find(overlaps) {
-        Some(other) => format!("it overlaps with network {}, so choose a different subnet", other.name),
+        Some(other) => {
+            format!("the --bip subnet overlaps with network {}, so choose a different subnet", other.name)
+        }
         None => {
             "stop the containers in that network, disconnect the host and any containers with a fixed --ip"
                 .into()
         }
     };
     Some(format!(
-        "--bip {bip} has no effect yet, and network {} still has {has}: {remedy}, and restart vswitchd",
+        "--bip {bip} has no effect yet, and network {} still uses {has}: {remedy}, and restart vswitchd",
         bridge.name
     ))
 }

@@ -139,7 +139,7 @@ pub async fn begin(
         let following = async {
             while revisions.changed().await.is_ok() {
                 if let Err(error) = interfaces.follow().await {
-                    tracing::debug!("a capture skips an interface: {}", error.message);
+                    tracing::debug!("cannot add an interface to a packet capture: {}", error.message);
                 }
             }
         };

@@ -45,7 +45,7 @@ const PAUSE: Duration = Duration::from_millis(150);
 const _: () = assert!(BEGIN_TIMEOUT.as_millis() + ANSWER_TIMEOUT.as_millis() <= RESULTS_TIMEOUT.as_millis());
 
 /// Error message of a node that is already running the maximum number of probes.
-const BUSY: &str = "too many diagnoses are running: try again in a few seconds";
+const BUSY: &str = "too many diagnostic checks are running: try again in a few seconds";
 
 /// Maximum age of the dropped frames that `doctor` reports.
 const RECENT: Duration = Duration::from_secs(60);

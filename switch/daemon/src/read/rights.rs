@@ -12,7 +12,7 @@ pub fn missing() -> Vec<String> {
     let checks = [
         (
             ids.lines().count() < 2,
-            "programs in containers cannot switch users: the start of the vswitchd log explains how to get subordinate IDs",
+            "programs in containers cannot switch users: to get subordinate IDs, see the first lines of the vswitchd log",
         ),
         (
             icmp::open_echo(false).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied),

@@ -227,7 +227,10 @@ async fn send(
         return Ok(Some(no_neighbor(next_hop)));
     };
     if known.is_some_and(|known| known != receiver) {
-        steps.note("neighbour", format!("the container's entry for {next_hop} ({receiver}) is outdated"));
+        steps.note(
+            "neighbour",
+            format!("the container's neighbor entry for {next_hop} ({receiver}) is outdated"),
+        );
     }
     let own = if to.is_ipv4() { interface.ipv4.map(IpAddr::V4) } else { interface.ipv6.map(IpAddr::V6) };
     let Some(source) = source.or(own).filter(|source| source.is_ipv4() == to.is_ipv4()) else {

@@ -319,7 +319,9 @@ pub fn closer_look_for_host(host: &Port, guarded: u16, frame: &Frame<'_>) -> Opt
     }
     let block = bytes.get(headers.transport_at + 2);
     let is_guarded = block.is_none_or(|block| u16::from(*block) < guarded);
-    is_guarded.then_some("the destination port is in the low range that includes vswitchd's own ports")
+    is_guarded.then_some(
+        "the destination port is in the range of low ports that is excluded to protect vswitchd's own ports",
+    )
 }
 
 fn connection_request(ends: &Envelope, source_port: u16, port: u16) -> Vec<u8> {

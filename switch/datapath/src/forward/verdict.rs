@@ -96,7 +96,7 @@ drop_reasons! {
     /// The sender exceeded its limit on broadcast, multicast and unknown unicast frames.
     StormControl = "storm_control": "Find the program that sends these frames, or raise `--storm-limit`.",
     /// A container sent a frame to another container in a network with `vswitch.isolate=on`.
-    Isolated = "isolated": "Publish a port of the receiving container, or use a network without this option.",
+    Isolated = "isolated": "Publish a port of the receiving container, or use a network without `vswitch.isolate=on`.",
     /// The frame has no possible receiver, because its network has no other port and no other host.
     NoReceiver = "no_receiver":
         "Connect the other container to the same network: `vswitchctl network connect`.",
@@ -117,7 +117,8 @@ drop_reasons! {
         "Connect both containers to the same network, or publish a port of the destination container.",
     /// The destination is always blocked for containers: a loopback or multicast address, or a port that vswitchd itself uses.
     EgressReserved = "egress_reserved":
-        "Use the service's own address. To reach a service on the host, use the gateway's address.",
+        "Do not send to loopback or multicast addresses, or to vswitchd's own ports. To reach a service on the host, use \
+         the gateway's address.",
     /// The source address of an outbound packet is not in the network's subnet.
     EgressSource = "egress_source":
         "Send from the container's own address. A container that routes traffic for others must apply NAT to it.",

@@ -115,7 +115,7 @@ pub(super) fn read() -> io::Result<Ruleset> {
             return ruleset;
         }
     }
-    Err(io::Error::other("the ruleset changes too often"))
+    Err(io::Error::other("the nftables ruleset kept changing while it was being read"))
 }
 
 fn read_once(socket: &OwnedFd) -> io::Result<Ruleset> {

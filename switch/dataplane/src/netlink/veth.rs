@@ -192,7 +192,12 @@ pub fn mark(ns: &NetNs) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let marked = LinkUnspec::new_with_name(LOOPBACK);
         let marked = marked.append_extra_attribute(LinkAttribute::IfAlias(ALIAS.into())).build();
-        handle.link().set(marked).execute().await.map_err(request(|| "marking a network namespace".into()))
+        handle
+            .link()
+            .set(marked)
+            .execute()
+            .await
+            .map_err(request(|| "marking a network namespace as created by vswitch".into()))
     })
 }
 

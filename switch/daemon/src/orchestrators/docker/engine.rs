@@ -308,7 +308,7 @@ async fn follow(
         let whole = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let lines: Vec<u8> = buffer.drain(..whole).collect();
         if buffer.len() > EVENT_BYTES_MAX {
-            let reason = format!("an event of over {EVENT_BYTES_MAX} bytes");
+            let reason = format!("a Docker event is larger than {EVENT_BYTES_MAX} bytes");
             return Err(EngineError::Foreign { path: EVENTS.into(), reason });
         }
         if lines.split(|byte| *byte == b'\n').any(matters) {

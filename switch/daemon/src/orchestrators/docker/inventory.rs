@@ -271,7 +271,10 @@ async fn name_bindings(docker: &Docker, inventory: &EngineInventory) {
 async fn note(docker: &Docker, change: impl Into<Command>) -> bool {
     let done = adjust(&docker.control, change).await;
     if let Err(error) = &done {
-        tracing::debug!(error = error.message, "cannot update the state to match Docker's lists");
+        tracing::debug!(
+            error = error.message,
+            "cannot update vswitchd's state to match Docker's containers and networks"
+        );
     }
     done.is_ok()
 }

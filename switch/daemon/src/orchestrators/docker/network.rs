@@ -312,7 +312,7 @@ fn check_pools<'a>(
     // Containers in a dual-stack overlay network lease both IPv4 and IPv6 addresses, and all hosts respond for both.
     if let Some(pool) = network.pool(true).filter(|_| request.ipv6.is_empty()) {
         return Err(invalid(format!(
-            "network {name} has IPv6, so its containers need it here too: add --ipv6 --subnet {}",
+            "network {name} has IPv6, so the Docker network must enable IPv6 too: add --ipv6 --subnet {}",
             pool.subnet
         )));
     }
@@ -322,7 +322,7 @@ fn check_pools<'a>(
 /// Builds the address pool of a new network. Docker does not pass on `--ip-range`, so the range is known only for vswitch's own
 /// pools.
 fn pool(seen: &Snapshot, data: IpamData) -> Result<PoolRequest, Error> {
-    let no_pool = || invalid("a subnet is missing; use --ipam-driver default or vswitch");
+    let no_pool = || invalid("the IPAM driver provided no subnet; use --ipam-driver default or vswitch");
     let subnet = data.pool.ok_or_else(no_pool)?;
     let ours = seen.local.address_pool(&subnet).filter(|_| data.address_space == ADDRESS_SPACE);
     Ok(PoolRequest {

@@ -74,9 +74,9 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let at = at.as_ref().and_then(|address| address.as_pathname()).map(|path| path.display().to_string());
     tracing::info!(socket = at.unwrap_or_default(), "serving the Docker engine");
     let inventory =
-        vitals.clone().watch("the task that follows the Docker engine", inventory::keep(docker.clone()));
+        vitals.clone().watch("the task that watches Docker Engine", inventory::keep(docker.clone()));
     plugin.tasks.push(tokio::spawn(inventory));
-    let server = vitals.clone().watch("the server of the Docker engine", server::serve(listener, docker));
+    let server = vitals.clone().watch("the Docker plugin server", server::serve(listener, docker));
     plugin.tasks.push(tokio::spawn(server));
     Ok(plugin)
 }

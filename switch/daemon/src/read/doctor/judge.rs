@@ -110,7 +110,7 @@ fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
     faults.extend(sources.into_iter().map(|source| {
         format!(
             "this host's VXLAN packets have source address {source} instead of its tunnel endpoint {}, so other nodes drop \
-             them: exempt UDP port {port} from NAT, or start vswitchd here with `--vtep {source}`",
+             them: exempt UDP port {port} from NAT, or start vswitchd on this host with `--vtep {source}`",
             vtep.ip()
         )
     }));

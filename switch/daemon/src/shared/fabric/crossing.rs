@@ -120,7 +120,10 @@ impl Fabric {
             fabric_end.as_ref().and_then(|link| link.peer).map(|index| netlink::link_at(here, index));
         if let Some(host_end) = host_end.transpose()?.flatten().filter(|link| link.peer == Some(CROSSING)) {
             if !host_end.up {
-                tracing::warn!(interface = host_end.name, "the interface was set down; setting it up again");
+                tracing::warn!(
+                    interface = host_end.name,
+                    "the host's kernel NAT interface was down; bringing it back up"
+                );
                 netlink::set_up(here, &host_end.name, true)?;
             }
             return Ok(host_end.index);

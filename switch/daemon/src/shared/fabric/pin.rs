@@ -116,7 +116,7 @@ impl Earlier {
             NetNs::unpin(file)?;
         }
         for (file, fabric) in moved {
-            tracing::info!(file = %file.display(), "moving the fast path of an earlier version");
+            tracing::info!(file = %file.display(), "moving the fast path's network namespace from its legacy location");
             fabric.pin(&file)?;
         }
         Ok(())
