@@ -33,7 +33,7 @@ impl fmt::Display for PortSecurity {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("port security must be registered, strict or off")]
+#[error("port security must be one of 'registered', 'strict' or 'off'")]
 pub struct ParsePortSecurityError;
 
 impl FromStr for PortSecurity {
@@ -56,7 +56,7 @@ pub struct Servers {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("servers must be dhcp, router, or both separated by a comma")]
+#[error("the allowed servers must be 'dhcp', 'router' or 'dhcp,router'")]
 pub struct ParseServersError;
 
 impl FromStr for Servers {

@@ -162,9 +162,13 @@ const WRONG: &[(&[&str], i32, &[&str])] = &[
     (
         &["network", "create", "-o", "vswitch.port-security=on", "new"],
         USAGE,
-        &["registered (the default), strict or off"],
+        &["'registered' (the default), 'strict' or 'off'"],
     ),
-    (&["network", "create", "-o", "vswitch.servers=dns", "new"], USAGE, &["dhcp, router, or both"]),
+    (
+        &["network", "create", "-o", "vswitch.servers=dns", "new"],
+        USAGE,
+        &["'dhcp', 'router' or 'dhcp,router'"],
+    ),
     // Invalid command lines.
     (&["netwrk"], USAGE, &["netwrk"]),
     (&["network", "list", "--nope"], USAGE, &[]),

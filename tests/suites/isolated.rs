@@ -117,7 +117,7 @@ fn dockers_option_means_the_same() {
         let option = format!("com.docker.network.bridge.enable_icc={value}");
         lab.ctl(&["network", "create", "-o", &option, name])
     };
-    assert!(create("maybe", "net").stderr.contains("give true (the default) or false"));
+    assert!(create("maybe", "net").stderr.contains("give 'true' (the default) or 'false'"));
     assert_eq!(create("false", "net").code, 0);
     assert_eq!(create("true", "open").code, 0);
     for network in ["net", "open"] {

@@ -161,7 +161,7 @@ fn a_neighbours_address_cannot_be_claimed_on_two_hosts() {
     let cluster = Cluster::joined(2);
     let [one, two] = &cluster.labs[..] else { panic!("there are two") };
     let wrong = ["network", "create", "-d", "overlay", "-o", "vswitch.port-security=on", "net"];
-    assert_says(&one.fails(&wrong, 2), &["give registered (the default), strict or off"]);
+    assert_says(&one.fails(&wrong, 2), &["give 'registered' (the default), 'strict' or 'off'"]);
     one.ok(&["network", "create", "-d", "overlay", "-o", "vxlan.id=5000", "net"]);
     for name in ["client", "server"] {
         one.run_idle(name, &["--net=net"]);

@@ -141,7 +141,7 @@ impl Lab {
                 if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
             format!(
                 "link {}{others}: the MTU is {mtu}, but only {limit} bytes fit between the hosts, so larger packets are \
-                 dropped and TCP hangs: remove mtu from the link, or raise the MTU between the hosts by {}",
+                 dropped and TCP hangs: remove the link's 'mtu' key, or raise the MTU between the hosts by {}",
                 names[0],
                 mtu - limit
             )

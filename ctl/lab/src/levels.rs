@@ -121,7 +121,7 @@ impl Level {
                     level.maps.insert(key, entries.collect::<Result<_, Problem>>()?);
                 }
                 Some(Shape::Elsewhere) => {
-                    warnings.push(Problem::at(place, format!("{of} has no effect here")));
+                    warnings.push(Problem::at(place, format!("{of} has no effect in vswitch")));
                 }
                 Some(Shape::Any) => {}
                 None => warnings.push(unknown(place, &key, what, KEYS.iter().map(|(key, _)| *key))),
@@ -238,7 +238,7 @@ mod tests {
             warnings,
             [
                 "line 1, column 1: node r1 has the unknown key 'imgae' (did you mean image?)",
-                "line 2, column 1: startup-config of node r1 has no effect here",
+                "line 2, column 1: startup-config of node r1 has no effect in vswitch",
                 "line 3, column 1: node r1 has the unknown key 'xyzzy'",
             ]
         );

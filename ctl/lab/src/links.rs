@@ -189,7 +189,7 @@ fn check(
     let Some(node) = nodes.get(name) else {
         return match name {
             "macvlan" | "mgmt-net" => no(format!("links of type {name} are not supported; use veth")),
-            _ => no(format!("there is no node '{name}' for this link")),
+            _ => no(format!("there is no node '{name}', but a link refers to it")),
         };
     };
     match &node.network_mode {

@@ -269,7 +269,7 @@ fn pull(text: Option<&Text>) -> Result<Pull, Problem> {
         "never" => Ok(Pull::Never),
         _ => Err(Problem::at(
             *place,
-            format!("image-pull-policy '{text}' is not IfNotPresent, Always or Never"),
+            format!("image-pull-policy '{text}' is not one of 'IfNotPresent', 'Always' or 'Never'"),
         )),
     }
 }
@@ -280,7 +280,10 @@ fn is_privileged(text: Option<&Text>) -> Result<bool, Problem> {
     match text.to_lowercase().as_str() {
         "true" | "yes" | "on" | "y" => Ok(true),
         "false" | "no" | "off" | "n" => Ok(false),
-        _ => Err(Problem::at(*place, format!("privileged '{text}' is not true or false"))),
+        _ => Err(Problem::at(
+            *place,
+            format!("invalid value '{text}' for privileged; expected 'true' or 'false'"),
+        )),
     }
 }
 

@@ -264,7 +264,7 @@ fn keys_without_effect_are_warnings() {
             "the variable NO is not set, so ${NO} is not expanded",
             "line 2, column 8: mgmt has the unknown key 'brigde'",
             "line 5, column 9: node a has the unknown key 'imgae' (did you mean image?)",
-            "line 5, column 19: license of node a has no effect here",
+            "line 5, column 19: license of node a has no effect in vswitch",
             "line 6, column 3: topology has the unknown key 'linsk' (did you mean links?)",
         ]
     );
@@ -288,7 +288,10 @@ fn impossible_values_are_refused_by_name() {
         (with("a: {mgmt-ipv4: 1.2.3}", ""), "'1.2.3' is not a valid IPv4 address"),
         (with("a b: {}", ""), "'clab-x-a b' is not a valid container name"),
         (with("a: {runtime: ignite}", ""), "ignite"),
-        (with("a: {privileged: nope}", ""), "privileged 'nope' is not true or false"),
+        (
+            with("a: {privileged: nope}", ""),
+            "invalid value 'nope' for privileged; expected 'true' or 'false'",
+        ),
         (link("a:eth1", "c:eth1"), "there is no node 'c'"),
         (link("a:eth1", "b"), "NODE:INTERFACE"),
         (link("a:eth1", "a:eth2"), "a cannot have two interfaces on the same link"),

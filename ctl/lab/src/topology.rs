@@ -128,7 +128,7 @@ impl File {
                 "mgmt" => management = Management::read(value.into_map("mgmt")?, warnings)?,
                 "topology" => topology = Some(Topology::read(value, warnings)?),
                 "settings" | "debug" => {
-                    warnings.push(Problem::at(place, format!("{key} has no effect here")));
+                    warnings.push(Problem::at(place, format!("{key} has no effect in vswitch")));
                 }
                 _ => warnings.push(unknown(place, &key, "the file", KEYS.iter().copied())),
             }
@@ -152,7 +152,7 @@ impl Management {
                 let text = Text { place: value.place, text: value.into_text(&format!("{key} of mgmt"))? };
                 texts.extend(Some((key, text)).filter(|(_, text)| !text.text.is_empty()));
             } else if MANAGEMENT_ELSEWHERE.contains(&key.as_str()) {
-                warnings.push(Problem::at(place, format!("{key} of mgmt has no effect here")));
+                warnings.push(Problem::at(place, format!("{key} of mgmt has no effect in vswitch")));
             } else {
                 warnings.push(unknown(place, &key, "mgmt", MANAGEMENT_KEYS.iter().copied()));
             }
@@ -272,8 +272,8 @@ impl SettingsSize {
             return Ok(());
         };
         let message = format!(
-            "the settings of all nodes have more than {limit} {unit}, counting defaults, kinds and groups once for each \
-             node: move large settings into a file that the nodes bind"
+            "the settings of all nodes have more than {limit} {unit} in total (inherited settings count once per node): move \
+             large settings into a file and mount it with 'binds'"
         );
         Err(Problem::at(place, message))
     }

@@ -78,16 +78,16 @@ fn exceeded_limit(error: &serde_saphyr::Error) -> Option<(usize, &'static str)> 
     use serde_saphyr::Error;
     match error {
         Error::AliasError { error, .. } => exceeded_limit(error),
-        Error::AliasReplayLimitExceeded { .. } => Some((REPEATED_MAX, "values that aliases repeat")),
+        Error::AliasReplayLimitExceeded { .. } => Some((REPEATED_MAX, "values repeated by YAML aliases")),
         Error::Budget { breach, .. } => match breach {
             BudgetBreach::Depth { .. } => Some((DEPTH_MAX, "levels of nested lists and maps")),
             BudgetBreach::Nodes { .. } | BudgetBreach::Events { .. } => {
-                Some((VALUES_MAX, "values, including those that aliases repeat"))
+                Some((VALUES_MAX, "values after YAML aliases are expanded"))
             }
             BudgetBreach::Aliases { .. } => Some((ALIASES_MAX, "aliases")),
             BudgetBreach::Anchors { .. } => Some((ALIASES_MAX, "anchors")),
             BudgetBreach::ScalarBytes { .. } => {
-                Some((TEXT_BYTES_MAX, "bytes of text, including what aliases repeat"))
+                Some((TEXT_BYTES_MAX, "bytes of text after YAML aliases are expanded"))
             }
             _ => None,
         },

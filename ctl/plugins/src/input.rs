@@ -13,7 +13,7 @@ pub fn read(input: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > BYTES_MAX {
-        let message = format!("it has more than {} MiB, which is the limit", BYTES_MAX >> 20);
+        let message = format!("the data has more than {} MiB, which is the limit", BYTES_MAX >> 20);
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     Ok(bytes)

@@ -226,7 +226,7 @@ impl Switch {
                 },
             }
         }
-        Err(Error::Foreign("another request for the container does not end".into()))
+        Err(Error::Foreign("timed out waiting for another request for the same container".into()))
     }
 
     fn adopt(&self, wanted: &Wanted) -> Result<(), Error> {
@@ -252,7 +252,7 @@ impl Switch {
             let mut ports = wanted.publish.iter().map(|request| request.container().to_string());
             if let Some(port) = ports.find(|port| !published.contains_key(port)) {
                 let message = format!(
-                    "port {port} can only be published on a container's first network; request it there"
+                    "port {port} can only be published on a container's first network; publish it on that network"
                 );
                 let refused = api::Error { kind: ErrorKind::Invalid, message, exit_code: None };
                 return Err(Error::Refused(refused));

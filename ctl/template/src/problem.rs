@@ -25,7 +25,7 @@ pub struct TemplateError {
 /// The cause of a [`TemplateError`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    #[error("longer than {BYTES_MAX} bytes")]
+    #[error("the template is longer than {BYTES_MAX} bytes")]
     TooLong,
     #[error("more than {DEPTH_MAX} levels of nesting")]
     TooDeep,
@@ -39,9 +39,9 @@ pub enum Problem {
     UnknownEscape(char),
     #[error("unexpected '{0}'")]
     Unexpected(String),
-    #[error("an empty action")]
+    #[error("missing value or command")]
     Empty,
-    #[error("a number that is too large")]
+    #[error("the number is too large")]
     NumberTooLarge,
     #[error("unknown function '{name}'; valid functions: {}", .known.join(", "))]
     UnknownFunction { name: String, known: &'static [&'static str] },
@@ -59,7 +59,7 @@ pub enum Problem {
     MethodArguments(String),
     #[error("'{0}' is not a function and takes no arguments")]
     NotAFunction(String),
-    #[error("'{0}' with the wrong number of arguments")]
+    #[error("wrong number of arguments for '{0}'")]
     Arguments(&'static str),
     #[error("undefined variable '{0}'")]
     UndefinedVariable(String),
@@ -71,10 +71,11 @@ pub enum Problem {
     NoField { field: String, of: &'static str },
     #[error("'{function}' cannot be applied to {of}")]
     WrongKind { function: &'static str, of: &'static str },
-    #[error("no element {0}")]
+    #[error("index or count {0} is out of range")]
     NoElement(String),
     #[error(
-        "more than {STEPS_MAX} steps, {WORK_BYTES_MAX} bytes of work or {OUTPUT_BYTES_MAX} bytes of output"
+        "the template needs more than {STEPS_MAX} steps, {WORK_BYTES_MAX} bytes of intermediate data or {OUTPUT_BYTES_MAX} \
+         bytes of output"
     )]
     TooExpensive,
 }

@@ -116,7 +116,7 @@ impl FromStr for ContainerFilter {
         match name.as_str() {
             "ancestor" => return refused(&name, "there are no images"),
             "volume" => return refused(&name, "volumes are not listed; see 'vswitchctl inspect'"),
-            "isolation" => return refused(&name, "it exists for Windows only"),
+            "isolation" => return refused(&name, "it applies only to Windows"),
             "is-task" => return refused(&name, "there is no swarm"),
             _ => {}
         }

@@ -29,8 +29,8 @@ impl FromStr for Moment {
     fn from_str(text: &str) -> Result<Moment, &'static str> {
         let moment = unix(text).or_else(|| date(text)).or_else(|| duration(text).map(Moment::Ago));
         moment.ok_or(
-            "expected 10m, 1h30m, 2026-01-31, 2026-01-31T12:00 in local time, 2026-01-31T12:00:00Z, 2026-01-31T12:00:00+09:00 \
-             or seconds since 1970",
+            "expected a duration (10m, 1h30m), a local time (2026-01-31, 2026-01-31T12:00), a time with a zone \
+             (2026-01-31T12:00:00Z, 2026-01-31T12:00:00+09:00) or seconds since 1970",
         )
     }
 }

@@ -103,7 +103,7 @@ impl Output {
         let Some(written) = self.written.take() else { return Ok(()) };
         written
             .await
-            .unwrap_or_else(|_| Err(io::Error::other("the writing thread has ended")))
+            .unwrap_or_else(|_| Err(io::Error::other("the output thread exited unexpectedly")))
             .map_err(output_failure)
     }
 }

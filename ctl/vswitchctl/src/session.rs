@@ -250,7 +250,7 @@ impl Sending<'_> {
             let code = u8::try_from(128 + number).unwrap_or(FAILED);
             return Err(Failure::new(
                 code,
-                format_args!("ended by SIG{name}; the container continues to run"),
+                format_args!("vswitchctl was interrupted by SIG{name}; the container continues to run"),
             ));
         };
         match self.client.perform(call).await {

@@ -44,9 +44,11 @@ pub enum ProposeError {
     TooLarge(usize),
     #[error(transparent)]
     Level(NotProposed),
-    #[error("the change was not stored: {0}, then try again")]
+    #[error("the change was not stored; try again after this problem is fixed: {0}")]
     NotStored(#[source] Failure),
-    #[error("the change may or may not be stored: {0}, then check the result or try again")]
+    #[error(
+        "the change may or may not be stored; check the result or try again after this problem is fixed: {0}"
+    )]
     Uncertain(#[source] Failure),
     #[error("the change was not stored because the store is unavailable: {0}")]
     Unavailable(#[source] OpenError),

@@ -25,7 +25,7 @@ pub const PREFIXES_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Mistake {
-    #[error("give on or off")]
+    #[error("give 'on' or 'off'")]
     NotASwitch,
     #[error("{0:?} is neither an address nor a prefix, such as 192.0.2.1 or 10.0.0.0/8")]
     NotAPrefix(String),
@@ -193,8 +193,8 @@ mod tests {
         let mut lab = Lab::new();
         let many = ["192.0.2.1"; PREFIXES_MAX + 1].join(",");
         for (option, value, told) in [
-            (EGRESS_OPTION, "none", "invalid vswitch.egress \"none\": give on or off"),
-            (EGRESS_LOOPBACK_OPTION, "true", "give on or off"),
+            (EGRESS_OPTION, "none", "invalid vswitch.egress \"none\": give 'on' or 'off'"),
+            (EGRESS_LOOPBACK_OPTION, "true", "give 'on' or 'off'"),
             (EGRESS_ALLOW_OPTION, "", "\"\" is neither an address nor a prefix"),
             (EGRESS_DENY_OPTION, "10.0.0.0/8,x", "\"x\" is neither an address nor a prefix"),
             (EGRESS_DENY_OPTION, "10.1.0.0/8", "did you mean 10.0.0.0/8?"),

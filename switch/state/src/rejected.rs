@@ -167,7 +167,7 @@ pub enum Rejected {
     #[error("this switch has run out of port ids, which are never reused: start with a new data directory")]
     PortsExhausted,
 
-    #[error("the command was sent to the wrong log (local or cluster) for a network with the driver {}", driver_name(*.0))]
+    #[error("a command for a network with the driver {} was sent to the wrong log (local or cluster)", driver_name(*.0))]
     DriverElsewhere(Driver),
     #[error("invalid {VXLAN_ID_OPTION} {0:?}: give a number from {first} to {last}", first = Vni::FIRST_OVERLAY, last = Vni::MAX)]
     InvalidVni(String),
@@ -283,11 +283,11 @@ pub enum Rejected {
         "the address pool {subnet} already exists with the range {range}: use the same --ip-range, or choose another subnet"
     )]
     PoolRange { subnet: IpNet, range: IpNet },
-    #[error("invalid {PORT_SECURITY_OPTION} {0:?}: give registered (the default), strict or off")]
+    #[error("invalid {PORT_SECURITY_OPTION} {0:?}: give 'registered' (the default), 'strict' or 'off'")]
     InvalidPortSecurity(String),
-    #[error("invalid {SERVERS_OPTION} {0:?}: give dhcp, router, or both separated by a comma")]
+    #[error("invalid {SERVERS_OPTION} {0:?}: give 'dhcp', 'router' or 'dhcp,router'")]
     InvalidServers(String),
-    #[error("invalid {VXLAN_INNER_VLAN_OPTION} {0:?}: give true or false")]
+    #[error("invalid {VXLAN_INNER_VLAN_OPTION} {0:?}: give 'true' or 'false'")]
     InvalidInnerVlan(String),
 
     #[error("container {0} already has that name: choose a different name")]
@@ -315,8 +315,8 @@ pub enum Rejected {
     NetworkLost { container: Name, network: Name },
 
     #[error(
-        "the cluster cannot be upgraded to protocol level {level}, which is not supported by {}: upgrade vswitchd there, or \
-         remove the node", unread(.nodes, *.more)
+        "the cluster cannot be upgraded to protocol level {level}, which is not supported by {}: upgrade or remove each \
+         listed node", unread(.nodes, *.more)
     )]
     LevelUnread { level: u8, nodes: Vec<Unread>, more: usize },
     #[error(
@@ -333,26 +333,26 @@ pub enum Rejected {
     InvalidEgress { option: String, value: String, mistake: egress::Mistake },
     #[error("container {container} already has an interface {interface}: choose another name")]
     InterfaceNameTaken { container: Name, interface: InterfaceName },
-    #[error("invalid {FASTPATH_OPTION} {0:?}: give on (the default) or off")]
+    #[error("invalid {FASTPATH_OPTION} {0:?}: give 'on' (the default) or 'off'")]
     InvalidFastPath(String),
-    #[error("invalid {GATEWAY_OPTION} {0:?}: give auto or sockets")]
+    #[error("invalid {GATEWAY_OPTION} {0:?}: give 'auto' or 'sockets'")]
     InvalidGatewayWay(String),
-    #[error("invalid {BIG_TCP_OPTION} {0:?}: give on or off (the default)")]
+    #[error("invalid {BIG_TCP_OPTION} {0:?}: give 'on' or 'off' (the default)")]
     InvalidBigTcp(String),
-    #[error("invalid {CHECKSUMS_OPTION} {0:?}: give on or off (the default)")]
+    #[error("invalid {CHECKSUMS_OPTION} {0:?}: give 'on' or 'off' (the default)")]
     InvalidChecksums(String),
     #[error("invalid {RATE_OPTION} {0:?}: {mistake}", mistake = rate_mistake(.0))]
     InvalidRate(String),
     #[error("invalid {ROUTE_OPTION} {value:?}: {mistake}")]
     InvalidRoute { value: String, mistake: RouteMistake },
-    #[error("invalid {ISOLATE_OPTION} {0:?}: give on or off (the default)")]
+    #[error("invalid {ISOLATE_OPTION} {0:?}: give 'on' or 'off' (the default)")]
     InvalidIsolate(String),
-    #[error("invalid {ICC_OPTION} {0:?}: give true (the default) or false")]
+    #[error("invalid {ICC_OPTION} {0:?}: give 'true' (the default) or 'false'")]
     InvalidIcc(String),
     #[error("container {0} has no vswitch interface, so its traffic cannot be limited")]
     NothingToLimit(Name),
     #[error(
-        "vswitch did not create the interface of container {container} in network {network}, so it cannot change that link"
+        "vswitch did not create the interface of container {container} in network {network}, so it cannot change that interface"
     )]
     NoOwnInterface { container: Name, network: String },
     #[error("a network without addresses has no subnets: omit --subnet and --ipv6")]

@@ -408,7 +408,7 @@ fn options_and_hostnames_are_checked() {
     for value in ["", "on", "Strict", "registered,off"] {
         let refused = with(PORT_SECURITY_OPTION, value, false);
         assert_eq!(refused, Err(Rejected::InvalidPortSecurity(value.into())));
-        let told = "give registered (the default), strict or off";
+        let told = "give 'registered' (the default), 'strict' or 'off'";
         assert!(refused.unwrap_err().to_string().contains(told));
     }
     for value in ["", "ra", "dhcp,"] {

@@ -45,7 +45,7 @@ pub enum Lack {
     AuxAddresses,
     #[error("was created without {option}={asked}: omit the option")]
     Option { option: String, asked: String },
-    #[error("cannot have a requested option ({0}): omit the option")]
+    #[error("cannot be used with one of the requested options ({0}): omit the option")]
     Invalid(Rejected),
 }
 
@@ -233,7 +233,7 @@ mod tests {
             assert!(refused.starts_with(&told), "{refused}");
         }
         assert!(options(&[], "no_default_route", "true").unwrap_err().contains("no_default_route"));
-        assert!(options(&[], "vswitch.egress", "maybe").unwrap_err().contains("give on or off"));
+        assert!(options(&[], "vswitch.egress", "maybe").unwrap_err().contains("give 'on' or 'off'"));
         assert!(options(&[], "vswitch.attachable", "true").is_err(), "it is not an option that can be given");
     }
 

@@ -196,7 +196,7 @@ fn an_internal_network_has_no_way_out(docker: &Docker) {
 fn port_security_is_an_option_of_the_driver(docker: &Docker) {
     assert_says(
         &docker.refuses(&["network", "create", "-d", "vswitch", "-o", "vswitch.port-security=on", "net"]),
-        &["give registered (the default), strict or off"],
+        &["give 'registered' (the default), 'strict' or 'off'"],
     );
     for (network, option) in [("free", "vswitch.servers=dhcp"), ("bound", "vswitch.port-security=strict")] {
         docker.does(&["network", "create", "-d", "vswitch", "--subnet=10.7.0.0/24", "-o", option, "net"]);

@@ -517,7 +517,7 @@ fn connections_that_do_not_fit_are_sockets() {
     assert!(
         site.lab
             .fails(&["network", "create", "-o", "vswitch.gateway=fast", "bad"], 2)
-            .contains("auto or sockets")
+            .contains("'auto' or 'sockets'")
     );
     // An interface without Ethernet headers, like a WireGuard interface.
     site.lab.sh("ip tuntap add dev p0 mode tun; ip link set p0 up; ip route add 192.0.2.77 dev p0");

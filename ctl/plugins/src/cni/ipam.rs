@@ -85,8 +85,9 @@ pub(super) fn allocate(plugin: &str, call: &Call) -> Result<Allocated, Failure> 
     let checked =
         allocated.and_then(|allocated| match allocated.routes.iter().find(|r| r.dst.prefix_len() > 0) {
             Some(Route { dst }) => {
-                let message =
-                    format!("ipam.routes has {dst}, but only a default route is supported there; remove it");
+                let message = format!(
+                    "ipam.routes has {dst}, but only a default route is supported; remove that entry"
+                );
                 Err(Failure::config(message))
             }
             None => Ok(allocated),

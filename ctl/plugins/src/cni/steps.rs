@@ -157,7 +157,7 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     })?;
     if !found.running || found.sandbox != call.netns {
         return Err(wrong(format!(
-            "vswitch does not have the container running in the network namespace {}",
+            "according to vswitchd, the container is not running in the network namespace {}",
             call.netns
         )));
     }

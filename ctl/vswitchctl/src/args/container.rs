@@ -263,7 +263,7 @@ impl FromStr for ObjectType {
         match text {
             "container" => Ok(ObjectType::Container),
             "network" => Ok(ObjectType::Network),
-            _ => Err("expected container or network"),
+            _ => Err("expected 'container' or 'network'"),
         }
     }
 }

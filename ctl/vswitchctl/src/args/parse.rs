@@ -84,7 +84,7 @@ pub fn ipv4(text: &str) -> Result<Given<Ipv4Addr>, String> {
     match text.parse::<Given<Ip>>()?.0 {
         None => Ok(Given(None)),
         Some(Ip(IpAddr::V4(ip))) => Ok(Given(Some(ip))),
-        Some(Ip(IpAddr::V6(_))) => Err("it is an IPv6 address; use --ip6".into()),
+        Some(Ip(IpAddr::V6(_))) => Err("the value is an IPv6 address; use --ip6".into()),
     }
 }
 
@@ -93,7 +93,7 @@ pub fn ipv6(text: &str) -> Result<Given<Ipv6Addr>, String> {
     match text.parse::<Given<Ip>>()?.0 {
         None => Ok(Given(None)),
         Some(Ip(IpAddr::V6(ip))) => Ok(Given(Some(ip))),
-        Some(Ip(IpAddr::V4(_))) => Err("it is an IPv4 address; use --ip".into()),
+        Some(Ip(IpAddr::V4(_))) => Err("the value is an IPv4 address; use --ip".into()),
     }
 }
 

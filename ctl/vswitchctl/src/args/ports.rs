@@ -43,7 +43,7 @@ fn long_form(text: &str) -> Result<Published, String> {
                 mode = match value {
                     "host" => PublishMode::Host,
                     "cluster" => PublishMode::Cluster,
-                    _ => return Err(format!("invalid mode '{value}'; expected host or cluster")),
+                    _ => return Err(format!("invalid mode '{value}'; expected 'host' or 'cluster'")),
                 }
             }
             _ => {
@@ -217,7 +217,7 @@ mod tests {
             ("published=80", "no port specified: 80:/tcp<empty>"),
             ("target=80,published", "invalid publish opts format (should be name=value but got 'published')"),
             ("80/sctp", "sctp is not supported; use tcp or udp"),
-            ("target=80,mode=x", "invalid mode 'x'; expected host or cluster"),
+            ("target=80,mode=x", "invalid mode 'x'; expected 'host' or 'cluster'"),
             ("target=80,x=y", "unknown key 'x'; valid keys: published, target, protocol, mode, host_ip"),
         ] {
             assert_eq!(parsed(text), Err(message.into()), "{text}");

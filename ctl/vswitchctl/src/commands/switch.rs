@@ -80,7 +80,9 @@ pub async fn ports(client: &Client, command: PortCommand) -> Result<u8, Failure>
             let Migrated { containers, left } = client.fetch(call).await?;
             print(containers.iter().map(|name| format!("{name}\n")).collect::<String>())?;
             for name in left {
-                warn(format_args!("{name} keeps its old interface until its container runtime restarts it"));
+                warn(format_args!(
+                    "container {name} keeps its old interface until it is restarted by its container runtime"
+                ));
             }
         }
     }

@@ -109,7 +109,7 @@ pub enum Dropped {
     NotAllowed { node: NodeId, role: SenderRole, message: &'static str },
     /// A learner sent a higher term but may not force the leader to step down at this time. Its messages are accepted again once
     /// the leader reaches that term.
-    #[error("node {}, a learner, is ahead by {terms} terms", .node.0)]
+    #[error("the Raft term of learner node {} is {terms} higher than this node's term", .node.0)]
     Ahead { node: NodeId, terms: u64 },
     /// This node is muted because a voter has rejected it.
     #[error("this node is excluded from consensus until the other voters accept it again")]

@@ -23,7 +23,7 @@ pub enum ClusterError {
     NotInACluster,
     #[error("this node is already in cluster {0}: run `vswitchctl cluster leave` first")]
     InACluster(ClusterId),
-    #[error("this node has no address for other nodes: specify one with --advertise-addr")]
+    #[error("this node has no address at which other nodes can reach it: specify one with --advertise-addr")]
     NotListening,
     #[error(
         "no quorum: {needed} of {voters} voters must agree, but {}{effect}: see `vswitchctl cluster health`",
@@ -109,7 +109,7 @@ impl fmt::Display for Effect {
             Effect::None => "",
             Effect::NotDone => "; nothing was changed",
             Effect::Open => {
-                "; the change may still take effect when the quorum is restored, so repeat the command then to see the result"
+                "; the change may still take effect when the quorum is restored; to find out, repeat the command at that time"
             }
         })
     }

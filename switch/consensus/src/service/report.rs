@@ -505,7 +505,7 @@ impl Member {
         if !(from..until).contains(&now_ms) {
             problems.push(format!(
                 "this host's clock shows {}, but this node's certificate is valid from {} until {}: correct the clock; if \
-                 the clock is right, the node gets a new certificate once it reaches the leader (a voter issues its own)",
+                 the clock is right, the certificate is renewed automatically (a learner must reach the leader first)",
                 utc(now_ms / 1000),
                 utc(from / 1000),
                 utc(until / 1000)

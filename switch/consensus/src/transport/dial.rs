@@ -71,7 +71,7 @@ pub enum LinkError {
     )]
     Version { address: SocketAddr, ours: Hello, theirs: Hello, level: Option<u8> },
     #[error(
-        "{address} supports only {levels}, so joining there would reveal the join token: upgrade vswitchd on that node \
+        "{address} supports only {levels}, so joining through that node would reveal the join token: upgrade its vswitchd \
          first, or make an upgraded voter the leader with `vswitchctl cluster transfer-leader` and join through that voter"
     )]
     AsksForToken { address: SocketAddr, levels: Levels },

@@ -132,8 +132,8 @@ pub enum Refusal {
     )]
     Restored(NodeId),
     #[error(
-        "the connecting node runs {theirs}, but the cluster is at protocol level {level} and its peer runs vswitchd {ours}: \
-         upgrade vswitchd on the connecting node"
+        "the connecting node runs {theirs}, but the cluster is at protocol level {level} and the receiving node runs \
+         vswitchd {ours}: upgrade vswitchd on the connecting node"
     )]
     Level { theirs: String, ours: String, level: u8 },
 }

@@ -255,7 +255,7 @@ fn options_of_overlay_networks_are_checked() {
     }
     assert!(with(VXLAN_INNER_VLAN_OPTION, "true").unwrap().inner_vlan());
     assert!(!with(VXLAN_INNER_VLAN_OPTION, "false").unwrap().inner_vlan());
-    assert!(line(with(VXLAN_INNER_VLAN_OPTION, "yes")).contains("give true or false"));
+    assert!(line(with(VXLAN_INNER_VLAN_OPTION, "yes")).contains("give 'true' or 'false'"));
     assert_eq!(with(PORT_SECURITY_OPTION, "strict").unwrap().port_security(), PortSecurity::Strict);
     assert_eq!(with(PORT_SECURITY_OPTION, "none"), Err(Rejected::InvalidPortSecurity("none".into())));
     assert!(with(FASTPATH_OPTION, "off").unwrap().is_slow());

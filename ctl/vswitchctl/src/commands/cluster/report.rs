@@ -160,7 +160,9 @@ pub async fn warn_if_stale(client: &Client) -> Result<(), Failure> {
     let status: ClusterStatus = client.fetch(Call::get(&["cluster"]).query("stale", "true")).await?;
     if let Some(reason) = status.reason {
         let prefix = match status.membership {
-            Membership::Fenced => "this node is fenced and shows old information: ",
+            Membership::Fenced => {
+                "this node is excluded from the cluster, so its information may be outdated: "
+            }
             Membership::Member | Membership::Alone => "",
         };
         warn(format_args!("{prefix}{reason}"));
@@ -191,7 +193,7 @@ fn rotation_text(rotation: &AuthorityRotation) -> String {
     let AuthorityRotation { generation, authority, waiting, former_is_trusted } = rotation;
     let names: Vec<&str> = waiting.iter().map(Name::as_str).collect();
     let former = match (former_is_trusted, names.is_empty()) {
-        (true, true) => "still trusted, to be dropped shortly".into(),
+        (true, true) => "still trusted, but will be removed shortly".into(),
         (true, false) => format!("trusted until these nodes have new certificates: {}", names.join(", ")),
         (false, true) => "no longer trusted".into(),
         (false, false) => format!("no longer trusted; these nodes must join again: {}", names.join(", ")),

@@ -95,7 +95,7 @@ impl Copied {
             file.take(room as u64 + 1).read_to_end(&mut self.bytes).map_err(problem)?;
             let size = self.bytes.len() - start;
             if size > room {
-                return Err(format!("there are more than {} MiB", COPIED_BYTES_MAX >> 20));
+                return Err(format!("the files total more than {} MiB", COPIED_BYTES_MAX >> 20));
             }
             entry(Kind::File(size));
         } else {
@@ -140,7 +140,8 @@ pub fn write(root: &Path, record: &Path, Copied { entries, bytes }: &Copied) -> 
                 known.insert(entry.path.clone(), came);
             } else {
                 warn(format_args!(
-                    "{} has changed, but was not copied because a node modified its copy; lab down removes that copy",
+                    "{} has changed, but was not copied because a node modified its copy; run 'vswitchctl lab down' to \
+                     remove the modified copy",
                     path.display()
                 ));
                 known.extend(before.map(|before| (entry.path.clone(), before)));

@@ -435,7 +435,7 @@ async fn inside(engine: &Engine, container: &str, command: &[String]) -> Result<
 }
 
 async fn on_host(command: &[String]) -> Result<(), String> {
-    let (program, arguments) = command.split_first().ok_or("there is no command")?;
+    let (program, arguments) = command.split_first().ok_or("the command is empty")?;
     let mut command = tokio::process::Command::new(program);
     let output = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
     let output = output.map_err(|error| error.to_string())?;

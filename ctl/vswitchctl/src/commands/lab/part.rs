@@ -178,8 +178,12 @@ impl Part {
         }
         check(&lab)?;
         let lock = own.lock.try_clone();
-        let lock =
-            lock.map_err(|error| Failure::new(FAILED, format_args!("cannot share the lock: {error}")))?;
+        let lock = lock.map_err(|error| {
+            Failure::new(
+                FAILED,
+                format_args!("cannot duplicate the file descriptor of the lab's lock: {error}"),
+            )
+        })?;
         let runtime = runtime.unwrap_or_else(usual);
         let making = Making::new(self.client.clone(), lab, file, shared_file, lock, runtime, stop.clone());
         self.making = Some(Arc::new(making));
