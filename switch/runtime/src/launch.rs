@@ -30,8 +30,8 @@ pub struct Launch {
     pub hostname: String,
     /// Whether the container uses the host's network namespace.
     pub host_network: bool,
-    /// Host directories to hide from the container, namely the daemon's data directory. They appear empty in the container, and a
-    /// custom root directory must not contain them.
+    /// Host directories to hide from the container. The daemon passes its data directory. They appear empty in the container, and
+    /// a custom root directory must not contain them.
     pub hidden: Vec<PathBuf>,
     /// Directory that contains `hosts`, `hostname` and `resolv.conf`. It equals `dir` unless the container shares another
     /// container's network, in which case it is that container's directory.

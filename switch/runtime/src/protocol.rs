@@ -22,8 +22,8 @@ pub(super) enum Request {
     Wait,
     /// Streams the container's future output to the client and accepts input. A client that does not read is disconnected.
     Attach,
-    /// Attaches as the foreground client, for which the container's output blocks without a timeout. If there already is a
-    /// foreground client, this behaves like `Attach`.
+    /// Attaches as the foreground client. If this client reads slowly, the container's output blocks without a timeout. If there
+    /// already is a foreground client, this behaves like `Attach`.
     AttachForeground,
     /// Subscribes to log appends. The shim sends an empty `Answer` whenever the log grows, and may combine several appends into
     /// one notification.

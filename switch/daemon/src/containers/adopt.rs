@@ -90,7 +90,7 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     }
     let start = started_in(turn, &container, command::Start::Asked, reserved.ports());
     if let Err(failure) = commit(control, random_request_id(), start, None).await {
-        // If the commit failed only because the host timed out, the container is marked as running, so record its exit first.
+        // A commit that timed out while configuring the host has still marked the container as running, so record an exit first.
         let exited = Command::ContainerExited { container, exit_code: 0, error: failure.message.clone() };
         record(control, exited).await;
         record(control, Command::RemoveContainer { container }).await;
@@ -120,8 +120,8 @@ pub async fn adopt_again(turn: &Turn, container: &Container) -> Result<(), Error
     control.host.remember_namespace(id, namespace);
     let start = started_in(turn, &id, command::Start::Asked, reserved.ports());
     if container.kind.is_host() {
-        // Do not undo on failure. An interface whose name is in use is retried on its own, and the host keeps its other
-        // interfaces.
+        // Do not roll back on failure. If one interface's name is in use, only that interface is retried, and the host keeps the
+        // others.
         let (_, begun) = propose(control, turn.id, start).await?;
         return begun.done().await.inspect_err(|failure| {
             tracing::warn!(error = %failure.message, "cannot create one of the host's interfaces; will retry");

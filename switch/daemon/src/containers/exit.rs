@@ -47,7 +47,7 @@ pub async fn ended(control: &Control, id: &ContainerId, exit: Exit) {
     if control.is_active(id) {
         let Exit { exit_code, error } = exit;
         record(control, Command::ContainerExited { container: *id, exit_code, error }).await;
-        // A concurrent namespace check may have recorded the namespace again.
+        // A concurrent check may have reopened and cached the container's namespace, so discard it again.
         control.host.forget_namespace(id);
         let state = control.state();
         let goes = state.container(id).is_some_and(Container::goes_with_its_end);
@@ -61,7 +61,8 @@ pub async fn ended(control: &Control, id: &ContainerId, exit: Exit) {
     control.daemon.forget_shim(id);
 }
 
-/// Removes the exited containers of other runtimes. They remain only if the daemon crashed between their exit and their removal.
+/// Removes exited Podman and CNI containers from the state. Such records remain only if the daemon crashed between a container's
+/// exit and its removal.
 pub async fn remove_ended(control: &Control) {
     let state = control.state();
     let of_runtimes = state.containers().filter(|c| c.kind.runtime().is_some());
@@ -70,7 +71,7 @@ pub async fn remove_ended(control: &Control) {
     }
 }
 
-/// Queues a check of each adopted namespace in its container's job lane. Call this once a second.
+/// Queues a job for each live adopted container that checks whether its network namespace still exists. Call this once a second.
 pub fn look_for_vanished(control: &Control) {
     let state = control.state();
     let adopted = state.containers().filter(|c| matches!(c.kind, ContainerKind::Adopted(_)));

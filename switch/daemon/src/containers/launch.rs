@@ -24,19 +24,19 @@ use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup, stop_setting
 use vswitch_state::Container;
 use vswitch_state::names::{self, hosts_file};
 
-/// Timeout for creating a container's namespaces and mounts. `START_TIMEOUT` applies to starting its command. Both steps take
-/// milliseconds unless the root file system is slow.
+/// Timeout for creating a container's namespaces and mounts. This takes milliseconds unless the root file system is slow.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for starting a container's command. This takes milliseconds unless the root file system is slow.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Limits concurrent container creation to half the number of CPUs. The kernel shares CPU time by session, and each container
-/// being created has two sessions, so many at once would starve other processes.
+/// Limits the number of containers being created at once to half the number of CPUs. The kernel divides CPU time among process
+/// sessions, and each new container has two sessions. Creating many at once would therefore starve other processes.
 static MAKERS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(available_parallelism().map_or(1, |processors| processors.get().div_ceil(2)))
 });
 
-/// Time after which a container is created even though the concurrency limit is reached. The others may be stuck on unresponsive
-/// file systems.
+/// Maximum time to wait for a `MAKERS` permit. After that, the container is created without a permit, since the permit holders
+/// may be stuck on unresponsive file systems.
 const MAKER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for a killed process to exit.
@@ -110,7 +110,7 @@ fn scope_of(container: &Container, launch: &Launch, shim: &Shim) -> Scope {
     }
 }
 
-/// Configures a container to share the network namespace, host name, hosts file and `resolv.conf` of `owner`.
+/// Configures a container to share the network namespace, host name, hosts file and `resolv.conf` of the container `owner`.
 fn share_network(control: &Control, launch: &mut Launch, owner: &ContainerId) -> Result<(), Error> {
     let (owner, shim) = network_owner(control, owner)?;
     launch.network_of = Some(shim.network_owner());

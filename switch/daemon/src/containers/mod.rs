@@ -1,7 +1,7 @@
 //! The container lifecycle from `run` to `rm`, and the adoption of namespaces that other programs created.
 //!
-//! Stopping, killing and waiting last as long as the container's process takes, so they run outside the container's turn and
-//! never block other changes.
+//! Changes to one container run one at a time (each has its `Turn`). Stop, kill and wait requests can last until the container's
+//! process exits, so they wait without a `Turn` and never block other changes.
 
 mod adopt;
 pub mod exit;

@@ -43,7 +43,8 @@ pub async fn check(control: &Control, container: &Container, reason: Reason) -> 
     }
 }
 
-/// Returns the running container whose network is to be shared, and its shim.
+/// Looks up the container `owner`, whose network another container will share, and returns it with its shim. Fails if that
+/// container is not running.
 pub fn network_owner(control: &Control, owner: &ContainerId) -> Result<(Container, Arc<Shim>), Error> {
     let state = control.state();
     let Some(owner) = state.container(owner) else {

@@ -18,8 +18,8 @@ use crate::shared::{error, find_container, random_request_id};
 use vswitch_runtime::{cgroup, files};
 use vswitch_state::{Container, Phase, View};
 
-/// Removes a container. `force` also removes one that is running or was orphaned by its container engine. With `unclaimed`,
-/// removal is refused while a container runtime still runs the container.
+/// Removes a container. With `force`, the container may be running, or orphaned by its container engine. If `unclaimed` is set, a
+/// container that Podman or a CNI runtime still runs is not removed.
 pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed: bool) -> Result<(), Error> {
     let control = change.control;
     let seen = control.snapshot();
@@ -27,7 +27,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
     let container = found.id;
     if force {
         check_removal(control, found, unclaimed).await?;
-        // A process may take a long time to exit, so wait for it outside the container's turn.
+        // A process may take a long time to exit. Wait before `in_turn`, so that other changes to the container are not blocked.
         kill_and_wait(control, &container).await?;
     }
     let removed = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
@@ -62,7 +62,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
     removed
 }
 
-/// Removes all orphaned endpoints of a container that its engine no longer has.
+/// Removes all endpoints of an orphaned container, which is a container that Docker Engine no longer lists.
 async fn reclaim(control: &Control, container: &Container, id: RequestId) -> Result<(), Error> {
     let state = control.state();
     for endpoint in state.endpoints_of_workload(container).filter(|other| other.id != container.id) {

@@ -65,7 +65,7 @@ fn schedule(control: &Control, id: ContainerId, lived: Duration, reason: Reason)
     }
     let pauses = control.daemon.restarts.pauses(&id, lived);
     let again = move |control| start_again(control, id, reason);
-    // The reason is empty, since nothing is wrong yet.
+    // Pass an empty failure reason, since no restart attempt has failed yet.
     control.daemon.wait_for(wanted, "", pauses, control.clone(), again);
 }
 
@@ -79,7 +79,7 @@ async fn start_again(control: Control, id: ContainerId, reason: Reason) -> Resul
     if !is_wanted() {
         return Ok(());
     }
-    // systemd stops the containers before the daemon, and would not stop this one a second time.
+    // At shutdown, systemd stops the containers before the daemon. It would not stop a container that was restarted after that.
     if systemd::is_shutting_down(&control.daemon.config).await {
         return Err("the host is shutting down".into());
     }

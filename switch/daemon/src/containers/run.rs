@@ -31,7 +31,7 @@ const NO_PROGRAM: u8 = 127;
 struct NewContainer {
     id: ContainerId,
     name: Name,
-    /// Whether the name was generated, so that a different one may be used after a conflict.
+    /// Whether the container's name was generated randomly. If so, a name conflict is resolved by generating another name.
     is_random: bool,
     spec: LabSpec,
     attachments: Vec<Attachment>,
@@ -81,7 +81,7 @@ async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let size = new.size;
     note_networks(control, &new.attachments).await?;
     let launching = Launching::new(&control.daemon, container);
-    // Hold back the interface jobs until the container's namespaces exist.
+    // Delay the jobs that create the container's interfaces until its namespaces exist.
     let hold = control.jobs.hold(container);
     let wanted = new.spec.settings.port_requests();
     let mut warnings = discarded(control, &wanted, &new.attachments);
@@ -107,7 +107,7 @@ async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
         return Err(failure);
     }
     if let (Some((rows, columns)), Some(shim)) = (size, control.daemon.shim(&container)) {
-        // An error is harmless, since clients set the size again.
+        // Ignore a failed resize, since clients set the terminal size again.
         let _ = shim.resize(rows, columns).await;
     }
     if let Some(reserved) = reserved
@@ -219,7 +219,7 @@ fn check(request: &api::Run) -> Result<(), Error> {
         Some(dir) if !dir.is_absolute() => {
             invalid(format!("the rootfs {dir:?} is not absolute; it must begin with /"))
         }
-        // The shim checks that it is a directory, because its file system may be unresponsive.
+        // Leave it to the shim to check that the rootfs is a directory, because accessing its file system may block.
         _ => Ok(()),
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn check(request: &Run, data_dir: &Path) -> Result<(), Error> {
 /// Validates the settings of a container that shares another container's network.
 ///
 /// # Errors
-/// Fails for settings that only the other container can have. The messages follow Docker's.
+/// Fails for network settings such as published ports, which must be set on the other container. The messages follow Docker's.
 fn check_shared_network(request: &Run) -> Result<(), Error> {
     let settings = &request.settings;
     let dns = !settings.dns.is_empty();

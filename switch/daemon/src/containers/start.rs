@@ -89,7 +89,7 @@ async fn make_running(turn: &Turn, container: ContainerId, reason: Reason) -> Re
     let launching = Launching::new(&control.daemon, container);
     needs::check(control, found, reason).await?;
     let reserved = reserve(turn, found).await?;
-    // Hold back the interface jobs until the container's namespaces exist.
+    // Delay the jobs that create the container's interfaces until its namespaces exist.
     let hold = control.jobs.hold(container);
     let (_, begun) =
         propose(control, turn.id, started_in(turn, &container, reason.counted(), reserved.ports())).await?;
@@ -111,7 +111,7 @@ async fn make_running(turn: &Turn, container: ContainerId, reason: Reason) -> Re
         (Err(failure), _) => Err(failure),
     };
     let Err(failure) = started else {
-        // An exit is handled only after this turn, and may then schedule a new restart.
+        // Cancel any pending restart. If the container has already exited, that exit is handled later and can schedule a new one.
         waits.remove(&wanted);
         hasten_guests(control, &container);
         return Ok(());
@@ -121,7 +121,7 @@ async fn make_running(turn: &Turn, container: ContainerId, reason: Reason) -> Re
         None => Exit { exit_code: 128, error: failure.message.clone() },
     };
     ended(control, &container, exit).await;
-    // The response reports the reason. Keep a restart scheduled only if one was already pending.
+    // The caller receives the error. Keep an automatic restart scheduled only if it was pending before this start.
     if !has_waited {
         waits.remove(&wanted);
     }
@@ -169,7 +169,8 @@ pub fn started(control: &Control, id: &ContainerId, ports: Vec<PublishedPort>) -
     command(control, id, command::Start::Asked, ports, new)
 }
 
-/// Returns the command that marks a container as running, with the endpoints leased in this turn.
+/// Returns the command that marks a container as running. The command includes the overlay endpoints that were leased for the
+/// current change (`turn`).
 pub fn started_in(
     turn: &Turn,
     id: &ContainerId,

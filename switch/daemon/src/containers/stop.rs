@@ -28,7 +28,7 @@ async fn stop_by_hand(control: &Control, id: &ContainerId) -> Result<(), Error> 
     let policy = state.container(id).and_then(Container::lab).map(|spec| spec.settings.restart);
     if policy.is_some_and(|policy| policy != RestartPolicy::No) {
         let container = *id;
-        // Use no subject, so that this does not queue behind a start that hangs.
+        // Pass `None` as the subject, so that this change does not wait behind a hung start of the same container.
         in_turn(Change::new(control), None, move |turn| async move {
             turn.control.daemon.waits.remove(&Wanted::Start(container));
             commit(&turn.control, turn.id, Command::StopByHand { container }, None).await
@@ -149,7 +149,7 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
             (_, None) => return Err(shims::not_running(container)),
         };
         let waits = daemon.waits.has(&Wanted::Start(id));
-        // Check this second: a restart that is no longer pending has already been counted.
+        // Read the restart count after `waits`. A restart that has just stopped being pending is then included in the count.
         let is_again = control.state().container(&id).is_some_and(|c| c.restarts > restarts);
         if !waits && !is_again {
             return Ok(exit);
@@ -167,7 +167,7 @@ async fn launched(control: &Control, id: &ContainerId) {
     while control.daemon.launches.is_under_way(id) && revision.changed().await.is_ok() {}
 }
 
-/// Waits until the exit of the process behind `shim` is recorded in the state.
+/// Waits until the state records the exit of the container process that `shim` supervises.
 async fn ended(control: &Control, id: &ContainerId, shim: &Arc<Shim>) -> Exit {
     let exit = shim.wait().await;
     let mut revision = control.daemon.revisions();

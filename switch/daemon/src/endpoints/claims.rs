@@ -15,7 +15,7 @@ use crate::shared::engine_lists::{Listed, not_listed_yet};
 use crate::shared::error;
 use vswitch_state::{Container, Phase};
 
-/// Returns the error text for an attempt to remove a container that a container runtime runs.
+/// Returns the error message for an attempt to remove a container that Podman or a CNI runtime manages.
 pub fn run_elsewhere(container: &Container) -> String {
     let Container { name, kind, .. } = container;
     let remedy = match kind.runtime() {
@@ -31,7 +31,8 @@ pub fn run_elsewhere(container: &Container) -> String {
 /// Checks that a container may be removed by force.
 ///
 /// # Errors
-/// Fails if Docker Engine has or may have the container. With `unclaimed`, it also fails if a container runtime runs it.
+/// Fails if the container still exists in Docker Engine, or if that cannot be ruled out. If `unclaimed` is set, it also fails if
+/// Podman or a CNI runtime still runs the container.
 pub async fn check_removal(control: &Control, container: &Container, unclaimed: bool) -> Result<(), Error> {
     match &container.kind {
         ContainerKind::Lab(_) => Ok(()),
@@ -43,10 +44,10 @@ pub async fn check_removal(control: &Control, container: &Container, unclaimed: 
     }
 }
 
-/// Checks that Docker Engine no longer has a container.
+/// Checks that a container no longer exists in Docker Engine.
 ///
 /// # Errors
-/// Fails if Docker Engine has or may have one of the container's endpoints.
+/// Fails if one of the container's endpoints still exists in Docker Engine, or if that cannot be ruled out.
 async fn check_engine(control: &Control, container: &Container) -> Result<(), Error> {
     let state = control.state();
     let others = state.endpoints_of_workload(container).map(|endpoint| endpoint.id);
@@ -76,7 +77,7 @@ async fn is_run(control: &Control, container: &Container, spec: &AdoptSpec) -> b
 /// Checks that a user may disconnect a container from a network.
 ///
 /// # Errors
-/// Fails if a container runtime runs the container and requested this network.
+/// Fails if Podman or a CNI runtime still runs the container, and that runtime connected it to this network.
 pub async fn check_disconnection(
     control: &Control,
     container: &Container,
@@ -84,7 +85,7 @@ pub async fn check_disconnection(
 ) -> Result<(), Error> {
     let ContainerKind::Adopted(spec) = &container.kind else { return Ok(()) };
     let origin = container.attachment(network).map_or("", |attachment| &attachment.origin);
-    // Older plugins do not send an origin.
+    // Only the runtime's plugin sets an origin. Older plugins set none, so if no attachment has one, all count as the runtime's.
     let is_theirs = !origin.is_empty() || container.attachments.iter().all(|a| a.origin.is_empty());
     if !is_theirs || !is_run(control, container, spec).await {
         return Ok(());

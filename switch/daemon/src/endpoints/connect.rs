@@ -1,9 +1,10 @@
 //! Connects containers to networks and disconnects them.
 //!
-//! For an overlay network, [`connect`] first leases the addresses of a live container. Then, during the container's turn,
-//! [`attach`] commits the command that adds the endpoint to the state, and waits until the interface exists.
+//! For an overlay network, [`connect`] first leases the addresses of a live container. [`attach`] then commits the command that
+//! adds the endpoint to the state, and waits until the interface exists. No other change to the container runs during that second
+//! step.
 //!
-//! `containers/host_port.rs` connects the host itself like a container. This module disconnects it.
+//! The host itself is connected in `containers/host_port.rs`, but is disconnected by this module, like a container.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -38,7 +39,7 @@ pub async fn connect(
     let control = change.control;
     let api::Connect { container: reference, mut endpoint } = request;
     let runtime = control.state().find_container(&reference).map(|container| container.kind.runtime());
-    // A container runtime's plugin refers to local networks first.
+    // For Podman and CNI containers, a local network takes precedence over an overlay network with the same name.
     if matches!(runtime, Ok(Some(_))) {
         network = here_first(control, network);
     }
@@ -49,7 +50,7 @@ pub async fn connect(
     if attachment.scope == Scope::Cluster {
         seen.shared.check_wanted(&attachment).map_err(|e| rejected(&e))?;
         let has_one = seen.local.endpoint_at(&found.id, &attachment.network).is_some();
-        // A stopped container gets its lease when it starts.
+        // Lease addresses only for a live container. A stopped container leases them when it starts.
         if found.is_live() && !has_one {
             change.lease(found.id, &found.name, &attachment, None).await?;
         }
@@ -209,7 +210,7 @@ async fn forget_routes(control: &Control, id: ContainerId, interface: Option<&In
     }
 }
 
-/// Commits a container's connection to a network during its turn, and publishes its ports if they have become reachable.
+/// Commits a container's connection to a network. If this makes the container reachable from outside, its ports are published.
 pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment) -> Result<Warned, Error> {
     let control = &turn.control;
     let network = attachment.network;
@@ -227,8 +228,8 @@ pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment)
     Ok(Warned { warnings })
 }
 
-/// Records the names of the overlay networks that a container is about to be attached to. The networks may no longer exist when
-/// the container next starts.
+/// Saves the names of a container's overlay networks in the local state, before the container is attached. The names then remain
+/// known even if the networks are removed before the container next starts.
 pub async fn note_networks(control: &Control, attachments: &[Attachment]) -> Result<(), Error> {
     let seen = control.snapshot();
     for attachment in attachments.iter().filter(|a| a.scope == Scope::Cluster) {
@@ -263,8 +264,8 @@ pub async fn attachments(
     Ok(attachments)
 }
 
-/// Disconnects a container from a network, which need not exist anymore. With `unclaimed`, this is refused for networks that the
-/// container's runtime requested.
+/// Disconnects a container from a network, even if the network no longer exists. If `unclaimed` is set, a connection that Podman
+/// or a CNI runtime created for a running container is not removed.
 pub async fn disconnect(
     change: Change<'_>,
     network: &str,

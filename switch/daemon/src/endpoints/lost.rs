@@ -28,7 +28,7 @@ use vswitch_state::{Container, Phase};
 /// Maximum number of containers whose interfaces are checked each second. Each check takes about a millisecond of CPU time.
 const LOOKED_AT: usize = 16;
 
-/// Time after which a job is considered hung, and stops delaying the checks of other containers.
+/// Time after which a running host job is considered hung. Hung jobs do not count against the `LOOKED_AT` limit.
 const HUNG: Duration = Duration::from_secs(30);
 
 pub type LastLookedAt = Option<ContainerId>;
@@ -88,7 +88,8 @@ fn next_looked_at(control: &Control, last: &mut LastLookedAt) -> Vec<ContainerId
     let all: BTreeSet<ContainerId> = state.containers().filter(has_interfaces).map(|c| c.id).collect();
     let after = all.iter().filter(|id| last.is_none_or(|last| **id > last));
     let before = all.iter().filter(|id| last.is_some_and(|last| **id <= last));
-    // Each check occupies threads that wait for the kernel's rtnl lock. On a busy host, they would pile up.
+    // Check fewer containers while other jobs run. Each check blocks threads on the kernel's RTNL lock, and on a busy host these
+    // threads would pile up.
     let room = LOOKED_AT.saturating_sub(control.jobs.busy(HUNG));
     let next: Vec<ContainerId> = after.chain(before).take(room).copied().collect();
     *last = next.last().copied().or(*last);

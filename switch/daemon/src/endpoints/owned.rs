@@ -11,7 +11,8 @@ use crate::shared::feed::{self, Feed};
 use crate::shared::{now_ms, random_request_id};
 use vswitch_state::Container;
 
-/// Removes an endpoint and its interface, including an interface that was kept while its lease was not in effect.
+/// Removes a Docker endpoint and its interface. The interface is removed even if it was already detached from the switch because
+/// the endpoint's address lease was not in effect.
 pub async fn remove(control: &Control, endpoint: ContainerId, id: RequestId) -> Result<(), Error> {
     let was_attached = is_attached(control, &endpoint).await;
     let state = control.state();
@@ -35,7 +36,7 @@ pub async fn reclaim(control: &Control, forgotten: Vec<ContainerId>) -> Result<(
     Ok(())
 }
 
-/// Logs, and emits an event, that an object was removed because Docker Engine no longer has it.
+/// Reports in the log and as an event that an orphaned object was removed because Docker Engine no longer lists it.
 pub fn report_reclaimed(feed: &Feed, what: &str, id: String) {
     tracing::warn!(what, id, "removed an orphaned object that Docker Engine no longer lists");
     let attributes = [("what".to_owned(), what.to_owned())].into();

@@ -115,7 +115,7 @@ fn check_publisher(container: &Container) -> Result<(), Error> {
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Binds a container's requested ports. Binds none if none of its networks is reachable from outside.
+/// Binds a container's requested host ports. Does nothing if the container has no network that is reachable from outside.
 pub async fn reserve_for(
     control: &Control,
     publisher: Publisher,
@@ -261,7 +261,7 @@ pub async fn publish_in_cluster(
     let endpoint = present.unwrap_or_else(|| turn.endpoint(&network).id);
     let publish = SharedChange::Publish { endpoint, ports };
     let proposed = control.daemon.cluster.propose(publish, random_request_id()).await;
-    // If the container does not get the ports on this node, they are released in the cluster later.
+    // If the ports end up unpublished on this node, the cluster's reservation of them is released later.
     proposed.map(drop).map_err(|error| cluster_failed(error.without_effect()))
 }
 
@@ -287,7 +287,8 @@ pub async fn follow_networks(control: &Control, id: &ContainerId) -> Result<(), 
     commit(control, random_request_id(), Command::Publish { container: *id, ports }, None).await.map(|_| ())
 }
 
-/// Returns a warning if ports are requested but no network makes them reachable. The text for the host network is Docker's.
+/// Returns a warning if a container requests published ports but has no network that is reachable from outside. For the host
+/// network, the warning uses Docker's wording.
 pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attachment]) -> Vec<String> {
     let seen = control.snapshot();
     if wanted.is_empty() || has_way_out(seen.view(), attachments) {

@@ -11,8 +11,8 @@ use crate::shared::error;
 use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::netns::{self, NetNs, NetNsError};
 
-/// Error text for a daemon in a user namespace, which has privileges only over the network namespaces that its user namespace
-/// owns.
+/// Error message for a network namespace that a rootless daemon cannot adopt. Such a daemon has privileges only over network
+/// namespaces that belong to its own user namespace.
 const OUT_OF_REACH: &str = "a rootless vswitchd has no privileges over this namespace: use `podman unshare vswitchd` for \
     Podman containers or `vswitchd --rootless=docker` for rootless Docker; otherwise run vswitchd as root";
 

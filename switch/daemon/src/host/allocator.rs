@@ -13,7 +13,7 @@ use vswitch_proto::id::MacAddr;
 use vswitch_state::Network;
 use vswitch_state::configuration::EXTERNAL_IPAM_OPTION;
 
-/// Option that passes the MAC address of the interface that requests an address.
+/// Name of the IPAM request option that carries the interface's MAC address.
 const MAC: &str = "com.docker.network.endpoint.macaddress";
 
 /// Option and value that mark a request as being for a gateway address.
@@ -182,7 +182,7 @@ impl Allocator {
         }
     }
 
-    /// Calls the driver, and only logs the error if the driver refuses.
+    /// Calls the IPAM driver. If the driver rejects the call, the error is logged instead of returned.
     async fn tell(&self, call: &str, request: Value) -> Result<(), DriverError> {
         match Driver::find(&self.driver)?.call(call, &request).await {
             Err(error) if !error.is_absence() => {

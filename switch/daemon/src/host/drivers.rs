@@ -70,7 +70,7 @@ pub struct Joined {
     pub static_routes: Option<Vec<StaticRoute>>,
 }
 
-/// The host interface that the driver wants moved into the container.
+/// Name of the host interface that a network driver provides to be moved into the container.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct InterfaceName {

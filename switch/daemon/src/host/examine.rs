@@ -56,8 +56,8 @@ pub enum Difference {
 impl Difference {
     /// Returns the `ip` arguments that fix the difference inside the container.
     ///
-    /// Returns `None` if the interface must be recreated, or if its name would need shell quoting. The container can choose that
-    /// name, and root may run the command.
+    /// Returns `None` if the interface must be recreated, or if its name would need shell quoting. Such a name is unsafe, because
+    /// the container can choose it and root may run the suggested command.
     pub fn remedy(&self) -> Option<String> {
         let arguments = match self {
             Difference::NoInterface { .. } => return None,
@@ -218,19 +218,20 @@ pub fn adapted(container: &Container, wanted: &Interface, present: &[Present]) -
     adapted
 }
 
-/// Finds an interface by its MAC address, or else by its name. If the name `is_guessed`, an IP address must match as well.
+/// Finds an interface by its MAC address, or else by its name. If `is_guessed` is set, a match by name also requires a matching
+/// IP address.
 fn find<'a>(wanted: &Interface, present: &'a [Present], is_guessed: bool) -> Option<&'a Present> {
     let has_address =
         |here: &Present| wanted.addresses.iter().any(|own| here.addresses.contains(&own.address));
     let by_name = |here: &&Present| here.link.name == wanted.name && (!is_guessed || has_address(here));
     let by_mac = present.iter().filter(|here| here.link.mac == Some(wanted.mac));
-    // Its VLAN interfaces share its MAC address, so prefer the one whose name matches.
+    // VLAN interfaces share their parent's MAC address, so prefer the interface whose name also matches.
     by_mac.min_by_key(|here| here.link.name != wanted.name).or_else(|| present.iter().find(by_name))
 }
 
-/// Removes the expected routes that a container engine or its user may have assigned to another interface. These are routes to a
-/// subnet that the container is attached to, and the default route (moved by `docker run --gw-priority` or by another driver's
-/// network).
+/// Removes routes from the expected configuration `wanted` if another interface of the container provides them. This applies to
+/// routes whose destination the other interface reaches, and to the default route. `docker run --gw-priority` or another driver's
+/// network can move the default route.
 fn leave_to_engine(wanted: &mut Interface, present: &[Present]) {
     let others: Vec<&Present> = present.iter().filter(|other| other.link.name != wanted.name).collect();
     wanted.gateways.retain(|gateway| {

@@ -46,8 +46,8 @@ impl Host {
         };
         let mut made = make(&driver, &wanted, &sandbox).await;
         if let (Err(DriverError::Refused { .. }), Some(network)) = (&made, &network) {
-            // A killed daemon may have left the endpoint in the driver, or a restarted driver may have lost the network. Fix both
-            // and retry. If neither was the cause, the driver refuses again.
+            // The driver may still have this endpoint from a daemon that was killed, or may have lost the network in a restart.
+            // Repair both cases and retry. If the cause was different, the retry fails too.
             let _ = leave(&driver, &wanted).await;
             let _ = driver.create_network(network).await;
             made = make(&driver, &wanted, &sandbox).await;

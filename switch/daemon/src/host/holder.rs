@@ -9,8 +9,8 @@ use vswitch_proto::command::Protocol;
 /// State code of a listening TCP socket (`TCP_LISTEN` in include/net/tcp_states.h).
 const LISTENS: &str = "0A";
 
-/// Describes the process whose socket conflicts with the address `at`. Returns `None` if it cannot be identified, such as another
-/// user's process when vswitchd is not root. This scans all processes, so use it only on error paths.
+/// Describes the process whose socket conflicts with the address `at`. Returns `None` if the process cannot be identified, for
+/// example because it belongs to another user and vswitchd is not root. This scans all processes, so use it only on error paths.
 pub(super) fn holder(protocol: Protocol, at: SocketAddr) -> Option<String> {
     let table = match protocol {
         Protocol::Tcp => "tcp",

@@ -118,18 +118,18 @@ fn is_from_here(daemon: &Daemon, link: &Link) -> bool {
     link.is_ours && (link.owner.is_empty() || link.owner == own::signature(&daemon.config))
 }
 
-/// Returns whether a TAP on the host belongs to another program that has taken the name. A TAP that is still down may be ours,
-/// orphaned by a crash.
+/// Returns whether an existing TAP on the host belongs to another program, although it has the name that vswitchd needs. A TAP
+/// that is down does not count, since vswitchd may have crashed while creating it.
 fn is_foreign(daemon: &Daemon, attach: &Attach, link: &Link) -> bool {
     let is_like_ours = is_from_here(daemon, link) || link.mac == Some(attach.mac) || !link.up;
     link.is_tap && !is_like_ours && is_of_host(daemon, attach)
 }
 
-/// Returns whether the container controls an interface's MAC address, MTU and up/down state, as it must for a bond. This holds if
-/// the network has no IP addresses and the interface was already configured once.
+/// Returns whether vswitchd leaves an interface's MAC address, MTU and up/down state to the container, which bonding requires.
+/// This is the case in a network without IP addresses, once the interface has been configured for the first time.
 fn has_own_settings(daemon: &Daemon, attach: &Attach, present: &Link) -> bool {
-    // A host interface is marked as ours before it is configured, so also require it to be up. Other interfaces are marked when
-    // configured.
+    // `is_ours` normally means that the interface has been configured. The host's own interfaces get that mark earlier, so they
+    // must also be up.
     attach.addresses.is_empty() && present.is_ours && (present.up || !is_of_host(daemon, attach))
 }
 
@@ -146,8 +146,8 @@ pub(super) fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -
     Ok(())
 }
 
-/// Returns the fabric if the interface should be a veth pair and the fabric has capacity. An interface that is already `present`
-/// keeps its type.
+/// Returns the fast-path fabric if the interface should be a veth pair, or `None` if it should be a TAP. An existing interface
+/// (`present`) keeps its type. A new one is a TAP if the fabric is full.
 fn fabric_for<'a>(daemon: &'a Daemon, present: Option<&Link>) -> Option<&'a Fabric> {
     daemon.fabric.as_ref().ok().filter(|fabric| match present {
         Some(link) => !link.is_tap,
@@ -199,8 +199,8 @@ pub(super) fn present_name(links: &[Link], name: &str, mac: MacAddr) -> String {
     renamed.map_or(name, |link| &link.name).to_owned()
 }
 
-/// Removes an interface orphaned by a crash. Returns `false` if it is not such an interface, or if a process is still attached to
-/// it.
+/// Removes an interface if a crash has orphaned it. Returns `false` if the interface is not orphaned, or if a process is still
+/// attached to it.
 pub(super) fn remove_left(daemon: &Daemon, ns: &NetNs, link: &Link) -> bool {
     if link.is_tap {
         return remove_tap(ns, &link.name, TapConfig::TIMEOUT);

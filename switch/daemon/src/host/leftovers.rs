@@ -18,8 +18,9 @@ impl Host {
         }
     }
 
-    /// Removes a container's interfaces that were orphaned by a crash, or whose lease ended while no daemon was running. An
-    /// interface is orphaned if it looks like ours, belongs to none of the container's endpoints, and has no process attached.
+    /// Removes a container's orphaned interfaces, which remain after a crash or when an address lease ended while no daemon was
+    /// running. An interface is orphaned if vswitchd appears to have created it, no endpoint of the container uses it, and no
+    /// process is attached to it.
     pub async fn remove_unknown_interfaces(&self, container: &ContainerId) {
         let seen = self.daemon.snapshot();
         // The host's own interfaces are handled in `remove_unknown_owned`.

@@ -22,8 +22,9 @@ struct Loan {
     endpoint: EndpointId,
     /// The interface's MAC address in the container.
     mac: MacAddr,
-    /// The interface's original MAC address on the host. `old_name` is its original name.
+    /// The interface's original MAC address on the host.
     old_mac: MacAddr,
+    /// The interface's original name on the host.
     old_name: String,
 }
 
@@ -57,7 +58,7 @@ impl Lent {
         container.pin(&self.0.join(loan.file_name()))
     }
 
-    /// Returns an endpoint's interface to the host. The result is `false` if the interface was not lent.
+    /// Moves an endpoint's lent interface back to the host. Returns `false` if the endpoint has no lent interface.
     ///
     /// # Errors
     /// Fails if the host has another interface with the same name. The lent interface then stays where it is.

@@ -62,11 +62,11 @@ const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for a container engine to move an interface into its container.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Minimum interval between checks of whether the interface has been moved.
+/// Minimum interval between checks of whether a container engine has moved an interface into its container.
 const MOVE_POLL: Duration = Duration::from_millis(1);
 
-/// The polling interval is the time waited so far, divided by this number. The engine needs longer than that interval to start
-/// the container.
+/// Backoff divisor for polling whether an interface has been moved: the interval is the elapsed time divided by this value. The
+/// interval stays shorter than the time that the engine needs to start the container.
 const MOVE_POLL_PART: u32 = 16;
 
 /// Manages the interfaces, routes and hosts files of this host's containers.
@@ -76,7 +76,8 @@ pub struct Host {
     /// The adopted namespaces, used to detect when a path refers to a different namespace. Keeping them open prevents their inode
     /// numbers from being reused.
     adopted: Mutex<HashMap<ContainerId, Arc<NetNs>>>,
-    /// Containers in which a process keeps the hosts file open. Later writes do not wait for that process again.
+    /// Containers in which a process keeps the hosts file open. Updates of these hosts files do not wait for the file to be
+    /// closed.
     held_open: Mutex<HashSet<ContainerId>>,
     trials: Trials,
     wire_ends: WireEnds,
@@ -164,8 +165,8 @@ impl Host {
         }
     }
 
-    /// Executes one action. If `recovering` is set, an existing interface is taken over instead of causing an error. Only the
-    /// first attempt (`is_first`) waits for an interface that is in use.
+    /// Executes one action of a plan, such as creating an interface. If `recovering` is set, an existing interface is taken over
+    /// instead of causing an error. If the interface is in use, only the first attempt (`is_first`) waits for it to be released.
     pub async fn execute(
         self: &Arc<Host>,
         action: &Action,
@@ -388,8 +389,8 @@ impl Host {
         NamespaceSource { name: container.name.to_string(), place, sandbox, known, recorded }
     }
 
-    /// Returns, for each port that has an interface, whether the interface is in the wrong namespace. It belongs in the
-    /// container's namespace or, for a Docker endpoint, in Docker's own.
+    /// Returns each port that has an interface, with `true` if the interface was moved out of its container's network namespace.
+    /// A Docker endpoint's interface does not count as moved while it is in Docker Engine's own namespace.
     pub async fn find_moved(&self, container: &Container, ports: Vec<PortId>) -> Vec<(PortId, bool)> {
         let is_owned = container.owner().is_some();
         let source = self.namespace_of(container);
@@ -459,7 +460,7 @@ impl Host {
         match blocking(move || source.open()).await {
             Ok(ns) => {
                 let mut adopted = lock(&self.adopted);
-                // The container may have exited in the meantime, and its entry must not be added back.
+                // The container may have exited in the meantime. In that case, do not cache its namespace again.
                 if self.daemon.state().container(&container.id).is_some_and(Container::is_live) {
                     adopted.entry(container.id).or_insert_with(|| Arc::new(ns));
                 }
@@ -475,7 +476,7 @@ impl Host {
         adopted.insert(id, Arc::new(namespace));
     }
 
-    /// Discards a container's adopted namespace, and the record that its hosts file was held open.
+    /// Closes the cached namespace of an adopted container, and removes the container from `held_open`.
     pub fn forget_namespace(&self, id: &ContainerId) {
         lock(&self.held_open).remove(id);
         lock(&self.adopted).remove(id);
@@ -561,8 +562,8 @@ fn identify(namespace: &NetNs, path: &str) -> Result<NetnsIdentity, NetNsError> 
     Ok(NetnsIdentity { boot_id, device: id.device, inode: id.inode, cookie })
 }
 
-/// Returns whether an interface must stay in its container when its port is detached. Docker cannot give a container a
-/// replacement, so the interface stays there without traffic and is reused when its lease is back in effect.
+/// Returns whether an interface must stay in its container when its switch port is detached. Docker cannot replace a container's
+/// interface. The interface therefore stays, carries no traffic, and is reused once its address lease is in effect again.
 fn is_kept(state: &State, container: &ContainerId, endpoint: &EndpointId) -> bool {
     let owner = state.container(container).and_then(Container::owner);
     owner.is_some_and(|owner| owner.sandbox.is_some()) && state.endpoint(endpoint).is_some()

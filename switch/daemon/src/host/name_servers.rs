@@ -75,18 +75,23 @@ async fn publish(daemon: &Arc<Daemon>, mut epochs: watch::Receiver<u64>) {
     }
 }
 
-/// Timeout for a DNS server's response. The first query is sent up to `TRIES` times.
+/// Timeout for a DNS server's response to a test query.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(350);
+/// Maximum number of times that the first test query is sent to a DNS server.
 const TRIES: usize = 3;
 
-/// Test questions of class IN (RFC 1035 section 4.1.2) that reveal nothing about this host. They ask for the root servers, for
-/// the zone `10.in-addr.arpa`, which resolvers serve locally (RFC 6303), and for the address of `localhost`. Even forwarders that
-/// resolve only host names or have no internet access can answer the last one (RFC 6761).
+/// DNS questions (RFC 1035 section 4.1.2, class IN) that test a server without revealing anything about this host:
+///
+/// - The root servers.
+/// - The zone `10.in-addr.arpa`, which resolvers serve locally (RFC 6303).
+/// - The address of `localhost` (RFC 6761). Even a forwarder that resolves only host names or has no internet access can answer
+///   this.
 const QUESTIONS: [&[u8]; 3] =
     [b"\0\0\x02\0\x01", b"\x0210\x07in-addr\x04arpa\0\0\x06\0\x01", b"\x09localhost\0\0\x01\0\x01"];
 
-/// Maximum number of the host's DNS servers that are tested. The next constant is the limit for the containers' servers.
+/// Maximum number of the host's DNS servers that are tested.
 const ASKED_MAX: usize = 8;
+/// Maximum number of the containers' DNS servers that are tested.
 const ASKED_FOR_CONTAINERS_MAX: usize = 256;
 
 /// A DNS server that a container uses, either directly or through its gateway.
@@ -112,7 +117,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Returns the fault that a response code (RFC 1035 section 4.1.1) indicates if every query receives it.
+    /// Returns the fault of a DNS server that answers every query with this response code (RFC 1035 section 4.1.1).
     fn of(code: u8) -> Option<Fault> {
         match code {
             2 => Some(Fault::Fails),
@@ -153,7 +158,7 @@ pub async fn faulty_for_containers(servers: ContainerServers) -> Vec<(ContainerS
         let address = (server.address, dns::PORT).into();
         asked.spawn(async move {
             let fault = fault_of(address, inside).await;
-            // A server that runs in a container may respond however its author wants, so report it only if it is silent.
+            // A DNS server inside a container network may return errors on purpose, so report it only if it does not respond.
             let is_told = fault == Some(Fault::Silent) || !server.is_inside;
             (server, fault.filter(|_| is_told))
         });
@@ -161,8 +166,8 @@ pub async fn faulty_for_containers(servers: ContainerServers) -> Vec<(ContainerS
     at_fault(&asked.join_all().await, |one, other| one.container == other.container)
 }
 
-/// Selects the faulty servers from the test results. SERVFAIL and REFUSED are ignored if another server in the same list works,
-/// because the resolver tries that one next. The first server may exist only for its own zones, as in a VPN.
+/// Selects the faulty DNS servers from the test results. SERVFAIL and REFUSED are ignored if another server in the same list
+/// works, because the resolver falls back to the working server. For example, a VPN's server may answer only for its own zones.
 fn at_fault<T: Clone + Ord>(
     asked: &[(T, Option<Fault>)],
     is_same_list: impl Fn(&T, &T) -> bool,

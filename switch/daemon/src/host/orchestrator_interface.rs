@@ -91,8 +91,8 @@ impl OwnedInterface {
         OwnedInterface { name: owner.interface.clone(), attach, sandbox, joined }
     }
 
-    /// Creates the interface in the engine's namespace, or takes over an existing one. It may exist because a previous daemon
-    /// created it, or because it stayed in its container while its lease was not in effect.
+    /// Creates the interface in the engine's namespace, or takes over an existing one. An existing interface was either created
+    /// by a previous daemon, or kept in its container while its address lease was not in effect.
     pub fn create(&self, daemon: &Daemon, config: TapConfig) -> Result<Tap, InterfaceError> {
         let host = namespace(&daemon.config)?;
         let link = link_config(daemon, &self.attach);
@@ -128,7 +128,8 @@ impl OwnedInterface {
         create(daemon, &new, || {
             netlink::prepare(&host, &self.name, &link)?;
             match daemon.fabric_of(port) {
-                // A veth interface needs no signature: its peer in the fabric identifies its owner.
+                // A veth interface does not need this daemon's signature, since its peer in the fabric shows which daemon created
+                // it.
                 Some(_) => Ok(()),
                 None => netlink::sign(&host, &self.name, &own::signature(&daemon.config)),
             }
@@ -165,7 +166,8 @@ pub fn take_queue(container: &NetNs, mac: MacAddr) -> Result<(), NetlinkError> {
     found.map_or(Ok(()), |link| netlink::take_qdisc(container, link))
 }
 
-/// Removes an interface that stayed in a container until it exited, and that the engine has since moved back.
+/// Removes a detached interface that was kept in its container, after the container has exited and the engine has moved the
+/// interface back out.
 pub fn remove(daemon: &Daemon, name: &str) -> Result<(), InterfaceError> {
     let host = namespace(&daemon.config)?;
     match netlink::link(&host, name)? {
@@ -176,8 +178,8 @@ pub fn remove(daemon: &Daemon, name: &str) -> Result<(), InterfaceError> {
     }
 }
 
-/// Removes interfaces orphaned by a crash from the engine's namespace: those that this vswitchd created, that are not known, and
-/// that have no process attached.
+/// Removes interfaces orphaned by a crash from the engine's namespace. An interface is orphaned if this vswitchd created it,
+/// `is_known` returns `false` for it, and no process is attached to it.
 pub fn remove_unknown(daemon: &Daemon, is_known: impl Fn(&Link) -> bool) {
     let Ok(host) = namespace(&daemon.config) else { return };
     let signature = own::signature(&daemon.config);
@@ -191,10 +193,10 @@ pub fn remove_unknown(daemon: &Daemon, is_known: impl Fn(&Link) -> bool) {
     }
 }
 
-/// Returns whether an interface may belong to the vswitchd with this signature. For a veth pair, only the peer gives certainty,
-/// and [`remove_left`] checks it.
+/// Returns whether the vswitchd identified by `signature` may have created an interface. For a veth pair, [`remove_left`]
+/// confirms this by checking the peer.
 fn may_be_left(link: &Link, signature: &str) -> bool {
-    // The daemon may have crashed before it signed the interface.
+    // The daemon may have crashed before it marked the interface with its signature.
     let is_unsigned = link.owner.is_empty() && is_ours(&link.name);
     is_unsigned || if link.is_tap { link.owner == signature } else { link.is_ours }
 }

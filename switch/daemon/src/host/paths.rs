@@ -79,7 +79,7 @@ impl Watcher {
         }
     }
 
-    /// Keeps the [policy](Nat::policy) up to date.
+    /// Keeps the kernel NAT's [policy](Nat::policy) in sync with the host's configuration.
     async fn inspect_host(&self) {
         let mut checked_epoch = None;
         loop {

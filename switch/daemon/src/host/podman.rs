@@ -26,11 +26,12 @@ use vswitch_sys::text;
 use super::{Host, blocking};
 use vswitch_state::Phase;
 
-/// Minimum interval between checks of whether Podman has started a container. `POLL_MAX` is the maximum.
+/// Minimum interval between checks of whether Podman has started a container.
 const POLL: Duration = Duration::from_millis(10);
+/// Maximum interval between checks of whether Podman has started a container.
 const POLL_MAX: Duration = Duration::from_secs(1);
 
-/// The polling interval is the time waited so far, divided by this number.
+/// Backoff divisor for polling whether Podman has started a container: the interval is the elapsed time divided by this value.
 const POLL_PART: u32 = 16;
 
 impl Host {
@@ -99,8 +100,9 @@ impl Process {
         same(Path::new("/proc/self"))
     }
 
-    /// Returns the PID of the container's init process if this process is the container's conmon. The PID is read from the file
-    /// given by `-p`, and may date from before a restart. A conmon for `podman exec` has a different ID after `-u`.
+    /// If this process is the container's conmon, returns the PID of the container's init process. The PID comes from the file
+    /// that conmon's `-p` argument names, and may be stale after a container restart. A conmon for `podman exec` does not match,
+    /// since its `-u` argument is not the container ID.
     fn runs(&self, container: &str) -> Option<i32> {
         let arguments = text::read(self.directory.join("cmdline")).ok()?;
         let after = |flag: &str| arguments.split('\0').skip_while(|word| *word != flag).nth(1);

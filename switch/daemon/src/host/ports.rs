@@ -34,7 +34,7 @@ const ATTEMPTS: usize = 64;
 /// Lowest port that unprivileged programs may bind, by the kernel's default.
 const UNPRIVILEGED: u16 = 1024;
 
-/// Describes a port's holder when the daemon is not permitted to inspect that process.
+/// Text that error messages use for the process that occupies a port, if the daemon is not permitted to identify it.
 const UNKNOWN: &str = "another program on this host";
 
 #[derive(Debug, thiserror::Error)]
@@ -119,8 +119,9 @@ impl Claim<'_> {
     }
 }
 
-/// Binds host ports for a container, which takes them over when the next command for it is applied. For a container that Podman
-/// has not started yet, the ports are only checked and then released, so that Podman can bind them.
+/// Reserves host ports for a container by binding them. The container takes over the sockets when its next state command is
+/// applied. If Podman has not started the container yet, the ports are only checked and then released, so that Podman can bind
+/// them.
 ///
 /// # Errors
 /// Fails if a port is in use or not permitted. In that case no port stays bound.
@@ -263,8 +264,8 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
     })?;
     Ok(match port.protocol {
         Protocol::Tcp => {
-            // Drop incoming packets for now, or the kernel would accept clients before a worker can ask the container. The
-            // clients retry a second later. A rootless daemon cannot filter clients at all.
+            // Drop incoming packets for now. Otherwise the kernel would complete handshakes before a worker can check that the
+            // container accepts the connection. Clients retry a second later. A rootless daemon cannot use this filter.
             if !vswitch_sys::features::is_in_user_namespace() {
                 let _ = vswitch_sys::tcp::drop_all_packets(&socket);
             }
@@ -392,7 +393,7 @@ fn publish(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publish
     Open { to, sockets, is_given, problem }
 }
 
-/// Describes why a container's published port could not be opened. `known` is the container's previous problem.
+/// Describes why a container's published port could not be opened. `known` is the message from the previous attempt, if any.
 fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&str>) -> String {
     let reason = BindError::new(port.host(), error);
     let subject = format!("{name} is not reachable at {}: ", port.host());
@@ -415,7 +416,7 @@ pub(super) fn publish_again(daemon: &Daemon, to: PortId) {
     }
 }
 
-/// Updates this node's reported problem about published ports that could not be opened.
+/// Reports the published ports that could not be opened as a problem of this node, or clears that problem.
 fn report(daemon: &Daemon) {
     let problems = daemon.published.problems();
     let more = problems.len().saturating_sub(1);

@@ -22,7 +22,7 @@ pub struct FirstProcess {
 }
 
 impl FirstProcess {
-    /// Finds a process by its PID. It is looked up in the `/proc` of the process `engine` first, if given, and then in the
+    /// Finds a process by its PID. If `engine` gives the container engine's PID, the engine's `/proc` is searched before the
     /// host's.
     pub fn find(pid: u32, engine: Option<i32>) -> Option<FirstProcess> {
         let own = PathBuf::from(format!("/proc/{pid}"));

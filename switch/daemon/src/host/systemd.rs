@@ -96,7 +96,7 @@ async fn connect(config: &Config) -> io::Result<Option<Connection>> {
     Connection::open(stream).await.map(Some)
 }
 
-/// Reads the daemon's own unit. A daemon that was started from a shell has no service, and possibly no unit.
+/// Reads the name and device policy of the daemon's own systemd unit. They may be missing if the daemon was started from a shell.
 async fn read_own_unit(systemd: &mut Connection) -> io::Result<OwnUnit> {
     let mut unit = OwnUnit::default();
     if let Some(mut name) = systemd.property(OWN_UNIT_PATH, UNIT, "Id").await? {

@@ -24,17 +24,19 @@ use vswitch_sys::netns::NetNs;
 
 /// Minimum underlay MTU that leaves containers the 1280 bytes that IPv6 needs.
 const UNDERLAY_MTU_MIN: u32 = 1350;
-/// Interval between checks of the interface, counted in calls of [`Tunnels::look_again`], which is called once a second.
+/// Interval between checks of the tunnel address and the VXLAN device. It is counted in calls of [`Tunnels::look_again`], which
+/// is called once a second.
 const LOOK_TICKS: u32 = 5;
 
 #[derive(Debug, Default)]
 pub struct Tunnels {
     open: Option<IpAddr>,
     wanted: Option<IpAddr>,
-    /// Whether this process has opened or closed the endpoint yet. Until then, a previous daemon's VXLAN device may still exist.
+    /// Whether this process has opened or closed the tunnel endpoint at least once. Until then, a previous daemon's VXLAN device
+    /// may still exist.
     has_begun: bool,
-    /// The announced address, if it has ever been assigned to this host. If it later disappears, the cause is an interface going
-    /// down and not a NAT.
+    /// The VXLAN address announced to the cluster, if it has ever been assigned to this host. Such an address is not behind a
+    /// NAT, so if it disappears, its interface has gone down.
     seen_locally: Option<IpAddr>,
     /// The local address of the tunnels, and the MTU of the interface that has it.
     measured: Option<(IpAddr, u32)>,
@@ -196,8 +198,8 @@ fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
     dataplane.set_underlay(Some(underlay)).map_err(|error| error.to_string())
 }
 
-/// Opens or closes the kernel's VXLAN device. Returns whether that device receives the frames from other hosts, instead of the
-/// workers.
+/// Creates or removes the kernel's VXLAN device. Returns `true` if that device receives the frames from other hosts, and `false`
+/// if the workers do.
 fn follow_in_kernel(vtep: Option<IpAddr>, daemon: &Daemon) -> bool {
     let (Ok(fabric), config) = (&daemon.fabric, &daemon.config) else { return false };
     if let Err(error) = fabric.close_taps(&daemon.dataplane) {

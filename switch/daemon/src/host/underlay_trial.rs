@@ -27,15 +27,17 @@ use vswitch_dataplane::netlink;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
-/// Maximum number of probe runs in progress at once. `RESULTS_MAX` limits the number of stored results.
+/// Maximum number of probe runs in progress at once.
 const TRIALS_MAX: usize = 8;
+/// Maximum number of probe runs whose results are stored.
 const RESULTS_MAX: usize = 256;
 
 /// Time for which the result of a probe run is kept.
 const KEPT: Duration = Duration::from_secs(4);
 
-/// Number of times the probes are sent, since a busy host loses some. `PAUSE` is the delay after each round.
+/// Number of rounds in a probe run. The probes are sent repeatedly because a busy host loses some.
 const ROUNDS: u32 = 6;
+/// Delay after each round of probes.
 const PAUSE: Duration = Duration::from_millis(150);
 
 /// Number of rounds that send probes of all sizes. The remaining rounds send only the smallest and the largest.
@@ -47,8 +49,8 @@ const PACKET_BYTES: [u32; 16] =
 
 const ETHERNET_BYTES: u32 = ethernet::HEADER_BYTES as u32;
 
-/// The result of a probe run on one node. Default values are not serialized, because the result would otherwise exceed the reply
-/// size limit in the largest cluster.
+/// The result of a probe run on one node. Default values are not serialized, to keep the result within the reply size limit even
+/// in the largest cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Underlay {
@@ -62,7 +64,8 @@ pub struct Underlay {
     pub arrived: Vec<Arrived>,
     /// Whether the node distinguishes probes sent by VXLAN devices from other probes. Older versions do not.
     pub tells_devices: bool,
-    /// Nodes whose probes were seen on the interface, ahead of the firewall. Collected only if some probes were not delivered.
+    /// Nodes whose probes were captured on the host's external interface, before the firewall. This is collected only if some
+    /// probes were not delivered.
     pub seen: Vec<NodeId>,
     /// MAC address of another machine that also uses the tunnel endpoint's IP address.
     pub rival: Option<MacAddr>,
@@ -215,7 +218,7 @@ async fn send_all(
         let lengths = if round < WHOLE_ROUNDS { &lengths[..] } else { &ends[..] };
         for sent in &mut all {
             let error = send(daemon, probe, sent.vtep, lengths, round);
-            // Clear the error as soon as one probe was sent.
+            // Keep the error only if sending has failed in every round.
             sent.error = sent.error.and(error);
             // The VXLAN device can send only with the IP version of its own address.
             let is_sent =
@@ -251,7 +254,8 @@ fn send(daemon: &Daemon, probe: Probe, to: IpAddr, lengths: &[u32], flow: u32) -
 /// Sends a small probe through the kernel's VXLAN device. Returns whether it was sent.
 fn send_by_device(daemon: &Daemon, probe: Probe, to: IpAddr, flow: u32) -> bool {
     let Ok(fabric) = &daemon.fabric else { return false };
-    // The upper bits of the hash select the source port within its range. These values avoid the ports of vswitchd's own sockets.
+    // The upper bits of the flow hash select the VXLAN device's UDP source port. These values avoid the ports of vswitchd's own
+    // sockets.
     let flow_hash = (flow % 8) << 28;
     let frame = Probe { is_by_device: true, ..probe }.to_frame(frame_bytes(PACKET_BYTES[0], to));
     let sent = fabric.send_probe(&daemon.dataplane, to, flow_hash, frame);

@@ -1,6 +1,6 @@
-//! Inspects the interface that carries the tunnels, ahead of the host's firewall. One check shows whether probes from other nodes
-//! arrive there, and the other whether another machine uses this host's address. Both need `CAP_NET_RAW`, and find nothing
-//! without it.
+//! Captures packets on the interface that carries the tunnels, before they reach the host's firewall. One check shows whether
+//! probes from other nodes arrive there. Another shows whether a second machine uses this host's IP address. Both need
+//! `CAP_NET_RAW`, and find nothing without it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,7 +27,8 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Number of bytes read from each frame.
 const FRAME_BYTES: usize = 256;
 
-/// Returns the nodes whose probes for the run `trial` reach the interface with address `vtep` within `limit`.
+/// Captures packets on the interface with the address `vtep` for the duration `limit`. Returns the nodes whose probes of the run
+/// `trial` were seen.
 pub fn senders(vtep: IpAddr, trial: u64, limit: Duration) -> io::Result<BTreeSet<NodeId>> {
     let ethertype = if vtep.is_ipv6() { ETHERTYPE_IPV6 } else { ETHERTYPE_IPV4 };
     let (socket, ..) = open(vtep, ethertype)?;

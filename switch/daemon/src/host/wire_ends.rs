@@ -19,7 +19,7 @@ use vswitch_state::{Endpoint, View};
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsId};
 
-/// Minimum time between two changes of one end, which limits the work that a flapping interface causes.
+/// Minimum time between two up/down changes of a wire end, which limits the work that a flapping interface causes.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Interval between searches for an interface that is not in its container yet. Docker moves an interface there after it is
@@ -54,8 +54,8 @@ impl Host {
         self.daemon.set_down_inside(id, false);
     }
 
-    /// Reads the up/down state of all wire ends once. At startup, this keeps an end from regaining its carrier before its other
-    /// end is being watched.
+    /// Reads the up/down state of all wire ends once, at startup. Otherwise an end whose peer is down would regain its carrier
+    /// until the peer's watch task has started.
     pub async fn read_wire_ends(&self) {
         let seen = self.daemon.snapshot();
         for endpoint in seen.local.endpoints().filter(|endpoint| is_wire_end(seen.view(), endpoint)) {
@@ -79,15 +79,15 @@ impl Host {
                     () = self.wait_until_abandoned(id, namespace) => {}
                 }
             }
-            // An interface that was moved to another namespace may be in use there.
+            // Do not treat a missing interface as down: it may have been moved to another namespace and be in use there.
             self.daemon.set_down_inside(id, false);
             tokio::time::sleep(SEARCH_PAUSE).await;
         }
     }
 
-    /// Waits until a container managed by another program no longer uses this namespace. The watch must then be closed: its
-    /// socket would keep the namespace and its interfaces alive, and the daemon relies on their removal to detect that the
-    /// container has exited.
+    /// Waits until an externally managed container no longer uses this namespace. The caller must then close its netlink socket,
+    /// which would keep the namespace and its interfaces alive. The daemon detects the container's exit by the removal of those
+    /// interfaces.
     async fn wait_until_abandoned(&self, id: EndpointId, namespace: NetNsId) {
         loop {
             tokio::time::sleep(SEARCH_PAUSE).await;

@@ -171,7 +171,7 @@ fn has_taken_one_of(control: &Control, pools: &[PoolRequest]) -> bool {
     default_pools::overlapping(&wanted, &taken).is_some()
 }
 
-/// Moves the default network to the subnet and gateway of `--bip`, if they differ.
+/// Changes the default network's subnet and gateway to those of `--bip`, if they differ.
 ///
 /// # Errors
 /// Fails if a container in the network is running or has a fixed address outside the new subnet, or if another network overlaps
@@ -180,7 +180,7 @@ pub async fn move_bridge(control: &Control) -> Result<(), Error> {
     let state = control.state();
     let Some(bridge) = subnets::bridge_to_move(&control.daemon.config, &state) else { return Ok(()) };
     put_builtin(control, bridge.id, bridge.name.as_str(), Driver::Bridge).await?;
-    // An older version would reject this command when it replays the log, but it can read the resulting state.
+    // Compact the log, because an older version would reject this command during replay. It can still read the resulting state.
     compact(control).await;
     Ok(())
 }

@@ -25,7 +25,8 @@ const LOOK: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of overlaps listed in one message.
 const NAMED_MAX: usize = 3;
-/// Routes with shorter prefixes are ignored. They come from VPNs that route all traffic, and lead to no particular network.
+/// Minimum prefix length of the host routes that are checked for overlaps. Shorter prefixes come from VPNs that route all
+/// traffic, and do not identify a particular network.
 const PREFIX_LEN_MIN: u8 = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -165,8 +166,8 @@ fn remedy(overlaps: &[Overlap], free_bip: impl FnOnce() -> Option<IpNet>) -> Str
     )
 }
 
-/// Returns the prefixes to report to the other nodes; see [`NodeInfo::prefixes`](vswitch_proto::command::NodeInfo). The list is
-/// short, and changes only when something relevant to them changes.
+/// Returns the host's route prefixes to report to the other nodes; see [`NodeInfo::prefixes`](vswitch_proto::command::NodeInfo).
+/// The list is kept short, and is unaffected by route changes that do not matter to other nodes.
 fn reported(routes: &[IpNet]) -> Vec<IpNet> {
     let within = routes.iter().filter_map(|route| match route {
         IpNet::V4(route)

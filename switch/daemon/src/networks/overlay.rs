@@ -1,4 +1,5 @@
-//! Creates and removes overlay networks through the cluster. That may take seconds, so it never happens during a change's turn.
+//! Creates and removes overlay networks through the cluster. That may take seconds, so it is done without holding a `Turn`, which
+//! would block other changes.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -78,8 +79,8 @@ async fn plan(
 /// Space reserved for two stacked VLAN tags (QinQ), in bytes.
 const TAGS_BYTES: u32 = 2 * VLAN_TAG_BYTES as u32;
 
-/// Sets the MTU of a network without addresses from this node's MTU, unless the request specifies one. The value must be the same
-/// on all nodes, because OSPF routers compare their MTUs. It leaves space for VLAN tags, since VLAN interfaces inherit the MTU.
+/// Sets the default MTU of a new overlay network that has no IP addresses, based on this node's MTU. The value is stored so that
+/// all nodes use the same MTU, which OSPF routers require. It leaves space for VLAN tags, since VLAN interfaces inherit the MTU.
 fn store_mtu(control: &Control, command: &mut CreateNetwork) {
     let mtu = || {
         let tunnel_mtu = control.daemon.settings().default_mtu(control.snapshot().view(), Driver::Overlay);

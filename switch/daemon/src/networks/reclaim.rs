@@ -12,8 +12,7 @@ use crate::endpoints::owned;
 use crate::shared::random_request_id;
 use vswitch_state::Container;
 
-/// Commits a command that brings this node's state in line with a decision that a container engine or the cluster has already
-/// made.
+/// Commits a command that updates this node's state to reflect a change already made by a container engine or the cluster.
 pub async fn adjust(control: &Control, command: impl Into<Command>) -> Result<(), Error> {
     let command = command.into();
     let subject = match &command {
@@ -35,9 +34,9 @@ pub async fn adjust(control: &Control, command: impl Into<Command>) -> Result<()
     .await
 }
 
-/// Removes a Docker network together with its remaining endpoints. These are orphaned, since Docker never deletes a network in
-/// which it has endpoints. Other containers are disconnected, because Docker does not know about them and deletes the network
-/// regardless of the response.
+/// Removes a Docker network together with its remaining endpoints. These endpoints are orphaned, since Docker never deletes a
+/// network that it still uses. Non-Docker containers are disconnected, because Docker does not know about them and deletes the
+/// network even if the plugin returns an error.
 pub async fn remove_with_endpoints(
     control: &Control,
     network: &NetworkId,

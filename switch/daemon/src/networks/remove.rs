@@ -28,7 +28,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool) -> Result<
     let control = change.control;
     let network = control.find_network(reference).await?;
     if force {
-        // Without a reply, the engine's lists stay unknown, which causes an error below.
+        // Ignore a missing reply. Docker's networks then remain unknown, which causes an error below.
         _ = control.ask_orchestrators(Vec::new()).await;
     }
     let seen = control.snapshot();

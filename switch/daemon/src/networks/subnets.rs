@@ -91,7 +91,8 @@ pub async fn complete_overlay(create: &mut CreateNetwork, seen: &Snapshot) -> Re
     Ok(occupy(create, taken, routes))
 }
 
-/// Records the prefixes that must not be chosen, and returns a warning for each requested subnet that overlaps with a host route.
+/// Fills `create.occupied` with the prefixes that automatic subnet selection must avoid. Returns a warning for each requested
+/// subnet that overlaps with a host route.
 fn occupy(create: &mut CreateNetwork, taken: Vec<IpNet>, routes: Vec<IpNet>) -> Vec<String> {
     let asked: Vec<IpNet> = create.pools.iter().map(|pool| pool.subnet).collect();
     let mut warnings = Vec::new();
@@ -105,8 +106,8 @@ fn occupy(create: &mut CreateNetwork, taken: Vec<IpNet>, routes: Vec<IpNet>) -> 
     warnings
 }
 
-/// Checks the requested subnets against networks that the state applying the command does not know, such as overlay networks for
-/// a local command.
+/// Checks that the requested subnets do not overlap with the networks in `others`. This covers networks that the state machine
+/// cannot check itself. For example, the local state machine does not know the overlay networks.
 ///
 /// # Errors
 /// Fails if a requested subnet overlaps with one of `others`.

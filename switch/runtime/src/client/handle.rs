@@ -71,7 +71,8 @@ impl Shim {
         self.0.status.init_pid
     }
 
-    /// Returns the identity that another container needs to join this container's network namespace.
+    /// Returns the PID and start time of the init process, which another container needs to join this container's network
+    /// namespace.
     pub fn network_owner(&self) -> NetworkOwner {
         let Status { init_pid, init_start_ticks, .. } = self.0.status;
         NetworkOwner { init_pid, init_start_ticks }
@@ -226,7 +227,8 @@ fn unexpected(answer: Answer) -> ShimError {
     }
 }
 
-/// Kills an init process that outlived its shim because it changed its user ID; see the invariants in the crate documentation.
+/// Kills an init process that has outlived its shim. This can happen if init changed its user ID; see the invariants in the crate
+/// documentation.
 ///
 /// # Errors
 /// Fails if it cannot determine whether the init process is still running.

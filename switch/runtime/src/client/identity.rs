@@ -48,9 +48,9 @@ impl Status {
         }
     }
 
-    /// Returns whether a process with a matching PID and start time is really the recorded process. It is if the host has not
-    /// rebooted since. Older shims did not record the boot ID. For them, this function looks for the container ID in
-    /// `/proc/PID/<witness>`.
+    /// Returns whether a process is the one recorded in `shim.json`, given that its PID and start time match. This is true if the
+    /// host has not rebooted since the file was written. Older shims did not record the boot ID, so for them this function looks
+    /// for the container ID in `/proc/PID/<witness>`.
     fn is_same(&self, dir: &Path, pid: i32, witness: &str) -> io::Result<bool> {
         if let Some(noted) = self.boot_id {
             return Ok(noted == boot_id()?);

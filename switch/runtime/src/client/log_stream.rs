@@ -17,7 +17,7 @@ use crate::protocol::Request;
 
 /// Maximum number of frames queued for a slow reader. The rest of the log stays on disk.
 const FRAMES_QUEUED_MAX: usize = 2;
-/// Overhead that is counted for each frame in addition to its text, in bytes.
+/// Number of bytes that each frame counts toward the batch size, in addition to its text.
 const FRAME_BYTES: usize = 64;
 /// Amount of text that is read in one batch, in bytes. This is also the approximate size of a frame.
 const BATCH_BYTES_MAX: usize = 32 << 10;
@@ -159,7 +159,8 @@ struct Reading {
     printer: Printer,
     since: Option<String>,
     until: Option<String>,
-    /// Gap at the start of the log. It is held back until the first entry shows whether the gap affects the requested time range.
+    /// Output that is missing at the start of the log. It is reported only once the first entry shows that it affects the
+    /// requested time range.
     start: Option<Gap>,
     is_past: bool,
 }

@@ -21,7 +21,8 @@ pub enum Found {
     Exited(Exit),
     /// The container died together with its shim, in a crash or a host reboot.
     Gone,
-    /// The state cannot be determined right now, for the given reason. The container must be left untouched until it can.
+    /// The container's state cannot be determined right now, for the given reason. The container must be left untouched until its
+    /// state is known.
     Unknown(String),
 }
 

@@ -151,7 +151,7 @@ fn become_program(program: Program, terminal: Option<OwnedFd>) -> Exit {
     }
 }
 
-/// Sends a note to the shim. Errors are ignored, because this process exits anyway if the shim has died.
+/// Sends a status message to the shim. Errors are ignored, because this process exits anyway if the shim has died.
 fn report(channel: &OwnedFd, note: &Note, fd: Option<&OwnedFd>) {
     let message = serde_json::to_vec(note).expect("a note is plain data");
     debug_assert!(message.len() <= NOTE_BYTES_MAX, "notes hold one short line");

@@ -167,8 +167,8 @@ fn hide(directories: &[PathBuf], warn: &mut dyn FnMut(String)) -> Result<(), Mou
     Ok(())
 }
 
-/// Mounts a read-only overlay of /etc over /etc, to keep the container's bind mounts there in place. The kernel detaches a bind
-/// mount when the file under it is replaced in any mount namespace, and many programs replace /etc/resolv.conf. Files in the
+/// Mounts a read-only overlay of /etc over /etc, to protect the container's bind mounts in that directory. The kernel detaches a
+/// bind mount when the file under it is replaced in any mount namespace, and many programs replace /etc/resolv.conf. Files in the
 /// overlay are never replaced. The overlay also provides mount points for files that the host lacks, for example before its
 /// network is configured.
 fn cover_etc() -> io::Result<()> {

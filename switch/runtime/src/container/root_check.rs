@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use vswitch_sys::mount::{Mounted, mounted};
 
-/// Returns whether `root`, or a mount under it, equals, contains or is inside one of the `hidden` directories. Directories that
-/// do not exist are ignored.
+/// Returns whether `root` or any mount under it overlaps with a `hidden` directory. Two directories overlap if they are the same
+/// or one contains the other. Directories that do not exist are ignored.
 pub(super) fn overlaps(root: &Path, hidden: &[PathBuf]) -> io::Result<bool> {
     let root = fs::canonicalize(root)?;
     Ok(all_appearances(hidden)?.iter().any(|place| place.starts_with(&root) || root.starts_with(place)))
@@ -37,7 +37,8 @@ pub(super) fn all_appearances(hidden: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     Ok(all)
 }
 
-/// Returns `directory` and every other path at which it, a part of it, or one of its submounts is mounted.
+/// Returns all paths that expose any content of `directory`: the directory itself, and other mounts of the directory, its
+/// subdirectories or its submounts.
 fn appearances(directory: &Path, mounts: &[Mounted]) -> Vec<PathBuf> {
     let inside =
         mounts.iter().map(|mount| mount.point.as_path()).filter(|point| point.starts_with(directory));

@@ -33,9 +33,9 @@ pub(crate) enum Item {
 pub(crate) struct Reader {
     dir: PathBuf,
     file: Option<BufReader<File>>,
-    /// Bytes read so far of an incomplete line.
+    /// The part of an incomplete line that has been read so far.
     partial: Vec<u8>,
-    /// Header of the current file, with its totals advanced to the read position.
+    /// The read position, stored as the current file's header with the output read so far added to its line and byte counts.
     position: Option<Header>,
     /// Output that remains to be skipped before the requested tail begins.
     skipped: Skip,

@@ -1,7 +1,7 @@
 //! Limits on the number of clients and execs per container.
 
-/// Limits on clients and execs, derived from the shim's file descriptor limit. Each kind has its own limit, so attached clients
-/// can never lock out a signal or wait request.
+/// Limits on a shim's clients and execs, derived from its file descriptor limit. Each kind of client has its own limit, so
+/// attached clients can never block a signal or wait request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Bounds {
     /// Maximum number of attached clients and log followers combined.

@@ -20,7 +20,7 @@ const QUEUE_BYTES_MAX: usize = 256 << 10;
 const BEHIND_BYTES_MAX: usize = 8 << 20;
 /// How long a background client's queue may stay full before the client is disconnected.
 const FULL_MAX: Duration = Duration::from_secs(1);
-/// How long a client that is being disconnected has to read the reason.
+/// Maximum time for which a connection stays open so that the client can read why it is being disconnected.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
 /// Poll timeout while any client has a deadline or a full queue.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -38,7 +38,7 @@ pub(super) enum Role {
     Following,
     /// The client receives the container's output. A slow foreground client blocks the output without a timeout.
     Attached { foreground: bool },
-    /// The client receives the output of the task that has the same ID as the client.
+    /// The client started an exec and receives its output. The exec's task ID equals the client's ID.
     Exec { stdin: bool },
     /// The client receives the rest of its queue and is then disconnected. Its input is discarded.
     Closing,
@@ -151,7 +151,7 @@ impl Client {
         self.role == Role::Closing && (self.queue.is_empty() || self.deadline.is_some_and(|at| now >= at))
     }
 
-    /// Returns whether the client is draining the final output of a process, without a deadline.
+    /// Returns whether the client is still receiving the remaining output of an exited process, with no deadline for closing.
     pub(super) fn is_receiving_the_rest(&self) -> bool {
         self.role == Role::Closing && self.deadline.is_none()
     }
@@ -195,7 +195,7 @@ impl Client {
         self.full_since.is_some()
     }
 
-    /// Returns the most recent result of [`Client::is_full`].
+    /// Returns whether the client's queue was full at the last call of [`Client::is_full`].
     pub(super) fn is_behind(&self) -> bool {
         self.full_since.is_some()
     }

@@ -237,7 +237,7 @@ fn wait_until_ready(task: &mut Task, log: &mut log::Writer, report: &File) -> Re
     }
 }
 
-/// Waits for a note from init. Returns false if the launcher has closed its end of `report`.
+/// Waits for a status message from init. Returns false if the launcher has closed its end of `report`.
 fn wait_for_note(task: &Task, report: &File) -> io::Result<bool> {
     let Some(channel) = task.channel() else { return Ok(true) };
     loop {

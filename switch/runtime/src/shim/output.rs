@@ -15,12 +15,13 @@ use super::client::{Client, Role};
 use super::supervisor::{INIT, Supervisor};
 use crate::log::Stream;
 
-/// Maximum time that a [`HoldBudget`] can accumulate.
+/// Maximum blocking time that a [`HoldBudget`] can save up for slow background clients.
 const BUDGET_MAX: Duration = Duration::from_secs(3);
-/// Minimum budget required to start blocking, because blocking may last for an entire poll interval.
+/// Minimum remaining budget at which background clients may start to block the container's output. A minimum is needed because
+/// the output may stay blocked for an entire poll interval.
 const BUDGET_MIN: Duration = Duration::from_millis(500);
-/// The budget refills at the elapsed time divided by this value. This limits the fraction of time for which clients can block the
-/// container by reconnecting repeatedly.
+/// Refill rate of a `HoldBudget`: it grows by the elapsed time divided by this value. This limits the fraction of time for which
+/// clients can block the container's output by reconnecting repeatedly.
 const BUDGET_SHARE: u32 = 50;
 
 /// Delivers a task's output to its clients. The output of init is also written to the log.
@@ -66,7 +67,7 @@ pub(super) fn held_tasks(
             _ => {}
         }
     }
-    // Time for which the foreground client blocks the container is not charged to the background clients.
+    // Do not charge the background clients' budget while the foreground client is already blocking the output.
     let further_is_full = further_is_full && !held.contains(&INIT);
     if budget.holds(now, further_is_full) {
         held.insert(INIT);

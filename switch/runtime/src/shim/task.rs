@@ -38,7 +38,7 @@ enum Input {
     Closed,
 }
 
-/// Result of forking a task, which differs between the shim and the child.
+/// Result of forking a task. The shim and the child process each receive a different variant.
 pub(super) enum Forked {
     Shim(Box<Task>),
     /// Returned in the child, with its standard streams and its end of the channel.
@@ -53,7 +53,7 @@ pub(super) struct Task {
     pub(super) tty: bool,
     /// Error reported by the process if its program could not be executed.
     pub(super) failure: Option<Exit>,
-    /// Channel for notes from the process. It stays open until the program is executed.
+    /// Socket on which the process sends status messages (`Note`) to the shim. It stays open until the program is executed.
     channel: Option<OwnedFd>,
     /// Whether the start message was sent. Only init waits for this message.
     pub(super) is_start_requested: bool,
@@ -133,7 +133,7 @@ impl Task {
         ends
     }
 
-    /// Receives the next note. At end of file, closes the channel and returns `None`.
+    /// Receives the next status message from the process. At end of file, closes the channel and returns `None`.
     pub(super) fn next_note(&mut self) -> io::Result<Option<Note>> {
         let Some(channel) = &self.channel else { return Ok(None) };
         let mut buffer = [0; NOTE_BYTES_MAX];
@@ -164,7 +164,7 @@ impl Task {
         self.channel.as_ref().map_or(Ok(()), set_nonblocking)
     }
 
-    /// Returns the channel for notes, if it is still open.
+    /// Returns the socket on which the process sends status messages, if it is still open.
     pub(super) fn channel(&self) -> Option<BorrowedFd<'_>> {
         self.channel.as_ref().map(AsFd::as_fd)
     }

@@ -22,7 +22,7 @@ const INTERFACE: u8 = 2;
 const MEMBER: u8 = 3;
 const SIGNATURE: u8 = 8;
 
-/// Length of the header up to and including the length of its array of fields.
+/// Length of the fixed part of a D-Bus message header, in bytes. It includes the length prefix of the header field array.
 const FIXED_HEADER_BYTES: usize = 16;
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
@@ -41,7 +41,7 @@ struct Message {
 impl Connection {
     pub(super) async fn open(stream: UnixStream) -> io::Result<Connection> {
         let mut stream = BufReader::new(stream);
-        // No uid is named, since it differs inside a user namespace: the server takes it from the socket.
+        // Send no UID, since the UID differs inside a user namespace. The server reads it from the socket's credentials.
         stream.write_all(b"\0AUTH EXTERNAL\r\nDATA\r\nBEGIN\r\n").await?;
         for expected in ["DATA", "OK"] {
             let mut line = String::new();
@@ -200,7 +200,7 @@ impl Encoder {
         self
     }
 
-    /// Begins a struct `(sv)` of a name and a variant. The caller writes the variant's value.
+    /// Begins a D-Bus struct of type `(sv)`, which holds a name and a variant. The caller writes the variant's value.
     pub(super) fn entry(&mut self, name: &str, signature: &str) -> &mut Encoder {
         self.begin_struct().string(name);
         self.signature(signature);

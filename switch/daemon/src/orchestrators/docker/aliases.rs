@@ -7,7 +7,7 @@ use vswitch_proto::id::EndpointId;
 
 use super::engine::EngineInventory;
 
-/// Maximum number of attempts per endpoint. If Docker fails this often for one container, the failure is permanent.
+/// Maximum number of attempts to fetch an endpoint's aliases from Docker Engine. After that, the failure is considered permanent.
 const ATTEMPTS_MAX: u8 = 5;
 
 /// Counts the failed alias requests for each endpoint.
@@ -19,7 +19,8 @@ impl AliasRetries {
         self.0.get(endpoint).is_some_and(|attempts| *attempts < ATTEMPTS_MAX)
     }
 
-    /// Updates the counts from an inventory, and returns the endpoints that have just reached the attempt limit.
+    /// Counts one failed attempt for each endpoint whose aliases could not be fetched for `inventory`. Returns the endpoints that
+    /// have just reached `ATTEMPTS_MAX`.
     pub fn follow(&mut self, inventory: &EngineInventory) -> Vec<EndpointId> {
         self.0.retain(|endpoint, attempts| {
             let is_given_up = *attempts >= ATTEMPTS_MAX;

@@ -30,8 +30,8 @@ use crate::shared::random_request_id;
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_state::Container;
 
-/// Time after which a container whose namespace cannot be found is considered to have exited. Just after daemon startup,
-/// namespaces hidden in Docker's mount namespace are found only by the first inventory.
+/// Timeout for finding a container's network namespace, after which the container is considered to have exited. The wait matters
+/// just after daemon startup: a namespace that only Docker can see is not found until Docker's containers have been listed.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between attempts to find a namespace.
@@ -119,7 +119,8 @@ async fn replace_ports(
     done
 }
 
-/// Releases all ports of an endpoint. This comes first, because a port may be requested again and only one socket can bind it.
+/// Releases all published ports of an endpoint. Call this before binding new ports, since the same port may be requested again
+/// and only one socket can bind it.
 async fn release(control: &Control, endpoint: ContainerId) -> Result<(), Error> {
     if control.state().container(&endpoint).is_none_or(|held| held.ports.is_empty()) {
         return Ok(());
@@ -128,7 +129,8 @@ async fn release(control: &Control, endpoint: ContainerId) -> Result<(), Error> 
     commit(control, random_request_id(), release, None).await.map(|_| ())
 }
 
-/// Hands the ports that an endpoint has released to the sibling endpoint that publishes the same ports for the other IP version.
+/// Transfers an endpoint's released ports to another endpoint of the same container, if that endpoint already publishes the same
+/// ports for the other IP version.
 async fn hand_back(control: &Control, released: &Container) {
     let state = control.state();
     for sibling in siblings(&state, released) {
@@ -208,8 +210,8 @@ fn binding(port: &PublishedPort) -> PortBinding {
     }
 }
 
-/// Returns the endpoints that hold requested ports although their containers have exited. The exit goes unreported if Docker
-/// Engine crashed or this daemon was down.
+/// Returns the endpoints of exited containers that still occupy any of the requested ports. Such endpoints remain if the exit was
+/// never reported, because Docker Engine crashed or this daemon was down.
 async fn ended_holders(
     control: &Control,
     endpoint: &ContainerId,

@@ -45,7 +45,7 @@ pub async fn create(
     let control = &docker.control;
     let endpoint = container_of(&request.endpoint);
     let mut change = Change::new(control);
-    // The call may be a repeat.
+    // Docker may repeat the call, so the endpoint may already exist.
     if endpoint_in(control, &request.network, &request.endpoint)?.is_none() {
         // `make_room` has its own timeout, so extend the deadline by the time that it takes.
         let begun = Instant::now();
@@ -74,7 +74,7 @@ pub async fn create(
     .await
 }
 
-/// Returns the owner record of a Docker endpoint, or `None` if the endpoint does not exist.
+/// Returns the Docker-specific data (`Owner`) of an endpoint, or `None` if the endpoint does not exist.
 ///
 /// # Errors
 /// Fails if the endpoint belongs to a different network.
@@ -248,8 +248,8 @@ async fn check_attached(control: &Control, endpoint: &ContainerId) -> Result<(),
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Returns the endpoint's addresses that Docker Engine did not specify. Docker treats it as an error if its own addresses are
-/// returned.
+/// Returns the endpoint's addresses that Docker Engine did not specify. Docker rejects a response that repeats an address from
+/// its request.
 fn missing_addresses(control: &Control, given: &Interface, container: &ContainerId) -> Option<Interface> {
     let seen = control.snapshot();
     let endpoint = seen.local.endpoints_of(container).next()?;

@@ -40,7 +40,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Time for which events are batched before one inventory is taken.
+/// Time for which Docker events are batched before Docker's networks and containers are listed again.
 const GATHERING: Duration = Duration::from_millis(50);
 
 /// Maximum response size in bytes, enough for a list of tens of thousands of containers.
@@ -66,8 +66,8 @@ pub struct EngineInventory {
 pub struct EngineNetwork {
     /// The network's name, or `None` if it is not a valid vswitch name.
     pub name: Option<Name>,
-    /// The network's subnets, from any IPAM driver. They cannot be filtered by driver, since this plugin's name depends on its
-    /// socket and is unknown here.
+    /// The network's subnets, from any IPAM driver. They cannot be filtered by driver, because the daemon does not know the name
+    /// under which Docker has registered this plugin. That name depends on the plugin's socket.
     pub pools: Vec<IpNet>,
 }
 
@@ -98,8 +98,8 @@ pub enum EngineError {
 }
 
 impl EngineError {
-    /// Returns whether the error means that Docker Engine is not running: nothing listens on its socket, or only a service
-    /// manager that would start it.
+    /// Returns whether the error means that Docker Engine is not running. Either nothing listens on its socket, or a service
+    /// manager holds the socket for socket activation.
     pub fn is_absence(&self) -> bool {
         use std::io::ErrorKind::{ConnectionRefused, NotFound};
         match self {
@@ -173,8 +173,8 @@ impl EngineClient {
         }
     }
 
-    /// Fetches Docker's networks and containers, and the aliases of containers that have an endpoint for which `nameless` returns
-    /// `true`.
+    /// Fetches Docker's networks and containers. A container's aliases are fetched too if `nameless` returns `true` for one of
+    /// its endpoints.
     pub async fn inventory(
         &self,
         nameless: impl Fn(&EndpointId) -> bool,
@@ -215,8 +215,8 @@ impl EngineClient {
         Ok(inventory)
     }
 
-    /// Fetches a network's endpoints, including those of containers that are still starting, which the inventory lacks. Returns
-    /// an empty set if the network does not exist.
+    /// Fetches a network's endpoints from Docker. Unlike the container list, the result includes containers that are still
+    /// starting. Returns an empty set if the network does not exist.
     pub async fn endpoints_of(&self, network: &NetworkId) -> Result<BTreeSet<EndpointId>, EngineError> {
         match self.json::<InspectedNetwork>(&format!("/networks/{network}")).await {
             Ok(inspected) => Ok(inspected.checked()),

@@ -19,7 +19,7 @@ use vswitch_proto::docker::Connectivity;
 use vswitch_proto::id::ContainerId;
 use vswitch_state::{Container, State};
 
-/// The address families of the host addresses on which an endpoint publishes the container's ports.
+/// The address families (IPv4, IPv6 or both) for which an endpoint publishes its container's ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Families {
     Both,
@@ -63,7 +63,7 @@ impl Families {
         }
     }
 
-    /// Restricts a port request to these address families. Returns `None` if nothing of it remains.
+    /// Restricts a port request to these address families. Returns `None` if the request is only for an excluded family.
     pub fn limit(self, request: PortRequest) -> Option<PortRequest> {
         let any = match self {
             Families::Both => None,
@@ -107,7 +107,8 @@ fn may_take(request: &PortRequest, port: &PublishedPort) -> bool {
         && request.host_ports.is_none_or(|range| (range.first..=range.last).contains(&port.host_port))
 }
 
-/// Pins each request to the host port that fulfilled it before, if there is one.
+/// Returns the port requests with the host port numbers that they were assigned in `before`. Requests without an earlier
+/// assignment are unchanged.
 pub fn with_numbers(requests: &[PortRequest], before: &[PublishedPort]) -> Vec<PortRequest> {
     let mut used = Vec::new();
     let mut number = |request: &PortRequest| {
@@ -123,7 +124,8 @@ pub fn with_numbers(requests: &[PortRequest], before: &[PublishedPort]) -> Vec<P
     requests.iter().map(|request| PortRequest { host_ports: number(request), ..request.clone() }).collect()
 }
 
-/// Returns those of the `released` ports that `ports` contains only for the other address family.
+/// Returns each `released` port that is missing from `ports`, provided that `ports` has the same mapping for the other address
+/// family.
 pub fn missing_family(ports: &[PublishedPort], released: &[PublishedPort]) -> Vec<PublishedPort> {
     let has = |ip: IpAddr, port: &PublishedPort| ports.contains(&PublishedPort { host_ip: ip, ..*port });
     let is_missing = |port: &&PublishedPort| match port.host_ip {

@@ -21,13 +21,13 @@ use crate::shared::random_request_id;
 use vswitch_consensus::service::ClusterError;
 use vswitch_state::{ALIASES_MAX, Container, Phase, State};
 
-/// Maximum interval between inventories when Docker sends no events.
+/// Maximum interval between listings of Docker's networks and containers when Docker sends no events.
 const INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// Maximum number of container PIDs requested from Docker per inventory.
 const VISITED_AT_ONCE: usize = 64;
 
-/// State carried over from one inventory to the next.
+/// Missing objects and failed alias requests, tracked across successive listings of Docker's networks and containers.
 #[derive(Default)]
 struct Known {
     missing: Missing,
@@ -73,7 +73,8 @@ pub async fn keep(docker: Docker) {
     tokio::join!(watching, following);
 }
 
-/// Queries Docker Engine before any of its objects is removed. Returns those of `endpoints` whose containers are still starting.
+/// Queries Docker Engine for its current objects; call this before removing any of them. Returns the subset of `endpoints` whose
+/// containers are still starting.
 pub async fn ask_engine(docker: &Docker, endpoints: Vec<ContainerId>) -> Vec<ContainerId> {
     take_census_once(docker).await;
     let daemon = &docker.control.daemon;
@@ -95,7 +96,8 @@ pub async fn ask_engine(docker: &Docker, endpoints: Vec<ContainerId>) -> Vec<Con
     }
 }
 
-/// Takes a single inventory if no background task tracks Docker Engine, or if Docker was unreachable at the last inventory.
+/// Lists Docker's networks and containers once, on demand. This happens only if no background task tracks Docker Engine, or if
+/// Docker was unreachable at the last attempt.
 async fn take_census_once(docker: &Docker) {
     let daemon = &docker.control.daemon;
     let state = docker.control.state();
@@ -113,7 +115,8 @@ async fn take_census_once(docker: &Docker) {
         }
         Ok(inventory) => {
             let mut missing = Missing::default();
-            // Count objects as missing since daemon startup. Docker cannot have created any since then without the plugin.
+            // Treat unlisted objects as missing since daemon startup. Docker needs the plugin to create objects, so none is
+            // newer.
             missing.due(&leftovers::missing(&state, &inventory), Duration::MAX, daemon.started_at);
             lists.set(missing.unlisted());
         }
@@ -152,7 +155,7 @@ async fn follow(
         take_away(docker, leftover).await;
     }
     find_processes(docker, engine, &inventory).await;
-    // Do these last, since they may block. The second waits for the cluster.
+    // Record the names last, since these calls may block. `name_bindings` waits for the cluster.
     name(docker, &inventory).await;
     name_bindings(docker, &inventory).await;
     Ok(())
@@ -193,8 +196,8 @@ async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &Engi
     }
 }
 
-/// Fetches the endpoints of every network that contains an endpoint due for removal. A container that is slow to start appears
-/// only in this list.
+/// Fetches Docker's endpoint list for each network in which an endpoint is about to be removed as orphaned. A container that is
+/// slow to start appears in that list, but not in the container list.
 async fn listed_by_networks(
     engine: &EngineClient,
     state: &State,
@@ -247,7 +250,7 @@ fn description(state: &State, id: &EndpointId, listed: &EngineEndpoint) -> Optio
     (!same).then_some(OwnedChange::Describe { endpoint, workload, name, aliases })
 }
 
-/// Sends the names of the Docker networks that are bound to overlay networks to the cluster.
+/// Reports to the cluster the name of each Docker network that is bound to an overlay network.
 async fn name_bindings(docker: &Docker, inventory: &EngineInventory) {
     let seen = docker.control.snapshot();
     let Some(node) = seen.node else { return };

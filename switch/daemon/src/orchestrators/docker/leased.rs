@@ -1,8 +1,8 @@
 //! Handles the parts of Docker's calls that concern overlay networks and need the cluster's agreement.
 //!
-//! Like everything that waits for the cluster, this happens before a request takes its turn. The overlay network itself serves as
-//! the address pool. Docker requests pools before it creates a network, so the pool's options name the overlay network. If that
-//! network does not exist yet, it is [`planned`](super::planned). The Docker network is bound to it afterwards
+//! Like all cluster requests, these run before the local change starts, so they do not block other changes. The overlay network
+//! itself serves as the address pool. Docker requests pools before it creates a network, so the pool's options name the overlay
+//! network. If that network does not exist yet, it is [`planned`](super::planned). The Docker network is bound to it afterwards
 //! ([`network`](super::network)), without involving the cluster.
 //!
 //! An address is leased as soon as Docker requests it, under a generated endpoint ID, and is recorded as a [`Reservation`] until
@@ -31,7 +31,7 @@ use vswitch_consensus::service::ClusterError;
 use vswitch_state::shared::SharedApplied;
 use vswitch_state::{Network, Rejected, Snapshot, default_gateway};
 
-/// Timeout for a network that another node has just created to appear on this node.
+/// Maximum time to wait for a new overlay network to be replicated from another node to this node.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for the release of an address, or the removal of a network, to take effect in the cluster.
@@ -76,8 +76,9 @@ pub(super) fn shared_network<'a>(seen: &'a Snapshot, name: &Name) -> Option<&'a 
     seen.shared.networks().find(|network| network.name == *name)
 }
 
-/// Returns the network's subnet if it matches the pool request. If Docker requested no particular subnet and this one overlaps
-/// with the host's `routes`, this fails, because Docker would otherwise keep requesting another subnet forever.
+/// Checks Docker's pool request against an overlay network, and returns the network's subnet. Also fails if Docker requested no
+/// particular subnet and the network's subnet overlaps with the host's `routes`. Docker would reject that subnet and repeat its
+/// request forever.
 fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]) -> Result<IpNet, Error> {
     if !network.kind.has_addresses() {
         return Err(invalid(format!(
@@ -136,8 +137,9 @@ async fn plan_shared_pool(
     })
 }
 
-/// Creates a planned overlay network if it does not exist, and returns its ID if this call created it. If another host creates it
-/// concurrently, that network is used. Whether it matches Docker's request is checked when it is bound.
+/// Creates a planned overlay network if it does not exist, and returns its ID if this call created it. If another host creates
+/// the network concurrently, that network is used. It is checked against Docker's request later, when the Docker network is bound
+/// to it.
 pub async fn make_network(
     docker: &Docker,
     name: &Name,
@@ -341,7 +343,8 @@ async fn give_back(docker: &Docker, endpoint: EndpointId, until: Instant) -> Res
 }
 
 /// Releases an address in an overlay network. If the cluster is unreachable, the address is released locally at once and in the
-/// cluster later. If the network is unknown, the reservation is looked up by address among those of unknown networks.
+/// cluster later. If this node does not know the network, the address is searched for in the reservations of all unknown
+/// networks.
 pub async fn release_address(
     docker: &Docker,
     pool: PoolId,

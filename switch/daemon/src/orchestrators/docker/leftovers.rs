@@ -1,8 +1,8 @@
 //! Finds orphaned objects: endpoints, networks, pools and addresses that vswitchd has but Docker Engine does not list.
 //!
-//! Docker calls the plugin to create an object before it lists the object, and may stop listing it before it calls to remove it.
-//! An object is therefore removed only after it has been missing from every [`EngineInventory`] for a grace period, during which
-//! no inventory failed. A container's address is removed after its endpoint.
+//! Docker's lists and its plugin calls are not synchronized: an object is listed only after it is created, and may disappear from
+//! the list before it is removed. An object is therefore removed only after it has been missing from every [`EngineInventory`]
+//! for a grace period. A failed inventory restarts that period. A container's address is removed after its endpoint.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -141,8 +141,9 @@ async fn create_here(
     .await
 }
 
-/// Removes orphaned Docker networks that overlap with the `wanted` subnets, since Docker reuses subnets long before the grace
-/// period ends. Removes nothing if `change`, which needs the subnets, would be rejected anyway.
+/// Removes orphaned Docker networks that overlap with the `wanted` subnets. This cannot wait for the grace period for orphans,
+/// since Docker reuses subnets much sooner. `change` is the change that needs the subnets. If it would be rejected anyway,
+/// nothing is removed.
 pub async fn take_subnets_from_forgotten(
     control: &Control,
     wanted: &[IpNet],
@@ -247,7 +248,7 @@ fn bind(
     Ok(DockerNetwork { id: request.network, network: network.id, scope: Scope::Cluster, internal })
 }
 
-/// Validates a binding request in which the Docker network or the overlay network has no addresses.
+/// Validates the binding of a Docker network to an overlay network when at least one of the two has no IP addresses.
 fn check_kind<'a>(
     name: &Name,
     network: Option<&'a Network>,

@@ -1,4 +1,5 @@
-//! Tracks planned overlay networks, for which Docker Engine has requested address pools but has not created the network yet.
+//! Tracks planned overlay networks. A network is planned from the time that Docker Engine requests its address pools until Docker
+//! creates it.
 //!
 //! Docker requests pools before it creates a network, and a rejected network must leave nothing behind. A missing overlay network
 //! is therefore only planned when its pools are requested. It is created when Docker creates its own network, with the options
@@ -16,13 +17,15 @@ use vswitch_proto::id::{MacAddr, Name};
 use crate::shared::error;
 use vswitch_sys::lock;
 
-/// Maximum number of plans, which is more than Docker creates at once. Beyond it, the oldest plan is evicted.
+/// Maximum number of planned subnets, which is more than Docker requests at once. When the limit is reached, the oldest is
+/// evicted.
 const PLANS_MAX: usize = 256;
 
 /// Maximum number of subnets that Docker may reject for one network.
 const PASSED_MAX: usize = 16;
 
-/// Number of locks that serialize calls per interface. Different interfaces rarely share a lock.
+/// Number of locks that serialize Docker's calls for one interface. A lock is selected by MAC address, so different interfaces
+/// rarely share one.
 const TURNS: usize = 32;
 
 #[derive(Debug)]
@@ -43,8 +46,8 @@ pub struct Planned {
 }
 
 impl Planned {
-    /// Plans the subnet that `choose` returns when given the subnets to avoid. If Docker repeats a request for an arbitrary
-    /// subnet, the previous subnet overlapped with something on its host and is avoided.
+    /// Selects and records the subnet of a planned network. `choose` receives the subnets to avoid and returns the selection. If
+    /// Docker repeats a request without naming a subnet, it has rejected the previous subnet, which is then avoided.
     pub fn plan(
         &self,
         name: &Name,

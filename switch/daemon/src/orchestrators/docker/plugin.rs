@@ -27,8 +27,9 @@ use vswitch_sys::vitals::Vitals;
 /// Period after daemon startup during which calls that need a cluster leader wait for one.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time that a daemon which failed to start waits for Docker's next call. `REFUSALS_TIMEOUT` limits the total time.
+/// Maximum time to wait for Docker's next call while rejecting queued calls after a failed daemon startup.
 const NEXT_CALL_TIMEOUT: Duration = Duration::from_millis(250);
+/// Maximum total time spent rejecting Docker's queued calls after a failed daemon startup.
 const REFUSALS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether this process got far enough to serve Docker's calls.
@@ -81,8 +82,9 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     Ok(plugin)
 }
 
-/// Responds to the calls queued in the service manager's socket with the reason why the daemon cannot start. They would otherwise
-/// hang until the problem is fixed. After a successful start this does nothing, and leaves the calls for the next daemon.
+/// After a failed daemon startup, answers the Docker calls queued on the service manager's socket with the startup error. The
+/// calls would otherwise hang until the problem is fixed. If the startup succeeded, this does nothing and leaves the calls for
+/// the next daemon.
 pub fn refuse_waiting_calls(reason: &str) {
     if HAS_STARTED.load(Ordering::Relaxed) {
         return;
@@ -104,7 +106,8 @@ pub fn refuse_waiting_calls(reason: &str) {
     let _ = runtime.block_on(async { timeout(REFUSALS_TIMEOUT, refusing).await });
 }
 
-/// Delays a call that needs the cluster until there is a leader, but only shortly after daemon startup.
+/// Delays a call that needs the cluster until the cluster has a leader. Calls are delayed only during the first `LEADER_TIMEOUT`
+/// after daemon startup.
 pub async fn wait_for_leader(docker: &Docker, call: &Call) {
     let daemon = &docker.control.daemon;
     let left = LEADER_TIMEOUT.saturating_sub(daemon.started_at.elapsed());

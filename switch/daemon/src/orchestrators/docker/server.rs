@@ -150,7 +150,8 @@ pub(super) async fn refuse(stream: UnixStream, reason: String) {
     }
 }
 
-/// Builds a rejection that has the error keys of both the network and the IPAM protocol, since the request was not read.
+/// Builds the error response for a request that was not read. The protocol of the request is unknown, so the response has the
+/// error keys of both the network and the IPAM protocol.
 fn refused_unread(message: &str) -> Response<Body> {
     let body = json(&serde_json::json!({ "Err": message, "Error": message }));
     response(StatusCode::TOO_MANY_REQUESTS, body).map(Body::new)
@@ -245,7 +246,7 @@ fn parse(path: &str, body: &[u8]) -> Result<Dispatch, Refused> {
     Ok(Dispatch::Call(call))
 }
 
-/// Returns the response to a call that does not depend on its body, which may be missing.
+/// Returns the fixed response for a call whose request body is irrelevant and may be missing. Returns `None` for other calls.
 fn always(path: &str) -> Option<Vec<u8>> {
     let answer = match path {
         "/Plugin.Activate" => json(&Manifest { implements: ["NetworkDriver", "IpamDriver"] }),
