@@ -13,7 +13,7 @@ use vswitch_proto::id::PortId;
 
 use vswitch_datapath::forward::DropReason;
 
-/// Maximum number of notes kept per worker.
+/// Maximum number of drop samples kept per worker.
 const NOTES_MAX: usize = 256;
 
 /// Number of frames that each worker records per drop reason and second.
@@ -25,18 +25,20 @@ const BYTES_MAX: usize = 82;
 /// Where a frame was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropPlace {
-    /// The frame was dropped on ingress from a port (`From`) or from another host's tunnel endpoint (`FromHost`).
+    /// The frame was dropped on ingress from this port.
     From(PortId),
+    /// The frame was dropped on ingress from this tunnel endpoint of another host.
     FromHost(IpAddr),
-    /// The frame was dropped on egress to a port (`To`) or to another host (`ToHost`).
+    /// The frame was dropped on egress to this port.
     To(PortId),
+    /// The frame was dropped on egress to this tunnel endpoint of another host.
     ToHost(IpAddr),
 }
 
 /// A dropped frame.
 #[derive(Debug, Clone, Copy)]
 pub struct DropNote {
-    /// Sequence number. Later notes have higher numbers.
+    /// Sequence number. Later drops have higher numbers.
     pub number: u64,
     pub at: SystemTime,
     pub reason: DropReason,
@@ -70,7 +72,7 @@ impl<'a> From<&'a [u8]> for Remains<'a> {
     }
 }
 
-/// The notes of all workers.
+/// The samples of dropped frames that all workers have recorded.
 #[derive(Debug)]
 pub(crate) struct DropNotes {
     workers: Box<[WorkerNotes]>,
@@ -81,7 +83,7 @@ pub(crate) struct DropNotes {
 #[repr(align(64))]
 struct WorkerNotes {
     allowance: [AtomicU8; DropReason::COUNT],
-    /// Ring buffer of notes. It is preallocated, so recording a note never allocates.
+    /// Ring buffer of drop samples. It is preallocated, so recording a drop never allocates.
     ring: Mutex<Ring>,
 }
 
@@ -100,11 +102,11 @@ impl DropNotes {
         DropNotes { workers: (0..workers).map(worker).collect(), last: AtomicU64::new(0) }
     }
 
-    /// Records a dropped frame, unless the worker has used up its allowance for this reason.
+    /// Records a dropped frame, unless the worker has reached its per-second sample limit for this drop reason.
     #[inline]
     pub(crate) fn note(&self, worker: usize, reason: DropReason, place: DropPlace, frame: Remains<'_>) {
         let allowance = &self.workers[worker].allowance[usize::from(reason)];
-        // Only this worker decrements the allowance.
+        // Only this worker decrements its count of remaining samples.
         if let Some(left) = allowance.load(Relaxed).checked_sub(1) {
             allowance.store(left, Relaxed);
             self.write(worker, reason, place, frame);
@@ -126,17 +128,17 @@ impl DropNotes {
         ring.next = (next + 1) % NOTES_MAX;
     }
 
-    /// Renews the allowances of all workers for the next second.
+    /// Resets the per-second sample limits of all workers.
     pub(crate) fn renew(&self) {
         let all = self.workers.iter().flat_map(|worker| &worker.allowance);
         all.for_each(|allowance| allowance.store(EACH_SECOND, Relaxed));
     }
 
-    /// Returns the notes with sequence numbers above `after`, in order. Returns all notes if `after` is higher than any number
-    /// issued so far, which happens after a restart.
+    /// Returns the drop samples with sequence numbers above `after`, in order. Returns all samples if `after` is higher than any
+    /// number issued so far, which happens after a restart.
     pub(crate) fn after(&self, after: u64) -> Vec<DropNote> {
-        // Leave concurrently written notes for the next call. Otherwise this call could return a later note and miss an earlier
-        // one.
+        // Leave samples that are being written concurrently for the next call. Otherwise this call could return a later sample
+        // and miss an earlier one.
         let last = self.last.load(Relaxed);
         let after = if after > last { 0 } else { after };
         let mut found: Vec<DropNote> = Vec::new();

@@ -27,7 +27,7 @@ pub use routing::describe_routes;
 /// its assessment is cached.
 #[derive(Debug)]
 pub struct Inspector {
-    /// Assessments of nftables for TCP and UDP, each for IPv4 and IPv6.
+    /// Results of analyzing the nftables ruleset for TCP and UDP, each for IPv4 and IPv6.
     firewall: [[Assessment; 2]; 2],
     generation: u64,
     has_read_failed: bool,
@@ -101,8 +101,8 @@ fn assess_firewall(ruleset: &io::Result<Ruleset>) -> [[Assessment; 2]; 2] {
     [Protocol::Tcp, Protocol::Udp].map(|protocol| [false, true].map(|is_ipv6| assess(protocol, is_ipv6)))
 }
 
-/// Returns an obstacle if an iptables-legacy table is loaded. The kernel does not announce changes to these tables, so their
-/// rules could not be enforced in time.
+/// Returns a reason not to offload flows if an iptables-legacy table is loaded. The kernel does not announce changes to these
+/// tables, so a new rule would not reach offloaded flows in time.
 fn legacy_table(is_ipv6: bool) -> Option<Obstacle> {
     let ip = if is_ipv6 { "ip6" } else { "ip" };
     // The file is missing unless the kernel module is loaded.

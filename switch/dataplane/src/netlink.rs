@@ -64,8 +64,8 @@ pub const TX_QUEUE_FRAMES: u32 = 10_000;
 /// The kernel's default for [`LinkConfig::gso_bytes`] (GSO_LEGACY_MAX_SIZE, include/linux/netdevice.h).
 pub const GSO_BYTES: u32 = 65_536;
 
-/// Value of [`LinkConfig::gso_bytes`] for BIG TCP. It applies only to TCP. With larger frames, the sender waits longer before it
-/// sends the next frame.
+/// Value of [`LinkConfig::gso_bytes`] when BIG TCP is enabled. Only TCP uses frames of this size. A larger value would make the
+/// sender wait longer between frames.
 pub const BIG_GSO_BYTES: u32 = 196_608;
 
 /// Number of the routing table for the host's own addresses (include/uapi/linux/rtnetlink.h).
@@ -124,7 +124,7 @@ pub struct Link {
     pub peer_namespace: Option<i32>,
     /// Whether vswitch created the interface.
     pub is_ours: bool,
-    /// Owner name set by [`sign`]. May be empty.
+    /// Owner name that [`sign`] stored in the interface's alias. May be empty.
     pub owner: String,
 }
 
@@ -183,7 +183,8 @@ pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netlin
     })
 }
 
-/// Records `owner` in an interface's alias. This distinguishes the interfaces of several owners in one namespace.
+/// Stores `owner`, which identifies a daemon, in an interface's alias. This distinguishes the interfaces of several daemons in
+/// one namespace.
 pub fn sign(ns: &NetNs, name: &str, owner: &str) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let alias = LinkAttribute::IfAlias(format!("{ALIAS} {owner}"));
@@ -411,8 +412,8 @@ async fn set_big_frames(handle: &Handle, link: &Link, bytes: u32) {
     }
 }
 
-/// Removes the qdisc, so that frames go straight into the TAP's own queue. Otherwise the interface would get the default qdisc
-/// when it comes up, which uses another 384 KiB for three queues of the same length.
+/// Removes an interface's qdisc, so that frames go straight into the TAP's own queue. Otherwise the interface would get the
+/// default qdisc when it comes up. That qdisc adds three queues as long as the TAP's, which use another 384 KiB.
 async fn without_qdisc(handle: &Handle, link: &Link) -> Result<(), rtnetlink::Error> {
     let mut message = TcMessage::with_index(link.index as i32);
     message.header.parent = TcHandle::ROOT;

@@ -55,7 +55,7 @@ const FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
 pub struct TapConfig {
     /// Whether the device outlives its descriptor.
     pub persistent: bool,
-    /// Whether an existing interface of this name is an error ([`TapError::Taken`]).
+    /// Whether opening fails with [`TapError::Taken`] if an interface with this name already exists.
     pub must_be_new: bool,
     pub offloads: Offloads,
     /// Maximum time to wait for a device that is in use.

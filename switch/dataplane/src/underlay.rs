@@ -50,11 +50,11 @@ pub const BATCH_MESSAGES: usize = udp::RECEIVED_MAX;
 /// Size of a batch slot, in bytes. It fits the longest message that the kernel can coalesce.
 const SLOT_BYTES: usize = 1 << 16;
 
-/// Number of sends to an endpoint that skip segmentation after a segmented send has failed.
+/// Number of sends to a tunnel endpoint for which UDP GSO is disabled after a GSO send has failed.
 pub const PAUSE_SENDS: u32 = 1024;
 
-/// Size of the hash table that tracks segmentation pauses per endpoint. Endpoints that collide share a pause, which only affects
-/// performance. The size is prime so that regularly spaced addresses spread evenly.
+/// Size of the hash table that records for which tunnel endpoints UDP GSO is paused. Endpoints that collide share an entry, which
+/// only affects performance. The size is prime so that regularly spaced addresses spread evenly.
 const PAUSES: usize = 251;
 
 /// Settings for [`Underlay::open`].
@@ -89,7 +89,7 @@ pub struct Underlay {
     receivers: Box<[Receiver]>,
     has_gso: bool,
     has_gro: bool,
-    /// Number of remaining sends that skip segmentation, indexed by endpoint (see `pause_of`).
+    /// Number of sends left until UDP GSO is tried again, indexed by a hash of the tunnel endpoint (see `pause_of`).
     pauses: [AtomicU32; PAUSES],
 }
 
@@ -219,8 +219,8 @@ impl Underlay {
         Sent { datagrams, error, how }
     }
 
-    /// Whether to try segmentation for this send. During a pause, it also counts down the remaining sends. Concurrent threads may
-    /// miscount, which is harmless.
+    /// Whether to use UDP GSO for this send. If GSO is paused for the endpoint, this also decrements the `pause` counter.
+    /// Concurrent threads may miscount, which is harmless.
     fn may_segment(&self, pause: &AtomicU32) -> bool {
         let sends = pause.load(Ordering::Relaxed);
         if self.has_gso && sends > 0 {
@@ -230,7 +230,7 @@ impl Underlay {
     }
 }
 
-/// Returns the index of an endpoint's pause counter.
+/// Returns the index of a tunnel endpoint's entry in `Underlay::pauses`.
 fn pause_of(to: IpAddr) -> usize {
     let bits: u64 = match to {
         IpAddr::V4(to) => to.to_bits().into(),
@@ -338,8 +338,9 @@ pub struct Message {
     pub source: IpAddr,
     /// Position in the batch's buffer.
     pub range: Range<usize>,
-    /// Length of each datagram except the last, in bytes. If the sender is on the same machine, this may instead be the segment
-    /// size of a GSO frame inside a single datagram. Only the content distinguishes the two cases.
+    /// Length of each coalesced datagram except the last, in bytes. If the sender is on the same machine, the message may instead
+    /// be a single datagram that contains a GSO frame, and this is the frame's segment size. Only the payload shows which case
+    /// applies.
     pub segment_bytes: Option<usize>,
     /// ECN field of the outer header. The kernel coalesces only packets with the same ECN value.
     pub ecn: Ecn,
@@ -407,7 +408,7 @@ fn open_sender(config: &UnderlayConfig, index: usize) -> Result<OwnedFd, Underla
     if setsockopt(&fd, SndBufForce, &BUFFER_BYTES).is_err() {
         setsockopt(&fd, SndBuf, &BUFFER_BYTES).map_err(failed)?;
     }
-    // Packets to a source port are never read, so the kernel should keep as few as possible.
+    // These sockets only send and are never read, so give them the smallest possible receive buffer.
     setsockopt(&fd, RcvBuf, &0).map_err(failed)?;
     let forbid = if config.vtep.is_ipv6() { udp::forbid_fragments_v6 } else { udp::forbid_fragments_v4 };
     forbid(&fd).map_err(|source| socket_error(config, source))?;

@@ -170,8 +170,8 @@ pub struct Dataplane {
     has_failed: Arc<AtomicBool>,
     why_not_uring: Option<String>,
     workers: Vec<Worker>,
-    /// The control plane's own handle for writing to ports. Its lock is also held while a port is attached or detached, so each
-    /// worker has at most one pending command.
+    /// The handle through which the control plane writes frames to ports. Its lock is also held while a port is attached or
+    /// detached, so each worker has at most one pending command.
     output: Mutex<Output>,
     joined: Mutex<Joined>,
     name_servers: NameServers,
@@ -214,7 +214,7 @@ pub enum SetLinkError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
-    /// A worker could not release the descriptor, so the device stays in use until the daemon exits.
+    /// A worker could not release the TAP's descriptor, so the device stays in use until the daemon exits.
     #[error("a worker cannot release the device of port {port}: {source}")]
     Held { port: PortId, source: io::Error },
     #[error(transparent)]
@@ -430,7 +430,7 @@ impl Dataplane {
         Ok(Arc::into_inner(link).map(|link| link.tap))
     }
 
-    /// Replaces the link settings of a port. Does nothing if the port has no device.
+    /// Replaces the rate limits, link state and impairment of a port. Does nothing if the port has no device.
     pub fn set_link(&self, port: PortId, settings: &LinkSettings) -> Result<(), SetLinkError> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(link) = links.get(port) else { return Ok(()) };
@@ -478,7 +478,7 @@ impl Dataplane {
         let mut joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut joined.underlay, underlay.map(Arc::new));
         let set = self.give_underlay(joined.underlay.clone());
-        // No worker reads the old underlay anymore, so its count is final.
+        // No worker reads the old underlay anymore, so its overflow count is final.
         joined.rx_overflows += before.map_or(0, |before| before.overflows());
         if set.is_err() {
             joined.underlay = None;
@@ -570,7 +570,7 @@ impl Dataplane {
         self.counters.notes.after(after)
     }
 
-    /// Renews the workers' allowance for recording dropped frames. Call this once per second.
+    /// Resets the limit on how many dropped frames each worker records. Call this once per second.
     pub fn renew_drop_notes(&self) {
         self.counters.notes.renew();
     }

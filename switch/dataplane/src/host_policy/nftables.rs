@@ -188,7 +188,7 @@ enum Loaded {
     Other,
 }
 
-/// Turns the expressions of one rule into steps.
+/// Converts the expressions of one nftables rule into `Step` values for the ruleset analysis.
 struct Decoder<'a> {
     socket: &'a OwnedFd,
     set_flags: &'a HashMap<Name, u32>,
@@ -198,17 +198,17 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    /// Decodes an expression. This `match` is the allow list of expressions.
+    /// Decodes one nftables expression. Only the expressions listed in this function are compatible with kernel offload.
     ///
-    /// The numeric literals are the expression's attribute types (`NFTA_*`). An expression that can either read or write a value
-    /// has attribute 1, the destination register, only when it reads.
+    /// The numeric literals are the expression's attribute types (`NFTA_*`). Some expressions can either read or write a value.
+    /// Attribute 1, the destination register, is present only when they read.
     fn expression(&mut self, name: &str, data: Attributes<'_>) -> io::Result<()> {
         let reads = data.number(1).is_some();
         match name {
             "counter" | "log" | "last" => {}
             "meta" | "ct" | "payload" if reads => self.load(name, data),
             "exthdr" if reads => {
-                // The MSS is the only TCP option that appears only in the handshake.
+                // Of all TCP options, only the MSS is limited to the handshake. Any other option can vary from packet to packet.
                 let varies = data.number(6) == Some(1) && data.bytes(2) != [2];
                 self.steps.extend(varies.then(|| Step::PerPacket("a TCP option".into())));
                 self.loaded = Loaded::Other;
@@ -269,7 +269,7 @@ impl Decoder<'_> {
             (Ok(Some(field)), Loaded::Nothing, Some(register)) => {
                 Loaded::Field { field, register, mask: u32::MAX }
             }
-            // Several loads in a row are a concatenation.
+            // Consecutive loads form a concatenated key, which the analysis cannot evaluate.
             _ => Loaded::Other,
         };
         self.steps.extend((name == "ct").then_some(Step::Conntrack));
@@ -277,8 +277,8 @@ impl Decoder<'_> {
         self.steps.extend(varying.map(|name| Step::PerPacket(name.into())));
     }
 
-    /// Adds a comparison step. A TCP flags test that the analysis understands replaces the per-packet marker that
-    /// [`Decoder::load`] added.
+    /// Appends a comparison to the decoded rule. If it is a TCP flags test that the analysis can evaluate, it replaces the
+    /// `Step::PerPacket` placeholder that [`Decoder::load`] added for the flags.
     fn push_match(&mut self, step: Step) {
         if matches!(step, Step::Test { field: Field::TcpFlags, .. }) {
             self.steps.pop_if(|last| matches!(last, Step::PerPacket(name) if name == TCP_FLAGS));

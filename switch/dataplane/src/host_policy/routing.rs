@@ -53,7 +53,7 @@ impl Rule {
         })
     }
 
-    /// Returns an obstacle if a route lookup cannot tell which flows the rule applies to.
+    /// Returns a reason not to offload flows if this rule matches on something that a route lookup cannot account for.
     pub(super) fn obstacle(&self) -> Option<Obstacle> {
         let describe = || format!("{} matches on more than addresses, ports and marks", self.name);
         (!self.is_allowed).then(|| obstacle(SocketReason::Rule, describe()))

@@ -25,7 +25,7 @@ const NEW: u32 = 8;
 /// TCP flag combinations that can occur after the handshake.
 const LATER_SEGMENTS: [u8; 5] = [ACK, ACK | PSH, ACK | FIN, ACK | RST, RST];
 
-/// Name of a TCP flags match in messages.
+/// The name that diagnostic messages use for a match on TCP flags.
 pub(super) const TCP_FLAGS: &str = "tcp flags";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +111,7 @@ pub(super) enum Verdict {
     Goto(Name),
 }
 
-/// Where evaluation can continue after a rule or verdict.
+/// The places where ruleset evaluation can continue after a rule or verdict.
 #[derive(Debug, Clone, Copy, Default)]
 struct Exits {
     to_next_rule: bool,
@@ -125,7 +125,7 @@ struct Walk<'a> {
     family: u8,
     is_established: bool,
     knows_state: bool,
-    /// Whether the packet can return from each visited chain.
+    /// For each chain visited so far, whether the packet can return from it to the calling chain.
     visited: HashMap<&'a Name, bool>,
     found: &'a mut Assessment,
 }
@@ -257,7 +257,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Records a rule as the reason why the host is not plain, unless a reason was already recorded.
+    /// Records that this rule prevents kernel offload, unless another reason was already recorded.
     fn refuse(&mut self, chain: &Name, rule: &Rule, used: &str) {
         self.found.obstacle.get_or_insert_with(|| {
             let family = match chain.family {

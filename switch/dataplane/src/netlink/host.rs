@@ -63,7 +63,8 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
             }
         }
         let on_port = |address: &AddressMessage| {
-            // Check the interface type too: another program's interface keeps our alias after it was lent to a container.
+            // Check the interface type too. An interface that another program created keeps the vswitch alias after it returns
+            // from a container.
             let mut ports = links.iter().filter(|link| link.is_ours && link.is_port());
             let link = ports.find(|link| link.index == address.header.index)?;
             Some((link.mac?, IpNet::new(ip_of(address)?, address.header.prefix_len).ok()?))
@@ -192,7 +193,8 @@ const WAYS: [MulticastGroup; 4] = [
     MulticastGroup::Ipv6Route,
 ];
 
-/// Returns a stream that yields when a message in these multicast groups reports a reachability change or satisfies `matters`.
+/// Subscribes to these netlink multicast groups. The returned stream yields when an address or route changes, or when `matters`
+/// returns true for a message.
 fn changes<F: Fn(&RouteNetlinkMessage) -> bool + Send + Unpin + 'static>(
     groups: &[MulticastGroup],
     matters: F,
@@ -259,8 +261,8 @@ fn default_interface(routes: &[RouteMessage]) -> Option<u32> {
     ranked.min().map(|(_, interface)| interface)
 }
 
-/// Sort key of an address: whether it is on the default route's interface (reversed), the interface index, whether it is
-/// deprecated, and whether it is secondary.
+/// Sort key for choosing the primary address. Addresses on the default route's interface sort first. Ties are broken by interface
+/// index, then by the deprecated flag, then by the secondary flag.
 type Rank = (Reverse<bool>, u32, bool, bool);
 
 /// Ranks an address as a candidate for the primary address; the lowest rank is best. Deprecated and secondary addresses rank

@@ -17,8 +17,9 @@ use vswitch_sys::netns::NetNs;
 
 use super::{NetlinkError, collect};
 
-/// Maximum time to wait for the local routes of new addresses, and the polling interval.
+/// Maximum time to wait for the kernel to add the local route of a new IPv6 address.
 const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between checks for the local route of a new IPv6 address.
 const LOCAL_ROUTE_POLL: Duration = Duration::from_millis(1);
 
 /// Applies the IPv6 settings to an interface in the calling thread's network namespace. The interface should be down. Does

@@ -14,8 +14,9 @@ use vswitch_sys::netns::NetNs;
 /// Length of `struct nlmsghdr` and `struct ifinfomsg`. The attributes after them are not read.
 const MESSAGE_BYTES: usize = 32;
 
-/// Maximum number of messages read in one batch, and the pause after a batch that exceeds this limit.
+/// Maximum number of netlink messages read in one batch.
 const MESSAGES_MAX: usize = 1024;
+/// Time to wait before reading again when more than `MESSAGES_MAX` messages were queued.
 const FLOOD_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// Reports when an interface is brought up or down. The watch keeps the interface's network namespace alive.
@@ -50,7 +51,8 @@ impl LinkWatch {
             let (newest, has_lost_messages) = self.drain()?;
             guard.clear_ready();
             if has_lost_messages {
-                // A container that floods the socket must not occupy a thread of the runtime.
+                // Pause, so that a container that floods the netlink socket with notifications cannot monopolize a runtime
+                // thread.
                 tokio::time::sleep(FLOOD_PAUSE).await;
                 self.request_state()?;
             } else if let Some(is_up) = newest.filter(|_| newest != self.reported) {

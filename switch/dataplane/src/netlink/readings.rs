@@ -1,4 +1,4 @@
-//! Reads the runtime status of container interfaces: values that change without any change to the daemon's state.
+//! Reads the carrier state and drop counts of container interfaces. These values change independently of the daemon's state.
 
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 

@@ -47,7 +47,7 @@ pub(super) struct Delivery<'a> {
 }
 
 impl<'a> Delivery<'a> {
-    /// Forwards a frame from a port and returns the cost.
+    /// Forwards a frame from a port and returns its processing cost.
     pub(super) fn forward_raw(&mut self, port: PortId, cell: &PortCell, raw: RawFrame<'_>) -> Cost {
         let cost = match Frame::parse(raw.bytes()) {
             Ok(frame) => {
@@ -70,7 +70,7 @@ impl<'a> Delivery<'a> {
         self.tx.output.note(reason, DropPlace::From(port), raw.frame());
     }
 
-    /// Forwards a frame and returns the cost.
+    /// Forwards a frame and returns its processing cost.
     pub(super) fn forward(&mut self, inbound: &Inbound<'_>) -> Cost {
         let decision = self.decide(inbound.frame, inbound.ingress);
         self.execute(&decision, inbound)
@@ -86,7 +86,7 @@ impl<'a> Delivery<'a> {
         decision
     }
 
-    /// Executes the forwarding decision for a frame and returns the cost.
+    /// Executes the forwarding decision for a frame and returns its processing cost.
     pub(super) fn execute(&mut self, decision: &Decision<'_>, inbound: &Inbound<'_>) -> Cost {
         let &Decision { entry, verdict, rewrite, .. } = decision;
         if let Some(rewrite) = rewrite {
@@ -164,7 +164,7 @@ impl<'a> Delivery<'a> {
     fn leave(&self, inbound: &Inbound<'_>, taken: Option<Result<Cost, DropReason>>) -> Cost {
         match taken {
             Some(Ok(cost)) => cost,
-            // The gateway may have replied with an error, and that cost is charged to the sender.
+            // The NAT gateway may have sent an ICMP error. Charge that work to the sender too.
             Some(Err(reason)) => self.drop(inbound, reason) + self.uplink.last_cost(),
             None => self.drop(inbound, DropReason::UnknownPort),
         }

@@ -33,7 +33,7 @@ impl std::fmt::Display for EngineKind {
     }
 }
 
-/// An input that a worker reads from.
+/// An input that a worker reads from: a port's TAP device, a VXLAN socket or the NAT gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Source {
     Port(PortId),
@@ -48,7 +48,7 @@ pub(super) enum Source {
 pub(super) struct RoundResult {
     /// Whether a [`Wake`] interrupted the wait.
     pub(super) is_woken: bool,
-    /// Whether any source had data to read.
+    /// Whether any TAP device or socket had data to read.
     pub(super) has_moved: bool,
 }
 
@@ -134,8 +134,8 @@ impl Engine {
         })
     }
 
-    /// Creates an epoll engine with the same sources, as a fallback for io_uring. Returns `None` if this is already an epoll
-    /// engine.
+    /// Creates an epoll engine that reads the same descriptors as this io_uring engine, for use as a fallback. Returns `None` if
+    /// this is already an epoll engine.
     pub(super) fn epoll_replacement(&self, burst_frames: usize, wake: Wake) -> Option<io::Result<Engine>> {
         let Engine::Uring(uring) = self else { return None };
         let read_all = || {
@@ -163,7 +163,7 @@ impl Engine {
         }
     }
 
-    /// Adds a source, which the engine reads through this descriptor.
+    /// Starts reading a TAP device, a VXLAN socket or the NAT gateway through the descriptor `fd`.
     pub(super) fn start_reading(&mut self, source: Source, fd: &SharedFd) -> io::Result<()> {
         match self {
             Engine::Epoll(epoll) => epoll.start_reading(source, fd),
@@ -171,7 +171,7 @@ impl Engine {
         }
     }
 
-    /// Removes a source, if present, and releases the engine's reference to its descriptor.
+    /// Stops reading an input and releases the engine's reference to its descriptor. Does nothing if the input is not registered.
     pub(super) fn stop_reading(&mut self, source: Source, pipeline: &mut Pipeline) -> io::Result<()> {
         match self {
             Engine::Epoll(epoll) => {

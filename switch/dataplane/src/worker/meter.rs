@@ -13,8 +13,8 @@ const NS_PER_S: u64 = 1_000_000_000;
 /// Special rate value for a meter that drops everything.
 const CLOSED: u64 = u64::MAX;
 
-/// Divisor that gives the minimum burst size from the rate: a quarter of a second at the full rate. With a smaller burst, TCP
-/// stays below the configured rate, because it pauses for 200 ms after a loss and cannot catch up later.
+/// The minimum burst size is the traffic of `1 / BURST_PARTS` seconds at the configured rate. With a smaller burst, TCP stays
+/// below that rate, because it pauses for 200 ms after a loss and cannot catch up later.
 const BURST_PARTS: u64 = 4;
 
 /// The rate limiter for one direction of a port.
@@ -22,7 +22,7 @@ const BURST_PARTS: u64 = 4;
 pub(super) struct Meter {
     /// Rate limit in bits per second, or 0 for no limit.
     bits_per_s: AtomicU64,
-    /// Maximum time by which the schedule may run ahead of the clock. This is the burst size expressed as a time.
+    /// The burst size, expressed as a time: the maximum by which `schedule_ns` may run ahead of the clock.
     ahead_max_ns: AtomicU64,
     began: Instant,
     /// Time, relative to `began`, at which all admitted frames would have been sent at the configured rate.

@@ -111,7 +111,7 @@ impl PortLink {
         }
     }
 
-    /// Returns the drop reason for a frame that a meter rejected.
+    /// Returns the drop reason for a frame that the port's rate limiter rejected.
     pub(super) fn refusal(&self) -> DropReason {
         if self.is_down() { DropReason::LinkDown } else { DropReason::RateLimit }
     }
@@ -217,8 +217,8 @@ impl Output {
         Cost::written(bytes)
     }
 
-    /// Returns the port's link if a frame of this length may be written to it. Counts a drop and returns `None` if the port has
-    /// no device or the frame exceeds the rate limit.
+    /// Returns the port's TAP and counters if a frame of this length may be written to the port. Counts a drop and returns `None`
+    /// if the port has no device or the frame exceeds the rate limit.
     fn admit(&self, to: PortId, bytes: usize, frame: Remains<'_>) -> Option<&PortLink> {
         let Some(link) = self.links.get(&to) else {
             self.not_sent(to, None, DropReason::TapGone, frame);

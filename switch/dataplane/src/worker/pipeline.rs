@@ -34,7 +34,7 @@ pub(super) struct Pipeline {
     reply: Box<[u8]>,
     restored: Vec<u8>,
     batch: Batch,
-    /// Admission state of the underlay receivers that this worker reads, indexed by receiver.
+    /// Overload control for each VXLAN socket that this worker reads, indexed like the underlay's receiving sockets.
     admissions: Vec<TunnelAdmission>,
     pub(super) uplink: Uplink,
     pub(super) impairments: Impairments,
@@ -42,11 +42,11 @@ pub(super) struct Pipeline {
     on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
 }
 
-/// Whether a source may have more data to read.
+/// Whether a TAP device or socket may have more data to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Readiness {
     Ready,
-    /// The source is empty. New data will trigger a new event.
+    /// All data has been read. New data will trigger a new event.
     Drained,
 }
 
@@ -95,7 +95,7 @@ impl Pipeline {
         })
     }
 
-    /// Starts the next round, which replenishes the budget of every source.
+    /// Starts the next scheduling round, which replenishes the budget of every port and VXLAN socket.
     pub(super) fn begin_round(&mut self) {
         self.round += 1;
     }
@@ -110,13 +110,13 @@ impl Pipeline {
         self.forwarder.prefetch(self.tables.load(), frames);
     }
 
-    /// Reads and forwards one batch from an underlay receiver. The batch is sized to cost about one round's budget. A receiver
-    /// that is over budget is not read.
+    /// Reads one batch of datagrams from a VXLAN socket and forwards their frames. The batch size is chosen to use about one
+    /// round's budget. A socket that is over budget is not read.
     pub(super) fn receive(&mut self, index: usize) -> Readiness {
         let Some(underlay) = self.output.underlay() else { return Readiness::Drained };
         let Some(receiver) = underlay.receivers().get(index) else { return Readiness::Drained };
         if self.admissions.len() <= index {
-            // An underlay has only a few receivers, so this allocation is small and rare.
+            // An underlay has only a few receiving sockets, so this allocation is small and rare.
             self.admissions.resize_with(index + 1, TunnelAdmission::default);
         }
         let admission = &mut self.admissions[index];
@@ -211,8 +211,8 @@ impl Pipeline {
         uplink.serve(&tx, round)
     }
 
-    /// Finishes a round. Forwards the impaired frames that are due, and runs the NAT gateway's deferred work, such as sending one
-    /// ACK for many segments.
+    /// Finishes a round. Forwards the delayed frames of impaired links that are due, and runs the NAT gateway's deferred work,
+    /// such as sending one ACK for many segments.
     pub(super) fn end_round(&mut self) -> Readiness {
         let released = if self.impairments.are_none() { Readiness::Drained } else { self.release() };
         self.uplink.end_reading();

@@ -27,7 +27,7 @@ pub(super) struct PortInput<'a> {
 }
 
 impl PortInput<'_> {
-    /// Forwards one frame and returns the cost.
+    /// Forwards one frame and returns its processing cost.
     pub(super) fn forward(&mut self, raw: RawFrame<'_>) -> Cost {
         if self.port.0 >= FIRST_TUNNEL_TAP {
             return self.forward_tunneled(raw.bytes());
@@ -78,7 +78,7 @@ impl PortInput<'_> {
         Cost::READ + self.delivery.forward(&Inbound { frame: &frame, ingress, cell: None, form })
     }
 
-    /// Counts a deferral, which means that the port has used up its budget for this round.
+    /// Counts that the worker postponed reading the port because the port used up its budget for this round.
     pub(super) fn defer(&self) {
         self.cell.add(PortCounter::RxDeferred, 1);
     }

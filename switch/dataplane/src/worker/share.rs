@@ -26,7 +26,7 @@ const DATAGRAM: u64 = 2048;
 /// Cost of generating a gateway reply.
 const ANSWER: u64 = 8192;
 
-/// A source's budget per round: the cost of forwarding 128 frames of 1,500 bytes between two ports.
+/// Budget of one port or VXLAN socket per round. It equals the cost of forwarding 128 frames of 1,500 bytes between two ports.
 pub(super) const QUANTUM: u64 = 128 * (FRAME + OUTPUT + 1500);
 
 /// The cost of processing a frame.
@@ -85,7 +85,8 @@ impl AddAssign for Cost {
     }
 }
 
-/// The budget of one source. It records the round of its last update, and is credited lazily for the rounds since then.
+/// The processing budget of one port or VXLAN socket. The budget for elapsed rounds is added when the account is next used,
+/// rather than in every round.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Account {
     balance: i64,

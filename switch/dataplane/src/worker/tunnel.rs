@@ -78,8 +78,9 @@ impl TunnelInput<'_> {
         self.cost
     }
 
-    /// Drops a rejected message, except for any admitted datagrams in it from other senders. The kernel coalesces datagrams by
-    /// their outer flow, so one message can contain datagrams from several containers.
+    /// Drops a received message that overload control rejected. The kernel coalesces datagrams by their outer flow, so the
+    /// message can contain datagrams from several containers. Datagrams from a different container than the first are checked
+    /// individually, and are forwarded if `admits` accepts them.
     fn spare(&mut self, message: &Message, admits: &mut impl FnMut(&Message, &[u8]) -> bool) {
         let sender = |range: &Range<usize>| {
             let bytes = &self.batch.buffer()[range.clone()];

@@ -32,11 +32,12 @@ const SLOTS: usize = 64;
 
 const WHOLE: u64 = 1 << 16;
 
-/// Maximum backlog, in cost units, before drops begin when only one container is sending. Earlier drops would reduce its
-/// throughput without helping anyone else.
+/// Socket backlog, in cost units, above which the worker drops packets when only one container is sending. Dropping earlier would
+/// reduce that container's throughput without helping any other.
 const BACKLOG: u64 = 16 * QUANTUM;
 
-/// Maximum backlog before drops begin when several containers are sending. It is lower because the backlog delays all of them.
+/// Socket backlog, in cost units, above which the worker drops packets when several containers are sending. It is lower than
+/// `BACKLOG` because the backlog delays all of them.
 const BACKLOG_SHARED: u64 = 6 * QUANTUM;
 
 /// Maximum value of [`TunnelAdmission::parts`].
@@ -45,15 +46,16 @@ const PARTS_MAX: u64 = 64;
 /// Approximate kernel memory overhead per message, in bytes.
 const MESSAGE_BYTES: u64 = 512;
 
-/// Number of backlogged batches after which the hash key changes. This is at most one second of overload.
+/// Number of batches read from a backlogged socket before the sketches get a new hash key. This takes at most one second of
+/// overload.
 const KEY_BATCHES: u32 = 4096;
 
-/// The admission state of one receiver.
+/// Overload control for one VXLAN socket. It tracks the socket's budget and backlog, and decides which packets to drop.
 pub(super) struct TunnelAdmission {
     account: Account,
-    /// Number of messages that cost about one round's budget.
+    /// Number of messages to read at once, chosen so that forwarding them uses about one round's budget.
     messages: usize,
-    /// One in `parts` of all traffic is forwarded. The value is 1 when there is no overload.
+    /// The worker forwards `1 / parts` of the received traffic. The value is 1 when there is no overload.
     parts: u64,
     /// The most recently measured backlog, in cost units.
     backlog: u64,
@@ -150,14 +152,15 @@ impl TunnelAdmission {
             || self.origins.thin_out(origin, weight(message.datagrams().count(), bytes))
     }
 
-    /// Charges the cost of `messages` messages. Returns true if this takes the receiver over budget.
+    /// Charges the socket's budget for forwarding `messages` messages. Returns true if this takes the socket over budget.
     pub(super) fn charge(&mut self, cost: Cost, messages: usize, round: u64) -> bool {
         let each = (cost.units / messages.max(1) as u64).max(1);
         self.messages = (QUANTUM / each).clamp(1, BATCH_MESSAGES as u64) as usize;
         self.account.charge(cost, round)
     }
 
-    /// Returns a message's sketch slots: first for its origin (network and tunnel endpoint), then for its sending container.
+    /// Returns the count-min sketch slots for a message: first those of its network and tunnel endpoint, then those of the
+    /// container that sent it.
     fn slots(&self, vtep: IpAddr, bytes: &[u8]) -> (SketchSlots, SketchSlots) {
         let vni = bytes.get(4..7).unwrap_or_default();
         let sender = bytes.get(vxlan::HEADER_BYTES..).and_then(Ethernet::new).map(|inner| inner.source().0);
@@ -172,7 +175,7 @@ type SketchSlots = [usize; ROWS];
 
 const ROWS: usize = 2;
 
-/// Derives both slots from independent bits of a hash.
+/// Derives a sender's slot in each of the two sketch rows from independent bits of its hash.
 fn place(hash: u64) -> SketchSlots {
     [hash as usize % SLOTS, (hash >> 32) as usize % SLOTS]
 }
@@ -228,8 +231,8 @@ fn weight(datagrams: usize, bytes: &[u8]) -> u64 {
 #[derive(Debug)]
 struct SketchRow {
     arrivals: [u64; SLOTS],
-    /// Threshold up to which a sender counts as light and is not throttled. Throttling all senders to it would halve the total
-    /// traffic.
+    /// A sender whose recent traffic is at most this value is never throttled. The value is chosen so that capping every sender
+    /// at it would halve the total traffic.
     light: u64,
     /// Threshold to which heavy senders are throttled.
     level: u64,
@@ -274,8 +277,8 @@ impl SketchRow {
     }
 }
 
-/// Returns the cap that reduces the sum of `arrivals` to `target` when it is applied to every value (max-min fairness). Returns
-/// `u64::MAX` if the sum is already within `target`.
+/// Computes a max-min fair limit: if each value in `arrivals` is capped at this limit, the values add up to `target`. Returns
+/// `u64::MAX` if their sum is already within `target`.
 fn level(arrivals: &[u64; SLOTS], target: u64) -> u64 {
     let mut level = 0;
     // Every iteration except the last finds at least one more value below the cap, so the loop is bounded.

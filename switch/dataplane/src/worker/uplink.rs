@@ -91,7 +91,7 @@ const FLOWS_MAX: usize = 65_536;
 /// microseconds.
 const CLOSED_AT_ONCE: usize = 64;
 
-/// Divisor of the process's file descriptor limit. The flows of all workers together may use `1 / DESCRIPTORS_PART` of the limit.
+/// The flows of all workers together may use `1 / DESCRIPTORS_PART` of the process's file descriptor limit.
 const DESCRIPTORS_PART: u64 = 2;
 
 new_key_type! {
@@ -105,7 +105,7 @@ pub(super) struct FlowTuple {
     pub(super) port: PortId,
     pub(super) protocol: u8,
     pub(super) container: SocketAddr,
-    /// The remote address, or `None` for a mapping that serves all remote addresses.
+    /// The remote address, or `None` for an endpoint-independent NAT mapping, which is used for all remote addresses.
     pub(super) remote: Option<SocketAddr>,
 }
 
@@ -138,7 +138,7 @@ pub struct FlowInfo {
     /// IP protocol number.
     pub protocol: u8,
     pub container: SocketAddr,
-    /// The remote address, or `None` for a mapping that serves all remote addresses.
+    /// The remote address, or `None` for an endpoint-independent NAT mapping, which is used for all remote addresses.
     pub remote: Option<SocketAddr>,
     /// Local address of the host socket.
     pub host: Option<SocketAddr>,
@@ -177,7 +177,7 @@ pub(super) struct Io {
     accepted: Vec<AcceptedConnection>,
     /// Buffer for one frame with its virtio-net header.
     pub(super) room: Box<[u8]>,
-    /// Cost accumulated during the current call.
+    /// Processing cost accumulated during the current call into the NAT gateway.
     pub(super) cost: Cost,
     receive_buffer: ReceiveBuffer,
     send_batch: SendBatch,
@@ -202,10 +202,10 @@ pub(super) struct Io {
     hairpins: Arc<HairpinTable>,
     /// The forwarding database, which also tracks the clients that connect through other nodes.
     fdb: Arc<Fdb>,
-    /// Checks that a container accepts a client before the host does. `None` until a TCP port is published, or if the daemon
-    /// lacks the privileges.
+    /// Holds client SYNs to published TCP ports until the container has accepted a probe connection. `None` until a TCP port is
+    /// published, or if the daemon lacks the privileges.
     screener: Option<Screener>,
-    /// Whether held SYNs may be waiting in the screener's queue.
+    /// Whether SYNs that the filters of listening sockets have intercepted may be waiting for `screener` to handle them.
     has_held_syns: bool,
     raw_sender: Option<PacketSender>,
     /// Allocator of local host ports for container flows.
@@ -275,7 +275,8 @@ pub(super) struct Uplink {
     keys: Map<FlowTuple, FlowKey>,
     /// Number of flows of each container.
     counts: Map<PortId, u32>,
-    /// Address claims for inbound connections to containers that can also have clients through other nodes.
+    /// Client addresses reserved for inbound connections. The reservation prevents a client that connects through another node
+    /// from appearing to the container with the same address and port.
     claims: Map<FlowTuple, ClientClaim>,
     mappings: Mappings,
     fragments: Reassembler,
@@ -360,7 +361,7 @@ impl Uplink {
         &self.descriptor
     }
 
-    /// Returns the table of local containers that are connected to this host's published ports.
+    /// Returns the table of hairpin connections, in which a local container connects to a port published on this host.
     pub(super) fn hairpins(&self) -> &HairpinTable {
         &self.io.hairpins
     }
@@ -748,7 +749,9 @@ impl Uplink {
     }
 }
 
-/// Epoll tokens for the timer and for the two queues of client SYNs. They never collide with a flow key.
+/// Epoll token of the NAT gateway's timer. Flow keys never collide with this token or the two below.
 const TIMER: u64 = 0;
+/// Epoll token of the queue of client SYNs that are eligible for kernel NAT.
 const FIRST_PACKETS: u64 = 1;
+/// Epoll token of the queue of client SYNs that are held while the container is probed.
 const HELD_SYNS: u64 = 2;

@@ -100,7 +100,7 @@ impl WorkerLoop {
         let polled = Arc::clone(self.pipeline.uplink.descriptor());
         let start = self.engine.start().and_then(|()| self.engine.start_reading(Source::Uplink, &polled));
         let has_started = start.is_ok();
-        // If the receiver was dropped, the inbox's sender was dropped too, and the worker will exit.
+        // If nobody is waiting for the result, the command channel is closed too, and the worker will exit.
         let _ = started.try_send(start);
         if has_started {
             self.serve_on();
@@ -141,7 +141,7 @@ impl WorkerLoop {
                 return Ok(());
             }
             if polls && !round.has_moved {
-                // The thread that sends the next frame may be waiting for this processor.
+                // Yield, because the thread that sends the next frame may be waiting for this CPU.
                 thread::yield_now();
             }
             if !self.poll.is_zero() && (round.has_moved || !polls) {
@@ -221,8 +221,8 @@ impl WorkerLoop {
         stopped
     }
 
-    /// Replaces the underlay. Worker `i` of `n` reads receivers `i`, `i + n`, and so on. Packets still queued in the old
-    /// receivers are lost.
+    /// Replaces the underlay. Worker `i` of `n` reads the VXLAN sockets `i`, `i + n`, and so on. Packets still queued in the old
+    /// sockets are lost.
     fn set_underlay(&mut self, underlay: Option<Arc<Underlay>>) -> io::Result<()> {
         let before = self.pipeline.output.underlay().map_or(0, |before| before.receivers().len());
         for index in (0..before).skip(self.index).step_by(self.workers) {

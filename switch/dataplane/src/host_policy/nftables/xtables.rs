@@ -8,7 +8,7 @@ use super::super::ruleset::{Field, Step, Verdict};
 const PER_FLOW: &str = "addrtype ah cgroup connmark devgroup dscp esp frag hl icmp icmp6 iprange ipv6header mac mark \
     multiport owner physdev pkttype policy rpfilter rt sctp socket tcpmss tos ttl udp";
 
-/// Decodes a match. `info` is its structure from include/uapi/linux/netfilter/xt_*.h.
+/// Decodes an iptables match extension. `info` is its structure from include/uapi/linux/netfilter/xt_*.h.
 pub(super) fn of_match(name: &str, revision: Option<u32>, info: &[u8]) -> Vec<Step> {
     let uses_conntrack = name == "state" || name.starts_with("conn");
     let decoded = match name {
@@ -25,7 +25,7 @@ pub(super) fn of_match(name: &str, revision: Option<u32>, info: &[u8]) -> Vec<St
     uses_conntrack.then_some(Step::Conntrack).into_iter().chain(steps).collect()
 }
 
-/// Decodes a target. Returns `None` if the target has no effect on the packet.
+/// Decodes an iptables target. Returns `None` if the target has no effect on the packet.
 pub(super) fn of_target(name: &str) -> Option<Step> {
     match name {
         "LOG" | "NFLOG" => None,
@@ -64,6 +64,6 @@ fn tcp(info: &[u8]) -> Option<Vec<Step>> {
         is_inverted,
     };
     let flags = test(Field::TcpFlags, mask, value, inverted & FLAGS_INVERTED != 0);
-    // The last step represents the port match.
+    // `Step::PerFlow` stands for the match on TCP ports, which is the same for all packets of a flow.
     Some(vec![test(Field::Protocol, u8::MAX, PROTOCOL_TCP, false), flags, Step::PerFlow])
 }

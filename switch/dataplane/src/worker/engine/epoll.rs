@@ -17,13 +17,13 @@ use super::{RoundResult, Source, Wake};
 use vswitch_datapath::frame;
 use vswitch_sys::ring::SharedFd;
 
-/// Token of the [`Wake`]. It is higher than all source tokens.
+/// Epoll token of the [`Wake`] eventfd. It is higher than all other tokens.
 const WAKE: Token = Token(usize::MAX);
 
-/// Token of the first underlay receiver. Ports use their port numbers as tokens, which are all lower.
+/// Epoll token of the first VXLAN socket. TAP devices use their switch port numbers as tokens, which are all lower.
 const RECEIVERS: usize = 1 << 32;
 
-/// Token of the NAT gateway. It is higher than all receiver tokens.
+/// Epoll token of the NAT gateway. It is higher than the tokens of all VXLAN sockets.
 const UPLINK: usize = usize::MAX - 1;
 
 /// Maximum number of events per `epoll_wait`.
@@ -53,19 +53,19 @@ pub(in crate::worker) struct EpollEngine {
     events: Events,
     wake: Wake,
     sources: HashMap<Source, SourceState>,
-    /// Sources that may have data to read, without duplicates.
+    /// Queue of the inputs that may have data to read. Each input appears at most once.
     ready: VecDeque<Source>,
     burst_frames: usize,
     /// Buffer for one frame, plus one extra byte to detect oversized frames.
     buffer: Box<[u8]>,
 }
 
-/// State of a source.
+/// The engine's state for one input: a TAP device, a VXLAN socket or the NAT gateway.
 struct SourceState {
     fd: SharedFd,
-    /// The source's time budget. Used only for ports.
+    /// The input's share of the worker's time. Used only for TAP devices.
     account: Account,
-    /// Whether the source is in the `ready` queue.
+    /// Whether the input is in the `ready` queue.
     is_ready: bool,
 }
 
@@ -120,7 +120,7 @@ impl EpollEngine {
         Ok(RoundResult { is_woken, has_moved })
     }
 
-    /// Marks the sources with events as ready. Returns whether the worker was woken.
+    /// Adds each input that has an epoll event to the ready queue. Returns whether the worker's eventfd was signaled.
     fn note_events(&mut self, pipeline: &Pipeline) -> bool {
         let mut is_woken = false;
         let events = std::mem::replace(&mut self.events, Events::with_capacity(0));
@@ -156,7 +156,7 @@ impl EpollEngine {
         }
     }
 
-    /// Removes a source. Returns false if this worker was not reading it.
+    /// Removes an input from the epoll set. Returns false if this worker was not reading it.
     pub(super) fn stop_reading(&mut self, source: Source) -> bool {
         let Some(reading) = self.sources.remove(&source) else { return false };
         if reading.is_ready {
@@ -176,7 +176,7 @@ impl EpollEngine {
         }
     }
 
-    /// Reads one burst from each source that is ready now.
+    /// Reads one burst from each input that is currently in the ready queue.
     fn serve_ready(&mut self, pipeline: &mut Pipeline) {
         for _ in 0..self.ready.len() {
             let Some(source) = self.ready.pop_front() else { return };

@@ -54,10 +54,10 @@ const BUFFER_BYTES: u32 = frame::BUFFER_BYTES as u32 + 1;
 /// Number of completions handled as a group, so that the table entries for their frames can be prefetched together.
 const PREFETCHED: usize = 16;
 
-/// Key of the poll request for the [`Wake`]. Underlay receivers use lower keys.
+/// Key that identifies the io_uring poll request for the [`Wake`] eventfd. The VXLAN sockets use lower keys.
 const WAKE: u32 = u32::MAX;
 
-/// Key of the poll request for the NAT gateway.
+/// Key that identifies the io_uring poll request for the NAT gateway.
 const UPLINK: u32 = u32::MAX - 1;
 
 /// Maximum number of attempts to cancel a request. The first attempt succeeds unless the request is executing at that moment.
@@ -77,33 +77,34 @@ pub(in crate::worker) struct UringEngine {
 
 #[derive(Default)]
 struct Sources {
-    /// All sources that this worker reads, with their descriptors.
+    /// The inputs that this worker reads (TAP devices, VXLAN sockets and the NAT gateway), with their descriptors.
     own: HashMap<Source, SharedFd>,
     ports: Map<PortId, PortState>,
     /// Ports that exceeded their budget in this round and whose reads must be canceled.
     indebted: Vec<PortId>,
-    /// Sources in `own` whose requests have ended and must be restarted.
+    /// Inputs whose multishot read or poll request has terminated and must be resubmitted.
     idle: Vec<EndedRequest>,
-    /// Number of requests that have ended.
+    /// Total number of multishot requests that have terminated.
     ended: u64,
     /// Number of reads that found no buffer in this round.
     shortages: u32,
-    /// Polled sources that may have data to read, without duplicates.
+    /// Queue of the polled inputs (VXLAN sockets and the NAT gateway) that may have data to read. Each appears at most once.
     ready: VecDeque<Source>,
 }
 
-/// State of a port.
+/// The engine's state for reading one port's TAP device.
 struct PortState {
     /// Number of frames that the port's current read request has delivered.
     frames: u32,
     account: Account,
 }
 
-/// A request that has ended and will be restarted. Requests are restarted in ascending sort order.
+/// A multishot io_uring request that has terminated and must be resubmitted. Requests that delivered the fewest frames sort first
+/// and are resubmitted first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct EndedRequest {
     frames: u32,
-    /// Sequence number among all ended requests.
+    /// Position in the order in which the requests terminated.
     order: u64,
     source: Source,
 }
@@ -165,7 +166,8 @@ impl UringEngine {
         }
     }
 
-    /// Restarts requests that have ended. Skips reads for which no buffer is available or whose port is over budget.
+    /// Resubmits the multishot requests that have terminated. A read is postponed if no buffer is available or its port is over
+    /// budget.
     fn renew(&mut self, round: u64) -> io::Result<()> {
         self.ring.provide_at_least(self.sources.idle.len());
         let mut left = self.ring.provided_buffers();
@@ -200,7 +202,7 @@ impl UringEngine {
         result
     }
 
-    /// Handles all completions.
+    /// Processes all entries in the io_uring completion queue.
     fn complete(&mut self, pipeline: &mut Pipeline) -> io::Result<RoundResult> {
         let UringEngine { ring, wake, wake_fd, sources } = self;
         let now = Instant::now();
@@ -245,7 +247,7 @@ impl UringEngine {
         rearmed.map(|()| round)
     }
 
-    /// Serves each polled source that is ready, up to its budget for this round.
+    /// Reads from the VXLAN sockets and the NAT gateway if they are ready, each up to its budget for this round.
     fn receive(&mut self, pipeline: &mut Pipeline) {
         for _ in 0..self.sources.ready.len() {
             let Some(source) = self.sources.ready.pop_front() else { return };
@@ -272,7 +274,7 @@ impl UringEngine {
 
     /// See [`Engine::stop_reading`](super::Engine::stop_reading).
     pub(super) fn stop_reading(&mut self, source: Source, pipeline: &mut Pipeline) -> io::Result<()> {
-        // If the request cannot be canceled, remove the source anyway and ignore its later completions.
+        // If the io_uring request cannot be canceled, unregister the input anyway and ignore its later completions.
         self.cancel(source, pipeline).inspect_err(|_| self.sources.forget(source))?;
         self.settle(pipeline)
     }
@@ -310,7 +312,7 @@ impl UringEngine {
         Err(io::Error::other("writes to TAP devices did not complete"))
     }
 
-    /// Iterates over all sources that the engine reads.
+    /// Iterates over all inputs that the engine reads, with their descriptors.
     pub(super) fn sources(&self) -> impl Iterator<Item = (Source, &SharedFd)> {
         self.sources.own.iter().map(|(source, fd)| (*source, fd))
     }
@@ -327,7 +329,7 @@ impl UringEngine {
     }
 }
 
-/// Starts the request that reads a source.
+/// Queues the io_uring request for an input: a read for a TAP device, or a poll for a VXLAN socket or the NAT gateway.
 fn request(ring: &Ring, source: Source, fd: &SharedFd) -> io::Result<()> {
     match source {
         Source::Port(port) => ring.read(fd, port.0),
@@ -423,7 +425,7 @@ impl Sources {
         }
     }
 
-    /// Queues a source for a new request.
+    /// Records that an input's io_uring request has terminated, so that it is resubmitted.
     fn note_ended(&mut self, source: Source) {
         let frames = match source {
             Source::Port(port) => {
@@ -435,7 +437,7 @@ impl Sources {
         self.ended += 1;
     }
 
-    /// Removes a source.
+    /// Removes all of the engine's state for an input.
     fn forget(&mut self, source: Source) {
         self.own.remove(&source);
         if let Source::Port(port) = source {
@@ -443,7 +445,7 @@ impl Sources {
         }
     }
 
-    /// Removes a source if it has no active request. Returns false if a request is still active.
+    /// Unregisters an input if it has no active io_uring request. Returns false if a request is still active.
     fn forget_ended(&mut self, source: Source) -> bool {
         let was_idle = self.idle.len();
         self.idle.retain(|ended| ended.source != source);

@@ -23,8 +23,8 @@ const DISPLACED_AT_ONCE: usize = 8;
 /// Cached candidates for eviction.
 #[derive(Debug, Default)]
 pub(super) struct Displaceable {
-    /// Candidates from the last search, with the next one to evict at the end. The map key is the container that was searched, or
-    /// `None` for a search of all containers.
+    /// Eviction candidates from the last search, keyed by the container that was searched, or by `None` for a search of all
+    /// containers. The last flow in each list is evicted first.
     keys: Map<Option<PortId>, Vec<FlowKey>>,
     /// For each container, the last time that a search found no candidate.
     exhausted: Map<PortId, Instant>,
@@ -48,7 +48,8 @@ impl Uplink {
 
     fn has_room(&self, port: PortId) -> bool {
         let count = self.counts.get(&port).copied().unwrap_or(0);
-        // A container may not have more flows than remain available to the others.
+        // A container gets another flow only while it has fewer flows than the worker has left. This keeps capacity for other
+        // containers.
         let left = self.flows_max.saturating_sub(self.flows.len());
         count < FLOWS_PER_PORT_MAX && (count as usize) < left
     }
@@ -88,8 +89,8 @@ impl Uplink {
         count > 0
     }
 
-    /// Finds candidates for eviction, with the next one to evict at the end. Returns all closed connections, or some idle
-    /// connections if none are closed.
+    /// Lists the connections that may be evicted, in reverse order of eviction. The list holds all closed connections or, if
+    /// there are none, a few idle connections.
     fn find_displaceable(&self, of: Option<PortId>, now: Instant) -> Vec<FlowKey> {
         let found = self.flows.iter().filter_map(|(key, flow)| {
             let is_wanted = of.is_none_or(|port| flow.tuple().port == port);

@@ -32,8 +32,9 @@ use vswitch_sys::icmp::{self, EchoSocketKind};
 /// Length of an echo header: type, code, checksum, identifier and sequence number.
 const HEADER_BYTES: usize = 8;
 
-/// ICMP and ICMPv6 types of an echo reply.
+/// ICMP type of an echo reply.
 const REPLY: u8 = 0;
+/// ICMPv6 type of an echo reply.
 const REPLY_V6: u8 = 129;
 
 /// Maps a container's echo identifier and one destination to a host socket.

@@ -59,8 +59,8 @@ impl Flow {
         let add = |socket: BorrowedFd<'_>, events| {
             let mut event = EpollEvent::new(events | EpollFlags::EPOLLET, key.data().as_ffi());
             match epoll.add(socket, event) {
-                // The daemon keeps published sockets open, so epoll can still have an entry for an earlier duplicate with this
-                // descriptor number.
+                // The daemon keeps its own descriptor for each published socket. The epoll set can therefore still contain a
+                // closed duplicate that had the same descriptor number.
                 Err(Errno::EEXIST) => epoll.modify(socket, &mut event),
                 added => added,
             }

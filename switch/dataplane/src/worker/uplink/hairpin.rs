@@ -120,8 +120,8 @@ impl HairpinTable {
         self.guard(HairpinEntry::Socket(socket, client))
     }
 
-    /// Returns the local container that a client of a published TCP port belongs to, if any. `host` returns the address that the
-    /// client connected to.
+    /// Returns the local container behind a connection to a published TCP port, or `None` if the client is not a local container.
+    /// `host` returns the address that the client connected to.
     pub(super) fn client(
         &self,
         tx: &TxContext<'_>,

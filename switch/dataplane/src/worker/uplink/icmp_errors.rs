@@ -1,5 +1,5 @@
-//! ICMP errors in the NAT gateway. It sends errors to containers, both its own and those from external hosts, and forwards errors
-//! from containers to external hosts.
+//! ICMP error handling in the NAT gateway. The gateway sends its own errors to containers, and relays errors between containers
+//! and external hosts in both directions.
 
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
@@ -139,7 +139,8 @@ fn take_of_tcp(
 pub(super) fn relayed(failure: &Failure) -> Option<Problem> {
     const PARAMETER_PROBLEM_V4: u8 = 12;
     let report = failure.report?;
-    // The kernel shifts the pointer out of the top byte (icmp_unreach in net/ipv4/icmp.c), so shift it back.
+    // The kernel reports the pointer field of a Parameter Problem message in the low byte (icmp_unreach in net/ipv4/icmp.c). Move
+    // it back to the top byte.
     let is_pointer = report.kind == PARAMETER_PROBLEM_V4;
     let rest = if is_pointer { failure.info << 24 } else { failure.info };
     Some(Problem::Relayed { kind: report.kind, code: report.code, rest })

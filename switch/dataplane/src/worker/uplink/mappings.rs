@@ -20,7 +20,7 @@ const MAPPINGS_PER_PORT_MAX: usize = 2048;
 /// Maximum number of mappings per worker. Each mapping uses a host port, and by default the host has only 28,232 ephemeral ports.
 const MAPPINGS_MAX: usize = 8192;
 
-/// Number of mappings, from the front of the queue, that are compared to find the least recently used one.
+/// Number of NAT mappings at the front of the eviction queue that are searched for the least recently used mapping.
 const CANDIDATES: usize = 32;
 
 /// Idle timeout of a mapping that has received no reply (RFC 4787 section 4.3, RFC 5508 section 3.2).
@@ -123,7 +123,8 @@ struct MappingQueue {
 }
 
 impl Mappings {
-    /// Returns the container that must lose a mapping before `port` can get a new one, or `None` if no limit is reached.
+    /// Returns the container from which a NAT mapping must be evicted before `port` can get a new mapping, or `None` if no limit
+    /// is reached.
     fn debtor(&self, port: PortId) -> Option<PortId> {
         if self.queues.get(&port).is_some_and(|queue| queue.count >= MAPPINGS_PER_PORT_MAX) {
             return Some(port);
@@ -134,7 +135,8 @@ impl Mappings {
 
     fn add(&mut self, port: PortId, key: FlowKey, last_use: impl Fn(FlowKey) -> Option<Instant>) {
         let queue = self.queues.entry(port).or_default();
-        // Check two old keys for each new key, so that the queue stays at most twice as long as necessary.
+        // Each time a key is added, check whether two old keys are stale. This keeps the queue at most twice as long as
+        // necessary.
         for _ in 0..2 {
             if let Some(key) = queue.order.pop_front().filter(|key| last_use(*key).is_some()) {
                 queue.order.push_back(key);

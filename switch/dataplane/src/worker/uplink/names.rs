@@ -71,8 +71,8 @@ impl Resolver {
     pub(super) fn forget(&mut self, key: FlowKey, flow: &Flow) {
         match flow {
             Flow::Lookup(lookup) => {
-                // A finished lookup may still be listening for late responses, while a new lookup for the same question owns this
-                // entry.
+                // Remove the entry only if it refers to this lookup. While a finished lookup waits for late responses, a new
+                // lookup for the same question can replace its entry.
                 if self.lookups.get(&lookup.name) == Some(&key) {
                     self.lookups.remove(&lookup.name);
                 }

@@ -12,8 +12,8 @@ use vswitch_sys::tcp;
 /// Tolerance for the limited precision of the kernel's TCP timestamps, including a safety margin.
 const TOLERANCE: Duration = Duration::from_millis(20);
 
-/// Whether the remote peer has shown the sign of life that `check` requires. For a new check, it starts keepalive probes if
-/// needed.
+/// Whether the remote peer has sent the response that `check` requires, either an acknowledgment or any packet. For a new check,
+/// this starts keepalive probes if needed.
 pub(super) fn has_responded(socket: &TcpStream, check: &PeerCheck, now: Instant) -> io::Result<bool> {
     match check.evidence {
         Evidence::Acknowledgement => {

@@ -34,7 +34,8 @@ const BURST: usize = 16;
 /// Pause after an accept error that is not specific to one connection. The usual cause is too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum number of source addresses to try for a client whose own address and port are already in use.
+/// Maximum number of source address and port pairs to try for a client whose real address and port collide with another
+/// connection to the container.
 const PORTS_TRIED: usize = 32;
 
 /// The listening socket of a published TCP port.
@@ -60,7 +61,8 @@ enum Filter {
 pub(super) struct ClientEnds {
     pub(super) port: PortId,
     pub(super) addresses: TcpAddresses,
-    /// The gateway's address, which replaces the client's address if that is already in use.
+    /// The gateway's address. The container sees it instead of the client's address if another connection already uses the
+    /// client's address and port.
     gateway: Option<IpAddr>,
     /// Whether the container's replies would bypass the gateway and reach the client directly.
     is_direct: bool,
@@ -140,7 +142,8 @@ impl PublishedTcpPort {
 
     /// Removes the socket's filter and unregisters the socket, so that it can be published again.
     pub(super) fn leave(&mut self, io: &mut Io) {
-        // If this fails, the filter stays attached, and the worker passes the filtered SYNs back to the socket.
+        // If this fails, the filter stays attached. Clients can still connect, because the worker reinjects the SYNs that the
+        // filter intercepts.
         let _ = tcp::set_filter(&self.listener, None);
         self.choice.leave(io);
         self.screening.leave(io);
@@ -314,8 +317,8 @@ impl ClientEnds {
         guard.transpose().map_err(|_| DropReason::EgressFlows)
     }
 
-    /// Replaces the client's address with the gateway's address, or tries the next port if it was already replaced. Returns false
-    /// if the network has no gateway.
+    /// Resolves an address collision by using the gateway's address as the client's address. If the gateway's address is already
+    /// being used, moves to the next source port. Returns false if the network has no gateway.
     fn stand_in(&mut self) -> bool {
         let Some(gateway) = self.gateway else { return false };
         self.is_direct = false;

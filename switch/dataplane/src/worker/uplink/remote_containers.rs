@@ -93,7 +93,7 @@ impl Uplink {
         claim.map(Some).ok_or(DropReason::EgressFlows)
     }
 
-    /// Keeps a claim until the flow with this tuple is removed.
+    /// Keeps a client's address reserved until the flow with this tuple is removed.
     pub(super) fn keep_claim(&mut self, tuple: FlowTuple, claim: Option<ClientClaim>) {
         self.claims.extend(claim.map(|claim| (tuple, claim)));
     }

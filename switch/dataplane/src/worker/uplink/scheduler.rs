@@ -205,7 +205,7 @@ impl FlowScheduler {
         at + (TICK - Duration::from_nanos(past as u64))
     }
 
-    /// Removes an expired timer and returns its flow.
+    /// Removes one flow deadline that has passed, and returns the flow's key.
     pub(super) fn next_expired(&mut self, now: Instant) -> Option<FlowKey> {
         let &(at, key) = self.timers.first().filter(|(at, _)| *at <= now)?;
         self.timers.remove(&(at, key));

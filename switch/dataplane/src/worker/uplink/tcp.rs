@@ -290,7 +290,7 @@ impl Io {
         }
     }
 
-    /// Releases what a removed connection counted against its container's limits.
+    /// Subtracts a removed connection from its container's handshake count and buffered bytes.
     pub(super) fn forget(&mut self, flow: &Connection) {
         if flow.is_opening {
             self.settle(flow.tuple.port);
@@ -390,8 +390,8 @@ impl Connection {
         io.reschedule(key, EpollFlags::empty());
     }
 
-    /// Handles a segment from the container, followed by any out-of-order segments that it unblocks. `parts` is the number of
-    /// segments in the GSO frame.
+    /// Handles a TCP segment from the container, and then any buffered out-of-order segments that are now in sequence. `parts` is
+    /// the number of segments in the GSO frame.
     fn take(
         &mut self,
         segment: &Segment,
@@ -620,7 +620,7 @@ impl Connection {
                     self.socket = None;
                 }
                 Action::End { aborts } => {
-                    // If the socket is kept, dropping the flow resets the connection.
+                    // To abort, keep the socket in the flow, because dropping a flow with an open socket sends a reset.
                     self.socket = self.socket.take().filter(|_| aborts);
                     return After::End;
                 }

@@ -56,9 +56,9 @@ pub(super) use rules::CheckedRules;
 pub(super) use translator::Translator;
 pub(super) use uplink_routes::UplinkRoute;
 
-/// Delay before the first check of a new connection, and the maximum interval between checks. The interval grows with the
-/// connection's age.
+/// Delay before the first periodic check of a new connection.
 const FIRST_LOOK: Duration = Duration::from_millis(10);
+/// Maximum interval between periodic checks of a connection. The interval grows with the connection's age.
 const LOOK_MAX: Duration = Duration::from_secs(10);
 
 /// Minimum connection age at which a repeated SYN counts as a retransmission. Containers retransmit after one second, so an
@@ -100,7 +100,7 @@ pub(in super::super) struct TranslatedFlow {
     /// Traffic sent by the container and by the remote peer, as of the last check.
     sent: [Sent; 2],
     opened_at: Instant,
-    /// Sequence number of the last remote reset that the container was probed about.
+    /// Sequence number of the last RST from the remote peer for which the worker probed whether the container accepted it.
     asked_about: Option<u32>,
     /// Time of the last check that found new packets.
     active_at: Instant,
@@ -251,7 +251,7 @@ impl TranslatedFlow {
         self.translation.connection().is_published
     }
 
-    /// Releases what the connection counted against its container's limits, and unregisters its reservation socket.
+    /// Stops counting the connection against its container's limits, and removes its reservation socket from the epoll set.
     pub(super) fn leave(&mut self, io: &mut Io) {
         self.settle(io);
         if let Some(translator) = &mut io.translator {
@@ -285,7 +285,8 @@ impl TranslatedFlow {
     ) -> Outcome {
         let is_first = segment.flags & (SYN | ACK | RST) == SYN;
         if is_first {
-            // A SYN toward a client's address starts a new outbound connection, which is subject to different rules.
+            // If this flow is inbound, a SYN from the container starts a new outbound connection, which is subject to different
+            // rules.
             if self.is_published() || segment.seq != self.syn.seq {
                 return Outcome::Renewed;
             }
@@ -348,8 +349,8 @@ impl TranslatedFlow {
         UnfitFlow { tuple: self.tuple, addresses: self.addresses, syn: self.syn, reason }
     }
 
-    /// Clears a recorded reset from the container when the SYN is retransmitted. The container either refused a client, or reset
-    /// an older connection that the remote peer still had open.
+    /// Clears the connection's recorded traffic if the container has sent a reset. Call this when the SYN is retransmitted. Such
+    /// a reset either refused a client, or closed an older connection that the remote peer still had open.
     fn forget_refusal(&mut self) {
         if self.translation.sent().is_ok_and(|[container, _]| container.reset_at.is_some()) {
             self.restart();
@@ -381,7 +382,8 @@ impl TranslatedFlow {
             io.report_syn(tx, self.tuple.port, &self.addresses, self.syn.seq, Problem::HostUnreachable);
             return After::End;
         }
-        // Retransmission intervals double, so linger for as long again as the connection has stayed active since it closed.
+        // Retransmission intervals double. So if packets continued for some time after the close, extend the linger period by
+        // that time.
         let busy = self.active_at.saturating_duration_since(self.closed_at.unwrap_or(self.active_at));
         let idle_max = match state {
             State::Closed => LINGER + busy,
@@ -423,7 +425,7 @@ impl TranslatedFlow {
             && error().is_some_and(|error| error.kind() == ErrorKind::ConnectionAborted)
     }
 
-    /// Whether the connection attempt has failed by the host's own standards: the SYN timed out, or neighbor resolution failed.
+    /// Whether a host socket would have given up connecting by now, because the SYN timed out or neighbor resolution failed.
     fn is_given_up(&self, age: Duration) -> bool {
         matches!(self.reservation.socket.stream().take_error(), Ok(Some(_)))
             || age >= SYN_TIME_MIN && age >= syn_time()
@@ -470,7 +472,7 @@ impl TranslatedFlow {
             let reason = if are_missed { SocketReason::HostNat } else { SocketReason::NotReady };
             io.unfit.push(self.as_unfit(reason));
         } else {
-            // Stop translating, so that the container's responses reach this worker, which resets them. See `end`.
+            // Stop translating, so that the container's responses reach this worker, which answers them with a reset. See `end`.
             let _ = self.translation.stop();
             let next = Seq(self.sent[0].acknowledged);
             let reset = Segment { seq: next, flags: RST, ..Segment::default() };
@@ -564,8 +566,8 @@ impl TranslatedFlow {
         };
         self.delete_entry(translator);
         if self.is_published() {
-            // Release inbound connections immediately. If a client reconnects while its addresses are still reserved, the port
-            // falls back to proxying all clients for a while. Errors cannot be handled here.
+            // Release the addresses of an inbound connection immediately. If the client reconnected while they were still
+            // reserved, the published port would fall back to proxying all clients for a while. Errors cannot be handled here.
             let _ = self.translation.remove();
             translator.reservations.release(self.reservation);
         } else if let Ok(disabled) = self.translation.disable() {
@@ -592,8 +594,8 @@ impl TranslatedFlow {
         let expected = sent[1].acknowledged;
         if !is_over && expected != 0 {
             translator.send_empty(&connection, self.ip_fields, expected, 0, RST, &mut io.room);
-            // A peer that has not yet acknowledged the latest data ignores the reset, so also send a keepalive probe. The peer
-            // responds, and the host, which no longer has the connection, resets it with the correct sequence number.
+            // The peer ignores this reset if its last ACK is out of date, so also send a keepalive probe. When the peer responds
+            // to the probe, the host finds no matching connection and sends a reset with the correct sequence number.
             let (seq, ack) = (expected.wrapping_sub(1), sent[0].acknowledged);
             translator.send_empty(&connection, self.ip_fields, seq, ack, ACK, &mut io.room);
         }

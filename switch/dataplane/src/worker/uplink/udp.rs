@@ -66,7 +66,8 @@ pub(in super::super) struct UdpMapping {
     /// Cached route of the last datagram sent.
     route: Option<CachedRoute>,
     peers: Peers,
-    /// The host address that the container reaches through the gateway's address, followed by that gateway address.
+    /// Address translation for traffic to the host itself: the host's real address, and the gateway address that the container
+    /// uses to reach it.
     host: Option<(IpAddr, IpAddr)>,
     usage: MappingUsage,
     published: Option<Box<PublishedUdpPort>>,

@@ -28,7 +28,7 @@ const LOOKUPS_PER_PORT_MAX: u32 = 1024;
 /// Finished lookups keep listening for late responses only while their container has at most this many lookups.
 const LISTENING_PER_PORT_MAX: u32 = 64;
 
-/// Maximum number of reads from a lookup's socket in one turn.
+/// Maximum number of reads from a DNS lookup's socket before other flows are served.
 const READS_MAX: usize = 8;
 
 /// A DNS query in progress to the upstream servers.

@@ -30,15 +30,15 @@ const WAITING_MAX: usize = 8;
 /// Maximum number of DNS connections per container.
 const STREAMS_MAX: u32 = 64;
 
-/// State that all streams share.
+/// State shared by all of a worker's DNS connections over TCP.
 #[derive(Default)]
 pub(super) struct StreamTable {
     listener: Option<TcpListener>,
     /// Queries that were read but not processed yet.
     asked: VecDeque<(FlowKey, Vec<u8>)>,
-    /// For each open stream, the number of queued responses and their length-prefixed bytes.
+    /// For each open DNS connection, the number of queued responses and their length-prefixed bytes.
     answered: Map<FlowKey, (usize, Vec<u8>)>,
-    /// Number of streams of each container.
+    /// Number of open DNS connections of each container.
     counts: Map<PortId, u32>,
 }
 
@@ -92,7 +92,7 @@ pub(in super::super) fn connect(
     Ok(theirs)
 }
 
-/// Queues a response on a stream, unless the stream was closed.
+/// Queues a DNS response on a TCP connection, unless the connection was closed.
 pub(super) fn deliver(io: &mut Io, key: FlowKey, response: &[u8]) {
     if let Some((count, responses)) = io.names.streams.answered.get_mut(&key) {
         *count += 1;
@@ -101,7 +101,7 @@ pub(super) fn deliver(io: &mut Io, key: FlowKey, response: &[u8]) {
     }
 }
 
-/// Processes the queries that the streams have read. Each query is either answered or forwarded upstream.
+/// Processes the DNS queries that were read from TCP connections. Each query is either answered or forwarded upstream.
 pub(in super::super) fn answer_all(uplink: &mut Uplink, tx: &TxContext<'_>) {
     while let Some((key, message)) = uplink.io.names.streams.asked.pop_front() {
         let Some(Flow::Stream(stream)) = uplink.flows.get(key) else { continue };
@@ -119,7 +119,7 @@ pub(in super::super) fn answer_all(uplink: &mut Uplink, tx: &TxContext<'_>) {
 }
 
 impl StreamTable {
-    /// Opens a connection and returns both of its ends.
+    /// Opens a TCP connection over the loopback interface, and returns its client and server sockets.
     fn connect(&mut self) -> io::Result<(TcpStream, TcpStream)> {
         let listener = match self.listener.take() {
             Some(listener) => listener,
@@ -139,7 +139,7 @@ impl StreamTable {
         }
     }
 
-    /// Closes the listener if it uses this port. The next stream opens a new listener.
+    /// Closes the loopback listener if it uses this port. The next DNS connection opens a new listener.
     pub(in super::super) fn leave(&mut self, port: u16) {
         self.listener = self
             .listener
@@ -147,7 +147,7 @@ impl StreamTable {
             .filter(|listener| listener.local_addr().is_ok_and(|address| address.port() != port));
     }
 
-    /// Removes the state of a closed stream.
+    /// Removes the state of a closed DNS connection.
     pub(super) fn forget(&mut self, key: FlowKey, port: PortId) {
         self.answered.remove(&key);
         if let Some(count) = self.counts.get_mut(&port) {

@@ -35,21 +35,22 @@ use super::ReservedEnds;
 /// Maximum number of SYNs handled before other flows are served.
 const BURST: usize = 16;
 
-/// Maximum number of outstanding probes per worker. Above this limit, sockets accept clients without screening.
+/// Maximum number of unanswered probe SYNs per worker. Above this limit, listening sockets accept clients without first probing
+/// the container.
 const PROBES_MAX: usize = 1024;
 
 /// Time after which an unanswered probe expires. If the client retransmits its SYN, a new probe is sent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Maximum number of local clients held per [`WINDOW`] while the container is listening.
+/// Maximum number of SYNs from clients on this host that are held for a probe per [`WINDOW`], while the container is listening.
 const HELD_PER_WINDOW: u32 = 16;
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Time within which the socket should accept a local client after its SYN was passed back. It is shorter than the client's
-/// one-second retransmission timeout.
+/// Time within which the listening socket is expected to accept a local client after the worker has reinjected the client's SYN.
+/// It is shorter than the client's one-second retransmission timeout.
 const ACCEPTED_WITHIN: Duration = Duration::from_millis(300);
 
-/// The state that all listening sockets of a worker share.
+/// The worker-wide state for probing containers before their published TCP ports accept a client.
 pub(in super::super) struct Screener {
     held: HeldSyns,
     /// The flows of the listening sockets, by socket cookie.
@@ -70,7 +71,7 @@ struct Probe {
     _reserved: ReservedEnds,
 }
 
-/// Decides which clients of one listening socket are held.
+/// Decides, for one listening socket, which client SYNs are held until the container has answered a probe.
 #[derive(Debug)]
 pub(super) struct Screening {
     cookie: u64,
@@ -78,10 +79,10 @@ pub(super) struct Screening {
     has_server: bool,
     /// Start of the current [`WINDOW`], and the number of probes sent in it.
     window: (Instant, u32),
-    /// A local client whose SYN was passed back, and the time by which the socket should have accepted it.
+    /// A local client whose SYN the worker has reinjected, and the time by which the listening socket should have accepted it.
     awaited: Option<(SocketAddr, Instant)>,
-    /// Whether a SYN that was passed back got lost, which happens if the host's NAT rewrote it. Holding further local clients
-    /// would then delay each of them by a second.
+    /// Whether a reinjected SYN failed to reach the listening socket, which happens if the host's NAT rewrites it. Holding the
+    /// SYNs of further local clients would then delay each connection by a second.
     loses_released: bool,
     /// Time at which the last probe expires.
     probes_until: Option<Instant>,
@@ -163,14 +164,15 @@ impl Screening {
         self.awaited.take_if(|(awaited, _)| *awaited == client);
     }
 
-    /// Records that the accept queue is empty. If the awaited client is overdue, its SYN is considered lost.
+    /// Records that the accept queue is empty. If a reinjected SYN has not produced a connection by its deadline, it is
+    /// considered lost.
     pub(super) fn note_empty_backlog(&mut self, now: Instant) {
         self.loses_released |= self.awaited.take_if(|(_, at)| *at <= now).is_some();
     }
 }
 
 impl Io {
-    /// Prepares the screening of clients, if this process has the privileges.
+    /// Sets up the probing of containers before published ports accept a client, if this process has the required privileges.
     pub(super) fn open_screener(&mut self) {
         if self.screener.is_some() || self.raw_sender().is_none() {
             return;
@@ -308,7 +310,8 @@ pub(in super::super) fn take_error(uplink: &mut Uplink, tuple: &FlowTuple) -> Op
     ClientSyn::parse(&probe.packet).map(|syn| [syn.host, syn.client])
 }
 
-/// Records that the container refused a client. The listening socket then holds all new clients.
+/// Records that the container refused a client. From then on, the SYN of each new client is held until the container has answered
+/// a probe.
 pub(in super::super) fn note_refusal(uplink: &mut Uplink, listener: FlowKey) {
     if let Some((Flow::Listen(port), io)) = uplink.flow(listener) {
         (port.screening.has_server, port.screening.loses_released) = (false, false);

@@ -210,8 +210,8 @@ impl ClientChoice {
         *self.pause.insert(now + PAUSE)
     }
 
-    /// Returns the reason why a client that the socket accepted is not using kernel NAT. If the client's interface has no eBPF
-    /// program yet, this also requests one for later clients.
+    /// Returns why a client that the listening socket accepted is not using kernel NAT. If the interface that the client arrived
+    /// on has no eBPF program yet, this also requests the program, so that later clients can be offloaded.
     pub(in super::super) fn note_accepted(
         &self,
         accepted: &TcpStream,
@@ -327,8 +327,8 @@ fn begin(
             return Ok(());
         }
         Some((key, flow, _)) if flow.is_closed() => uplink.remove(key),
-        // The client uses this source port for a connection through another host port. The proxy substitutes the gateway's
-        // address.
+        // The client already has a connection from this source port, through another published host port. Proxy the new
+        // connection, so that the container sees the gateway's address instead.
         Some(_) => return Err(SocketReason::StandIn),
         None => {}
     }
@@ -384,8 +384,8 @@ fn translate(
     let reservation = reserved.map_err(not_ready)?;
     let translation = translator.add(&tuple, &addresses, [syn.host, syn.client], true, tx.now)?;
     if translation.connection().uplink != interface {
-        // The route back uses another interface, but routing rules, such as those on connection marks, may require replies to use
-        // the client's interface.
+        // The route to the client uses a different interface than the SYN arrived on. Do not offload, because routing rules (on
+        // connection marks, for example) may send replies through the arrival interface.
         let _ = translation.remove();
         return Err(SocketReason::ClientInterface);
     }

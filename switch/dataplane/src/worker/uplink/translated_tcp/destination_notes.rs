@@ -1,4 +1,5 @@
-//! A cache of facts about destinations. Entries expire after a fixed time.
+//! A cache with one value per destination address and port, such as whether the destination has replied. Entries expire after a
+//! fixed time.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

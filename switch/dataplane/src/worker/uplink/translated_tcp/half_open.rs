@@ -10,7 +10,7 @@ use vswitch_proto::id::PortId;
 /// cost to the worker.
 const PER_PORT_MAX: usize = 1024;
 
-/// Divisor of a worker's flow limit. Half-open connections may use `1 / FLOWS_PART` of the limit.
+/// Half-open connections may use `1 / FLOWS_PART` of a worker's flow limit.
 const FLOWS_PART: usize = 2;
 
 #[derive(Debug)]
@@ -21,13 +21,13 @@ pub(in super::super) struct HalfOpen {
 }
 
 impl HalfOpen {
-    /// Creates empty counts for a worker whose flow limit is `flows_max`.
+    /// Creates the counters of half-open connections for a worker whose flow limit is `flows_max`.
     pub(in super::super) fn new(flows_max: usize) -> HalfOpen {
         HalfOpen { counts: Map::default(), total: 0, total_max: flows_max / FLOWS_PART }
     }
 
-    /// Whether a container may have another half-open connection. As with flows, a container may not have more than remain
-    /// available to the others.
+    /// Whether a container may have another half-open connection. Its count must be below the per-container limit and below the
+    /// worker's remaining capacity for half-open connections.
     pub(super) fn has_room(&self, port: PortId) -> bool {
         let count = self.counts.get(&port).copied().unwrap_or(0);
         count < PER_PORT_MAX.min(self.total_max.saturating_sub(self.total))

@@ -22,7 +22,7 @@ use vswitch_proto::api::SocketReason;
 use super::super::{After, Io, TxContext};
 use super::{State, TranslatedFlow, Translator};
 
-/// Time that a connection waits for its host address to return after the address was removed. The address often returns when the
+/// Time for which a connection is kept after its local address was removed from the host. The address often comes back when the
 /// host rejoins its network.
 const ADDRESS_AWAITED_FOR: Duration = Duration::from_secs(10);
 
@@ -32,9 +32,9 @@ const TRACK_EVERY: Duration = Duration::from_secs(1);
 /// Timeout of the conntrack entry.
 const TRACKED_FOR: Duration = Duration::from_secs(120);
 
-/// Number of keepalive probes after a firewall change, and the interval between them. Linux answers at most two probes per
-/// second.
+/// Number of keepalive probes sent on a connection after a firewall change.
 const PROBES: u8 = 3;
+/// Interval between keepalive probes. Linux answers at most two probes per second.
 const PROBE_PAUSE: Duration = Duration::from_millis(600);
 
 #[derive(Debug, Clone, Copy)]
@@ -62,14 +62,14 @@ enum Entry {
 pub(super) struct Offload {
     /// Whether the connection is currently marked as offloaded in the kernel.
     is_offloaded: bool,
-    /// Why the host or the route is not plain.
+    /// Why the host's configuration or the connection's route prevents offloading.
     obstacle: Option<SocketReason>,
     /// The firewall generation against which the connection was last checked.
     firewall_generation: Option<u64>,
     /// For each [`Direction`], whether the firewall has yet to accept a packet.
     is_unverified: [bool; 2],
-    /// Inbound packets do not count as accepted by the firewall until the packet queue has been drained under this firewall
-    /// generation.
+    /// The firewall generation from which inbound packets count as accepted by the firewall. The worker must first drain its
+    /// packet queue in this generation, because queued packets may have passed older rules.
     counts_from_generation: u64,
     probes_left: u8,
     probed_at: Option<Instant>,
@@ -99,8 +99,9 @@ impl Offload {
         self.obstacle.or(self.is_unverified.contains(&true).then_some(SocketReason::Blocked))
     }
 
-    /// Whether the worker is waiting for an ACK from the container, to turn into a keepalive probe for the remote peer. Only the
-    /// container knows the flow label and timestamps that the peer expects.
+    /// Whether the worker is waiting for an ACK from the container, which it will send to the remote peer as a keepalive probe.
+    /// The worker cannot build the probe itself, because only the container knows the flow label and timestamps that the peer
+    /// expects.
     pub(super) fn is_probing(&self) -> bool {
         self.probed_at.is_some() && self.is_unverified.contains(&true)
     }
@@ -132,8 +133,8 @@ impl TranslatedFlow {
         self.apply_offload();
     }
 
-    /// Checks the connection against the host's current routes and firewall. The connection is closed only if the worker cannot
-    /// forward its packets either.
+    /// Checks the connection against the host's current routes and firewall. The connection is closed only if neither the eBPF
+    /// programs nor the worker can forward its packets.
     pub(super) fn check_host(&mut self, io: &mut Io, tx: &TxContext<'_>) -> After {
         let Some(translator) = &mut io.translator else { return After::Keep };
         let Connection { remote, uplink, .. } = *self.translation.connection();
@@ -181,7 +182,7 @@ impl TranslatedFlow {
                 Err(SocketReason::PortRule) | Ok((_, Some(SocketReason::Ipsec))) => return After::End,
                 Err(SocketReason::NotReady) => self.offload.obstacle,
                 Err(reason) => Some(reason),
-                // After a restart, the old program stays attached until we replace it.
+                // After a daemon restart, the previous eBPF program keeps working until it is replaced.
                 Ok((route, Some(SocketReason::NotReady))) if route.uplink == uplink => self.offload.obstacle,
                 Ok((_, obstacle)) => obstacle,
             };
@@ -216,7 +217,8 @@ impl TranslatedFlow {
         }
         let tracking = if is_stateful { Some(&mut translator.tracking) } else { translator.tracking(now) };
         let Some(tracking) = tracking else { return };
-        // Creating an entry would let the connection skip the rules for new connections. Without such rules, only NAT needs an entry.
+        // With a stateful firewall, creating a conntrack entry would bypass the rules for new connections, so only an inherited
+        // entry is recreated. Otherwise, an entry is needed only if the host has NAT rules.
         let may_create = if is_stateful { self.offload.entry == Entry::Inherited } else { has_nat };
         let updated = tracking.establish(client_and_server(&connection), TRACKED_FOR, may_create);
         self.offload.entry = match updated.map_err(|error| error.kind()) {
@@ -234,8 +236,8 @@ impl TranslatedFlow {
         };
     }
 
-    /// Lets the firewall check a connection that has no conntrack entry as a new connection. Inbound connections are not probed,
-    /// because the firewall would treat the probe as an outbound connection to the client.
+    /// Requires the connection to pass the firewall again as a new connection, because its conntrack entry is missing. Inbound
+    /// connections get no keepalive probe, because the firewall would treat the probe as an outbound connection to the client.
     fn verify_as_new(&mut self, generation: u64) {
         let probes = if self.is_published() { 0 } else { PROBES };
         self.offload.verify_again(generation, probes);

@@ -26,17 +26,17 @@ use super::super::FlowTuple;
 /// Number of sockets of each kind that are opened in advance, once that kind has been used.
 const READY: usize = 64;
 
-/// Maximum number of closed connections waiting for cleanup, and also of spare sockets waiting for reuse.
+/// Capacity of each of the pool's two queues: closed connections that await cleanup, and spare sockets that await reuse.
 const WAITING_MAX: usize = 128;
 
 /// Time for which a spare socket is kept for reuse.
 const SPARE_FOR: Duration = Duration::from_millis(50);
 
-/// Number of sockets to open, or connections to clean up, at which the worker wakes the background thread.
+/// The worker wakes the background thread once this many sockets need opening or this many connections need cleanup.
 const BATCH: usize = 32;
 
-/// Scheduler time slice of the background thread. It is short because, on a busy machine, the thread waits several hundred slices
-/// for its next turn, and that wait also delays process exit.
+/// Scheduler time slice of the background thread. On a busy machine, the thread waits several hundred slices before it runs
+/// again, which also delays process exit. A short slice keeps that wait short.
 const SLICE: Duration = Duration::from_micros(100);
 
 /// The eBPF socket filters for the reservations of outbound and inbound connections.
@@ -293,7 +293,8 @@ impl Reservations {
     fn take(&self, kind: Kind, bound: Option<SocketAddr>) -> io::Result<Reservation> {
         let spare = self.stock.try_lock().ok().and_then(|mut stock| stock.take_spare(kind, bound));
         if let Some(spare) = spare {
-            // Packets that arrived for the previous connection must not count against the next one.
+            // Record the socket's packet count, so that packets of the previous connection are not attributed to the next
+            // connection.
             return Ok(Reservation { strays: tcp::strays(spare.socket.stream())?, ..spare });
         }
         let taken =

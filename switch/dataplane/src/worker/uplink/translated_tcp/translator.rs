@@ -54,7 +54,7 @@ pub(in super::super) struct Translator {
     pub(super) sender: PacketSender,
     routes: UplinkRoutes,
     policy: Arc<HostPolicy>,
-    /// The [epoch](Nat::epoch) of `routes` and `policy`.
+    /// The version ([epoch](Nat::epoch)) of the host's routes and firewall for which `routes` and `policy` are valid.
     epoch: u64,
     /// The firewall generation at the time when the `first_packets` queue was last empty.
     pub(super) drained_generation: u64,
@@ -64,7 +64,7 @@ pub(in super::super) struct Translator {
     pub(super) answering: DestinationNotes<()>,
     pub(super) reservations: Reservations,
     pub(super) tracking: Tracking,
-    /// The time of the last query of whether the host uses conntrack, and its result.
+    /// Cached result of checking whether the host uses conntrack, with the time of the check.
     is_tracking: (Instant, bool),
     /// Queue of packets that socket filters pass to the worker, such as client SYNs. If `None`, all inbound connections are
     /// proxied.
@@ -216,7 +216,7 @@ impl Translator {
         now: Instant,
     ) -> Result<Translation, SocketReason> {
         let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_TCP, [host, remote], now)?;
-        // Without the queue, the worker cannot receive packets that must go through the firewall.
+        // Without the `first_packets` queue, the worker cannot receive the packets that must go through the firewall.
         if self.first_packets.is_none() {
             return Err(SocketReason::Unavailable);
         }

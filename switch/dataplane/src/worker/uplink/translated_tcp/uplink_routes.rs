@@ -12,8 +12,9 @@ use vswitch_sys::tcp;
 
 use super::not_ready;
 
-/// Lifetime of a cached route, and the maximum number of cached routes.
+/// Lifetime of a cached route.
 const ROUTE_FOR: Duration = Duration::from_millis(100);
+/// Maximum number of cached routes.
 const ROUTES_MAX: usize = 1024;
 
 /// The host's route to an external address.

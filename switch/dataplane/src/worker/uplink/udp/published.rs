@@ -47,8 +47,8 @@ impl PublishedUdpPort {
             return None;
         }
         let client = Client { address, local: message.local, socket };
-        // Do not show the client's real address if replies would reach it directly. Fragmented replies could not be distinguished
-        // from other traffic between the two containers.
+        // Hide the client's real address if the server's replies to it would bypass the NAT gateway. Such replies would have to
+        // be diverted, and fragments cannot be distinguished from other traffic between the two containers.
         let own = local.and_then(|local| match local.addresses_for(port, tx.tables)? {
             (seen, ReplyPath::Routed) => Some((VisibleAs::Address(local.address), seen.container)),
             (_, ReplyPath::Direct) => None,

@@ -25,36 +25,41 @@ use super::super::translated_tcp::{UplinkRoute, not_ready};
 use super::super::{Flow, FlowKey, FlowTuple, Io, TxContext, Uplink};
 use super::{CachedRoute, UdpMapping, peer};
 
-/// Number of datagrams exchanged with a peer that makes offloading worthwhile, and the time window in which they are counted.
+/// Number of datagrams that must be exchanged with a peer within `MANY_WITHIN` before the flow is offloaded.
 const MANY: usize = 32;
+/// Time window in which a peer's datagrams are counted to decide whether to offload its flow.
 const MANY_WITHIN: Duration = Duration::from_secs(5);
 
 /// Minimum age of a flow before it is offloaded. Conntrack applies its long UDP timeout only to flows older than 2 s. The extra
 /// time allows for datagrams that were waiting in the socket.
 const REMEMBERED_FROM: Duration = Duration::from_millis(2500);
 
-/// Maximum number of offloaded flows per UDP port, and maximum number of peers tracked as candidates for offloading.
+/// Maximum number of offloaded flows per UDP port of a container.
 const SHORTCUTS_MAX: usize = 32;
+/// Maximum number of peers per UDP port that are tracked as candidates for offloading.
 const CANDIDATES_MAX: usize = 8;
 
-/// Idle timeout of an offloaded flow, and the maximum time that the peer may stay silent while the container is sending.
+/// Idle timeout of an offloaded UDP flow.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Offloading stops if the peer sends nothing for this long while the container is sending.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// Time to wait before offloading a flow again after a failure.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// Check intervals for an offloaded flow: `FIRST_LOOK` while waiting up to `FIRST_LOOKS_FOR` for the first inbound datagram, and
-/// `LOOK` afterward.
+/// Interval between checks of a newly offloaded flow, while the worker waits for its first inbound datagram.
 const FIRST_LOOK: Duration = Duration::from_millis(20);
+/// Maximum time to wait for the first inbound datagram of a newly offloaded flow. If none arrives, offloading has failed.
 const FIRST_LOOKS_FOR: Duration = Duration::from_secs(1);
+/// Normal interval between checks of an offloaded flow.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Maximum time for a datagram to get through the host's network stack. After this time it is considered lost.
 const ON_WAY_MAX: Duration = Duration::from_millis(500);
 
-/// Indexes into the per-direction arrays: `SENT` for the container's datagrams, and `RECEIVED` for the remote peer's.
+/// Index of the container's datagrams in the per-direction arrays.
 const SENT: usize = 0;
+/// Index of the remote peer's datagrams in the per-direction arrays.
 const RECEIVED: usize = 1;
 
 /// The offloaded flows, and the candidates for offloading, of one UDP port of a container.
@@ -97,8 +102,8 @@ struct Shortcut {
     active_at: [Instant; 2],
 }
 
-/// Tracks the sample datagrams of one direction. The eBPF programs periodically send one datagram of an offloaded flow through
-/// the socket, so that the firewall and conntrack keep seeing the flow.
+/// Tracks whether sample datagrams get through the host's firewall, in one direction. The eBPF programs periodically leave one
+/// datagram of an offloaded flow to the host socket, so that the firewall and conntrack keep seeing the flow.
 #[derive(Debug, Default)]
 struct BySocket {
     /// Whether any datagram has gone through the socket since the last check.
@@ -265,7 +270,7 @@ impl UdpMapping {
         }
     }
 
-    /// Offloads the flow of a peer that the socket has just received from, if that flow has been busy recently.
+    /// Offloads a UDP flow if it has been busy recently and the host socket has just received a datagram from its peer.
     pub(super) fn shorten(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) {
         let Some(candidate) = self.shortcuts.next_due(tx.now) else { return };
         let opened = self.open_shortcut(&candidate, io, tx);
