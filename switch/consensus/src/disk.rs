@@ -14,7 +14,7 @@ struct Content {
     cached: Vec<u8>,
     /// Changes since the last sync, in order.
     unsynced: Vec<Unsynced>,
-    /// Sequence numbers of the writes, resizes and syncs that will fail, counted from the first such call.
+    /// Range of the write, resize and sync calls that will fail. These calls are numbered in the order in which they occur.
     failing: Option<Range<u64>>,
     /// Maximum file size, or `None` for no limit.
     capacity: Option<u64>,
@@ -54,8 +54,8 @@ impl Disk {
         Disk(Arc::new(Mutex::new(content)))
     }
 
-    /// Makes the given range of writes, resizes and syncs fail. As on a real disk, the data of a failed sync remains readable,
-    /// but no later sync persists it.
+    /// Injects failures into the write, resize and sync calls whose numbers are in `calls`. As on a real disk, the data of a
+    /// failed sync remains readable, but no later sync persists it.
     pub(super) fn fail(&self, calls: Range<u64>) {
         self.0.lock().unwrap().failing = Some(calls);
     }

@@ -114,7 +114,8 @@ impl Issued {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub cluster: ClusterId,
-    /// Number of times the cluster was recovered from a single node. Nodes with a lower count are rejected.
+    /// Number of times the cluster was recovered from a single surviving node. Peers with a lower count missed a recovery and are
+    /// rejected.
     pub recoveries: u32,
     pub node: NodeId,
     pub issued: Issued,

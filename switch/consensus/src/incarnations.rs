@@ -1,4 +1,4 @@
-//! Detection of nodes that run twice or run from an old copy of their data directory.
+//! Detection of duplicate nodes, and of nodes that were started from an old copy of their data directory.
 //!
 //! # Theory of operation
 //! A node's ID and certificate are stored in its data directory, so every copy of the directory has them too. Two running copies
@@ -10,10 +10,11 @@
 //! different incarnation of the same node is rejected in any of these cases:
 //!
 //! - The previous incarnation still responds, at a known address of the node or on an open connection.
-//! - Its start count is not higher than the known count, which means that the directory is an earlier copy.
-//! - Its log is missing entries that the node acknowledged to the checking node.
+//! - The new incarnation's start count is not higher than the known count, which means that its directory is an earlier copy.
+//! - The new incarnation's log is missing entries that the node acknowledged to the checking node.
 //!
-//! A node that a voter rejects for one of these reasons does not vote or acknowledge entries until that voter accepts it again.
+//! If a voter rejects a node for one of these reasons, the node stops voting and acknowledging entries until that voter accepts
+//! it again.
 //!
 //! Each node also records its start in the cluster state ([`NodeInfo::start`](vswitch_proto::command::NodeInfo)). This lets other
 //! nodes recognize it even if they have never connected to it or have restarted since.
@@ -47,8 +48,8 @@ pub struct LogPosition {
 }
 
 impl LogPosition {
-    /// Returns whether a node whose log ended at this position can legitimately be at `later` after a crash. If the term has
-    /// increased, a new leader may have replaced entries, so only the terms are compared.
+    /// Returns whether a node's log can move from this position to `later` without losing acknowledged entries. Within one term,
+    /// the log must not shrink. In a later term, any length is valid, because a new leader may have replaced entries.
     pub fn may_precede(&self, later: LogPosition) -> bool {
         later.term > self.term || (later.term == self.term && later.last >= self.last)
     }
@@ -71,7 +72,7 @@ pub enum StaleDirectory {
     Behind,
 }
 
-/// Current incarnation of each other node.
+/// Current incarnation of each other node. An incarnation identifies one run of a node, from its start until it stops.
 #[derive(Debug, Default)]
 pub struct Incarnations {
     present: BTreeMap<NodeId, Incarnation>,
@@ -105,8 +106,9 @@ impl Incarnations {
         self.present.insert(node, incarnation);
     }
 
-    /// Records a node's start as found in the cluster state. A quorum has agreed on that start, so it replaces a known
-    /// incarnation with the same or a lower start count. A higher count is kept, because the cluster state lags behind.
+    /// Records the start count and nonce that the cluster state lists for a node. A quorum has agreed on them, so they replace a
+    /// known incarnation with the same or a lower start count. An incarnation with a higher count is kept, because the cluster
+    /// state lags behind.
     pub fn learn(&mut self, node: NodeId, start: NodeStart) {
         let NodeStart { count: starts, nonce } = start;
         let is_later = |present: &Incarnation| present.nonce == nonce || present.starts > starts;

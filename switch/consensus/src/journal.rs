@@ -88,7 +88,7 @@ pub(super) struct JournalHeader {
     pub(super) node: NodeId,
     /// Sequence number of the header. The copy with the higher number is current.
     sequence: u64,
-    /// Start offset of the active region, which extends to `end`.
+    /// File offset at which the active region starts. The active region holds the current records.
     start: u64,
     end: u64,
 }
@@ -307,8 +307,8 @@ fn next_record(bytes: &[u8], at: usize) -> std::result::Result<Option<&[u8]>, Re
 fn is_unfinished(rest: &[u8], at: usize, size: Option<usize>) -> bool {
     let used = used_bytes(rest);
     let Some(size) = size else {
-        // A valid trailing length for a shorter record means that a complete record follows. The invalid record then comes from
-        // an earlier write and is corrupt.
+        // If the data ends with the valid length field of a shorter record, a complete record follows the invalid one. The
+        // invalid record was then not the last write, so it is corrupt rather than torn.
         let last = used.checked_sub(LENGTH_BYTES).and_then(|start| record_bytes(&rest[start..used]));
         let length = &rest[..LENGTH_BYTES.min(rest.len())];
         return has_missing_sector(length, at) && last.is_none_or(|last| last >= used);
@@ -318,7 +318,8 @@ fn is_unfinished(rest: &[u8], at: usize, size: Option<usize>) -> bool {
     used <= size && (has_missing_sector(record, at) || is_zero(end))
 }
 
-/// Returns whether `bytes` is all zeros within at least one sector. `bytes` starts at offset `at` in the active region.
+/// Returns whether any sector's part of `bytes` is all zeros, which suggests that the sector was never written. `bytes` starts at
+/// offset `at` in the active region.
 fn has_missing_sector(bytes: &[u8], at: usize) -> bool {
     let (first, others) = bytes.split_at((SECTOR - at % SECTOR).min(bytes.len()));
     is_zero(first) || others.chunks(SECTOR).any(is_zero)

@@ -63,7 +63,7 @@ fn by(writer: Option<&str>) -> String {
 
 type Opener = Box<dyn Fn(&Path) -> Result<(Log, Recovered), OpenError> + Send>;
 
-/// Location of a member's write-ahead log, which can be opened repeatedly. Use `create` to create the log.
+/// Location of a member's write-ahead log. The log must first be created with `create`, and can then be opened repeatedly.
 pub struct Store {
     path: PathBuf,
     open: Opener,
@@ -112,7 +112,7 @@ impl InitialLog {
     }
 }
 
-/// Raft's persistent state other than the log (Raft thesis, figure 3.1), plus the commit index.
+/// Persistent Raft state: the current term and vote (Raft thesis, figure 3.1), and the commit index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HardState {
     pub(super) term: u64,

@@ -23,7 +23,7 @@ pub enum Unobserved {
 
 type Answer = dyn Fn(NodeId, &[u8]) -> Vec<u8> + Send + Sync;
 
-/// Holder of the daemon's handler for diagnostic queries from other nodes. No handler is set until the daemon is ready.
+/// Slot for the daemon's callback that handles diagnostic queries from other nodes. It is empty until the daemon is ready.
 #[derive(Default)]
 pub struct Observer {
     answer: OnceLock<Box<Answer>>,

@@ -31,7 +31,7 @@ impl Problems {
         lock(&self.0).values().cloned().collect()
     }
 
-    /// Returns the messages of the problems that prevent overlay traffic from other hosts from reaching this node.
+    /// Returns the messages of all problems that block incoming overlay traffic on this node.
     pub fn of_overlays(&self) -> Vec<String> {
         let concerns = |problem: &&Problem| {
             problem.severity == Severity::Error

@@ -84,8 +84,8 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Returns the state as of the last proposal. To detect changes, compare the `Arc` after every proposal, including failed
-    /// ones: an earlier proposal with an uncertain result may take effect during a later proposal.
+    /// Returns the state as of the last proposal. To detect changes, compare the `Arc` after every proposal, even a failed one.
+    /// An earlier proposal whose result was uncertain may take effect during a later proposal.
     pub fn state(&self) -> &Arc<State> {
         self.group.machine()
     }
@@ -95,8 +95,8 @@ impl Replica {
         &self.group
     }
 
-    /// Limits commands to a [protocol level](vswitch_proto::stored). The daemon sets this to the level of its cluster, so that
-    /// this node can be downgraded for as long as the other nodes can. By default, all levels are allowed.
+    /// Sets the maximum [protocol level](vswitch_proto::stored) of commands. The daemon passes its cluster's level, so that local
+    /// state never prevents a downgrade that the cluster allows. By default, all levels are allowed.
     pub fn set_level(&mut self, level: u8) {
         self.level = level;
     }

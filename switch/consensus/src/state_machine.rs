@@ -27,8 +27,8 @@ pub trait StateMachine: Clone + Default {
     /// Returns the lowest [protocol level](vswitch_proto::stored) that a build must support to decode [`StateMachine::to_bytes`].
     fn level(&self) -> u8;
 
-    /// Returns the highest protocol level that a command may use. To use a higher level, another command must first raise the
-    /// level of the state.
+    /// Returns the highest protocol level that a command may use in this state. A command of a higher level is allowed only after
+    /// another command has raised the state's level.
     fn allowed_level(&self) -> u8 {
         self.level()
     }

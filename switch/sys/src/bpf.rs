@@ -55,7 +55,7 @@ const LOAD_64: u8 = 0x18;
 
 const NAME_BYTES: usize = 16;
 const LOG_BYTES: usize = 1 << 18;
-/// Maximum number of map IDs that are listed for a program.
+/// Maximum number of map IDs to retrieve when querying which maps a program uses.
 const LISTED_MAX: usize = 64;
 
 /// An eBPF instruction (`struct bpf_insn`).

@@ -1,4 +1,5 @@
-//! Access to the host's connection tracking (nf_conntrack), for connections whose packets partly bypass it.
+//! Access to the host's connection tracking table (nf_conntrack). It is needed for connections in which some packets bypass
+//! conntrack.
 
 use std::fs;
 use std::io;
@@ -11,28 +12,31 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 use crate::ip::octets;
 use crate::netlink::{REQUEST, ask, attribute, encode};
 
-/// Netlink message types for creating, querying and deleting a conntrack entry (include/uapi/linux/netfilter/nfnetlink.h,
+/// Netlink message type that creates or updates a conntrack entry (include/uapi/linux/netfilter/nfnetlink.h,
 /// nfnetlink_conntrack.h).
 const ENTRY: u16 = 1 << 8;
 const GET_ENTRY: u16 = ENTRY + 1;
 const DELETE_ENTRY: u16 = ENTRY + 2;
 const ACKNOWLEDGE: u16 = 4;
-/// NLM_F_CREATE
+/// Netlink flag that creates the entry if it does not exist (NLM_F_CREATE).
 const CREATE: u16 = 0x400;
 
-/// Netlink attribute types (`CTA_*`) for an entry, a tuple, and a tuple's addresses and protocol. IPv4 and IPv6 addresses use
-/// different attribute types.
+// Netlink attribute types (`CTA_*`) of a conntrack entry.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const PROTOCOL_STATE: u16 = 4;
 const TIMEOUT: u16 = 7;
+// Attribute types inside a tuple.
 const ADDRESSES: u16 = 1;
 const PROTOCOL: u16 = 2;
+// Attribute types of a tuple's source and destination addresses.
 const IPV4: [u16; 2] = [1, 2];
 const IPV6: [u16; 2] = [3, 4];
+// Attribute types of a tuple's protocol number and ports.
 const NUMBER: u16 = 1;
 const PORTS: [u16; 2] = [2, 3];
+/// Flag that marks an attribute as containing other attributes (NLA_F_NESTED).
 const NESTED: u16 = 1 << 15;
 
 const TCP: u8 = 6;
@@ -54,8 +58,8 @@ impl Tracking {
         Tracking(socket_with(family, SocketType::RAW, flags, Some(netlink::NETFILTER)).ok())
     }
 
-    /// Returns whether packets from `remote` to `host` belong to a connection that this host NATs, for example for a machine
-    /// behind it or for another container engine.
+    /// Returns whether packets from `remote` to `host` belong to a connection that this host translates with NAT. The host may do
+    /// so on behalf of a machine behind it or of another container engine.
     pub fn is_translated(&mut self, protocol: u8, [host, remote]: [SocketAddr; 2]) -> bool {
         let question = tuple(ORIGINAL, protocol, [remote, host]);
         // The kernel returns an error if there is no entry.
@@ -64,8 +68,9 @@ impl Tracking {
         original.and_then(ends).is_some_and(|ends| ends != [host, remote] && ends != [remote, host])
     }
 
-    /// Marks a TCP connection as established, with `time` as its timeout. Conntrack then accepts the connection's packets with
-    /// any sequence number, as it does after flowtable offload. NAT also does not assign the same tuple to another connection.
+    /// Marks a TCP connection as established in conntrack, with `time` as its timeout. Conntrack then accepts any sequence number
+    /// on the connection, as it does after flowtable offload. The entry also keeps NAT from assigning the same tuple to another
+    /// connection.
     ///
     /// # Errors
     /// Returns [`NotFound`](io::ErrorKind::NotFound) if there is no entry and `may_create` is false. Returns
@@ -98,7 +103,7 @@ impl Tracking {
         /// IPS_SEEN_REPLY, IPS_ASSURED and IPS_CONFIRMED.
         const CONFIRMED_BOTH_WAYS: u32 = 2 | 4 | 8;
         const ESTABLISHED: u8 = 3;
-        /// IP_CT_TCP_FLAG_BE_LIBERAL, as value and mask.
+        /// Value and mask that set IP_CT_TCP_FLAG_BE_LIBERAL, which disables TCP window checks.
         const LIBERAL: [u8; 2] = [8, 8];
         // Set the TCP state and the flags for both directions (`CTA_PROTOINFO_TCP_*`).
         let tcp = [encode(1, &[ESTABLISHED]), encode(4, &LIBERAL), encode(5, &LIBERAL)].concat();

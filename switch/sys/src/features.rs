@@ -9,7 +9,7 @@ pub fn is_in_user_namespace() -> bool {
     maps_less_than_all(&map)
 }
 
-/// Returns whether a UID map differs from that of the initial user namespace, which maps every ID to itself.
+/// Returns whether a UID map belongs to a nested user namespace. The initial user namespace maps every ID to itself.
 fn maps_less_than_all(map: &str) -> bool {
     let fields: Vec<&str> = map.split_whitespace().collect();
     !fields.is_empty() && fields != ["0", "0", "4294967295"]

@@ -100,7 +100,8 @@ pub struct Route {
     pub interface: u32,
     /// ID of the routing table that contains the route.
     pub table: u32,
-    /// Description of any feature beyond a single plain next hop, such as multipath or encapsulation.
+    /// Name of an advanced feature that the route uses, such as multipath or encapsulation. It is `None` for an ordinary route
+    /// with one next hop.
     pub special_feature: Option<&'static str>,
 }
 

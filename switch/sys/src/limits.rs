@@ -15,8 +15,10 @@ const DESCRIPTORS_MAX: u64 = 1 << 20;
 /// Soft limit to pass on to the programs that this process executes.
 static INHERITED: OnceLock<u64> = OnceLock::new();
 
-/// Raises the soft limit to the hard limit. Returns the new soft limit, or 0 if it is unknown. `inherited` is the value for
-/// [`restore_descriptors`] and [`inherited_descriptors`], and defaults to the current soft limit.
+/// Raises the soft limit on open file descriptors to the hard limit. Returns the new soft limit, or 0 if it is unknown.
+///
+/// `inherited` is saved as the original soft limit, for [`restore_descriptors`] and [`inherited_descriptors`]. If it is `None`,
+/// the current soft limit is saved.
 pub fn raise_descriptors(inherited: Option<u64>) -> u64 {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
     INHERITED.get_or_init(|| inherited.unwrap_or(soft));

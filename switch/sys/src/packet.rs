@@ -17,9 +17,11 @@ use crate::netns::NetNs;
 /// Size of the virtio-net header that precedes each frame (`struct virtio_net_hdr`).
 pub const VNET_BYTES: usize = 10;
 
-/// PACKET_STATISTICS, PACKET_AUXDATA and PACKET_VNET_HDR from include/uapi/linux/if_packet.h.
+/// Socket option that returns the frame and drop counters (PACKET_STATISTICS in include/uapi/linux/if_packet.h).
 const STATISTICS: libc::c_int = 6;
+/// Socket option that delivers metadata, such as the VLAN tag, with each frame (PACKET_AUXDATA).
 const AUXILIARY_DATA: libc::c_int = 8;
+/// Socket option that puts a virtio-net header before each frame (PACKET_VNET_HDR).
 const VNET_HEADER: libc::c_int = 15;
 
 /// Size of `struct tpacket_auxdata` (include/uapi/linux/if_packet.h).
@@ -41,7 +43,7 @@ pub struct ReceivedFrame {
     pub at: Duration,
     /// Whether the interface transmitted the frame, as opposed to receiving it.
     pub is_outgoing: bool,
-    /// VLAN tag in wire format, if the kernel stores the tag outside the frame. On the wire, the tag follows the MAC addresses.
+    /// VLAN tag in wire format, if the kernel has stripped it from the frame. On the wire, the tag follows the MAC addresses.
     pub vlan_tag: Option<[u8; 4]>,
 }
 

@@ -60,7 +60,8 @@ pub fn inner_namespaces(socket: impl AsFd) -> io::Result<Vec<PidNsId>> {
 }
 
 fn inner_namespaces_of(pid: i32) -> io::Result<Vec<PidNsId>> {
-    // Check this first, because a rootless daemon may not open the namespaces of other users' processes in its own PID namespace.
+    // Check this first. A rootless daemon lacks permission to open the namespace files of other users' processes, even if they
+    // are in its own PID namespace.
     if !is_inner(pid)? {
         return Ok(Vec::new());
     }

@@ -35,8 +35,8 @@ pub fn terminal_as_stdio(terminal: &OwnedFd) -> io::Result<()> {
 /// Replaces this process with `program` (execve(2)). If `program` contains no slash, it is searched for in `path`. Returns only
 /// on error.
 ///
-/// As in a shell, the search continues past a file that is not executable. The error is EACCES if no executable match is found
-/// after such a file.
+/// As in a shell, the search continues past a file that is not executable. If no executable file is found
+/// later, the error is EACCES.
 pub fn exec(program: &[u8], arguments: &[CString], environment: &[CString], path: &[u8]) -> nix::Error {
     if program.contains(&b'/') {
         return exec_file(program.into(), arguments, environment);

@@ -25,12 +25,12 @@ use std::time::{Duration, Instant};
 
 mod lease;
 
-/// Default time that a writer waits for readers to close the file. It exceeds the time that a reader typically waits for a CPU on
+/// Default time that a writer waits for readers to close the file. It is longer than the typical scheduling delay of a reader on
 /// a busy machine.
 pub const LEASE_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Minimum number of attempts to take the lease, even if they exceed the timeout on a busy machine. A reader that reopens the
-/// file repeatedly leaves gaps in which an attempt succeeds.
+/// Minimum number of attempts to take the write lease, even if the timeout has already passed. If a reader keeps reopening the
+/// file, an attempt can succeed only while the file is briefly closed.
 const ATTEMPTS_MIN: usize = 20;
 
 /// Maximum size, in bytes, to which new content is padded in order to overwrite the old content.

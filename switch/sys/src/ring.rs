@@ -75,7 +75,7 @@ const CANCELLATIONS_MAX: usize = 16;
 /// Minimum number of provided buffers, unless the ring has fewer buffers in total. This is enough for a stream of large frames.
 const TARGET_MIN: usize = 4;
 
-/// Request types, stored in the top byte of `user_data`. The lower bits hold a 16-bit buffer index and a 32-bit key.
+/// Tag that marks a read request, in the top byte of `user_data`. The lower bits hold a 16-bit buffer index and a 32-bit key.
 const READ: u64 = 1 << 56;
 const WRITE: u64 = 2 << 56;
 const POLL: u64 = 3 << 56;
@@ -87,10 +87,10 @@ pub struct Ring {
     // Fields are dropped in declaration order, so the queues are dropped before the memory and descriptors that requests use.
     uring: IoUring,
     memory: SharedMemory,
-    /// Descriptors that unsubmitted requests may refer to, indexed by descriptor number.
+    /// File descriptors that are kept open because unsubmitted requests may refer to them, indexed by descriptor number.
     descriptors: RefCell<Vec<Option<SharedFd>>>,
     enabled: Cell<bool>,
-    /// Reference count of each buffer, which counts its [`Filled`] and the writes in flight from it.
+    /// Reference count of each buffer. A [`Filled`] holds one reference, and so does each write in flight from the buffer.
     uses: Box<[Cell<u32>]>,
     /// Tail of the provided buffer ring, as last published to the kernel.
     tail: Cell<u16>,
@@ -98,7 +98,7 @@ pub struct Ring {
     provided: Cell<usize>,
     /// Stack of unused buffers that are not provided to the kernel. The most recently used buffer is last.
     spare: RefCell<Vec<u16>>,
-    /// Target number of provided buffers.
+    /// Number of read buffers that the ring aims to keep available to the kernel.
     target: Cell<usize>,
     demand: Cell<Demand>,
     /// Writes that are not in the submission queue yet.
@@ -253,8 +253,8 @@ impl Ring {
         }
     }
 
-    /// Doubles the number of provided buffers, unless they would then exceed the CPU cache. Call this after a read found no
-    /// buffer. Returns false if all buffers were already provided.
+    /// Doubles the number of read buffers provided to the kernel, unless they would no longer fit in the CPU cache. Call this
+    /// after a read failed for lack of a buffer. Returns false if all buffers were already provided.
     pub fn raise_target(&self) -> bool {
         let target = self.target.get();
         let all = self.uses.len();
@@ -273,7 +273,8 @@ impl Ring {
         self.provide_target();
     }
 
-    /// Records a read. At the end of each window, halves the target if recent reads needed fewer buffers or exceeded the cache.
+    /// Adds a completed read to the statistics. Periodically halves the number of buffers provided to the kernel, if recent reads
+    /// needed at most half of them or the buffers do not fit in the CPU cache.
     fn count_read(&self, bytes: usize) {
         let demand = self.demand.get().with_read(bytes);
         if demand.reads < WINDOW_READS {
@@ -286,7 +287,8 @@ impl Ring {
         self.demand.set(demand.next_window());
     }
 
-    /// Adds `bytes` to the accounted size of the last read. This limits read-ahead for frames that are expensive to forward.
+    /// Counts the last read as `bytes` bytes larger than it was. The ring then provides fewer buffers to the kernel, which limits
+    /// read-ahead for frames that are expensive to forward.
     pub fn add_read_cost(&self, bytes: usize) {
         self.demand.set(self.demand.get().with_cost(bytes));
     }
@@ -352,8 +354,8 @@ impl Ring {
         result
     }
 
-    /// If the only unfinished write is still pending, performs it with write(2), which is cheaper than an io_uring request.
-    /// Returns the write's key and result, or `None` in any other case.
+    /// Performs a queued write directly with write(2) if no other write is queued or in flight. For a single write, this is
+    /// cheaper than an io_uring request. Returns the write's key and result, or `None` if no write was performed.
     pub fn write_single(&self) -> Option<(u32, io::Result<usize>)> {
         if self.unfinished_writes.get() != 1 {
             return None;

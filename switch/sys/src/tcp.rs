@@ -29,8 +29,8 @@ fn connect_from(to: SocketAddr, from: Option<SocketAddr>) -> io::Result<TcpStrea
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
     prepare(&socket)?;
-    // SO_REUSEADDR allows binding a caller-chosen port that is in TIME-WAIT. If the kernel chooses the port, set the option after
-    // the bind, so that the kernel avoids such ports.
+    // SO_REUSEADDR allows binding to a port that is in TIME-WAIT. Set it before the bind if the caller chose the port. Otherwise,
+    // set it after the bind, so that the kernel avoids such ports.
     let names_port = from.is_some_and(|from| from.port() != 0);
     if names_port {
         sockopt::set_socket_reuseaddr(&socket, true)?;
@@ -79,8 +79,9 @@ pub fn stop_probing(socket: impl AsFd) -> io::Result<()> {
 /// Minimum idle time after which the kernel sends a keepalive probe.
 pub const PROBE_IDLE_MIN: Duration = Duration::from_secs(1);
 
-/// Interval between keepalive probes. The probe count below is the kernel's maximum (`MAX_TCP_KEEPCNT` in include/net/tcp.h).
+/// Interval between keepalive probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of unanswered keepalive probes. This is the kernel's upper limit (`MAX_TCP_KEEPCNT` in include/net/tcp.h).
 const PROBES_MAX: u32 = 127;
 
 pub fn is_acknowledged(socket: impl AsFd) -> io::Result<bool> {
@@ -151,8 +152,8 @@ pub fn peek_from(socket: impl AsFd, offset: u32) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Peeks at the receive queue starting at `offset`, without needing SO_PEEK_OFF. The bytes before `offset` are discarded by
-/// repeatedly overwriting `scratch`. Fails with EAGAIN if there is no data after `offset`.
+/// Peeks at the receive queue starting at `offset`, without needing SO_PEEK_OFF. The bytes before `offset` are skipped by copying
+/// them into `scratch`, which is overwritten as often as necessary. Fails with EAGAIN if there is no data after `offset`.
 pub fn peek_behind(
     socket: impl AsFd,
     offset: usize,

@@ -22,7 +22,8 @@ pub const MESSAGES_MAX: usize = 64;
 
 pub const RECEIVED_MAX: usize = 16;
 
-/// Metadata of a received message. The message itself is at the start of its buffer slot.
+/// Metadata of a received UDP message. The payload is stored separately, at the start of the message's slot in the receive
+/// buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Received {
     pub source: SocketAddr,

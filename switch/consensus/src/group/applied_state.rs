@@ -92,8 +92,8 @@ impl<M: StateMachine> AppliedState<M> {
         let command: M::Command = decode(command)?;
         let machine = Arc::make_mut(&mut self.machine);
         let outcome = machine.apply(&command);
-        // A newer version raised the protocol level, and this node was downgraded afterward. It must not apply entries under
-        // rules that it does not know.
+        // A newer vswitchd raised the protocol level, and this node was downgraded afterward. The node must not apply entries at
+        // a protocol level that it does not support.
         if machine.level() > stored::newest() {
             return Err(Unreadable::Newer(machine.level()));
         }

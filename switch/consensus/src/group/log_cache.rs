@@ -13,7 +13,7 @@ pub(super) struct LogCache {
     /// Index and term of the entry just before the first cached entry.
     base: (u64, u64),
     entries: VecDeque<Entry>,
-    /// Snapshot for followers that need compacted entries.
+    /// Snapshot to send to followers that need entries that were already compacted.
     offer: Option<Snapshot>,
     /// Whether the `raft` crate has requested a snapshot that is not available yet.
     wanted: Cell<bool>,

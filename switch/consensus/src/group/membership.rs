@@ -85,7 +85,8 @@ impl<M: StateMachine> Group<M> {
         id == self.node || silent.is_some_and(|ticks| ticks <= self.timers.timeouts(SILENT_TIMEOUTS))
     }
 
-    /// Returns whether a membership change may be proposed: rule 2 of this module holds, and no other change is pending.
+    /// Returns whether this node may propose a membership change. It must be the leader, no other change may be pending, and a
+    /// quorum must know that the previous change is committed (rule 2 in the module documentation).
     fn may_change(&self) -> bool {
         let Some(raft) = self.raft.as_ref().filter(|raft| raft.is_leader()) else { return false };
         let knows = |id: NodeId| {
@@ -109,8 +110,8 @@ impl<M: StateMachine> Group<M> {
         self.state.change_members(index, members);
         self.peers.retain(self.state.members());
         if raft.is_leader() && !self.state.members().all_voters().any(|id| id == self.node) {
-            // A previous leader proposed to demote or remove this node. The `raft` crate would remain leader and look this node
-            // up among the members.
+            // A previous leader proposed to demote or remove this node. Step down explicitly, because the `raft` crate would keep
+            // this node as the leader and expect to find it among the members.
             raft.step_down();
         }
     }

@@ -36,7 +36,7 @@ const TERM_MAX: u64 = 1 << 48;
 pub struct Sender {
     /// Node ID from the sender's certificate.
     pub node: NodeId,
-    /// Whether the sender has proved that it holds the CA key.
+    /// Whether the sender has proved that it holds the cluster's CA key, which only voters receive.
     pub has_key: bool,
 }
 
@@ -51,7 +51,7 @@ impl From<NodeId> for Sender {
 pub enum SenderRole {
     Voter,
     Learner,
-    /// A node that was removed, or is not known yet.
+    /// A node that was removed from the group, or that this node does not know about yet.
     NonMember,
 }
 
@@ -99,7 +99,7 @@ fn name(body: &Body) -> &'static str {
     }
 }
 
-/// Reason why a Raft message cannot have come from a correctly working node.
+/// Reason why a Raft message is invalid. A correctly working node never sends such a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
     #[error("the log entries are not consecutive")]

@@ -75,13 +75,13 @@ use timers::Timers;
 const READ_TIMEOUTS: u64 = 4;
 /// Number of election timeouts after which an unacknowledged snapshot is resent.
 const SNAPSHOT_TIMEOUTS: u64 = 4;
-/// Minimum number of election timeouts between two term increases caused by learners. All learners share this limit.
+/// Minimum interval between two term increases caused by learners, in election timeouts. All learners share this limit.
 const RAISE_TIMEOUTS: u64 = 64;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
-    /// Random seed, chosen at each start of the node. It randomizes election timeouts and distinguishes the reads of this run
-    /// from the reads of earlier runs.
+    /// Random seed, chosen each time the node starts. It randomizes election timeouts, and distinguishes new ReadIndex requests
+    /// from requests that were sent before a restart.
     pub seed: u64,
     /// Minimum election timeout, in ticks. The maximum is twice this value.
     pub election_ticks: usize,
@@ -98,12 +98,12 @@ impl Settings {
 /// Policy that determines when the log is compacted into a snapshot and how many entries are kept.
 #[derive(Debug, Clone, Copy)]
 pub struct SnapshotPolicy {
-    /// Number of entries since the last snapshot that triggers a new snapshot, provided that `worth_percent` is also reached.
+    /// Number of new log entries that triggers a snapshot, provided that their total size also reaches `worth_percent`.
     pub entries: u64,
-    /// Minimum size of the new entries, as a percentage of the last snapshot's size, for the `entries` threshold to apply. This
-    /// causes a large state to be written less often.
+    /// Minimum total size of the new log entries, as a percentage of the last snapshot's size. Below this size, the `entries`
+    /// threshold triggers no snapshot, so a large state is written less often.
     pub worth_percent: u64,
-    /// Total size of the entries since the last snapshot that always triggers a new snapshot.
+    /// Total size of new log entries, in bytes, that triggers a snapshot regardless of the other thresholds.
     pub bytes: u64,
     /// Number of entries to keep before the snapshot, so that slightly lagging followers can catch up from the log.
     pub trailing: u64,
@@ -127,7 +127,7 @@ pub struct Group<M: StateMachine> {
     reads: Reads,
     peers: Peers,
     timers: Timers,
-    /// Index and state machine of a received snapshot, decoded on arrival.
+    /// Log index and decoded state machine of a snapshot that was received from the leader.
     received: Option<(u64, M)>,
     /// Vote rejections to send in the next ready cycle.
     outbox: Vec<Message>,
@@ -276,7 +276,7 @@ impl<M: StateMachine> Group<M> {
             return Err(Dropped::Ahead { node: sender.node, terms: ahead });
         }
         let is_member = self.state.members().all().any(|id| id == sender.node);
-        // A response from another term refers to a role that this node no longer has.
+        // Record acknowledgments only from the current term. This node may have had a different role in another term.
         if is_member && message.term == term {
             self.peers.note_acknowledged(&message);
         }

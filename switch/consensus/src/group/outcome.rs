@@ -12,7 +12,8 @@ use crate::state_machine::Unreadable;
 pub struct Output<O> {
     /// Results of this node's proposals, in log order.
     pub applied: Vec<(RequestId, O)>,
-    /// Proposals whose result this node will never learn. They may or may not be applied, and can be retried with the same ID.
+    /// IDs of the proposals whose result this node will never learn. Such a proposal might still be applied, and it is safe to
+    /// retry with the same ID.
     pub lost: Vec<RequestId>,
     /// Tokens and results of completed reads. Reads fail while the leader is unknown or unreachable.
     pub reads: Vec<(u64, Result<(), ReadLost>)>,
@@ -107,11 +108,11 @@ pub enum Dropped {
         if *.role == SenderRole::Learner { "a learner" } else { "not a member" }
     )]
     NotAllowed { node: NodeId, role: SenderRole, message: &'static str },
-    /// A learner sent a higher term but may not force the leader to step down at this time. Its messages are accepted again once
-    /// the leader reaches that term.
+    /// A learner sent a higher term, which would force the leader to step down, but it exceeded the limit on such term increases.
+    /// The learner's messages are accepted again once the leader reaches that term.
     #[error("the Raft term of learner node {} is {terms} higher than this node's term", .node.0)]
     Ahead { node: NodeId, terms: u64 },
-    /// This node is muted because a voter has rejected it.
+    /// This node does not participate in Raft, because a voter has rejected it.
     #[error("this node is excluded from consensus until the other voters accept it again")]
     Muted,
     #[error("invalid Raft message: {0}")]

@@ -1,4 +1,4 @@
-//! Per-member information that is derived from received messages.
+//! Tracking of the other Raft members, such as when each was last heard from and which log entries it has acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ const RAISE_TERMS_MAX: u64 = 16;
 
 #[derive(Default)]
 pub(super) struct Peers {
-    /// Tick of each member's last message.
+    /// Tick at which the last message from each member was received.
     heard_at: BTreeMap<NodeId, u64>,
     acknowledged: BTreeMap<NodeId, LogPosition>,
     /// Tick at which a learner last raised the term.

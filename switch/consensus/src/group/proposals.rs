@@ -10,7 +10,7 @@ pub(super) const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct Proposals {
-    /// Term in which this node, as leader, accepted the pending proposals, or 0 if this node is not the leader.
+    /// Raft term in which this node accepted the pending proposals. It is 0 if this node is not the leader.
     term: u64,
     open: BTreeSet<RequestId>,
     /// Encoded commands that the next ready cycle appends as one batch. Their requests are also in `open`.
@@ -31,8 +31,8 @@ impl Proposals {
         !self.queue.is_empty()
     }
 
-    /// Returns whether a command of this size fits, given the `uncommitted` bytes already in the log. The size limit does not
-    /// apply when nothing else is uncommitted.
+    /// Returns whether another command of `bytes` bytes fits within the limits on pending proposals. `uncommitted` is the size of
+    /// the uncommitted commands in the log. The size limit does not apply when nothing else is uncommitted.
     pub(super) fn has_room(&self, bytes: usize, uncommitted: usize) -> bool {
         let uncommitted = uncommitted + self.queue_bytes;
         self.open.len() < PROPOSALS_MAX && (uncommitted == 0 || uncommitted + bytes <= UNCOMMITTED_BYTES_MAX)

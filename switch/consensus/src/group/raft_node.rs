@@ -300,7 +300,8 @@ impl RaftNode {
             || raw.store().has_change_between(persisted.commit, current.commit)
     }
 
-    /// Schedules a write of the commit index, unless it was persisted along with entries since the last tick.
+    /// Schedules a write of the commit index. No write is needed if the index was persisted together with log entries since the
+    /// last tick.
     pub(super) fn tick_commit(&mut self) {
         self.commit_is_due = self.current != self.persisted && self.persisted.commit == self.commit_at_tick;
         self.commit_at_tick = self.persisted.commit;
@@ -333,8 +334,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Creates a snapshot when a follower needs one. The snapshot is cached until `timeout` has passed and no follower is waiting
-    /// for it.
+    /// Creates and caches a snapshot when a follower needs one. Discards the cached snapshot once it is older than `timeout`
+    /// ticks and no follower is waiting for it.
     pub(super) fn offer_snapshot(&mut self, now: u64, timeout: u64, make: impl FnOnce() -> Snapshot) {
         if self.raw.store().take_wanted() {
             self.offered_at = Some(now);

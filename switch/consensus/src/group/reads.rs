@@ -23,10 +23,11 @@ pub(super) struct Reads {
     /// Random seed that is chosen at each start of the node.
     seed: u64,
     next: u64,
-    /// Tokens of reads that are not yet assigned to a round.
+    /// Tokens that identify the reads for which no ReadIndex request was sent yet.
     new: Vec<u64>,
     asked: Vec<Round>,
-    /// Rounds that received a response, each with the index that must be applied before its reads succeed.
+    /// Batches of reads that the leader has confirmed. Each batch succeeds once this node has applied the log index stored with
+    /// it.
     answered: Vec<(u64, Round)>,
     count: usize,
 }
@@ -62,7 +63,8 @@ impl Reads {
         !self.new.is_empty() && self.asked.len() < ROUNDS_MAX
     }
 
-    /// Returns the number and context of the next ReadIndex request. The context is unique across all nodes.
+    /// Returns the sequence number of the next ReadIndex request and its context, a byte string that identifies the request
+    /// across all nodes.
     fn question(&mut self) -> (u64, Vec<u8>) {
         let number = self.next;
         self.next += 1;
@@ -70,7 +72,7 @@ impl Reads {
         (number, parts.iter().flat_map(|part| part.to_be_bytes()).collect())
     }
 
-    /// Starts a round if there are new reads, and returns the context of its ReadIndex request.
+    /// Starts a new batch of reads if any are queued, and returns the context bytes that identify the batch's ReadIndex request.
     pub(super) fn start(&mut self, now: u64) -> Option<Vec<u8>> {
         if !self.can_start() {
             return None;

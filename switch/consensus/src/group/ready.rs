@@ -99,8 +99,8 @@ impl<M: StateMachine> Group<M> {
         Ok(())
     }
 
-    /// Sends the messages that originate from this node. A follower would otherwise forward another node's ReadIndex request
-    /// under that node's ID. Such requests are dropped, and the original sender retries.
+    /// Sends the messages that originate from this node, and drops all others. The `raft` crate on a follower forwards another
+    /// node's ReadIndex request under that node's ID. When such a request is dropped, the original sender retries.
     fn dispatch(&self, messages: Vec<RaftMessage>, send: &mut impl FnMut(Message)) {
         let own = messages.into_iter().filter_map(from_raft).filter(|message| message.from == self.node);
         own.for_each(send);

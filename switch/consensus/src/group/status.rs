@@ -16,10 +16,13 @@ pub struct Status {
     pub term: u64,
     pub leader: Option<NodeId>,
     pub members: Members,
-    /// Index of the first log entry. The next three fields index the last, last committed and last applied entries.
+    /// Index of the first log entry.
     pub first: u64,
+    /// Index of the last log entry.
     pub last: u64,
+    /// Index of the last committed entry.
     pub committed: u64,
+    /// Index of the last applied entry.
     pub applied: u64,
     /// Number of pending proposals on this node.
     pub proposals: usize,

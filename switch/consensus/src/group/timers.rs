@@ -47,7 +47,7 @@ impl Timers {
         count * self.election_ticks as u64
     }
 
-    /// Delays reopening the store and campaigning after a failure.
+    /// Starts the backoff after a failure. During the backoff, the node delays reopening its store and starting elections.
     pub(super) fn back_off(&mut self) {
         self.reopen_at = self.now + self.timeouts(1);
         self.no_election_before = self.now + self.timeouts(COOL_DOWN_TIMEOUTS);

@@ -1,6 +1,7 @@
-//! The address of a node that has no configured one. It is chosen when the node enters a cluster, and stored until it leaves.
+//! Storage of this node's cluster address when the daemon's configuration specifies none. The address is chosen when the node
+//! creates or joins a cluster, and is stored until the node leaves.
 //!
-//! The address has a file of its own, so versions that do not know the file can still open the directory.
+//! The address is stored in a separate file, so older versions can ignore it and still open the directory.
 #![forbid(unsafe_code)]
 
 use std::net::SocketAddr;
@@ -37,24 +38,26 @@ impl OwnAddress {
 /// Content of the address file.
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// Cluster that the address was chosen for. An older version leaves the file behind when the node leaves the cluster.
+    /// ID of the cluster that the address belongs to. It identifies a stale file, because older versions do not delete the file
+    /// when the node leaves a cluster.
     cluster: ClusterId,
     address: OwnAddress,
 }
 
-/// Reads the address that was chosen for `cluster`.
+/// Reads this node's stored address. Returns `None` if no address is stored for `cluster`.
 pub(super) fn read(dir: &Path, cluster: ClusterId) -> Result<Option<OwnAddress>, ClusterError> {
     let stored = load::<Stored>(&dir.join(ADDRESS))?;
     Ok(stored.filter(|stored| stored.cluster == cluster).map(|stored| stored.address))
 }
 
-/// Stores the address that was chosen for `cluster`, if there is one.
+/// Stores `chosen`, if given, as this node's address in `cluster`.
 pub(super) fn write(dir: &Path, cluster: ClusterId, chosen: Option<OwnAddress>) -> Result<(), ClusterError> {
     let Some(address) = chosen else { return Ok(()) };
     Ok(save(dir, ADDRESS, &Stored { cluster, address })?)
 }
 
-/// Replaces a stored address with the configured one, so that the node does not move back when the setting is removed.
+/// Overwrites the stored address, if there is one, with the configured address. This keeps the node from reverting to an old
+/// address if `--listen` is later removed.
 pub(super) fn follow_configuration(config: &Config, cluster: ClusterId) -> Result<(), ClusterError> {
     let configured = config.listen.map(|listen| OwnAddress { listen, advertise: config.advertise });
     match read(&config.dir, cluster)? {
@@ -68,9 +71,9 @@ pub(super) fn listen(address: SocketAddr) -> Result<TcpListener, ClusterError> {
 }
 
 impl Member {
-    /// Moves the listener to `address` and stores the address. After an error, the node listens where it did before.
+    /// Moves the cluster listener to `address` and stores that address. On error, the node keeps listening on its old address.
     ///
-    /// The member keeps running, because containers would lose their overlay networks if it were restarted.
+    /// The cluster member is not restarted, because containers would lose their overlay networks.
     pub(super) async fn move_to(&self, address: OwnAddress) -> Result<(), ClusterError> {
         let config = &self.config;
         let (Some(transport), Some(before)) = (self.transport(), config.own_address()) else {

@@ -95,7 +95,8 @@ impl Handler for Member {
     }
 
     fn not_connected(&self, node: NodeId, error: &LinkError) {
-        // Other errors do not clear a clock problem, because the connection can break before the TLS alert arrives.
+        // Record only certificate validity errors. Any other error leaves a recorded clock problem in place, because the
+        // connection can break before the TLS alert arrives.
         if matches!(error, LinkError::OutOfTime { .. } | LinkError::FoundOutOfTime(_)) {
             self.clocks.note(node, error.to_string().into());
         }

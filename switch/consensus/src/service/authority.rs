@@ -115,8 +115,8 @@ impl Member {
         }))
     }
 
-    /// Returns the generation of the current CA if the previous CA can be dropped, because no node uses it or its grace period
-    /// has expired.
+    /// Returns the current CA's generation number if the previous CA can be dropped, and `None` otherwise. The previous CA can be
+    /// dropped once no node uses it or its grace period has expired.
     pub(super) fn may_drop_authority(&self) -> Option<u64> {
         let state = self.state();
         let authorities = former(&state)?;
@@ -162,7 +162,7 @@ impl Member {
     }
 }
 
-/// Returns the cluster's CAs if a previous CA is still trusted.
+/// Returns the cluster's current and previous CA, or `None` if no previous CA is trusted.
 fn former(state: &Shared) -> Option<&Authorities> {
     state.authorities().filter(|authorities| !authorities.former.is_empty())
 }

@@ -62,7 +62,7 @@ pub(super) struct View {
     pub(super) violations: Arc<BTreeMap<NodeId, Violations>>,
 }
 
-/// Record of the messages that were rejected because the sender's role does not permit them.
+/// Statistics of the Raft messages from one learner that were rejected because only voters may send them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Violations {
     pub(super) message: &'static str,
@@ -150,7 +150,7 @@ impl GroupHandle {
         self.view.clone()
     }
 
-    /// Subscribes to leader changes only, ignoring other changes to the [`View`].
+    /// Returns a channel that signals when the leader changes. Other changes to the [`View`] do not trigger it.
     pub(super) fn watch_leader(&self) -> watch::Receiver<Option<NodeId>> {
         self.leader.clone()
     }
@@ -169,7 +169,8 @@ impl GroupHandle {
         }
     }
 
-    /// Performs a linearizable read: waits until the view includes every change that was acknowledged before this call.
+    /// Performs a linearizable read: waits until the published `View` includes every change that was acknowledged before this
+    /// call.
     pub(super) async fn read(&self) -> Result<(), ReadLost> {
         let (sender, outcome) = oneshot::channel();
         if !self.offer(Input::Read(sender)) {
@@ -178,7 +179,7 @@ impl GroupHandle {
         outcome.await.unwrap_or(Err(ReadLost))
     }
 
-    /// Proposes a membership change. Watch the view to see when the change takes effect.
+    /// Proposes a membership change. The change has taken effect once the published `View` shows the new membership.
     pub(super) async fn change(&self, changes: Vec<MemberChange>) -> Result<(), NotChanged> {
         let (sender, outcome) = oneshot::channel();
         if !self.offer(Input::Change(changes, sender)) {
@@ -187,7 +188,7 @@ impl GroupHandle {
         outcome.await.unwrap_or(Err(NotChanged::InProgress))
     }
 
-    /// Requests the thread to stop. Blocks until the input queue has space.
+    /// Sends a stop request to the Raft group's thread. Blocks while the input queue is full.
     pub(super) fn stop(&self) {
         // An error means that the thread has already exited.
         _ = self.inputs.send(Input::Stop);

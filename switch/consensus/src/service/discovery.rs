@@ -33,7 +33,7 @@ const HINTS_MAX: usize = 16;
 
 type NodeAddresses = Vec<(NodeId, SocketAddr)>;
 
-/// Periodically searches for unreachable nodes until the member stops.
+/// Periodically looks up new addresses for unreachable nodes. Runs until this node's cluster member stops.
 pub(super) async fn run(member: Arc<Member>) {
     let mut looks = interval(DISCOVERY_INTERVAL.min(member.config.tick * 10));
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,4 +1,4 @@
-//! Reporting of nodes that were rejected because they run twice or run from an old copy of their data directory.
+//! Reporting of nodes that were rejected as duplicates or because they run from an old copy of their data directory.
 //!
 //! The transport performs the rejection; see [`incarnations`](crate::incarnations).
 #![forbid(unsafe_code)]
@@ -25,7 +25,7 @@ const SHOWN: Duration = Duration::from_secs(30);
 #[derive(Serialize, Deserialize)]
 struct StartCount(u64);
 
-/// Increments the start count and persists it before any other node can see it.
+/// Increments the number of times that this node has started, and persists the number before any other node can see it.
 pub(super) fn next_start(dir: &Path) -> Result<u64, ClusterError> {
     let before = load::<StartCount>(&dir.join(STARTS))?.map_or(0, |StartCount(before)| before);
     save(dir, STARTS, &StartCount(before + 1))?;

@@ -120,7 +120,8 @@ fn list(names: &[Name]) -> String {
 }
 
 impl ClusterError {
-    /// Marks a `NoQuorum` error as having no effect. Use this for a change that is undone automatically if it commits later.
+    /// Marks a `NoQuorum` error to say that nothing was changed. Use this only if a late commit of the change is undone
+    /// automatically.
     pub fn without_effect(self) -> ClusterError {
         match self {
             ClusterError::NoQuorum { voters, needed, leader, .. } => {

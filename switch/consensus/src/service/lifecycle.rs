@@ -49,7 +49,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait at startup for the last log entries to be applied. No traffic is forwarded during this wait.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Listening address of a node without `--listen`.
+/// Loopback address that a node listens on if it has no cluster address. Other hosts cannot reach it.
 const UNREACHED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A join request, stored on disk in case the response is lost. Retrying the same request yields the same node ID.
@@ -229,7 +229,7 @@ impl ClusterHandle {
         self.stop().await;
     }
 
-    /// Stops this node's member without notifying the other nodes, which detect it by timeout.
+    /// Stops this node's cluster member without notifying the other nodes. They detect its absence by timeout.
     pub async fn stop(&self) {
         let running = lock(&self.0.running).take();
         if let Some(running) = running {
@@ -244,8 +244,8 @@ impl ClusterHandle {
         self.init_at(None).await
     }
 
-    /// Runs [`ClusterHandle::init`] with the address that was chosen for a node without a configured one. A node that is alone
-    /// in its cluster moves to that address.
+    /// Creates a cluster like [`ClusterHandle::init`]. `chosen` is the address to use if the daemon's configuration specifies
+    /// none. If this node is already the only member of a cluster, it switches to that address.
     pub async fn init_at(&self, chosen: Option<OwnAddress>) -> Result<ClusterFounded, ClusterError> {
         let membership_lock = self.0.membership_lock.lock().await;
         if chosen.or(self.own_address()).is_none() {
@@ -311,7 +311,8 @@ impl ClusterHandle {
         self.restore_at(bytes, None).await
     }
 
-    /// Runs [`ClusterHandle::restore`] with the address that was chosen for a node without a configured one.
+    /// Restores a cluster like [`ClusterHandle::restore`]. `chosen` is the address to use if the daemon's configuration specifies
+    /// none.
     pub async fn restore_at(
         &self,
         bytes: &[u8],
@@ -369,7 +370,7 @@ impl ClusterHandle {
         Ok(ClusterFounded { cluster, node, address, token, warnings: Vec::new() })
     }
 
-    /// Starts the member, and removes its files if that fails.
+    /// Stores this node's identity and address, and starts its cluster member. On failure, removes the member's files.
     async fn enter(&self, identity: Identity, chosen: Option<OwnAddress>) -> Result<(), ClusterError> {
         let config = &self.0.config;
         let entering = async {
@@ -385,7 +386,7 @@ impl ClusterHandle {
         entered
     }
 
-    /// Stops the member, if it runs, and removes its files and its chosen address.
+    /// Stops this node's cluster member if it is running, and deletes the member's files and stored address.
     async fn remove_member(&self) -> Result<(), ClusterError> {
         self.stop().await;
         *lock(&self.0.config.host_info.address) = None;
@@ -397,7 +398,7 @@ impl ClusterHandle {
         self.join_at(request, None).await
     }
 
-    /// Runs [`ClusterHandle::join`] with the address that was chosen for a node without a configured one.
+    /// Joins a cluster like [`ClusterHandle::join`]. `chosen` is the address to use if the daemon's configuration specifies none.
     pub async fn join_at(
         &self,
         request: &ClusterJoin,
@@ -408,7 +409,8 @@ impl ClusterHandle {
         let token: Token = request.token.0.parse()?;
         let own = chosen.or(self.own_address()).ok_or(ClusterError::NotListening)?;
         self.check_may_join(&token, request.discard)?;
-        // The port is tested first, so that the cluster does not admit a node that cannot listen. The running member may hold it.
+        // Check first that the port is free, so that the cluster does not admit a node that cannot listen. Skip the check if this
+        // node is already listening on that port.
         let held = self.member().ok().and_then(|member| member.config.own_address());
         if held.is_none_or(|held| held.listen.port() != own.listen.port()) {
             drop(address::listen(own.listen)?);
@@ -442,7 +444,7 @@ impl ClusterHandle {
             if let Err(ClusterError::Denied(denied)) = &outcome {
                 // The rejection is final, so the next attempt needs a new request.
                 remove(&config.dir.join(JOINING))?;
-                // An earlier attempt added a node, but its answer was lost and the node was removed since.
+                // An earlier attempt added this host as a node, but the response was lost, and that node has since been removed.
                 if is_first && matches!(denied, Denied::NotAMember(_)) {
                     is_first = false;
                     continue;
@@ -622,8 +624,9 @@ fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> 
     }
 }
 
-/// Returns the address at which the other nodes expect `node`, or `None` if there are no other nodes. A node that joined with a
-/// configured address has not stored one, and must stay reachable when that setting is removed.
+/// Returns the address of `node` according to the cluster state on disk, or `None` if the cluster has no other nodes.
+///
+/// A node that joined with `--listen` has no address file. This address keeps the node reachable if that option is later removed.
 fn known_to_peers(config: &Config, node: NodeId) -> Option<OwnAddress> {
     // Errors are reported when the member opens the log.
     let log = config.dir.join(LOG);

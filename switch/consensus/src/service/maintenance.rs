@@ -130,7 +130,8 @@ impl Member {
             return Ok(());
         }
         let (key, public_key) = identity::new_key()?;
-        // Other nodes reject a certificate that is expired or not yet valid, so a voter has to sign its own renewal.
+        // Other nodes reject a certificate that is expired or not yet valid. A voter with such a certificate cannot reach the
+        // leader, so it signs its new certificate itself.
         let is_out_of_time = !(from_ms..before.issued.expires_at_ms).contains(&now_ms);
         let has_leader = self.view().status.leader.is_some();
         let response = if self.is_leader() || (is_out_of_time && !has_leader) {

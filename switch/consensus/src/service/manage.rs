@@ -19,7 +19,7 @@ use crate::transport::wire::{Denied, ManagementRequest, RequestStamp, Response};
 
 /// Maximum number of entries by which a node may lag and still count as caught up.
 const LAG_MAX: u64 = 128;
-/// Number of ticks within which a leader hears from every reachable node.
+/// Maximum number of ticks that a new leader needs to receive a message from every reachable node.
 const HEARING_TICKS: u32 = 16;
 
 impl Member {
@@ -51,8 +51,8 @@ impl Member {
         outcome.unwrap_or_else(|response| response)
     }
 
-    /// Raises the protocol level to the newest level that all nodes support. If older nodes prevent any increase, the error lists
-    /// them.
+    /// Raises the cluster's protocol level to the newest level that all nodes support. If outdated nodes prevent any increase,
+    /// the error lists those nodes.
     async fn raise_level(&self) -> Result<Response, Response> {
         let state = self.state();
         let newest = || state.nodes().map(|node| node.info.levels.newest);
@@ -243,7 +243,8 @@ impl Member {
         }
     }
 
-    /// Waits briefly for a condition on node reachability, because a new leader has not yet heard from every node.
+    /// Waits briefly for `is_met` to become true, and returns whether it did. Reachability checks need this wait, because a new
+    /// leader has not yet heard from every node.
     async fn becomes_true(&self, is_met: impl FnMut(&View) -> bool) -> bool {
         let deadline = Instant::now() + self.config.tick * HEARING_TICKS;
         self.wait_for(deadline, is_met).await.is_some()

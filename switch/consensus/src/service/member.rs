@@ -30,7 +30,7 @@ use vswitch_state::Rejected;
 use vswitch_state::shared::{Membership, Shared, SharedApplied};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout for a single attempt. A failed leader never responds.
+/// Timeout for one attempt to send a request to the leader and get its response. A crashed leader never responds.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a single attempt at a membership change, which takes several steps.
 const MANAGE_CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -48,7 +48,8 @@ pub(super) struct Member {
     pub(super) refusals: Refusals,
     pub(super) duplicates: DuplicateNodes,
     pub(super) clocks: ClockProblems,
-    /// Whether this node knows that it was removed. Its own state may never say so, because the leader stops replicating to it.
+    /// Whether this node has learned that it was removed from the cluster. Its copy of the cluster state may never show the
+    /// removal, because the leader stops replicating to a removed node.
     pub(super) is_removed: AtomicBool,
     transport: TransportSlot,
     pub(super) identity: Mutex<Arc<Identity>>,
@@ -56,8 +57,8 @@ pub(super) struct Member {
     open_requests: OpenRequests,
 }
 
-/// Recent requests from this node that have no response yet. Each is stored with the cluster state's request count at its first
-/// attempt. A retry reuses that count; see [`Shared::requests`].
+/// Recent requests from this node that have no response yet. Each request ID is stored with the number of requests that the
+/// cluster had processed before the first attempt. Retries must send the same number; see [`Shared::requests`].
 #[derive(Default)]
 struct OpenRequests(Mutex<VecDeque<(RequestId, u64)>>);
 
@@ -146,9 +147,10 @@ impl Member {
         lock(&self.transport).clone()
     }
 
-    /// Returns whether this node's address allocations in the cluster state are valid. They become invalid when the node is
-    /// removed, or when it is rejected and has no leader, because its addresses may have been reassigned. They stay valid if only
-    /// one node rejects this node while the others accept it, or if the rejection is due to this node's version.
+    /// Returns whether this node may still use the IP addresses that the cluster state allocates to it.
+    ///
+    /// Returns false if the node was removed, or if a peer has rejected it and it knows no leader. In both cases, the addresses
+    /// may have been reassigned. A rejection because of this node's version does not count.
     pub(super) fn is_in_effect(&self) -> bool {
         let view = self.view();
         let is_removed = view.state.membership(self.node) == Membership::Removed
@@ -336,7 +338,7 @@ impl Member {
         transport.call(node, request, timeout).await
     }
 
-    /// Waits until the published view satisfies a condition.
+    /// Waits until the Raft group's published `View` satisfies a condition, or until the deadline passes.
     pub(super) async fn wait_for(
         &self,
         deadline: Instant,

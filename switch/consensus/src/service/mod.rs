@@ -91,12 +91,12 @@ pub struct Config {
     /// Directory for the cluster's files. It is created on demand.
     pub dir: PathBuf,
     pub name: Name,
-    /// Address on which this node listens for other nodes. If `None`, the node uses the address that was chosen when it entered its
-    /// cluster.
+    /// Address on which this node listens for other nodes. If `None`, the node uses the address that it stored when it created or
+    /// joined its cluster.
     pub listen: Option<SocketAddr>,
     /// Address at which other nodes reach this one, if it differs from `listen`.
     pub advertise: Option<SocketAddr>,
-    /// Address of the VXLAN tunnel endpoint, if it differs from that of `advertise`.
+    /// IP address of this node's VXLAN tunnel endpoint, if it differs from the advertised IP address.
     pub vtep: Option<IpAddr>,
     pub version: String,
     pub timeout: Duration,
@@ -122,11 +122,12 @@ pub struct HostInfo {
     name: Mutex<Option<Name>>,
     /// IP prefixes that the host uses; see [`NodeInfo::prefixes`].
     prefixes: Mutex<Vec<IpNet>>,
-    /// Address that was chosen when this node entered its cluster. It is only set if no address is configured.
+    /// Address that was chosen when this node created or joined its cluster. It is set only if the daemon's configuration
+    /// specifies no address.
     address: Mutex<Option<OwnAddress>>,
 }
 
-/// Placeholder address for the node of a single-node cluster that has no listen address.
+/// Placeholder address that a single-node cluster records for its node if the node has no listen address.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
 
 impl Config {
@@ -216,8 +217,8 @@ impl ClusterHandle {
         self.member().map_or_else(|_| self.0.nothing.clone(), |member| member.state())
     }
 
-    /// Returns the cluster state and this node's ID, if this node should act on that state. Returns `None` if the node is not in
-    /// a cluster or was removed from it.
+    /// Returns the cluster state that this node should enforce, together with this node's ID. Returns `None` if the node is not
+    /// in a cluster or was removed from it.
     pub fn in_effect(&self) -> Option<(Arc<Shared>, NodeId)> {
         let member = self.member().ok()?;
         member.is_in_effect().then(|| (member.state(), member.node))
@@ -263,7 +264,8 @@ impl ClusterHandle {
         *lock(&self.0.config.host_info.prefixes) = prefixes;
     }
 
-    /// Returns the configured address of this node, or else the address that was chosen when it entered its cluster.
+    /// Returns this node's configured address. If there is none, returns the address that was chosen when the node created or
+    /// joined its cluster.
     pub fn own_address(&self) -> Option<OwnAddress> {
         self.0.config.own_address()
     }

@@ -20,7 +20,7 @@ use vswitch_state::shared::{Membership, Shared};
 
 /// Number of ticks between periodic membership checks.
 const LOOK_TICKS: u32 = 5;
-/// Notifies the daemon and the transport of changes to the cluster state, until the member stops.
+/// Notifies the daemon and the transport whenever the cluster state changes. Runs until this node's cluster member stops.
 pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender<u64>) {
     let mut views = member.group.watch();
     let mut last: Option<(Arc<Shared>, bool)> = None;

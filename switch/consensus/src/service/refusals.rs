@@ -30,14 +30,15 @@ pub(super) struct Refusals {
 
 #[derive(Default)]
 struct Received {
-    /// Last rejection, with this node's applied index at that time.
+    /// Most recent rejection from a peer, with the index of the last log entry that this node had applied at that time.
     last: Option<(Refusal, u64)>,
-    /// Voters whose rejections keep this node muted, each with its last rejection and the time of that rejection.
+    /// Voters that currently exclude this node from Raft, each with its most recent rejection and the time of that rejection.
     muting: BTreeMap<NodeId, (Refusal, Instant)>,
 }
 
 impl Refusals {
-    /// Returns the last rejection, unless an entry was applied since, which shows that the cluster still accepts this node.
+    /// Returns the most recent rejection from a peer. Returns `None` if this node has applied a log entry since then, because
+    /// that shows that the cluster still accepts this node.
     fn last(&self, applied: u64) -> Option<Refusal> {
         lock(&self.received)
             .last
@@ -52,14 +53,15 @@ impl Refusals {
         is_first
     }
 
-    /// Records a rejection that mutes this node. Returns whether it is the first such rejection from this voter.
+    /// Records a rejection that excludes this node from Raft. Returns whether it is the first such rejection from this voter.
     fn note_muting(&self, voter: NodeId, refusal: Refusal, applied: u64) -> bool {
         let is_first = lock(&self.received).muting.insert(voter, (refusal.clone(), Instant::now())).is_none();
         self.note(refusal, applied);
         is_first
     }
 
-    /// Removes the muting rejections that match `is_over`. Returns true if this call removed the last one.
+    /// Removes each rejection that excludes this node from Raft and for which `is_over` returns true. Returns true if this call
+    /// removed the last such rejection.
     fn end_muting(&self, is_over: impl Fn(NodeId, &Refusal, Instant) -> bool) -> bool {
         let mut received = lock(&self.received);
         let before = received.muting.len();
@@ -124,8 +126,8 @@ impl Member {
         self.unmute(|voter, _, _| voter == by);
     }
 
-    /// Expires duplicate-node rejections that a voter has stopped repeating, because that voter may never return. A rejection for
-    /// missing log entries does not expire, so it keeps this node muted.
+    /// Expires each duplicate-node rejection that its voter has stopped repeating, because that voter may be permanently offline.
+    /// A rejection for missing log entries never expires, so it continues to exclude this node from Raft.
     pub(super) fn expire_refusals(&self) {
         self.unmute(|_, refusal, at| {
             !matches!(refusal, Refusal::Restored(_)) && at.elapsed() >= REFUSAL_TIMEOUT

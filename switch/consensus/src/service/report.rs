@@ -33,7 +33,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time that a cluster-wide report waits for a quorum. Including the queries to the nodes, a report takes less than five
 /// seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// A certificate that expires within this time is reported as a problem, because it should have been renewed much earlier.
+/// Remaining certificate lifetime below which a problem is reported. A certificate is normally renewed much earlier.
 const EXPIRY_WARNING_MS: u64 = 14 * 24 * 60 * 60 * 1000;
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,7 +41,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOCK_SHOWN: Duration = Duration::from_secs(30);
 /// Clock skew between two nodes above which a problem is reported. Certificates tolerate a skew of one day.
 const SKEW_MS: u64 = 60 * 60 * 1000;
-/// How long forbidden messages from a learner are reported, so that an operator can investigate them.
+/// How long a problem is reported after a learner sends a message that only voters may send. This gives an operator time to
+/// investigate.
 const VIOLATION_SHOWN: Duration = Duration::from_secs(60 * 60);
 
 pub fn inspect(bytes: &[u8]) -> Result<SnapshotSummary, ClusterError> {
@@ -146,8 +147,8 @@ impl ClusterHandle {
         self.member().ok()?.view().sync_times.median()
     }
 
-    /// Returns the latencies of the commits that this node handled as the leader since its member started. Returns `None` if the
-    /// node is not in a cluster.
+    /// Returns the latency histogram of the commits that this node has handled as the leader. Returns `None` if the node is not
+    /// in a cluster.
     pub fn commit_times(&self) -> Option<CommitTimes> {
         Some(self.member().ok()?.view().commit_times)
     }
@@ -247,8 +248,8 @@ impl Member {
     }
 }
 
-/// Nodes that are unreachable because a certificate is expired or not yet valid by one side's clock. Each entry holds the reason
-/// and the time of the last connection attempt.
+/// Nodes that are unreachable because one side's clock is outside the validity period of a certificate. Each entry holds the
+/// reason and the time of the last connection attempt.
 #[derive(Default)]
 pub(super) struct ClockProblems(Mutex<BTreeMap<NodeId, (Arc<str>, Instant)>>);
 
@@ -275,7 +276,7 @@ impl ClusterHandle {
         let member = self.member()?;
         let (read, mut progress) = tokio::join!(member.read_within(READ_TIMEOUT), member.ask_progress());
         if read.is_ok() && progress.is_none() {
-            // There was no leader at first, but the read has waited for an election.
+            // Query again: there was no leader at first, but one may have been elected during the linearizable read.
             progress = member.ask_progress().await;
         }
         let view = member.view();
@@ -318,10 +319,10 @@ impl ClusterHandle {
     }
 }
 
-/// Text that follows the node name in the problem message for a node that is unreachable because of a wrong clock.
+/// Text after the node name in the message that reports a node as unreachable because of a wrong clock.
 pub const CLOCK_IS_WRONG: &str = " is unreachable because of a wrong clock";
 
-/// Text that follows the node name in the problem message for a node that is down.
+/// Text after the node name in the message that reports a node as down.
 pub const IS_SILENT: &str = " does not answer";
 
 fn silent(name: &Name) -> String {
@@ -336,7 +337,7 @@ fn attach_problems(nodes: &mut [Node], reports: &BTreeMap<NodeId, NodeReport>) {
     }
 }
 
-/// Adds the problems that the nodes reported to the cluster's problems and warnings.
+/// Copies each node's problems into the cluster-wide lists of problems and warnings, prefixed with the node's name.
 fn report_nodes(health: &mut ClusterHealth) {
     let ClusterHealth { nodes, problems, warnings, .. } = health;
     for node in nodes {
@@ -493,7 +494,8 @@ impl Member {
         reports
     }
 
-    /// Returns problem messages for clocks that are outside a certificate's validity period or far from this host's clock.
+    /// Returns a message for each clock problem: a clock that is outside a certificate's validity period, or another node's clock
+    /// that differs too much from this host's clock.
     fn clock_problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
         let state = self.state();
         let name = |id: &NodeId| state.node(*id).map_or(id.0.to_string(), |node| node.info.name.to_string());

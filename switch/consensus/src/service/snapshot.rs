@@ -107,9 +107,10 @@ impl SnapshotFile {
     }
 }
 
-/// Reduces a cluster state to a single node and returns that node's ID. The remaining node is `node` if given, otherwise the node
-/// named in `info`, otherwise any voter. An empty state gets a new node. The address allocations of all other nodes are released.
-/// `authority` is the certificate of the CA to use from then on.
+/// Removes all nodes but one from a cluster state, releases their address allocations, and returns the remaining node's ID.
+///
+/// The remaining node is `node` if given, otherwise the node named in `info`, otherwise any voter. If the state has no nodes, a
+/// new node is added. `authority` is the certificate of the CA to use from then on.
 pub(super) fn reduce(
     state: &mut Shared,
     node: Option<NodeId>,

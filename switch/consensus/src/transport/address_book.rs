@@ -11,14 +11,15 @@ pub(crate) struct AddressBook {
     replicated: HashMap<NodeId, SocketAddr>,
     /// Addresses that nodes announced for themselves, where they differ from the cluster state.
     announced: HashMap<NodeId, SocketAddr>,
-    /// Addresses that nodes reported for other nodes.
+    /// Node addresses that were learned indirectly, from a third node.
     reported: HashMap<NodeId, SocketAddr>,
     /// Fallback addresses at which any node of the cluster might be listening.
     hints: Vec<SocketAddr>,
 }
 
 impl AddressBook {
-    /// Replaces the addresses from the cluster state. A changed address supersedes the address that the node announced.
+    /// Updates the node addresses that come from the cluster state. If a node's address has changed there, it overrides any
+    /// address that the node announced earlier.
     pub(crate) fn set_replicated(&mut self, replicated: HashMap<NodeId, SocketAddr>) {
         self.announced.retain(|node, _| replicated.get(node) == self.replicated.get(node));
         self.replicated = replicated;

@@ -92,8 +92,8 @@ pub enum LinkError {
     Credentials(#[from] CredentialsError),
 }
 
-/// Reason why a certificate is invalid at the current time. If known, the values are the current time and the validity limit, in
-/// seconds since the Unix epoch.
+/// Reason why a certificate is expired or not yet valid. If known, each variant holds the current time and the violated start or
+/// end of the validity period, in seconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutOfTime {
     NotYet(Option<(u64, u64)>),
@@ -157,7 +157,7 @@ fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
 
 struct PeerInfo {
     levels: Levels,
-    /// Incarnation of the peer. It is not sent to joining hosts.
+    /// Incarnation of the peer, which identifies its current run. The peer does not send it to joining hosts.
     incarnation: Option<Incarnation>,
 }
 

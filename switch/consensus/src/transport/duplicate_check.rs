@@ -14,10 +14,11 @@ use super::{Handler, TransportState, dial};
 use crate::incarnations::{Incarnation, Recognition, StaleDirectory};
 use crate::lock;
 
-/// Timeout for probing a node's known addresses for another incarnation.
+/// Timeout for probing a node's known addresses to find out whether another instance of the node is running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Guard that counts an open connection to an incarnation of a node until it is dropped.
+/// Guard that registers an open connection to one running instance (incarnation) of a node. Dropping the guard unregisters the
+/// connection.
 pub(super) struct OpenConnection<S: Handler> {
     transport: Arc<TransportState<S>>,
     node: NodeId,
@@ -46,7 +47,8 @@ impl<S: Handler> Drop for OpenConnection<S> {
     }
 }
 
-/// Checks the incarnation of a node that connects to this node. `from` is the address that the node announces.
+/// Checks that a connecting node is neither a duplicate nor restored from a backup. `from` is the address that the node
+/// announces.
 pub(super) async fn check_connecting<S: Handler>(
     transport: &Arc<TransportState<S>>,
     node: NodeId,

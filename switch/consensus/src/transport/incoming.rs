@@ -157,7 +157,7 @@ async fn connection<S: Handler>(
 
 struct Identified {
     caller: Caller,
-    /// Incarnation of the peer, or `None` for a joining host.
+    /// Incarnation of the peer, which identifies its current run. It is `None` for a joining host.
     incarnation: Option<Incarnation>,
     /// Whether the peer has proved that it is a voter.
     has_key: bool,

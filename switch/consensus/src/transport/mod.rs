@@ -112,7 +112,7 @@ pub enum Caller {
     Node(NodeId),
     /// A joining host without a certificate, identified by the channel binding of its connection.
     Joiner(Channel),
-    /// A node that connected only to learn this node's incarnation.
+    /// A node that connected only to find out which instance (incarnation) of this node is running.
     Prober,
 }
 
@@ -300,7 +300,8 @@ impl<S: Handler> Transport<S> {
         self.0.book().set_replicated(addresses);
     }
 
-    /// Records the latest start of each node from the cluster state. Incarnations from earlier starts are rejected from then on.
+    /// Records the latest start of each node, as listed in the cluster state. From then on, instances of a node that were started
+    /// earlier are rejected.
     pub fn learn_starts(&self, starts: impl Iterator<Item = (NodeId, NodeStart)>) {
         let mut incarnations = lock(&self.0.incarnations);
         starts.for_each(|(node, start)| incarnations.learn(node, start));

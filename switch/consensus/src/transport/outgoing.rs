@@ -144,7 +144,7 @@ async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -
     Err(last.unwrap_or_else(|| LinkError::Connect { address: transport.advertised(), source: nowhere }))
 }
 
-/// Checks that the peer is the current incarnation of the node.
+/// Checks that the peer is neither a duplicate of `node` nor restored from a backup.
 fn take<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId, link: Link) -> Result<Link, LinkError> {
     match check_answering(transport, node, link.incarnation, link.address) {
         Ok(()) => Ok(link),
@@ -253,7 +253,8 @@ struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// Encodes an item as a frame. If the peer is too old to decode a call, fails the call and returns `None`.
+    /// Encodes a queued message or request as a frame. If the peer's version is too old to decode the request, reports an error
+    /// to the caller and returns `None`.
     fn prepare(&mut self, item: OutgoingItem) -> Option<Vec<u8>> {
         match item {
             OutgoingItem::Message(bytes) => Some(encode(&ClientFrame::Group(bytes))),

@@ -71,7 +71,7 @@ pub enum Introduction {
     Node(Box<NodeIntroduction>),
     /// The client is a host without a certificate, which may send only a join request.
     Joiner,
-    /// The client is a node that only wants to learn the server's incarnation.
+    /// The client is a node that only wants to find out which instance (incarnation) of the server node is running.
     Probe,
 }
 
@@ -271,8 +271,8 @@ pub struct Applicant {
 vswitch_proto::record!(unleveled Applicant { request, role, public_key, info });
 
 impl Applicant {
-    /// Returns the ID of the proposal that adds the node. The ID is derived from the request ID, the key and the role. Otherwise,
-    /// a host could obtain a certificate for another host's node by replaying that host's request ID.
+    /// Returns the ID of the proposal that adds this host as a node. The ID is derived from the request ID, the public key and
+    /// the role. With the request ID alone, a host could replay another host's ID and obtain a certificate for that host's node.
     pub fn proposal(&self) -> RequestId {
         let Applicant { request, role, public_key, info: _ } = self;
         let digest = identity::digest(&encode(&("vswitch join", request, role, public_key)));
@@ -322,7 +322,8 @@ vswitch_proto::record!(unleveled RotationStatus { generation, digest, waiting, f
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestStamp {
     pub request: RequestId,
-    /// The cluster state's request count at the first attempt; see [`asked_at`](vswitch_proto::command::SharedCommand::asked_at).
+    /// Number of requests that the cluster had processed before this request's first attempt; see
+    /// [`asked_at`](vswitch_proto::command::SharedCommand::asked_at).
     pub at: u64,
 }
 
@@ -393,9 +394,11 @@ pub struct Joined {
     pub recoveries: u32,
     pub node: NodeId,
     pub issued: Issued,
-    /// CA certificate. This field, `cross` and `trusted` have the same meaning as in [`Identity`](crate::identity::Identity).
+    /// Certificate of the CA that issued the node's certificate; see [`Identity`](crate::identity::Identity).
     pub authority: Vec<u8>,
+    /// Certificate of the current CA, cross-signed by the previous CA. It is empty if there was no previous CA.
     pub cross: Vec<u8>,
+    /// Certificates of all trusted CAs.
     pub trusted: Vec<Vec<u8>>,
     /// Node addresses for the joining node to use until it receives the cluster state.
     pub nodes: Vec<(NodeId, SocketAddr)>,

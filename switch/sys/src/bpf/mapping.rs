@@ -64,8 +64,8 @@ impl Mapping {
         Some(())
     }
 
-    /// Writes a word-aligned value. An eBPF program sees the complete value if it finds the value through a later update of
-    /// another map.
+    /// Writes a word-aligned value, one word at a time. To keep eBPF programs from seeing a partial value, write the value first
+    /// and then add a reference to it in another map.
     pub(super) fn write(&self, offset: usize, value: &[u8]) -> Option<()> {
         let words = self.words(offset, value.len())?;
         for (word, bytes) in words.iter().zip(value.as_chunks().0) {

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use super::{mounted, unescape};
 
-/// Returns a mount point at or above `path` that `/etc/fstab` mounts at boot but that is not currently mounted.
+/// Returns the mount point of a file system that should contain `path` but is not mounted yet. Only file systems that
+/// `/etc/fstab` mounts at boot are considered.
 pub fn awaited_mount(path: &Path) -> Option<PathBuf> {
     let expected = parse(&fs::read("/etc/fstab").ok()?);
     let mut around = expected.into_iter().filter(|point| path.starts_with(point)).peekable();

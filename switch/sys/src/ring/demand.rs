@@ -1,12 +1,14 @@
-//! Estimation of how many provided buffers a ring needs, from the batch size and the size or cost of recent reads.
+//! Estimation of how many read buffers an io_uring should provide to the kernel. The estimate depends on how many reads complete
+//! at once, and on the size or forwarding cost of recent reads.
 
-/// Maximum amount of CPU cache that provided buffers should occupy, in bytes. The minimum number of buffers is exempt.
+/// Maximum amount of CPU cache that provided buffers should occupy, in bytes. A ring always provides its minimum number of
+/// buffers, even if they exceed this limit.
 const CACHE_BYTES: usize = 256 << 10;
 
 /// Number of reads after which the number of provided buffers is reevaluated.
 pub(super) const WINDOW_READS: usize = 256;
 
-/// Statistics of the reads in the current window.
+/// Statistics of the io_uring reads in the current measurement window.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Demand {
     pub(super) reads: usize,
@@ -26,7 +28,7 @@ impl Demand {
         Demand { reads: self.reads + 1, bytes: self.bytes + bytes, at_once, peak }
     }
 
-    /// Adds `bytes` to the accounted size of the last read.
+    /// Counts the last read as `bytes` bytes larger than it was, to reflect the cost of forwarding it.
     pub(super) fn with_cost(self, bytes: usize) -> Demand {
         Demand { bytes: self.bytes + bytes, ..self }
     }
@@ -35,7 +37,7 @@ impl Demand {
         Demand { at_once: 0, ..self }
     }
 
-    /// Starts a new window, carrying over the average read size.
+    /// Starts a new measurement window, carrying over the average read size.
     pub(super) fn next_window(self) -> Demand {
         Demand { reads: self.reads / 2, bytes: self.bytes / 2, at_once: self.at_once, peak: 0 }
     }

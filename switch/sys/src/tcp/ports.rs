@@ -25,15 +25,17 @@ const RANGE: RangeInclusive<u16> = 32_768..=60_999;
 /// destination.
 const TRIES: usize = 32;
 
-/// Number of ports above the ephemeral range to try first, for TCP and (below) for UDP. When most of these ports are in use, more
-/// attempts would dominate the cost of setting up a flow.
+/// Number of ports above the ephemeral range that a TCP connection tries first. When most of these ports are in use, more
+/// attempts would dominate the cost of setting up the connection.
 const TRIES_UPPER: usize = 2;
+/// Number of ports above the ephemeral range that a UDP flow tries first.
 const TRIES_FOR_DATAGRAMS: usize = 3;
 
 /// Minimum time before a port above the ephemeral range is reused for another connection.
 const ROUND: Duration = Duration::from_secs(2);
 
-/// Minimum number of ports above the ephemeral range for those ports to be used. With fewer, a port would be easy to guess.
+/// Minimum number of ports that must exist above the ephemeral range. If there are fewer, they are not used, because the chosen
+/// port would be easy to guess.
 const UPPER_MIN: u16 = 1024;
 
 /// Source port allocator for the calling thread's network namespace.
@@ -42,7 +44,8 @@ pub struct LocalPorts {
     range: RangeInclusive<u16>,
     /// Ports above the ephemeral range. This range is empty if there are too few of them.
     upper: Range<u16>,
-    /// Start of the current [`ROUND`], and the number of upper ports that connections have used during it.
+    /// Start time of the current [`ROUND`] interval, and the number of ports above the ephemeral range that were tried since
+    /// then.
     round: (Instant, u16),
     /// Ports that are reserved for services (`ip_local_reserved_ports` in ip-sysctl.rst).
     reserved: Vec<RangeInclusive<u16>>,
@@ -92,7 +95,8 @@ impl LocalPorts {
         self.range.contains(&port) && !self.reserved.iter().any(|reserved| reserved.contains(&port))
     }
 
-    /// Returns random ports above the ephemeral range to try for a UDP flow. Returns no ports if that range is too small.
+    /// Returns candidate source ports for a UDP flow, chosen randomly from above the ephemeral range. Returns no candidates if
+    /// too few ports lie above that range.
     pub fn for_datagrams(&mut self) -> impl Iterator<Item = u16> + use<> {
         let tries = if self.upper.is_empty() { 0 } else { TRIES_FOR_DATAGRAMS };
         let mut ports = [0; TRIES_FOR_DATAGRAMS];

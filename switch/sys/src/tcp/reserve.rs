@@ -40,8 +40,8 @@ impl ReservingSocket {
         set_option(&socket, libc::SOL_TCP, libc::TCP_REPAIR_QUEUE, &SENT)?;
         set_filter(&socket, Some(filter))?;
         if !is_of_service {
-            // SO_REUSEADDR lets several connections share the port and lets a service listen on it later. Without this call,
-            // repair mode would allow any port, even one with a listener (SK_FORCE_REUSE).
+            // SO_REUSEADDR lets several connections share the port and lets a service listen on it later. It also overrides the
+            // default of repair mode (SK_FORCE_REUSE), which allows binding to any port, even one with a listener.
             sockopt::set_socket_reuseaddr(&socket, true)?;
         }
         let cookie = cookie(&socket)?;
@@ -63,7 +63,7 @@ impl ReservingSocket {
         &self.socket
     }
 
-    /// Reserves the connection from `own` to `to`, and binds the socket to `own`.
+    /// Reserves the 4-tuple with the local address `own` and the remote address `to`, and binds the socket to `own`.
     ///
     /// # Errors
     /// Returns the errors of bind(2) and connect(2). The error is EADDRINUSE if a service is listening on the port and the socket
@@ -76,12 +76,13 @@ impl ReservingSocket {
         Ok(rustix::net::connect(&self.socket, &to)?)
     }
 
-    /// Reserves a connection to `to`, with a source address that the kernel chooses. The source port is `port`, which must be in
-    /// `ip_local_port_range`, or any port in that range if `port` is 0. `first` is the sequence number of the connection's first
-    /// segment, so that an error about that segment is reported on this socket.
+    /// Reserves a 4-tuple with the remote address `to` and the source port `port`. The kernel chooses the source IP address.
     ///
-    /// The socket is bound only when necessary: before Linux 6.3, if another socket is bound to the port, or if `port` is 0.
-    /// bind(2) prefers odd ports, which leaves the even ports to containers, whose connect(2) prefers them.
+    /// `port` must be in `ip_local_port_range`. If it is 0, the kernel chooses a port from that range. `first` is the sequence
+    /// number of the connection's first segment, so that an error about that segment is reported on this socket.
+    ///
+    /// The socket is bound only when necessary: before Linux 6.3, if another socket is bound to the port, or if `port` is 0. For
+    /// port 0, bind(2) prefers odd ports. This leaves the even ports free for containers, because connect(2) prefers even ports.
     ///
     /// # Errors
     /// Returns the same errors as [`ReservingSocket::reserve`], and EADDRNOTAVAIL if the 4-tuple is in use.
@@ -168,10 +169,10 @@ pub fn cookie(socket: impl AsFd) -> io::Result<u64> {
     Ok(u64::from_ne_bytes([a, b, c, d, e, f, g, h]))
 }
 
-/// Returns the path MTU from `own` to `to`, in bytes.
+/// Returns the path MTU from the local address `own` to the remote address `to`, in bytes.
 ///
-/// This uses a temporary socket. A connection's own socket cannot report the MTU, because it caches its original route, which has
-/// no interface once it has been replaced.
+/// This uses a temporary socket. A connection's own socket cannot report the MTU reliably: it caches its original route, and that
+/// route loses its interface when the kernel replaces it.
 ///
 /// # Errors
 /// Returns the errors of connect(2), for example if there is no route.

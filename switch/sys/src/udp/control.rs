@@ -3,10 +3,10 @@
 use std::mem;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Control buffer size that fits a segment size and a local address.
+/// Size of a control buffer that can hold a segment size message and a local address message, in bytes.
 pub(super) const FOR_DATAGRAM: usize = 64;
 
-/// Control buffer size that fits a local address and an extended error.
+/// Size of a control buffer that can hold a local address message and an extended error message, in bytes.
 pub(super) const FOR_FAILURE: usize = 128;
 
 /// Buffer of control messages, in the kernel's layout.
