@@ -76,8 +76,8 @@ pub(crate) fn optional_prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Res
     Ok(Option::<Prefix>::deserialize(deserializer)?.map(|prefix| prefix.0))
 }
 
-/// Address in the form `HOST[:PORT]`, with an IP address or a host name; an IPv6 address with a port is in
-/// brackets.
+/// Address in the form `HOST[:PORT]`, where `HOST` is an IP address or a host name. An IPv6 address must be in brackets if a port
+/// follows.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct HostPort {

@@ -63,8 +63,8 @@ pub enum Command {
     },
     /// Creates a container with its endpoints atomically.
     CreateContainer(CreateContainer),
-    /// Records that the container's process has started or restarted. `endpoints` has one entry per attachment, in the same
-    /// order. An entry is used only if its attachment has no endpoint yet.
+    /// Records that the container's process has started or restarted. `endpoints` has one entry for each of the container's
+    /// networks, in the same order. An entry is ignored if the container already has an endpoint in that network.
     StartContainer {
         container: ContainerId,
         endpoints: Vec<NewEndpoint>,
@@ -72,7 +72,8 @@ pub enum Command {
         /// Host ports that are published for the container until it exits.
         ports: Vec<PublishedPort>,
     },
-    /// Records that the container's process exited. The container's endpoints are released, but its attachments remain.
+    /// Records that the container's process exited. Its endpoints are released, but its network settings (attachments) are kept
+    /// for the next start.
     ContainerExited {
         container: ContainerId,
         exit_code: i32,
@@ -113,7 +114,8 @@ pub enum Command {
         network: NetworkId,
         name: Name,
     },
-    /// Records that the namespace path of an exited, adopted container refers to a new network namespace.
+    /// Records a new network namespace for an adopted container that has exited. The new namespace has the same path as the old
+    /// one.
     NoteNamespace {
         container: ContainerId,
         namespace: NetnsIdentity,
@@ -278,8 +280,7 @@ impl ContainerKind {
         }
     }
 
-    /// Whether containers of this kind must have unique names. Containers of other runtimes need not, because those runtimes
-    /// choose the names.
+    /// Whether containers of this kind must have unique names. Names chosen by an external container runtime need not be unique.
     pub const fn has_unique_name(&self) -> bool {
         !matches!(self, ContainerKind::Owned(_)) && self.runtime().is_none()
     }

@@ -24,8 +24,8 @@ pub const COMMAND_BYTES_MAX: usize = 2 << 20;
 pub const VOTERS_MAX: usize = 7;
 /// Maximum number of members of a group.
 pub const MEMBERS_MAX: usize = 1024;
-/// Maximum size of a read context in bytes. A context consists of the node ID, a seed unique to the node's run and
-/// a sequence number.
+/// Maximum size in bytes of the context that identifies a Raft read request. It consists of the node ID, a seed that is unique to
+/// each daemon start, and a sequence number.
 pub const CONTEXT_BYTES_MAX: usize = 24;
 
 /// Message from one node to another.
@@ -61,7 +61,8 @@ pub enum Body {
         commit_term: u64,
         transfer: bool,
     },
-    /// Response to a vote request. A rejection contains the voter's commit index and term; otherwise both fields are 0.
+    /// Response to a vote request. `commit` and `commit_term` hold the voter's commit index and its term in a rejection, and are
+    /// 0 otherwise.
     VoteAnswer {
         pre: bool,
         rejected: bool,

@@ -12,7 +12,7 @@ use crate::error::Error;
 
 const JSON: &str = "application/json";
 
-/// Default time limit for a response. Requests that make the daemon wait override it.
+/// Default time limit for a response. Long-running requests, such as stopping a container, override it.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum length of a path and its query, in bytes. This is the limit of [`hyper::Uri`].

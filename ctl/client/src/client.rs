@@ -68,11 +68,8 @@ impl Client {
         Ok(serde_json::from_slice::<Warned>(&answer).unwrap_or_default().warnings)
     }
 
-    /// Attaches to the process of a running container. If the client reads too slowly, the daemon waits for it when `foreground`
-    /// is set, and disconnects it otherwise.
-    ///
-    /// # Errors
-    /// As [`Client::fetch`].
+    /// Attaches to the process of a running container. If the client reads too slowly, the daemon normally disconnects it. With
+    /// `foreground`, the daemon waits for the client instead.
     pub async fn attach(&self, container: &str, foreground: bool) -> Result<Stream, Error> {
         let call = Call::post(&["containers", container, "attach"]);
         let call = call.query("foreground", if foreground { "true" } else { "false" });
@@ -170,12 +167,12 @@ impl Client {
         sender.send_request(request).await.map_err(broken)
     }
 
-    /// Returns the body of a successful response while it is still arriving.
+    /// Sends a request and returns the response body as a stream, without waiting for all of it.
     pub(crate) async fn body(&self, call: Call) -> Result<Incoming, Error> {
         Ok(self.begin(call).await?.into_body())
     }
 
-    /// Returns a successful response whose body is still arriving.
+    /// Sends a request, checks that the status is a success, and returns the response without reading its body.
     async fn begin(&self, call: Call) -> Result<Response<Incoming>, Error> {
         let response = within(ANSWER_TIMEOUT, self.send(&call, None)).await?;
         if response.status().is_success() { Ok(response) } else { Err(refused(response).await) }
@@ -202,7 +199,7 @@ impl Client {
     }
 }
 
-/// Reads the number that the daemon assigned to an exec or a capture from a response header.
+/// Reads the exec number or capture number from a response header. The daemon assigns these numbers.
 fn number(response: &Response<Incoming>, header: &str) -> Option<String> {
     response.headers().get(header)?.to_str().ok().map(String::from)
 }

@@ -15,7 +15,7 @@ use crate::error::Error;
 /// Maximum size of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
-/// Maximum number of reconnection attempts, which add up to one minute.
+/// Maximum number of reconnection attempts. Together, the attempts take one minute.
 const RECONNECTS_MAX: u32 = 120;
 
 /// A live stream of the daemon's events.

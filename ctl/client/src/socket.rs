@@ -13,8 +13,8 @@ pub const SYSTEM_SOCKET: &str = "/run/vswitch/vswitchd.sock";
 /// Maximum number of symbolic links to follow in a socket path. The kernel has the same limit.
 const LINKS_MAX: usize = 40;
 
-/// Returns the socket to connect to. This is `VSWITCH_HOST` (`unix://PATH`) if it is set, then the user's rootless daemon if
-/// there is one, and otherwise the system-wide daemon. An `XDG_RUNTIME_DIR` inherited from another user is ignored.
+/// Returns the socket to connect to. The order of precedence is `VSWITCH_HOST` (`unix://PATH`), the user's rootless daemon, and
+/// the system-wide daemon. An `XDG_RUNTIME_DIR` inherited from another user is ignored.
 pub fn socket() -> PathBuf {
     if let Some(host) = env::var_os("VSWITCH_HOST").filter(|host| !host.is_empty()) {
         let host = host.as_bytes();

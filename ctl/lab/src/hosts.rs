@@ -65,7 +65,7 @@ impl Display for HostName {
     }
 }
 
-/// The location of the files that were copied from the first host along with this part of a lab.
+/// Location of the bind-mounted files that were copied to this host from the host where `lab up` runs (the first host).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copies {
     /// Directory of the topology file on the first host.
@@ -120,8 +120,9 @@ impl Lab {
         }
     }
 
-    /// Adjusts the MTUs of the links between hosts. `tunnel_mtus` holds the largest MTU that each host can tunnel. A link without
-    /// an MTU in the file gets an MTU that fits all of its hosts. Returns a warning for links whose configured MTU is too large.
+    /// Adjusts the MTUs of the links between hosts. `tunnel_mtus` holds the largest MTU that each host can tunnel. If the
+    /// topology file sets no MTU for a link, the link gets one that all of its hosts support. Returns a warning for links whose
+    /// configured MTU is too large.
     pub fn fit_mtus(&mut self, tunnel_mtus: &Hosts<u32>) -> Vec<String> {
         let mut too_large: BTreeMap<(u32, u32), Vec<&str>> = BTreeMap::new();
         for (name, network) in self.networks.iter_mut().filter(|(_, network)| network.is_overlay) {

@@ -8,8 +8,8 @@ pub const NODE: &str = "lab.node";
 
 pub const KIND: &str = "lab.kind";
 
-/// Label that holds the container name of a node with an image. It tells the node apart from containers created from a committed
-/// image of the node, which inherit all of its labels.
+/// Label that holds the container name of a Docker or Podman node. A container created from a committed image of the node
+/// inherits all labels, but its name differs from this label, so it is not mistaken for the node.
 pub const CONTAINER: &str = "lab.container";
 
 /// Label that holds the absolute path of the topology file. If other hosts can see the label, the path is prefixed with `HOST:`.

@@ -87,7 +87,7 @@ pub struct Text {
     pub text: String,
 }
 
-/// The settings of one level, by key. An empty string counts as unset.
+/// Node settings defined at one level of the topology file (node, group, kind or defaults). An empty string counts as unset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Level {
     texts: BTreeMap<String, Text>,
@@ -130,7 +130,7 @@ impl Level {
         Ok(level)
     }
 
-    /// Merges these settings with those of a more specific level, which take precedence.
+    /// Merges the more specific settings `nearer` into these settings. Values in `nearer` take precedence.
     pub fn under(mut self, nearer: &Level) -> Level {
         self.texts.extend(nearer.texts.clone());
         for (key, values) in nearer.lists.iter().filter(|(_, values)| !values.is_empty()) {

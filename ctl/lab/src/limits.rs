@@ -1,5 +1,4 @@
-//! Limits on topology files, set far above what real labs need. A file that exceeds a limit is rejected with an error that names
-//! it.
+//! Limits on topology files, set far above what real labs need. If a file exceeds a limit, the error says which one.
 
 /// Maximum size of a topology file, in bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;

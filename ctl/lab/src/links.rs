@@ -31,7 +31,7 @@ pub struct Network {
     pub mtu: Option<u32>,
     /// Whether the network's endpoints are on more than one host.
     pub is_overlay: bool,
-    /// The host of all endpoints, if they are all on the same remote host.
+    /// The remote host that all endpoints are on. `None` if any endpoint is local or the endpoints are on several hosts.
     pub host: Option<HostName>,
     /// The connected interfaces, by node name.
     pub ends: BTreeMap<String, End>,
@@ -88,7 +88,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// Whether an endpoint of the link is on `host`, which is either the host itself or a node with that name.
+    /// Whether the link has an endpoint named `host`. That name means the host itself, unless the file defines such a node.
     pub fn has_host(&self) -> bool {
         self.ends.iter().any(|end| end.node == HOST)
     }
@@ -201,8 +201,8 @@ fn check(
             no(format!("{name} is the local host; write its interface as {HOST}:{interface}"))
         }
         NetworkMode::Host => no(format!("{name} uses the host's network and cannot have links")),
-        // A node that shares the network namespace of an external container may have links, because that is how the container is
-        // connected.
+        // Allow links on a node that shares the network namespace of a container outside the lab. Such a node is how the lab
+        // connects to that container.
         NetworkMode::Container(other) if nodes.contains_key(other) || node.image.is_none() => {
             no(format!("{name} shares the network of {other}; connect the link to that container instead"))
         }

@@ -18,7 +18,7 @@ use crate::{Place, Problem};
 pub enum Kind {
     Linux,
     Bridge,
-    /// The host, on which commands are run.
+    /// The host itself. The node's commands run directly on the host.
     Host,
     /// A container that another program runs.
     ExtContainer,
@@ -177,7 +177,7 @@ impl Node {
     pub fn new(name: &str, place: Place, settings: &Level, places: &Places<'_>) -> Result<Node, Problem> {
         let str = |key: &str| settings.str(key).to_owned();
         let container = format!("{}{name}", places.before);
-        // The limit leaves space for the suffix that the name has while the node starts.
+        // The limit leaves space for the `.new` suffix, which the container name has until the node is ready.
         let bad = || {
             let message = format!(
                 "'{container}' is not a valid container name (at most {CONTAINER_BYTES_MAX} letters, digits, '_', '.' and '-')"
@@ -193,7 +193,7 @@ impl Node {
         if kind == Kind::ExtContainer {
             container_name(name, place)?;
         }
-        // Split first, so that spaces and quotes in the lab's directory stay inside their argument.
+        // Split the command into arguments before expanding variables, so that a path with spaces or quotes stays one argument.
         let command = |text: &Text| {
             words_of(text).map(|words| words.iter().map(|word| places.fill(word, name)).collect())
         };

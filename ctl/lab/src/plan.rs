@@ -35,7 +35,7 @@ impl Found {
     }
 }
 
-/// An existing node. For an external container, only the links are compared.
+/// A lab node that already exists on a host. For a container outside the lab, the planner compares only the links.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundNode {
     /// Whether the container is external, so that only its links belong to the lab. The user may also have connected those links
@@ -155,7 +155,8 @@ fn part(lab: &Lab, found: &Found, begins: bool) -> Plan {
     let own = || new.iter().copied().filter(|node| node.kind == Kind::Linux);
     let goes = |name: &String, there: &FoundNode| match lab.nodes.get(name) {
         Some(node) => !keeps(node),
-        // An unlisted external container may keep its links, but the host may only have the links in the file.
+        // A container outside the lab keeps its links even if the file does not list it. The host keeps only links that are in
+        // the file.
         None => !there.is_stranger || name == HOST || there.links.keys().any(|network| !is_there(network)),
     };
     let gone = found.nodes.iter().filter(|(name, there)| goes(name, there)).map(|(name, _)| name);
@@ -187,7 +188,7 @@ fn steps<'a>(nodes: impl Iterator<Item = &'a Node>, step: fn(String) -> Step) ->
     nodes.map(|node| step(node.name.clone())).collect()
 }
 
-/// Returns one representative node for each image.
+/// Returns one node per distinct image, so that each image is pulled only once.
 fn images<'a>(nodes: impl Iterator<Item = &'a Node>) -> impl Iterator<Item = &'a Node> {
     let with_images =
         nodes.filter_map(|node| Some(((node.image.as_ref()?, &node.runtime, node.pull as u8), node)));

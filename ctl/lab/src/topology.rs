@@ -23,7 +23,7 @@ pub struct Lab {
     pub nodes: BTreeMap<String, Node>,
     /// The networks that implement the lab's links and bridges.
     pub networks: BTreeMap<Name, Network>,
-    /// The location of the copied files, if this is part of a lab that was started from another host.
+    /// Location of the bind-mounted files copied to this host. Set only if the lab was started from another host.
     pub copies: Option<Copies>,
 }
 
@@ -253,7 +253,8 @@ impl Topology {
     }
 }
 
-/// Total size of the nodes' settings. Every node has a copy of what it inherits, so the size of the file does not bound this.
+/// Total size of all nodes' settings. It can far exceed the file size, because every node gets a copy of the settings that it
+/// inherits.
 #[derive(Default)]
 struct SettingsSize {
     words: usize,
@@ -261,7 +262,8 @@ struct SettingsSize {
 }
 
 impl SettingsSize {
-    /// Adds the levels of the node at `place`, and checks the limits.
+    /// Adds the size of one node's own and inherited settings to the total, and checks the limits. Errors are reported at
+    /// `place`.
     fn add(&mut self, levels: [&Level; 4], place: Place) -> Result<(), Problem> {
         for string in levels.into_iter().flat_map(Level::strings) {
             self.words += string.split_ascii_whitespace().count().max(1);

@@ -135,7 +135,7 @@ fn matching_braces(text: &str) -> BTreeMap<usize, usize> {
     pairs
 }
 
-/// Tracks the last line of a growing text, reading each character only once.
+/// Tracks the last line of the output as text is appended, without rescanning earlier characters.
 #[derive(Default)]
 struct LastLine {
     bytes_read: usize,

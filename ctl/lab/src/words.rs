@@ -8,8 +8,9 @@ use crate::node::{Bind, NetworkMode, Node};
 use crate::plan::UNREADY;
 use crate::topology::{Lab, Management};
 
-/// containerlab's default management subnets. Many topology files assign addresses from them.
+/// containerlab's default IPv4 management subnet. Many topology files assign addresses from it.
 pub const IPV4: &str = "172.20.20.0/24";
+/// containerlab's default IPv6 management subnet.
 pub const IPV6: &str = "3fff:172:20:20::/64";
 
 /// The default command of a node, which just keeps the container running.
@@ -25,7 +26,8 @@ pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
         (labels::DIGEST, lab.digest(node)),
     ];
     let own = own.into_iter().map(|(key, value)| (key.to_owned(), value));
-    // In `--label=KEY=VALUE`, the key ends at the first '='. Splitting here keeps such a label from replacing one of the lab's own.
+    // Container engines split `--label=KEY=VALUE` at the first '='. Split the same way here, so that a user's key that contains
+    // '=' cannot override one of the lab's own labels.
     let given = node.labels.iter().map(|(key, value)| match key.split_once('=') {
         Some((key, rest)) => (key.to_owned(), format!("{rest}={value}")),
         None => (key.clone(), value.clone()),
@@ -77,9 +79,9 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
     if has_own_network && !node.sysctls.contains_key(IPV6_OFF) {
         words.push(format!("--sysctl={IPV6_OFF}=0"));
     }
-    // containerlab files assume that IP forwarding is on, because containers inherit it from a host on which Docker enabled it.
-    // Do not set it if the file configures forwarding: it overwrites the per-interface settings, and engines apply sysctls in any
-    // order.
+    // Enable IP forwarding, which containerlab files expect: their containers inherit it from the host, where Docker enables it.
+    // Skip this if the file configures forwarding itself. The global sysctl overwrites the per-interface ones, and container
+    // engines apply sysctls in any order.
     let is_about_forwarding = |key: &String| {
         key == "net.ipv4.ip_forward" || key.starts_with("net.ipv4.conf.") && key.ends_with(".forwarding")
     };

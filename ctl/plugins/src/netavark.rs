@@ -196,7 +196,8 @@ fn create(input: &[u8]) -> Result<Value, String> {
 /// # Errors
 /// When it has a setting that vswitch networks do not support.
 fn check_supported(podman: &PodmanNetwork) -> Result<(), String> {
-    // `host-local` describes what vswitch does, and `none` is what `podman network inspect` shows for its networks.
+    // Accept two IPAM driver names: `host-local`, which matches how vswitch allocates addresses, and `none`, which `podman
+    // network inspect` shows for vswitch networks.
     let ipam_driver = podman.ipam_options.as_ref().and_then(|options| options.get("driver"));
     let has_other_ipam = ipam_driver.is_some_and(|name| !["", "host-local", "none"].contains(&name.as_str()));
     let unsupported = [
@@ -343,8 +344,7 @@ fn attach(wanted: Wanted, network: PodmanNetwork) -> Result<Given, String> {
     };
     let has = |option: &str| network.options.as_ref().is_some_and(|options| options.contains_key(option));
     if has(NETWORK_OPTION) && !has(DRIVER_OPTION) {
-        // The network cannot be recreated, because its driver is unknown: the Podman network may have reused a network with any
-        // driver.
+        // The vswitch network cannot be recreated, because the Podman network does not record which driver it had.
         let remedy = "recreate it with podman network create, or with vswitchctl network create";
         return Err(format!("{}: {remedy} {name}", told(failure)));
     }
@@ -381,7 +381,7 @@ fn settings(options: &Options) -> Result<EndpointConfig, String> {
     }
     let mac = options.static_mac.as_deref().filter(|mac| !mac.is_empty());
     config.mac = mac.map(|mac| mac.parse().map_err(|error| format!("{mac}: {error}"))).transpose()?;
-    // Podman adds the short ID and the host name. Aliases that are not valid names are skipped.
+    // Podman's aliases include the short container ID and the host name. Skip aliases that are not valid names.
     config.aliases = options.aliases.iter().flatten().filter_map(|alias| alias.parse().ok()).collect();
     Ok(config)
 }
@@ -423,7 +423,8 @@ fn tear_down(input: &[u8]) -> Result<(), String> {
     let name = &request.network_options.interface_name;
     let switch = Switch::at(None).map_err(told)?;
     match switch.detach(&container_id(&request.container_id), |interface| interface.name == *name) {
-        // When the daemon is back, it removes any container whose network namespace no longer exists.
+        // An unreachable daemon is not an error. When it restarts, it removes containers whose network namespace no longer
+        // exists.
         Err(error) if error.is_unreachable() => {
             eprintln!(
                 "vswitch-netavark: {error}; vswitchd will remove the interface when it is running again"

@@ -19,8 +19,9 @@ use vswitch_proto::api::{
 use vswitch_proto::command::{HOST_NAMESPACE, PortRequest, Runtime};
 use vswitch_proto::id::{ContainerId, InterfaceName, Name};
 
-/// Number of polls, and the interval between them, while waiting for an object that another node or call has just created.
+/// Maximum number of polls for a network or container that another node or plugin call has just created.
 const ARRIVAL_LOOKS: u32 = 40;
+/// Interval between polls for a newly created network or container.
 const ARRIVAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// File that holds the host's random boot ID. Containers do not survive a reboot, so the ID is stable for their lifetime.
@@ -76,7 +77,7 @@ fn is_rootless() -> bool {
     env::var_os("_CONTAINERS_ROOTLESS_UID").is_some()
 }
 
-/// Whether two paths are equal or refer to the same namespace.
+/// Whether two paths are equal or refer to the same network namespace.
 fn is_same(one: &str, other: &str) -> bool {
     let identity = |path: &str| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     one == other || identity(one).is_some_and(|found| Some(found) == identity(other))
@@ -142,7 +143,8 @@ impl Switch {
     /// Checks that an existing network has the requested settings. It may have been created with different ones.
     pub fn compare(&self, asked: &NetworkCreate) -> Result<(), Error> {
         let call = Call::post(&["networks", asked.name.as_str(), "compare"]).body(asked);
-        // Ignore "not found": older daemons lack this route, and if the network was removed, the next request reports that.
+        // Ignore "not found". Either the daemon is too old to have this API route, or the network was removed, which the next
+        // request will report.
         unless_gone(self.client.perform(call).map(drop))
     }
 

@@ -17,11 +17,10 @@ const LOOKUP: &str = "Lookup";
 const MAPS: &[&str] = &["AuxiliaryAddresses"];
 
 impl Value {
-    /// Converts a value.
+    /// Converts any serializable value to a template value.
     ///
     /// # Errors
-    /// For data that JSON or templates lack: keys that are not strings, numbers that are not finite, bytes, enums with
-    /// data.
+    /// When the data has a non-string map key, a non-finite number, raw bytes, or an enum variant with data.
     pub fn of<T: Serialize + ?Sized>(value: &T) -> Result<Value, serde_json::Error> {
         value.serialize(Builder)
     }

@@ -11,7 +11,7 @@ use crate::value::Value;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Values,
-    /// Fields are column headings, which some functions leave unchanged.
+    /// Renders a table's header row. Each field evaluates to its column heading, and some functions leave headings unchanged.
     Headings,
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn render(tree: &Tree, root: &Value, mode: Mode) -> Result<String, Lo
     Ok(eval.out)
 }
 
-/// Control flow after a node.
+/// Control flow action that results from evaluating a template node.
 #[derive(PartialEq)]
 enum Flow {
     Next,
@@ -218,7 +218,7 @@ impl<'a> Eval<'a> {
         }
     }
 
-    /// Returns the value of a path, after calling the method at its end if there is one.
+    /// Evaluates a field path such as `.A.B`. If the path ends in a method, calls the method.
     fn method(
         &mut self,
         name: Option<&String>,
@@ -272,7 +272,7 @@ fn follow(start: Value, fields: &[String], mode: Mode, at: usize) -> Result<Valu
         value = match (value.entry(field), &value) {
             (Some(inner), _) => inner.clone(),
             (None, Value::Map(_) | Value::UnsetMap) => Value::Null,
-            // A heading is a string, which also serves as the heading of any nested field.
+            // In the header row, a nested field such as `.A.B` uses the heading of `.A`.
             (None, Value::String(_)) if mode == Mode::Headings => value,
             (None, _) => return fail(at, Problem::NoField { field: field.clone(), of: value.kind() }),
         };

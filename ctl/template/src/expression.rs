@@ -14,7 +14,7 @@ pub(crate) struct Expressions {
     pub variables: Vec<String>,
 }
 
-/// Start of a command.
+/// The first element of a command in a template pipeline.
 enum Head {
     Function(usize, Function),
     /// A path, which is a method call if arguments follow: `.Label "key"`.

@@ -82,7 +82,7 @@ impl Function {
     }
 }
 
-/// Calls a function. `and` and `or` are handled by the evaluation, since they do not evaluate all arguments.
+/// Calls a template function. `and` and `or` short-circuit, so the evaluator handles them itself.
 pub(crate) fn call(function: Function, arguments: &[Value]) -> Result<Value, Problem> {
     let wrong = |value: &Value| Problem::WrongKind { function: function.name(), of: value.kind() };
     match (function, arguments) {
@@ -172,7 +172,8 @@ fn join(list: &Value, separator: &Value) -> Result<Value, Problem> {
     }
 }
 
-/// Looks up each key in turn. A missing key of a map gives an empty value, as for maps of strings in Go.
+/// Implements the `index` function, which looks up each key in turn. A missing map key gives an empty value, as in a Go map of
+/// strings.
 fn index(value: &Value, keys: &[Value]) -> Result<Value, Problem> {
     let mut value = value.clone();
     for key in keys {

@@ -60,7 +60,7 @@ impl FromStr for Template {
 }
 
 impl Template {
-    /// Parses the template of a list, in which `\n` and `\t` between actions are a newline and a tab.
+    /// Parses the `--format` template of a list command. Outside `{{...}}`, `\n` and `\t` stand for a newline and a tab.
     ///
     /// # Errors
     /// When the template is invalid.

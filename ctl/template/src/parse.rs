@@ -6,8 +6,8 @@ use crate::problem::{BYTES_MAX, DEPTH_MAX, Located, Problem, fail};
 use crate::tree::{Loop, Node, Pipeline, Target, Tree};
 use crate::value::Value;
 
-/// Parses a template. With `escapes`, `\n` and `\t` in text become a newline and a tab, because a shell passes each as two
-/// characters.
+/// Parses a template. If `escapes` is set, the sequences `\n` and `\t` in plain text are converted to a newline and a tab,
+/// because shells do not convert them.
 pub(crate) fn parse(source: &str, escapes: bool) -> Result<Tree, Located> {
     if source.len() > BYTES_MAX {
         return fail(0, Problem::TooLong);
@@ -45,7 +45,7 @@ struct Parser {
     pieces: std::vec::IntoIter<Piece>,
     expressions: Expressions,
     escapes: bool,
-    /// Number of enclosing ranges.
+    /// Number of enclosing `range` loops.
     loops: usize,
     tree: Tree,
 }
@@ -113,7 +113,7 @@ impl Parser {
         }
     }
 
-    /// Parses `if` or `with` up to its end. Variables declared in its condition are in scope until then.
+    /// Parses an `if` or `with` block up to its `{{end}}`. Variables declared in the condition are in scope for the whole block.
     fn branching(
         &mut self,
         at: usize,
@@ -160,8 +160,8 @@ impl Parser {
         Ok(block)
     }
 
-    /// Parses the rest of a block after its first branch: `{{end}}`, `{{else}}`, or `{{else if}}`, whose inner block
-    /// shares the `end`.
+    /// Parses what follows the first branch of a block: `{{end}}`, `{{else}}` or `{{else if}}`. A chain of `else if` branches has
+    /// a single `{{end}}`.
     fn otherwise(
         &mut self,
         opened: usize,
@@ -212,7 +212,7 @@ impl Parser {
         Ok(Node::Template { at, name, argument })
     }
 
-    /// Parses the body of a named template. Variables around it are not in scope.
+    /// Parses the body of a named template. Variables declared outside the body are not in scope.
     fn body(&mut self, at: usize, name: String, depth: usize) -> Result<(), Located> {
         let outer = std::mem::take(&mut self.expressions);
         let loops = std::mem::take(&mut self.loops);

@@ -10,7 +10,7 @@ const WIDTH_MAX: i64 = 1_000_000;
 /// Maximum number of decimal places. No `f64` has more.
 const DIGITS_MAX: usize = 1100;
 
-/// Joins all values, with a space between two that are not strings.
+/// Concatenates values like Go's `Sprint`, which adds a space between two values only if neither is a string.
 pub(crate) fn print(values: &[Value]) -> String {
     let mut out = String::new();
     let mut after_string = true;

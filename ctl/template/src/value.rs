@@ -184,8 +184,8 @@ impl FromIterator<Value> for Value {
     }
 }
 
-/// Formats a value as Go formats `{{.}}`: `map[a:1 b:2]`, `[a b]`, `{a b}`. The exception is a map of objects, for which Go
-/// prints memory addresses. It prints its keys instead, so `.NetworkSettings.Networks` prints `[bridge isolated_nw]`.
+/// Formats a value as Go formats `{{.}}`: `map[a:1 b:2]`, `[a b]`, `{a b}`. A map of objects is the exception: Go prints memory
+/// addresses, but this prints only the keys. For example, `.NetworkSettings.Networks` prints `[bridge isolated_nw]`.
 impl Display for Value {
     fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
         match self {

@@ -17,12 +17,14 @@ use crate::filter::{ContainerFilter, EventFilter, NetworkFilter};
 use crate::listing::{ItemFormat, ListFormat};
 use crate::prune::PruneFilter;
 
-/// The completion scripts for bash, fish and zsh.
+/// The completion script for bash.
 pub const BASH: &str = include_str!("completion/vswitchctl.bash");
+/// The completion script for fish.
 pub const FISH: &str = include_str!("completion/vswitchctl.fish");
+/// The completion script for zsh.
 pub const ZSH: &str = include_str!("completion/_vswitchctl");
 
-/// A source of completion candidates.
+/// A kind of value that can be completed, such as container names or files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     Containers(Phase),
@@ -59,7 +61,7 @@ pub struct Candidate {
 pub struct Expected {
     /// Subcommands and flags that start with the typed word.
     pub candidates: Vec<Candidate>,
-    /// Sources from which to fetch candidates for a value.
+    /// The kinds of value to offer as candidates, such as container names.
     pub sources: Vec<Source>,
     /// The part of the word that precedes the value, such as `--network=`.
     pub before: String,

@@ -49,7 +49,7 @@ fn key(text: &str) -> Result<u8, String> {
 #[derive(Debug)]
 pub struct Watcher {
     keys: Vec<u8>,
-    /// Number of leading `keys` that the most recent input has matched.
+    /// Length of the prefix of `keys` that the input has matched so far.
     held: usize,
 }
 

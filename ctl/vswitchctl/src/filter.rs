@@ -153,7 +153,7 @@ impl<K> Condition<K> {
     }
 }
 
-/// Whether each key has at least one condition that holds.
+/// Whether every filter key that is used has at least one matching condition.
 fn all_keys<K: Copy + PartialEq>(
     conditions: &[Condition<K>],
     holds: impl Fn(K, &Condition<K>) -> bool,
@@ -215,7 +215,7 @@ pub fn network_matches(network: &Network, conditions: &[NetworkFilter]) -> bool 
         })
 }
 
-/// Resolved names of the containers and networks in conditions.
+/// The results of looking up the containers and networks that `--filter` conditions refer to.
 #[derive(Debug, Default)]
 pub struct Named {
     /// Names of the networks in `network` conditions.
@@ -251,8 +251,8 @@ pub fn container_matches(
         })
 }
 
-/// Whether any port satisfies any `publish` or `expose` condition. Docker treats these two keys as alternatives. True if there
-/// are no such conditions.
+/// Whether a container's ports match at least one `publish` or `expose` filter. As in Docker, the two keys are combined with OR.
+/// Returns true if neither filter is given.
 fn has_ports(conditions: &[ContainerFilter], ports: &[ListedPort]) -> bool {
     let is_about_ports = |c: &&ContainerFilter| matches!(c.key, ContainerKey::Expose | ContainerKey::Publish);
     let mut wanted = conditions.iter().filter(is_about_ports).peekable();

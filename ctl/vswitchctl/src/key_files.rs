@@ -9,7 +9,8 @@ use vswitch_proto::text::decode;
 
 use crate::failure::Failure;
 
-/// Maximum file size, in bytes. Requests to the daemon have a lower limit, but comments do not count toward that limit.
+/// Maximum size of an environment or label file, in bytes. It exceeds the daemon's request size limit, because comment lines are
+/// not sent.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Reads the lines of a file. `flag` is used in error messages.

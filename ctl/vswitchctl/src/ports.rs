@@ -3,7 +3,7 @@
 
 use vswitch_proto::api::ListedPort;
 
-/// Consecutive ports that have the same number on the host and in the container, or are only exposed.
+/// A range of consecutive container ports. The ports are either unpublished, or published on the same host port numbers.
 struct Group<'a> {
     ip: Option<&'a str>,
     protocol: &'a str,

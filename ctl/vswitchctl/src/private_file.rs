@@ -25,7 +25,7 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     put(path, bytes, 0o666, present).map_err(|error| failed("write", path, &error))
 }
 
-/// Writes a temporary file and renames it to `path`. If `kept` is given, it overrides `mode`.
+/// Writes a temporary file and renames it to `path`. The file gets the permissions in `kept` if given, and `mode` otherwise.
 fn put(path: &Path, bytes: &[u8], mode: u32, kept: Option<Permissions>) -> io::Result<()> {
     if path.symlink_metadata().is_ok_and(|there| !there.is_file()) {
         return Err(io::Error::other("it exists and is not a regular file"));

@@ -76,7 +76,8 @@ impl SignalsTo {
     }
 }
 
-/// Terminal and signal handlers of a session. Created before the process starts, so that no signal and no key is lost.
+/// Terminal state and signal handlers of an attached session. They are set up before the container's process starts, so that no
+/// signal or keystroke is lost.
 pub struct Session {
     options: Options,
     raw: Option<RawMode>,
@@ -149,7 +150,7 @@ fn read_stdin() -> mpsc::Receiver<Vec<u8>> {
             let count = match stdin.read(&mut block) {
                 Ok(count) => count,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                // An unreadable standard input counts as its end.
+                // Treat a read error as the end of the input.
                 Err(_) => 0,
             };
             if sender.blocking_send(block[..count].to_vec()).is_err() || count == 0 {
@@ -196,7 +197,8 @@ struct Sending<'a> {
 }
 
 impl Sending<'_> {
-    /// Returns only when the user detaches or a signal ends the session.
+    /// Forwards input, terminal sizes and signals to the process. Returns only when the user detaches or a signal ends the
+    /// session.
     async fn run(mut self) -> Result<End, Failure> {
         let follows_size = self.options.tty && io::stdout().is_terminal();
         if follows_size {
@@ -206,7 +208,8 @@ impl Sending<'_> {
             tokio::select! {
                 block = next_input(&mut self.input) => {
                     if self.forward(block).await {
-                        // This lets the daemon distinguish a deliberate detach from an exec from a lost client.
+                        // Tell the daemon that the user detached on purpose. For an exec, it would otherwise treat the client as
+                        // lost.
                         self.send(&[Frame::Detach]).await;
                         return Ok(End::Detached);
                     }

@@ -17,8 +17,8 @@ pub const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterInit {
-    /// Address for other nodes to reach this node at: `ADDRESS[:PORT]` or `INTERFACE[:PORT]`. By default, the daemon uses
-    /// its `--listen` address, or else the host's only suitable address.
+    /// Address to advertise to other nodes: `ADDRESS[:PORT]` or `INTERFACE[:PORT]`. By default, the daemon uses its `--listen`
+    /// address, or else the host's only suitable address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise_addr: Option<String>,
 }
@@ -60,8 +60,8 @@ pub struct ClusterJoin {
     /// and has overlay networks.
     #[serde(default)]
     pub discard: bool,
-    /// Address for other nodes to reach this node at: `ADDRESS[:PORT]` or `INTERFACE[:PORT]`. By default, the daemon uses
-    /// its `--listen` address, or else the source address of the route to the cluster.
+    /// Address to advertise to other nodes: `ADDRESS[:PORT]` or `INTERFACE[:PORT]`. By default, the daemon uses its `--listen`
+    /// address, or else the source address of the route to the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise_addr: Option<String>,
 }

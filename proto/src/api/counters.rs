@@ -109,7 +109,7 @@ counters! {
         RefusedSends = refused_sends: Events "GSO sends rejected",
         /// Frames created by coalescing several TCP segments received over VXLAN.
         CoalescedFrames = coalesced_frames: Frames "frames merged from segments",
-        /// Times that reading from a VXLAN socket was postponed because its packets had used more than their share of a worker's
+        /// Number of times that a worker postponed reading a VXLAN socket, because the socket had used more than its share of CPU
         /// time.
         RxDeferred = rx_deferred: Events "reads deferred",
         /// VXLAN packets that the kernel dropped because the socket's receive buffer was full.
@@ -122,7 +122,7 @@ counters! {
     GatewayStats, GatewayCounter {
         /// Flows opened, both outbound from containers and inbound to published ports.
         OpenedFlows = opened_flows: Events "flows opened",
-        /// Flows opened that were offloaded to the kernel instead of being proxied through a host socket.
+        /// Flows that were offloaded to the kernel instead of being proxied through a host socket.
         TranslatedFlows = translated_flows: Events "flows offloaded",
         /// Flows that are currently open.
         PresentFlows = present_flows: Events "flows open",
@@ -162,7 +162,7 @@ counters! {
         TxDropped = tx_dropped: Frames "tx dropped",
         /// Frames, VXLAN packets and replies that the switch sent as a result of frames from the port.
         RxOutputs = rx_outputs: Frames "outputs",
-        /// Times that reading from the port was postponed because its frames had used more than their share of a worker's time.
+        /// Number of times that a worker postponed reading the port, because the port had used more than its share of CPU time.
         RxDeferred = rx_deferred: Events "deferred",
     }
 }

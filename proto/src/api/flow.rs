@@ -57,8 +57,8 @@ pub struct Flow {
     pub idle_s: u64,
 }
 
-/// Reason why a flow, or every new connection of a port, is proxied through host sockets instead of being offloaded to the
-/// kernel.
+/// Reason why traffic is proxied through host sockets instead of being offloaded to the kernel. It applies either to one flow or
+/// to all new connections of a switch port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketReason {
     /// `vswitchd` runs rootless.
@@ -94,20 +94,20 @@ pub enum SocketReason {
     Route,
     /// The host's firewall has a rule that needs to see every packet.
     Firewall,
-    /// The host's firewall dropped the first packet, or the flow has not passed the firewall in both directions since the rules
-    /// changed.
+    /// The host's firewall dropped the first packet, or it has not yet accepted packets of this flow in both directions since its
+    /// rules last changed.
     Blocked,
     /// Another program has an ingress tc filter on the interface.
     TcFilter,
     /// The host applies its own NAT to the packets.
     HostNat,
-    /// The container's first packet got no reply, but a connection from a host socket might get one.
+    /// The container's first packet got no reply through kernel NAT, so the connection is retried through a host socket.
     Unanswered,
     /// The container cannot reply to the client's address, so the gateway's address is substituted for it.
     StandIn,
     /// The egress rules do not allow the container to connect to the client's address.
     Forbidden,
-    /// The client's packets arrive on a different interface than the return route uses.
+    /// The client's packets arrive on one host interface, but replies would leave through another.
     ClientInterface,
     FewDatagrams,
     Ping,

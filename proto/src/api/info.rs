@@ -112,7 +112,7 @@ pub struct DataPlaneInfo {
     pub forwarding_capacity: u64,
     /// Number of open flows between containers and hosts outside their networks.
     pub flows: u64,
-    /// Addresses of this host that containers reach when they connect to their gateway's address.
+    /// Host addresses to which a container's connections to its gateway address are forwarded.
     pub host_addresses: Vec<String>,
 }
 

@@ -31,7 +31,7 @@ pub struct Interface {
     pub name: String,
     /// Whether vswitch only allocates the addresses and another program creates the interface.
     pub is_bare: bool,
-    /// Name that the client which requested the interface uses for the network. May be empty.
+    /// Name of the network in the client (such as a container runtime) that requested the interface. May be empty.
     pub origin: String,
     /// Name of the network. Null if another node created the network and this node has not learned of it yet.
     pub network: Option<Name>,
@@ -46,7 +46,7 @@ pub struct Interface {
     /// Static routes of the network, excluding default routes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
-    /// Gateway of this network as a DNS server. It resolves names in all of the container's networks.
+    /// Address of this network's DNS server, which is its gateway. It resolves names in all of the container's networks.
     pub name_server: Option<IpAddr>,
     /// Differences between this description and the container's actual interface. Reported only with `check=true`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

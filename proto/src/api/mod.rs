@@ -179,8 +179,8 @@ pub struct Port {
     /// error.
     #[serde(default)]
     pub link_down: bool,
-    /// Path of frames to other containers on this host: `fast` (forwarded in the kernel), `slow` followed by the reason
-    /// (forwarded by a worker), or `tap` (a TAP interface, whose frames are always forwarded by a worker).
+    /// Path that frames take to other containers on this host. `fast` means that the kernel forwards them. `slow`, followed by a
+    /// reason, means that a worker does. `tap` means a TAP interface, which always uses a worker.
     #[serde(default)]
     pub path: String,
     /// Path of new TCP connections to and from external hosts, including connections to published ports: `kernel` (offloaded
@@ -296,9 +296,8 @@ pub struct Stats {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Event {
-    /// Position in the stream, and the `id` of the server-sent event. A client that reconnects with
-    /// `Last-Event-ID` receives the events that it missed if the daemon still has them, and otherwise a
-    /// `resync` event.
+    /// Sequence number of the event, also sent as the `id` of the server-sent event. A client that reconnects with
+    /// `Last-Event-ID` receives the events that it missed. If the daemon has discarded them, it sends a `resync` event instead.
     pub seq: u64,
     /// Time in milliseconds since the Unix epoch.
     pub at_ms: u64,

@@ -36,8 +36,8 @@ pub enum Frame {
     /// Exit code of the process, as in [`super::Exit`]. This is the last frame. If the command could not be run, the code is 126
     /// or 127, and a preceding `Stderr` frame gives the reason.
     Exit(i32),
-    /// One-line reason why the stream ends while the process may still be running: the client was too slow or violated the
-    /// protocol. This is the last frame.
+    /// One-line error message, sent as the last frame if the client was too slow or violated the protocol. The process may still
+    /// be running.
     Error(Vec<u8>),
     /// JSON request to a container's shim. This is the first frame on a connection to the shim.
     Request(Vec<u8>),
@@ -95,7 +95,7 @@ fn put_data(out: &mut Vec<u8>, kind: u8, data: &[u8]) {
     data.chunks(PAYLOAD_BYTES_MAX).for_each(|chunk| put(out, kind, chunk));
 }
 
-/// Splits a byte stream into frames. Holds at most one incomplete frame and the bytes pushed last.
+/// Splits a byte stream into frames. It buffers at most one incomplete frame plus the most recently pushed bytes.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: Vec<u8>,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{CreateContainer, PublishedPort};
 use crate::id::{ContainerId, Name, NetworkId};
 
-/// Container runtime that owns an endpoint, and how the runtime uses the endpoint.
+/// The container runtime that owns an endpoint, and the container and network namespace in which the endpoint is used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     pub orchestrator: Orchestrator,
@@ -49,7 +49,7 @@ impl fmt::Display for Orchestrator {
     }
 }
 
-/// Container runtime whose plugin connects containers by having vswitch adopt their network namespaces.
+/// Container runtime whose plugin asks vswitch to adopt the network namespaces of its containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]

@@ -14,12 +14,12 @@ use crate::stored::Levels;
 /// Change to the shared state, with the node that requests it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedCommand {
-    /// Node that requests the change. A node that forwards a command sets this field from the sending peer's certificate. Only
-    /// members may request changes, except that any node may add the first member.
+    /// Node that requests the change. When a command is forwarded, this field is set from the sending peer's certificate. Only
+    /// cluster members may request changes, except that any node may add the first member.
     pub from: NodeId,
-    /// Lower bound on the number of requests that the state had processed when this request was first sent. The request cannot
-    /// have been applied before that point. If the state has already discarded the results from that point, it cannot detect a
-    /// duplicate and rejects the request.
+    /// Number of requests that the cluster state had processed when this request was first sent (a lower bound). It is used to
+    /// detect duplicates: an earlier copy of this request can only have been applied after that point. If the results since that
+    /// point have been partly discarded, duplicates cannot be detected and the request is rejected.
     pub asked_at: u64,
     pub change: SharedChange,
 }
@@ -82,8 +82,8 @@ pub enum SharedChange {
     DropAuthority {
         generation: u64,
     },
-    /// Records that Docker Engine on the requesting node uses an overlay network. The network cannot be removed while it is
-    /// bound.
+    /// Records that Docker Engine on the requesting node uses an overlay network. The network cannot be removed until `Unbind` is
+    /// applied.
     Bind {
         network: NetworkId,
         /// Docker's ID for the network.
@@ -104,7 +104,8 @@ pub enum SharedChange {
         endpoint: EndpointId,
         ports: Vec<PublishedPort>,
     },
-    /// Records whether the requesting node's end of a wire is down, so that the other end can follow.
+    /// Records whether the requesting node's end of a wire (point-to-point network) is down, so that the other end loses its
+    /// carrier too.
     SetLink {
         endpoint: EndpointId,
         is_down: bool,

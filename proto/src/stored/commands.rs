@@ -67,7 +67,8 @@ record!(json PortRange { first, last });
 record!(PublishedPort { protocol, host_ip, host_port, container_port, mode });
 
 impl Leveled for CreateNetwork {
-    /// Includes the levels of the options, because a version rejects options that it does not know.
+    /// Returns the protocol level that this command needs. Network options count too, because older versions reject unknown
+    /// options.
     fn level(&self) -> u8 {
         let levels = self.options.keys().map(|option| option_level(option));
         levels.fold(self.pools.level().max(self.last_level()), u8::max)

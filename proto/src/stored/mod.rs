@@ -127,7 +127,7 @@ impl fmt::Display for Levels {
     }
 }
 
-/// Part of a command that can report the lowest protocol level able to encode it.
+/// Trait for commands and their fields, which reports the lowest protocol level that can encode a value.
 pub trait Leveled {
     fn level(&self) -> u8 {
         OLDEST

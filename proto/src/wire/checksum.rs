@@ -4,7 +4,7 @@
 //! 1071 section 2). It is therefore computed over little-endian 32-bit words in independent lanes, which
 //! compilers vectorize, and is folded and swapped once at the end.
 
-/// One's complement sum that is not folded yet; large enough for 2^30 bytes.
+/// Running one's complement sum, not yet folded to 16 bits. It can hold the sum of up to 2^30 bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sum(u64);
 
@@ -12,7 +12,8 @@ const LANES: usize = 8;
 const WORD_BYTES: usize = 4;
 
 impl Sum {
-    /// Adds bytes that start at an even offset of the data; only the last piece may have an odd length.
+    /// Adds a slice to the sum. The slice must start at an even offset in the checksummed data, so only the last slice may have
+    /// an odd length.
     #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Sum {
         let mut lanes = [0u64; LANES];

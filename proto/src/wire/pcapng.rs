@@ -55,7 +55,7 @@ pub fn section(out: &mut Vec<u8>) {
     });
 }
 
-/// Appends the description of the next interface.
+/// Appends an interface description block. Interfaces are numbered in the order of these blocks.
 pub fn interface(out: &mut Vec<u8>, name: &str, frame_bytes_max: u32) {
     block(out, INTERFACE_BLOCK, |body| {
         body.extend(ETHERNET.to_le_bytes());
@@ -105,8 +105,9 @@ pub fn next_block(rest: &[u8]) -> Option<(usize, u32)> {
 
 /// Returns the interface index and the number of frames missed so far from a statistics block, or `None` for any other block.
 pub fn lost_frames(block: &[u8]) -> Option<(u32, u64)> {
-    /// Offsets of the interface index and of the first option.
+    /// Offset of the interface index in a statistics block.
     const INTERFACE_AT: usize = 8;
+    /// Offset of the first option in a statistics block.
     const OPTION_AT: usize = INTERFACE_AT + 12;
     let dropped = [STATISTICS_DROPPED.to_le_bytes(), 8u16.to_le_bytes()].concat();
     let (_, value) =

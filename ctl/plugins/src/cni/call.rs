@@ -84,7 +84,7 @@ impl Call {
         container_name(self.arguments.get("K8S_POD_NAME").map_or("", String::as_str), &self.id())
     }
 
-    /// Returns the runtime that runs the container. Podman 4 is recognized by passing a pod name without a Kubernetes namespace.
+    /// Detects the container runtime that called the plugin. A pod name without a Kubernetes namespace indicates Podman 4.
     pub(super) fn runtime(&self) -> Runtime {
         let has = |argument: &str| self.arguments.contains_key(argument);
         if has("K8S_POD_NAME") && !has("K8S_POD_NAMESPACE") { Runtime::Podman } else { Runtime::Cni }

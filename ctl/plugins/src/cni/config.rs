@@ -35,7 +35,7 @@ pub(super) struct Config {
     pub(super) may_create: bool,
     /// Whether to connect the host itself to the network. Always false when this plugin only does IPAM for another plugin.
     pub(super) has_host: bool,
-    /// Settings that the configuration turns off, and that an existing network therefore must not have.
+    /// Settings that the configuration explicitly disables. An existing network is rejected if it has any of them.
     pub(super) absent: Vec<&'static str>,
     pub(super) addresses: Addresses,
     pub(super) runtime: RuntimeConfig,
@@ -150,8 +150,8 @@ impl Config {
         let mut settings = RuntimeConfig::parse(&mut runtime, &name)?;
         settings.add_config_arguments(keys.left.get("args"))?;
         if addresses == Addresses::Own {
-            // The runtime passes only the keys that the file's `capabilities` request, so unknown keys are errors. If another
-            // plugin is involved, they may be meant for that plugin.
+            // Reject unknown `runtimeConfig` keys, because the runtime passes only those that the file requests in
+            // `capabilities`. This check is skipped if another plugin is involved, because the keys may be meant for that plugin.
             runtime.end()?;
         }
         let previous = keys.take("prevResult")?;
@@ -204,7 +204,7 @@ fn check_others(addresses: &Addresses, mut keys: Keys, ipam: Keys) -> Result<(),
     for known in ["cniVersion", "capabilities", "args", "ipMasq"] {
         keys.left.remove(known);
     }
-    // The specification reserves these for the runtime.
+    // The CNI specification reserves keys that start with `cni.dev/` for the runtime.
     keys.left.retain(|key, _| !key.starts_with("cni.dev/"));
     keys.end()
 }
@@ -309,7 +309,8 @@ impl RuntimeConfig {
         Ok(config)
     }
 
-    /// Adds `IP` and `MAC` of `CNI_ARGS` (CNI's conventions, "CNI_ARGS"), in upper or lower case. Other arguments are ignored.
+    /// Applies the `IP` and `MAC` arguments from `CNI_ARGS` (see "CNI_ARGS" in the CNI conventions). Their names may be in upper
+    /// or lower case. Other arguments are ignored.
     pub(super) fn add_arguments(&mut self, arguments: &BTreeMap<String, String>) -> Result<(), Failure> {
         for (key, text) in arguments {
             let place = format!("{key} in CNI_ARGS");
@@ -323,8 +324,8 @@ impl RuntimeConfig {
         Ok(())
     }
 
-    /// Adds `ips` and `mac` of `args.cni` in the configuration (CNI's conventions, "args in network config"). As in the reference
-    /// plugins, `runtimeConfig.mac` takes precedence.
+    /// Applies the `ips` and `mac` keys from the configuration's `args.cni` object (see "args in network config" in the CNI
+    /// conventions). As in the reference plugins, `runtimeConfig.mac` takes precedence.
     fn add_config_arguments(&mut self, args: Option<&Value>) -> Result<(), Failure> {
         let Some(cni) = args.and_then(|args| args["cni"].as_object()) else { return Ok(()) };
         let mut keys = Keys { place: "args.cni.", left: cni.clone() };

@@ -22,9 +22,9 @@ impl Failure {
     pub(super) const DECODING: u64 = 6;
     pub(super) const CONFIG: u64 = 7;
     pub(super) const TRY_AGAIN: u64 = 11;
-    /// `ADD` cannot succeed.
+    /// Error code for `STATUS`: the plugin cannot handle `ADD` requests.
     pub(super) const NOT_AVAILABLE: u64 = 50;
-    /// `ADD` cannot succeed, and existing containers may lack connectivity.
+    /// Error code for `STATUS`: the plugin cannot handle `ADD` requests, and existing containers may have limited connectivity.
     pub(super) const LIMITED: u64 = 51;
     /// The first error code that the specification leaves to plugins.
     pub(super) const OWN: u64 = 100;

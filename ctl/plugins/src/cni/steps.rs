@@ -40,7 +40,8 @@ fn add(switch: &Switch, call: &Call, mut config: Config) -> Result<Value, Failur
         Addresses::Delegated(plugin) => Some(plugin.clone()),
         Addresses::Own | Addresses::Allocator => None,
     };
-    // Save the settings before the IPAM result adds to them. An existing network only has to match what the user configured.
+    // Copy the requested settings before the IPAM result is merged into them. An existing network only has to match what the user
+    // configured.
     let asked = config.network.clone();
     if let Some(plugin) = &delegate {
         let allocated = ipam::allocate(plugin, call)?;
@@ -133,7 +134,8 @@ fn is_it<'a>(call: &'a Call, config: &'a Config) -> impl Fn(&Interface) -> bool 
 
 fn del(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     let detached = match switch.detach(&call.id(), is_it(call, config)) {
-        // When the daemon is back, it removes any container whose network namespace no longer exists.
+        // An unreachable daemon is not an error. When it restarts, it removes containers whose network namespace no longer
+        // exists.
         Err(error) if error.is_unreachable() => {
             eprintln!("vswitch-cni: {error}; vswitchd will remove the interface when it is running again");
             Ok(())

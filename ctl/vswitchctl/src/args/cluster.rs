@@ -57,7 +57,7 @@ Templates use the keys of --format json."
     /// Remove nodes from the cluster
     #[command(visible_alias = "rm", after_help = REMOVAL)]
     Remove(RemoveArgs),
-    /// Set the address of a node whose address changed while there was no quorum
+    /// Set the new address of a node that moved while the cluster had no quorum
     #[command(
         after_help = "While there is a quorum, this is not needed: a node reports its new address to the leader.\n\n\
 Example: vswitchctl cluster update-addr host3 10.8.0.33:7946"
@@ -84,7 +84,7 @@ Templates use the keys of --format json.")]
         #[arg(long, value_name = "FORMAT")]
         format: Option<ItemFormat>,
     },
-    /// Show the version of every node and the progress of an upgrade, or commit the upgrade
+    /// Show node versions and upgrade progress, or commit an upgrade
     #[command(
         after_help = "Upgrade nodes one at a time, in any order. Until you run --commit, each node can be downgraded to its previous version.\n\nTemplates use the keys of --format json."
     )]
@@ -164,7 +164,7 @@ pub struct Nodes {
 
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
-    /// Remove nodes even if they respond or have endpoints
+    /// Remove nodes even if they are still reachable or have endpoints
     #[arg(short, long)]
     pub force: bool,
     #[command(flatten)]
@@ -173,7 +173,7 @@ pub struct RemoveArgs {
 
 #[derive(Debug, Args)]
 pub struct NewClusterArgs {
-    /// Address or interface that other nodes reach this node at; behind a one-to-one NAT, the public address [default: this host's only suitable address;
+    /// Address or interface to advertise to other nodes; behind a one-to-one NAT, use the public address [default: this host's only suitable address;
     /// default port: 7946]
     #[arg(long, value_name = "ADDRESS|INTERFACE[:PORT]")]
     pub advertise_addr: Option<String>,
@@ -189,7 +189,7 @@ pub struct JoinArgs {
     /// If this node is the only member of another cluster, delete that cluster and its overlay networks
     #[arg(long)]
     pub discard: bool,
-    /// Address or interface that other nodes reach this node at; behind a one-to-one NAT, the public address [default: the source address of the route to the cluster;
+    /// Address or interface to advertise to other nodes; behind a one-to-one NAT, use the public address [default: the source address of the route to the cluster;
     /// default port: 7946]
     #[arg(long, value_name = "ADDRESS|INTERFACE[:PORT]")]
     pub advertise_addr: Option<String>,

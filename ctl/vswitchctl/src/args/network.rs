@@ -164,8 +164,8 @@ pub struct NetworkInspectArgs {
 
 #[derive(Debug, Args)]
 pub struct NetworkRmArgs {
-    /// Do not fail if a network does not exist. Also remove a network whose driver plugin is permanently lost, and whatever a
-    /// lost Docker Engine on this host left behind
+    /// Do not fail if a network does not exist. Also remove the network if its driver plugin is permanently unavailable, and
+    /// clean up after a Docker Engine that no longer exists on this host
     #[arg(short, long)]
     pub force: bool,
     /// Names or IDs of networks

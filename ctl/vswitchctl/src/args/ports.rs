@@ -106,8 +106,8 @@ impl FromStr for Exposed {
     }
 }
 
-/// Checks that the flags do not name too many ports. Each port of a range is sent separately, so a long range would exceed the
-/// request size limit before the daemon could report its port limit.
+/// Checks that the flags do not specify too many ports. The client must check this itself: each port of a range is sent
+/// separately, so a long range would fail with a less helpful error about the request size.
 pub fn check_port_count(count: usize, max: usize) -> Result<(), String> {
     if count <= max {
         return Ok(());

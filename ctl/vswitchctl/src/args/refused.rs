@@ -12,7 +12,7 @@ use clap::{Arg, Command, Error};
 
 use super::pflag;
 
-/// A refused flag.
+/// A Docker flag that vswitchctl does not support.
 #[derive(Debug)]
 struct Refused {
     long: &'static str,
@@ -209,7 +209,7 @@ fn argument(flag: &'static Refused) -> Arg {
     argument.value_parser(Refusal(flag))
 }
 
-/// Value parser of a refused flag. Rejects every value that would change something.
+/// Value parser for an unsupported Docker flag. It accepts only values that have no effect.
 #[derive(Debug, Clone, Copy)]
 struct Refusal(&'static Refused);
 

@@ -37,7 +37,8 @@ pub async fn execute(client: &Client, args: CaptureArgs) -> Result<u8, Failure> 
     }
     let mut capture = client.capture(call).await?;
     let mut output = CaptureOutput::open(args.write.as_deref())?;
-    // Catch signals only after the output is open, so that a signal can still interrupt the wait for the reader of a named pipe.
+    // Install the signal handlers only after opening the output. Opening a named pipe blocks until it has a reader, and ctrl-c
+    // must be able to interrupt that.
     let stop = catch_signals()?;
     let number = capture.number().map(String::from);
     let mut tally = Tally::default();
@@ -83,8 +84,8 @@ async fn end(client: &Client, number: Option<String>, stop: Stop) {
     pending::<()>().await;
 }
 
-/// Waits until the program that reads standard output has exited. While no frames arrive, there is no failing write to reveal
-/// that. Never returns if standard output is a file.
+/// Waits until the program that reads standard output has exited. An idle capture writes nothing, so it would not notice the
+/// broken pipe otherwise. Never returns if standard output is a file.
 #[expect(deprecated, reason = "nobody closes standard output while it is watched")]
 async fn reader_is_gone() {
     match AsyncFd::with_interest(stdout(), Interest::ERROR) {

@@ -63,7 +63,7 @@ struct ContainerRow {
     size: String,
     state: String,
     status: String,
-    /// The reasons why the container is waiting.
+    /// Reasons why operations on the container are still pending.
     waits_for: String,
 }
 
@@ -116,7 +116,7 @@ fn row(container: ContainerSummary, no_trunc: bool, now: &Zoned) -> ContainerRow
     }
 }
 
-/// Resolves the names that filters refer to.
+/// Looks up the containers and networks that `--filter` conditions refer to.
 async fn named(client: &Client, filters: &[ContainerFilter]) -> Result<Named, Failure> {
     Ok(Named {
         networks: network_names(client, &references(filters, ContainerKey::Network)).await?,
@@ -152,8 +152,8 @@ pub async fn stop(client: &Client, args: StopArgs) -> Result<u8, Failure> {
     each(client, args.references.containers, |container| stop_call(container, "stop", args.time)).await
 }
 
-/// Builds a stop or restart request, which may block until the container has stopped. Without `time_s`, the container's own stop
-/// timeout applies. That timeout is unknown here, so the request then has no time limit.
+/// Builds a stop or restart request, which may block until the container has stopped. If `time_s` is `None`, the daemon uses the
+/// container's own stop timeout. The client does not know that value, so it waits for the response indefinitely.
 pub fn stop_call(container: &str, verb: &str, time_s: Option<u32>) -> Call {
     let call = Call::post(&["containers", container, verb]);
     match time_s {

@@ -52,7 +52,7 @@ pub async fn execute(client: &Client, args: DropsArgs) -> Result<u8, Failure> {
             ListFormat::Table => lines(&list, &zone, &mut told),
             format => DROPS.print(format, false, &list.drops)?,
         };
-        // One row of headings is enough.
+        // Print the table's header row only on the first poll.
         let is_repeated = !is_first && matches!(args.format, ListFormat::TableOf(_));
         print(if is_repeated { text.split_once('\n').map_or("", |(_, rows)| rows) } else { text.as_str() })?;
         is_first = false;
@@ -74,8 +74,8 @@ fn table(list: &DropList, zone: &TimeZone) -> String {
     layout(&rows) + &reasons.map(|reason| format!("\n{}", explanation(reason))).collect::<String>()
 }
 
-/// Formats the output of `drops -f`: one line per dropped frame. A reason whose frames are only counted gets a line whenever its
-/// total grows. Each reason is explained the first time it appears.
+/// Formats the output of `drops -f`: one line per dropped frame. Some drop reasons have only a counter and no recorded frames;
+/// they get a line whenever the counter increases. Each reason is explained the first time it appears.
 fn lines(list: &DropList, zone: &TimeZone, told: &mut Told) -> String {
     let mut text = String::new();
     for drop in &list.drops {

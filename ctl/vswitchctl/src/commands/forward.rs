@@ -13,7 +13,7 @@ use crate::args::{ForwardArgs, Forwarded, Local, flatten};
 use crate::client::{Call, Client};
 use crate::failure::{CONFLICT, FAILED, Failure, complain, print};
 
-/// Offset added to the local port when the user may not bind the container's port number, so 80 becomes 8080 and 443 becomes
+/// Offset added to a privileged local port that the user is not allowed to bind. For example, 80 becomes 8080 and 443 becomes
 /// 8443.
 const BESIDE: u16 = 8000;
 
@@ -45,7 +45,8 @@ pub async fn execute(client: &Client, args: ForwardArgs) -> Result<u8, Failure> 
     pending().await
 }
 
-/// Listens on the addresses of one `--address` value. If it stands for several addresses, they need not all exist on this host.
+/// Listens on the addresses of one `--address` value. `localhost` stands for both loopback addresses, and only one of them has to
+/// exist on this host.
 async fn listen(local: Local, forwarded: Forwarded) -> Result<Vec<TcpListener>, Failure> {
     let mut listeners: Vec<TcpListener> = Vec::new();
     let mut failed = None;

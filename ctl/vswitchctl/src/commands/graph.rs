@@ -19,11 +19,11 @@ use crate::failure::{Failure, UNREACHABLE, complain, print};
 use crate::graph::{self, Diagram, Edge, Host, Network, Node};
 use crate::private_file;
 
-/// How long events must pause before the diagram is redrawn. A single command often causes several events.
+/// Time without events after which the diagram is redrawn. A single command often causes several events.
 const SETTLING: Duration = Duration::from_millis(300);
 
-/// Maximum interval between two polls of the topology. Polling is needed because container events on other hosts are not reported
-/// here.
+/// Maximum interval between two polls of the topology. Polling is needed because the local daemon does not report container
+/// events from other hosts.
 const LOOK: Duration = Duration::from_secs(5);
 
 pub async fn execute(client: &Client, args: GraphArgs) -> Result<u8, Failure> {
@@ -70,7 +70,7 @@ async fn watch(
             Err(_) => {}
         }
         let picture = match draw(client, args).await {
-            // The event stream also ends when the daemon is unreachable, and that case is handled above.
+            // Ignore an unreachable daemon. It also ends the event stream, which the next iteration handles.
             Err(failure) if failure.code() == UNREACHABLE => continue,
             picture => picture?,
         };
@@ -81,7 +81,7 @@ async fn watch(
     }
 }
 
-/// Discards events until they pause briefly, or until a time limit is reached.
+/// Discards events until none has arrived for `SETTLING`, or until a time limit is reached.
 async fn settle(events: &mut Events) {
     let reading = async { while let Ok(Ok(Some(_))) = timeout(SETTLING, events.next()).await {} };
     // Errors can be ignored here, because the next read of the stream runs into them again.

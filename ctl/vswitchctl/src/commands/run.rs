@@ -29,8 +29,8 @@ const NO_PROGRAM: u8 = 127;
 /// Maximum time to wait for a detached command to start. Shims from older versions do not signal the start.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVAL_POLL: Duration = Duration::from_millis(20);
-/// Maximum number of polls for the removal of an exited container. They add up to one minute, which is enough even on a busy
-/// host.
+/// Maximum number of polls while waiting for an exited container to be removed. The polls take one minute in total, which is
+/// enough even on a busy host.
 const REMOVAL_POLLS_MAX: u32 = 3000;
 
 pub async fn run(client: &Client, args: RunArgs) -> Result<u8, Failure> {
@@ -55,8 +55,8 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<u8, Failure> {
     let (session, stream) = match start_attached(client, &id, detach_keys, sig_proxy, &request).await {
         Ok(started) => started,
         Err(failure) => {
-            // Remove the container if its program was not found, so that its name stays free. The user may have given an image
-            // name by mistake.
+            // Also remove the container if its program was not found, so that its name can be reused. A likely cause is that the
+            // user passed an image name as the command.
             if rm || failure.code() == NO_PROGRAM {
                 discard(client, &id).await;
             }
@@ -128,8 +128,8 @@ pub async fn request(client: &Client, args: RunArgs) -> Result<Run, Failure> {
     })
 }
 
-/// Returns the networks requested by the flags. As in Docker, `default` means `bridge`. It is an error if a network is actually
-/// named `default`.
+/// Returns the networks requested by the flags. As in Docker, `default` means `bridge`. If a network named `default` exists, that
+/// name is ambiguous and is rejected.
 pub async fn networks(client: &Client, args: &NetworkArgs) -> Result<Vec<RunNetwork>, Failure> {
     let mut networks = args.attachments().map_err(Failure::usage)?;
     for wanted in networks.iter_mut().filter(|wanted| wanted.network == "default") {
@@ -225,8 +225,8 @@ async fn discard(client: &Client, id: &str) {
     }
 }
 
-/// Returns the container's exit code, or 0 if the user detached. If the connection was lost, the exit code is fetched separately.
-/// The result is then never 0, because some output may be missing.
+/// Returns the container's exit code, or 0 if the user detached. If the connection was lost, it fetches the exit code from the
+/// daemon and returns at least 1, because some output may be missing.
 async fn finish(client: &Client, id: &str, end: End) -> Result<u8, Failure> {
     match end {
         End::Exit(code) => Ok(exit_code(code)),

@@ -152,7 +152,7 @@ struct Column<'a> {
     strands: BTreeMap<usize, Strand>,
 }
 
-/// The segment of a wire that lies within one column.
+/// The part of a network's vertical line (its wire) that lies within one column of the diagram.
 #[derive(Debug)]
 struct Strand {
     /// The top of the segment, or `None` if the wire comes from above the column.
@@ -180,8 +180,8 @@ impl<'a> Column<'a> {
         })
     }
 
-    /// Assigns each wire to the free lane that is closest to the nodes. `rises` returns whether a network's wire continues above
-    /// the column.
+    /// Assigns each network's vertical line to the free lane that is closest to the nodes. `rises` returns whether a network's
+    /// line continues above the column.
     fn add_strands(&mut self, rises: impl Fn(usize) -> bool) {
         let mut spans: BTreeMap<usize, (i32, i32)> = BTreeMap::new();
         for (network, height) in self.joints() {
@@ -192,8 +192,8 @@ impl<'a> Column<'a> {
             .into_iter()
             .map(|(network, (top, bottom))| (Some(top).filter(|_| !rises(network)), bottom, network))
             .collect();
-        // Place wires that come from above first. Sorting them by their lower end keeps them from crossing each other's
-        // connections.
+        // Assign lanes first to the lines that enter the column from above. Sort them by their lower end, so that they do not
+        // cross each other's connections.
         spans.sort_unstable_by_key(|(top, bottom, network)| (top.is_some(), *bottom, *network));
         let mut ends: Vec<i32> = Vec::new();
         for (top, bottom, network) in spans {
@@ -212,7 +212,7 @@ fn line_middle(top: i32, line: usize) -> i32 {
     top + 1 + LINE * line as i32 + LINE / 2
 }
 
-/// The card of one host, with its columns.
+/// The box that represents one host in the diagram, with its columns of nodes.
 #[derive(Debug)]
 struct Card<'a> {
     host: &'a Host,
@@ -383,7 +383,7 @@ impl Painter<'_> {
             networks.retain(|network| spanning[*network]);
             networks
         };
-        // A network that appears in several rows is joined by a vertical trunk on the left.
+        // If a network appears in several rows of hosts, a vertical line on the left connects the rows.
         let mut in_rows: BTreeMap<usize, usize> = BTreeMap::new();
         rows.iter().flat_map(networks_of).for_each(|network| *in_rows.entry(network).or_default() += 1);
         in_rows.retain(|_, rows| *rows > 1);
@@ -422,7 +422,7 @@ impl Painter<'_> {
         self.picture.size = (right + MARGIN, top - CARD_GAP + MARGIN);
     }
 
-    /// Draws the horizontal bus that joins the wires at the x positions in `places`.
+    /// Draws the horizontal line that connects a network's vertical lines. `places` holds their x positions.
     fn draw_bus(&mut self, network: usize, height: i32, mut places: Vec<i32>) {
         places.sort_unstable();
         let [first, between @ .., last] = &places[..] else { return };
@@ -430,8 +430,8 @@ impl Painter<'_> {
         between.iter().for_each(|x| self.dot(network, (*x, height)));
     }
 
-    /// Draws a host's card. `above` holds the y position of each network's bus above the card. The x positions of the wires that
-    /// leave the card are added to `ends`.
+    /// Draws the box for one host. `above` holds the y position of each network's horizontal line above the box. The x positions
+    /// of the vertical lines that leave the box are added to `ends`.
     fn draw_card(
         &mut self,
         card: &Card<'_>,

@@ -19,7 +19,7 @@ const COLORS: [(&str, &str); 8] = [
     ("#cf222e", "#ff7b72"),
 ];
 
-/// The remaining colors, as CSS selector, property, light color and dark color.
+/// Colors of everything other than networks, as tuples of CSS selector, property, light color and dark color.
 const GROUNDS: [(&str, &str, &str, &str); 11] = [
     (".ground", "fill", "#f6f8fa", "#0d1117"),
     (".card", "fill", "#ffffff", "#161b22"),

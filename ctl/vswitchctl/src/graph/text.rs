@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Write};
 
-/// Text that is displayed through a format-specific function that escapes each character.
+/// Wrapper that displays a string by passing each character through an escape function.
 pub struct Escaped<'a>(pub &'a str, pub fn(char, &mut fmt::Formatter<'_>) -> fmt::Result);
 
 impl Display for Escaped<'_> {

@@ -52,7 +52,7 @@ const HASHES: Listing = Listing {
     quiet: "{{.digest}}",
 };
 
-/// Shortest duration that is shown in days. Weeks and months would be too coarse.
+/// Durations of at least this many seconds are shown in days. Weeks and months would be too coarse.
 const TWO_DAYS_S: i64 = 2 * 24 * 60 * 60;
 
 pub fn role(role: Role) -> &'static str {

@@ -147,7 +147,7 @@ pub fn write(root: &Path, record: &Path, Copied { entries, bytes }: &Copied) -> 
                 known.extend(before.map(|before| (entry.path.clone(), before)));
             }
         }
-        // Directories that their owner cannot write to get their final mode last, after they have been filled.
+        // Set the mode of read-only directories last, after their contents have been written.
         for entry in entries.iter().rev().filter(|entry| is_closed(entry)) {
             let path = path_of(entry);
             let closed = find(&top, &path).and_then(|(parent, name)| set_mode(&parent, name, entry.mode));
@@ -191,8 +191,8 @@ fn set_mode(parent: &OwnedFd, directory: &OsStr, mode: u32) -> io::Result<()> {
     File::from(enter(parent, directory)?).set_permissions(Permissions::from_mode(mode))
 }
 
-/// Writes one file, unless it is unchanged since it was received `before`. Returns false, without writing, if a node has modified
-/// the file. Symbolic links are never followed, because containers can write to these directories.
+/// Writes one copied file, unless its digest equals `before`, the digest of the previous copy. Returns false, without writing, if
+/// a lab node has modified the file. Symbolic links are never followed, because containers can write to these directories.
 fn put(
     top: &OwnedFd,
     path: &Path,
@@ -205,7 +205,7 @@ fn put(
     match kind {
         Kind::Directory => {
             let is_same = before == Some(&came) && mode & 0o700 == 0o700;
-            // A node may have changed the directory's owner, so failing to set the mode of a known directory is not an error.
+            // Ignore a failure to set the mode of a previously copied directory, because a lab node may have changed its owner.
             let set = if is_same { Ok(()) } else { set_mode(&parent, name, mode | 0o700) };
             if before.is_none() { set.map(|()| true) } else { Ok(true) }
         }
@@ -250,8 +250,8 @@ fn put(
     }
 }
 
-/// Opens a file without following symbolic links. The open is nonblocking, because a FIFO in the file's place would wait for a
-/// reader.
+/// Opens a file without following symbolic links. It uses nonblocking mode, because opening would hang if the file had been
+/// replaced with a FIFO.
 fn open(parent: &OwnedFd, name: &OsStr, flags: OFlag) -> io::Result<File> {
     let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     Ok(openat(parent, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?.into())

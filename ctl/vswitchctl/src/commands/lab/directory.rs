@@ -33,13 +33,15 @@ const FILES: &str = "files";
 /// Name of the file that holds the digests of the copied files as they were received.
 const COPIED: &str = "copied";
 
-/// Maximum time to wait for a lock that another command holds, and the polling interval. Without a limit, two labs that wait for
-/// each other's hosts would deadlock.
+/// Maximum time to wait for a lab lock that another command holds. The limit prevents a deadlock between two commands that lock
+/// the same hosts in a different order.
 const LOCK_WAIT: Duration = Duration::from_secs(30);
+/// Interval between attempts to acquire a lab lock.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Returns the directory that holds this user's labs. It is next to the daemon's data directory, because volumes are not allowed
-/// inside that directory. If the daemon belongs to another user, it is in this user's data directory instead.
+/// Returns the directory that stores the state of this user's labs. It is next to the daemon's data directory, because files
+/// inside the data directory cannot be bind-mounted. If another user owns the daemon, `$XDG_DATA_HOME/vswitch-labs` is used
+/// instead.
 pub fn labs(info: &Info) -> Result<PathBuf, Failure> {
     let data = Path::new(&info.data_dir);
     let is_own = |path: &Path| fs::metadata(path).is_ok_and(|found| found.uid() == geteuid().as_raw());

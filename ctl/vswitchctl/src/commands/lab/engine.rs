@@ -20,7 +20,7 @@ use crate::interrupt::{Stop, interrupted, stopped};
 #[derive(Debug, Clone)]
 pub struct Engine {
     pub runtime: Runtime,
-    /// Becomes true when running commands should be aborted.
+    /// Interrupt flag. When it becomes true, any running `docker` or `podman` command is aborted.
     stop: Option<Stop>,
 }
 
@@ -61,8 +61,7 @@ pub struct InspectedHostConfig {
 }
 
 impl Inspected {
-    /// Whether this container really is the lab node that its labels name. A container created from a committed image of a node
-    /// inherits the same labels.
+    /// Whether this container is a real lab node, rather than a container that inherited a node's labels from a committed image.
     fn is_node(&self) -> bool {
         let name = self.config.labels.as_ref().and_then(|labels| labels.get(labels::CONTAINER));
         name.is_none_or(|name| name == self.name.trim_start_matches('/'))
@@ -143,8 +142,8 @@ impl Engine {
     /// When the command fails. The message is the last line of its error output.
     pub async fn call(&self, words: &[&str], stdin: Option<&File>) -> Result<String, Failure> {
         let program = self.runtime.program();
-        // `docker` inherits the lab's lock, in case it outlives this process. `podman` does not, because it may leave a
-        // long-running process behind.
+        // `docker` inherits the lab's lock, so that the lab stays locked if `docker` outlives this process. `podman` does not,
+        // because it may start a long-running process that would never release the lock.
         let stdin = stdin.filter(|_| self.runtime == Runtime::Docker).and_then(|file| file.try_clone().ok());
         let mut command = Command::new(program);
         // Use a separate process group, so that ctrl-c reaches only this process, which then kills the command.
@@ -173,7 +172,7 @@ impl Engine {
             reason.strip_prefix(program).map_or(reason, |reason| reason.trim_start_matches([':', ' ']));
         let reason = reason.strip_prefix("Error: ").unwrap_or(reason);
         let verb = words.first().unwrap_or(&"");
-        // Removing another lab also removes the shared management network if it is still empty.
+        // The shared management network can disappear before `run` uses it, if another lab is removed at the same time.
         let has_no_network = *verb == "run"
             && reason.contains("network")
             && reason.trim_end_matches('.').ends_with("not found");

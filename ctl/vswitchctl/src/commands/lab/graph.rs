@@ -62,7 +62,7 @@ fn diagram(lab: &Lab) -> Diagram {
         let name = of_lab.host.as_ref().map_or_else(|| lab.name.to_string(), HostName::to_string);
         let host = hosts.entry(of_lab.host.as_ref()).or_insert_with(|| Host { name, ..Host::default() });
         if of_lab.kind == Kind::Bridge {
-            // Only a bridge without links needs to be placed. Any other bridge is drawn on the hosts of its links.
+            // Assign a host only to bridges without links. Other bridges are drawn on the hosts of the nodes connected to them.
             let name = format!("{}-{}", lab.name, of_lab.name);
             let is_it = |(network, found): (&Name, &vswitch_lab::Network)| {
                 *network.as_str() == name && found.ends.is_empty()

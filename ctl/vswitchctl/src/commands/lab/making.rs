@@ -33,8 +33,9 @@ const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 pub struct Making {
     client: Client,
     pub lab: Lab,
-    /// The topology file as it is named in node labels (`file`), and in the labels of networks that span hosts (`shared_file`).
+    /// Value of the `lab.file` label on nodes, which identifies the topology file.
     file: String,
+    /// Value of the `lab.file` label on networks that span hosts.
     shared_file: String,
     /// The lab's lock, which engine commands inherit.
     lock: File,
@@ -111,10 +112,12 @@ impl Making {
             (labels::LAB.into(), self.lab.name.to_string()),
             (labels::NETWORK.into(), network.summary()),
             (labels::RUNTIMES.into(), self.names_of_runtimes()),
-            // Userspace switches and virtual machines forward frames as they read them, so checksums must be complete.
+            // Disable checksum offload. A node may run a userspace switch or a virtual machine, which forwards frames unchanged
+            // and needs complete checksums.
             (CHECKSUM_OFFLOAD_LABEL.into(), "off".into()),
         ];
-        // A host merges the TCP segments that it receives from another host, which leaves their checksums incomplete again.
+        // The receiving host coalesces TCP segments from the tunnel, which leaves their checksums incomplete. Have the switch
+        // complete them.
         let checksums = network.is_overlay.then(|| (CHECKSUMS_OPTION.into(), "on".into()));
         let mtu = network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string()));
         let request = NetworkCreate {
@@ -207,8 +210,8 @@ impl Making {
         if node.image.is_none() {
             let joined = joined.map(|other| self.name_here(other));
             let mut words = run_here(&self.lab, node, &self.file, joined.as_deref());
-            // Insert the label right after `run`. It records which engines to search, because they may have nodes that vswitchd
-            // does not know.
+            // Insert the label right after `run`. It lists the lab's container engines, so that later commands can find nodes
+            // that are unknown to vswitchd.
             words.insert(1, format!("--label={}={}", labels::RUNTIMES, self.names_of_runtimes()));
             let request = Run { start: true, ..self.request(words).await? };
             let made: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
@@ -399,8 +402,8 @@ impl Making {
         }
     }
 
-    /// Marks a node as ready by removing the `UNREADY` suffix from its container name. An engine's container that shares another
-    /// network namespace is unknown to `vswitchd`, so there is nothing to rename.
+    /// Marks a node as ready by removing the `UNREADY` suffix from its container name. Does nothing for a Docker or Podman node
+    /// that shares another network namespace, because `vswitchd` has no container for it.
     async fn finish(&self, node: &Node) -> Result<(), Failure> {
         let call = Call::post(&["containers", &self.name_here(&node.name), "rename"]);
         match self.client.perform(call.query("name", node.container.as_str())).await {

@@ -39,8 +39,8 @@ pub const VERSION: u32 = 1;
 /// Maximum size of a request or response, in bytes. Even the largest lab needs only a fraction of this.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// How long the first host may send nothing, not even a keepalive line, before it is considered lost. TCP alone would take hours
-/// to notice.
+/// Maximum time without any data, including keepalives, from the host that coordinates the lab. After that, the connection is
+/// considered lost. TCP alone would take hours to notice.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Size of each read from standard input, in bytes.
@@ -54,9 +54,9 @@ pub enum Request {
     Copy(Vec<Entry>),
     /// Set the lab definition from which later steps create nodes.
     Make(Box<Make>),
-    /// Report the existing nodes and networks of one lab, or of all labs. `first` is the name of the first host.
+    /// Report the existing nodes and networks of one lab, or of all labs. `first` names the host where the user runs the command.
     Look { lab: Option<Name>, first: String },
-    /// Run these steps.
+    /// Run the given steps of the lab's plan.
     Do(Vec<Step>),
     /// Abort the current request.
     Stop,
@@ -65,11 +65,11 @@ pub enum Request {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Make {
     pub lab: Lab,
-    /// The topology file as it is named in node labels.
+    /// Value of the `lab.file` label on nodes, which identifies the topology file.
     pub file: String,
-    /// The topology file as it is named in the labels of networks that span hosts.
+    /// Value of the `lab.file` label on networks that span hosts.
     pub shared_file: String,
-    /// Directory of the topology file on the first host.
+    /// Directory of the topology file on the host where the user runs the command.
     pub directory: String,
     /// The container engine for nodes that do not specify one, or `None` for the host's default engine.
     pub runtime: Option<Runtime>,
@@ -89,8 +89,9 @@ pub struct Hello {
     pub version: u32,
     /// Name of the host in the cluster.
     pub name: String,
-    /// The cluster ID (`cluster`) and this host's node ID (`node`). Both are empty if the host is not in a cluster.
+    /// ID of the host's cluster. Empty if the host is not in a cluster.
     pub cluster: String,
+    /// The host's node ID in the cluster. Empty if the host is not in a cluster.
     pub node: String,
     /// Largest MTU that fits in a VXLAN packet from this host. It is `None` if the host is not in a cluster or runs an older
     /// version.
@@ -191,7 +192,7 @@ impl Part {
     }
 
     async fn look(&mut self, lab: Option<&Name>, first: &str) -> Result<Seen, Failure> {
-        // vswitchd does not know about containers that use the host's network, and any engine may be running them.
+        // Containers that use the host's network are unknown to vswitchd, so they must be looked up in the container engines.
         let (wanted, is_all) = match &self.making {
             Some(making) if !making.lab.nodes.is_empty() => (making.runtimes().into_iter().collect(), true),
             None if lab.is_some() => (Vec::new(), false),
@@ -297,7 +298,8 @@ pub async fn serve(client: Client) -> Result<u8, Failure> {
             if input.read_exact(&mut bytes).await.is_err() {
                 break;
             }
-            // Clear the stop flag for any other request: requests that follow an interrupt roll back changes, and must run.
+            // `Stop` sets the stop flag, and every other request clears it. Requests after an interrupt roll back changes, so
+            // they must not be aborted.
             stopper.send_replace(matches!(request, Request::Stop));
             if !matches!(request, Request::Stop) && sender.send((request, bytes)).await.is_err() {
                 break;

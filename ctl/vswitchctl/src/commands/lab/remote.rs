@@ -35,8 +35,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Interval between keepalive lines to another host.
 const ALIVE: Duration = Duration::from_secs(5);
 
-/// Exit codes of ssh: 255 when ssh itself fails, and 127 when the remote shell does not find the command.
+/// Exit code of ssh when ssh itself fails.
 const SSH_FAILED: i32 = 255;
+/// Exit code of ssh when the remote shell does not find the command.
 const NO_COMMAND: i32 = 127;
 
 /// Maximum length of a relayed line of error output, in bytes. Longer lines are split.
@@ -273,8 +274,8 @@ fn no_ssh(error: &std::io::Error) -> Failure {
     Failure::new(FAILED, format_args!("cannot run ssh to reach other hosts: {error}; see {SSH}"))
 }
 
-/// Relays the messages that the remote `vswitchctl` prints. The last line of any other error output is stored in `said`, for use
-/// in an error message.
+/// Reads the standard error of ssh and prints the messages from the remote `vswitchctl`. Other lines are not printed; the last
+/// one is stored in `said` for use in an error message.
 async fn pass_on(host: HostName, errors: ChildStderr, said: Arc<Mutex<String>>) {
     let mut errors = BufReader::new(errors);
     let mut line = Vec::new();

@@ -15,8 +15,9 @@ use crate::args::Runtime;
 use crate::client::{Call, Client};
 use crate::failure::{CONFLICT, Failure};
 
-/// Maximum time to wait for the cluster to release the endpoints of removed nodes, and the polling interval.
+/// Maximum time to wait for the cluster to release the endpoints of removed lab nodes.
 const LEASES_MAX: Duration = Duration::from_secs(10);
+/// Interval between attempts to remove a network that is still in use.
 const LEASES_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state needed to remove a lab: its existing nodes and networks, and the engines that run the nodes.
@@ -56,8 +57,8 @@ impl Removal {
         }
     }
 
-    /// Removes a network. A network that spans hosts remains in use until the cluster learns that its nodes were removed, so that
-    /// case is retried.
+    /// Removes a network. For a network that spans hosts, an "in use" error is retried, because the cluster takes a moment to
+    /// release the endpoints of removed lab nodes.
     async fn remove_network(&self, name: &Name) -> Result<(), Failure> {
         let until = Instant::now() + LEASES_MAX;
         let is_shared = self.networks.get(name).is_some_and(|summary| summary.ends_with(OVERLAY));
@@ -86,8 +87,8 @@ impl Removal {
             self.perform(Call::delete(&["containers", id]).query("force", "true")).await?;
         }
         let Some(runtime) = member.runtime else { return Ok(()) };
-        // Podman refuses to remove a container while another one shares its network namespace, so remove those containers first.
-        // Their own steps may have already removed them.
+        // Podman refuses to remove a container while others share its network namespace, so remove the others first. Concurrent
+        // removal steps may have already removed them.
         let shares = |other: &&Member| {
             runtime == Runtime::Podman && other.owner_of_network.as_ref() == Some(&member.container_id)
         };

@@ -57,7 +57,7 @@ pub struct Sites {
     named: BTreeSet<HostName>,
     /// Hosts that are unreachable or have failed, with the error for each.
     pub silent: BTreeMap<HostName, Failure>,
-    /// Maps each duplicate name of a host to the name that is used for it. `None` is the local host.
+    /// Maps each alias of a host to the host's preferred name. `None` is the local host.
     doubles: BTreeMap<HostName, Option<HostName>>,
 }
 
@@ -149,8 +149,8 @@ impl Sites {
         self.sites.iter().filter_map(|(host, site)| Some((host.clone(), mtu(site)?))).collect()
     }
 
-    /// Returns the hosts that may still hold part of a lab: those on which something was `seen`, and the `known` hosts that could
-    /// not be checked.
+    /// Returns the hosts that may still have nodes or networks of a lab. These are the hosts that reported some in `seen`, plus
+    /// the `known` hosts that could not be queried.
     pub fn occupied(&self, seen: &Hosts<Seen>, known: BTreeSet<HostName>) -> BTreeSet<HostName> {
         let is_unseen =
             |host: &HostName| !seen.contains_key(&Some(host.clone())) && !self.doubles.contains_key(host);
@@ -234,8 +234,8 @@ impl Sites {
                 && seen.members.iter().any(is_foreign)
             {
                 seen.found = Found::default();
-                // If nodes are to be created on that host, keep the members, so that the conflict is reported with the other
-                // lab's file.
+                // If the topology file uses that host, keep the other lab's nodes in the result, so that the conflict error can
+                // name the other lab's topology file.
                 if !self.named.contains(host) {
                     seen.members.clear();
                 }

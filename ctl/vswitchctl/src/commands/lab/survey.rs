@@ -73,12 +73,12 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Finds the nodes and networks of one lab, or of all labs. It searches `vswitchd`, the `wanted` engines, and the engines
-    /// that the lab was created with. Networks that span hosts are visible throughout the cluster, so they are included only if
-    /// the host `first` created them.
+    /// Finds the nodes and networks of one lab, or of all labs. It searches `vswitchd`, the `wanted` container engines, and the
+    /// engines that the lab was created with. Networks that span hosts are visible throughout the cluster, so they are included
+    /// only if they were created by the host named in `first`.
     ///
     /// # Errors
-    /// When `vswitchd`, or an engine that this lab uses, does not respond.
+    /// When `vswitchd`, or a container engine that this lab uses, does not respond.
     pub async fn of(
         client: &Client,
         lab: Option<&Name>,
@@ -195,7 +195,8 @@ impl Member {
         }
     }
 
-    /// Converts a `vswitchd` container, which may be the adopted network namespace of an engine's container.
+    /// Builds a lab member from a `vswitchd` container. For a Docker or Podman node, that container is the adopted network
+    /// namespace.
     fn here(container: ContainerSummary, ports: &[&Port], networks: &BTreeMap<Name, String>) -> Member {
         let own = || ports.iter().copied();
         let link = |port: &Port| Some((port.network.clone(), port.interface.parse().ok()?));
@@ -240,7 +241,7 @@ impl Member {
     }
 }
 
-/// Returns the endpoints of a lab's links that are not part of the lab: the host and other `vswitchd` containers.
+/// Finds the outsiders that are connected to a lab's links: the host itself, and `vswitchd` containers that are not lab nodes.
 fn strangers(
     lab: &str,
     ports: &[Port],

@@ -78,13 +78,14 @@ impl Up {
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
         self.prepare(sites).await?;
         let made = self.make(sites).await;
-        // Retry once after a race with another lab, or with a change that a killed command left in progress.
+        // Retry once on a conflict or a missing object. The cause may be a concurrent command for another lab, or an operation
+        // still in progress from a killed command.
         let is_late = matches!(&made, Err(failure) if matches!(failure.code(), CONFLICT | NOT_FOUND));
         if is_late { self.make(sites).await } else { made }
     }
 
-    /// Checks that all hosts in the topology file are reachable. Hosts that were removed from the file are cleaned up once they
-    /// are reachable.
+    /// Checks that all hosts in the topology file are reachable. A host that was removed from the file may be unreachable; a
+    /// later run cleans it up.
     fn check_silent(&self, sites: &mut Sites) -> Result<(), Failure> {
         let silent = self.lab.hosts().into_iter().find_map(|host| sites.silent.remove(&host));
         silent.map_or(Ok(()), Err)
