@@ -19,14 +19,14 @@ use vswitch_sys::process;
 /// Size in bytes above which a request body counts as large.
 pub const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
 
-/// Delay before a client is told that it has reached a limit. This keeps a client that retries in a tight loop from slowing down
-/// others.
+/// Delay before replying to a client that has reached a limit. The delay keeps a client that retries in a tight loop from slowing
+/// down other clients.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(10);
 
 /// Timeout for a rejected connection to send its request and read the response.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A kind of resource that has its own limit.
+/// A kind of connection or request that has its own concurrency limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
     Connection,
@@ -50,7 +50,7 @@ impl Class {
     }
 }
 
-/// The limits for one class: per client, and across all clients.
+/// Concurrency limits for one class of connections or requests: per client, and across all clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Bound {
     client: usize,
@@ -69,8 +69,9 @@ impl Bound {
 pub struct Bounds([Bound; CLASSES.len()]);
 
 impl Bounds {
-    /// Returns the limits for the API socket. Connections may use half of the daemon's file descriptors. Only a quarter of them
-    /// may be streams, which need additional descriptors. This leaves descriptors for containers, and slots for short requests.
+    /// Returns the limits for the API socket. Connections may use half of the daemon's file descriptors, which leaves the rest
+    /// for containers. At most a quarter of the connections may be streams, which need additional descriptors. This leaves
+    /// connections for short requests.
     pub fn of_api(descriptors_max: u64) -> Bounds {
         let connections = (descriptors_max / 2).clamp(16, 2048) as usize;
         // Allow two snapshots per client: a client verifies a snapshot right after saving it, possibly before the first request
@@ -105,7 +106,7 @@ type Permits = [OwnedSemaphorePermit; 2];
 #[derive(Debug, Clone)]
 struct Client {
     places: Semaphores,
-    /// Limits the client's concurrent changes, which continue after their connection has closed.
+    /// Semaphore that limits the client's concurrent state changes. A change keeps running after its connection has closed.
     changes: Arc<Semaphore>,
 }
 
@@ -119,7 +120,8 @@ impl Client {
 pub struct Gate {
     bounds: Bounds,
     all: Semaphores,
-    /// Limits how many connections are being sent a rejection. Beyond that, connections are closed without a response.
+    /// Semaphore that limits how many rejected connections get an error response at once. Further ones are closed without a
+    /// response.
     refusing: Semaphore,
     table: Mutex<Table>,
 }
@@ -142,7 +144,7 @@ impl Gate {
         Arc::new(Gate { bounds, all, refusing, table: Mutex::default() })
     }
 
-    /// Accepts the next connection, and returns it with its slot or the reason for rejecting it.
+    /// Accepts the next connection. Returns the stream, and either its admission slot or the reason for rejecting it.
     pub async fn accept(
         self: &Arc<Self>,
         listener: &UnixListener,
@@ -159,7 +161,7 @@ impl Gate {
                     return (stream, self.admit((user, process::session(pid).unwrap_or(pid))));
                 }
                 Err(error) => {
-                    // Out of file descriptors, most likely: let others finish first.
+                    // The process is most likely out of file descriptors, so wait for other connections to close.
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -222,7 +224,8 @@ pub struct Connection {
     gate: Arc<Gate>,
     client: Client,
     number: u64,
-    /// The permits held: first the connection's own (unless it is evictable), then that of its latest request.
+    /// Semaphore permits that the connection holds: one for the connection itself (unless it is evictable), then one for its
+    /// latest request.
     kept: Mutex<Vec<Permits>>,
     evicted: Arc<Notify>,
 }
@@ -240,16 +243,16 @@ impl Connection {
         }
     }
 
-    /// Waits until this connection is evicted in favor of another.
+    /// Waits until this connection is evicted to free its slot for a new connection.
     pub async fn evicted(&self) {
         self.evicted.notified().await;
     }
 
-    /// Admits a request. It counts against its class until the next request begins or the connection closes.
+    /// Admits a request. The request counts against the limit of `class` until the next request begins or the connection closes.
     ///
     /// # Errors
-    /// Fails if a limit is reached, or if the connection was evicted while the request arrived, since closing it would cut off
-    /// the response.
+    /// Fails if a limit is reached. Also fails if the connection was evicted while the request was arriving, because the
+    /// connection is about to close.
     pub async fn begin(&self, class: Option<Class>) -> Result<(), Refusal> {
         let begun = self.keep(class);
         if begun.is_err() {
@@ -271,7 +274,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Releases the slot of the latest request, for a connection that may stay idle for a long time.
+    /// Stops counting the latest request against its limit. Use this if the connection may stay idle for a long time.
     pub fn end(&self) {
         lock(&self.kept).truncate(1);
     }

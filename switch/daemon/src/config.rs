@@ -331,8 +331,9 @@ pub struct Config {
     pub docker_of_user: Option<Arc<UserEngine>>,
     pub is_of_user: bool,
     pub docker_grace_s: u32,
-    /// Whether VXLAN packets are sent with UDP GSO. `udp_gro` is the counterpart for receiving.
+    /// Whether VXLAN packets are sent with UDP segmentation offload (GSO).
     pub udp_gso: bool,
+    /// Whether VXLAN packets are received with UDP receive offload (GRO).
     pub udp_gro: bool,
     /// Whether TCP segments from tunnels are coalesced. This only has an effect with `udp_gro`.
     pub coalesce: bool,
@@ -389,8 +390,8 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Returns whether the settings allow veth interfaces. Disabling an offload selects TAP, because only TAP interfaces support
-    /// that.
+    /// Returns whether the settings allow veth interfaces. `--no-tso` and `--no-uso` rule them out, because these offloads can
+    /// only be disabled on TAP interfaces.
     pub fn may_have_veth(&self) -> bool {
         match self.ports {
             Ports::Auto => self.tso && self.uso,

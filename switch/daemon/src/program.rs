@@ -56,7 +56,8 @@ fn run(commit: &'static str) -> ExitCode {
     code
 }
 
-/// Writes the user and group ID maps for the user namespace of another vswitchd process, which reports any error printed here.
+/// Writes the user and group ID maps for the user namespace of another vswitchd process. That process reads this one's error
+/// output and reports it.
 fn map_ids(mut words: impl Iterator<Item = OsString>) -> ExitCode {
     let process = words.next().and_then(|word| word.into_string().ok()).unwrap_or_default();
     match rootless::map_ids(&process) {

@@ -51,8 +51,8 @@ const ASKED_AT_ONCE: usize = 64;
 /// If no shim responds for this long, startup continues without waiting for the remaining shims.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// Maximum time that startup waits for pending interface jobs when the fast path gets new eBPF maps. Interfaces that are set up
-/// later lose frames in the meantime.
+/// Maximum time that startup waits for pending interface jobs when the fast path's eBPF maps are replaced. An interface that
+/// misses this deadline loses frames until it is set up.
 const TAKE_OVER: Duration = Duration::from_secs(20);
 
 /// Reconciles this host with the stored state. Work that cannot be done immediately continues in the background.
@@ -69,7 +69,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     control.host.remove_unknown_owned(&control.state()).await;
     remove_ended(control).await;
     if let Some(host) = control.state().host_port().map(|host| host.id) {
-        // After a reboot, the host has a new network namespace, in which its port is connected again.
+        // A reboot gives the host a new network namespace, so the host's own switch port must be reconnected.
         vanished(control, host).await;
     }
     // At this point, containers that exited in the last reboot are marked as exited, and none has been restarted yet.
@@ -80,15 +80,15 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     }
     look_for_vanished(control);
     leave_to_podman(control).await;
-    // Wire ends that are not read before the timeout are read later, when the daemon starts watching them.
+    // Read the link state of the wire endpoints. After a timeout, the rest are read when the daemon starts monitoring them.
     let _ = tokio::time::timeout(QUIET, control.host.read_wire_ends()).await;
     follow_from_nothing(control).await;
     // Notify third-party network drivers of the containers that exited while the daemon was down.
     for action in ends(before.view(), control.snapshot().view()) {
         Begun::default().push(&control.jobs, action, false, false);
     }
-    // Queued after the jobs for the interfaces in the state, so that those do not wait for an interface that another process
-    // holds.
+    // Queue the cleanup of orphaned interfaces last. It may block on an interface that another process holds open, and must not
+    // delay the setup of valid interfaces.
     for container in control.state().containers().filter(|c| c.is_live() && c.owner().is_none()) {
         control.jobs.push((container.id, Part::Interfaces), HostJob::Clean);
     }

@@ -33,9 +33,9 @@ use vswitch_sys::text;
 /// First command-line argument of the helper process that maps IDs.
 pub const MAP_IDS: &str = "map-ids";
 
-/// The first subordinate ID. `IDS` is the number of subordinate IDs per user (`SUB_UID_MIN` and `SUB_UID_COUNT` in
-/// login.defs(5)).
+/// Lowest subordinate ID to suggest for a user (`SUB_UID_MIN` in login.defs(5)).
 const FIRST_ID: u32 = 100_000;
+/// Number of subordinate IDs to suggest for a user (`SUB_UID_COUNT` in login.defs(5)).
 const IDS: u32 = 65_536;
 
 /// The device whose permissions determine who can create interfaces.
@@ -281,8 +281,8 @@ pub fn map_ids(process: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Explains why newuidmap(1) or newgidmap(1) failed. These programs open their file even if the IDs come from a directory
-/// service, and up to shadow 4.17 they fail silently if it is missing.
+/// Explains why newuidmap(1) or newgidmap(1) failed. These programs need `/etc/subuid` or `/etc/subgid` even if the IDs come from
+/// a directory service. Up to shadow 4.17, they fail without a message if the file is missing.
 fn why_not_mapped(told: &str, file: &str) -> String {
     if told.is_empty() && !Path::new(file).exists() {
         return format!("it needs the file {file}, which may be empty; as root, run touch {file}");
@@ -290,7 +290,7 @@ fn why_not_mapped(told: &str, file: &str) -> String {
     told.into()
 }
 
-/// Returns the first ID above all ranges in a subuid(5) file, which is not assigned to any user.
+/// Returns the first unassigned ID above all ranges in a subuid(5) file.
 fn first_free(text: &str) -> u32 {
     let end = |line: &str| {
         let mut numbers = line.split(':').skip(1).map(|field| field.trim().parse::<u32>().ok());

@@ -151,7 +151,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
         }
     }
     control.open();
-    // Other nodes are only answered after recovery, because all ports are down until then.
+    // Start answering other nodes' queries only after recovery, because all ports are down until then.
     observe::answer_nodes(&control);
     restart_all(&control);
     let serving = http::serve(listener, control.clone());
@@ -195,7 +195,8 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     outcome
 }
 
-/// Renames the fast path that an earlier version created to the current naming scheme, if it belongs to this daemon.
+/// Takes over the fast path namespace that an older vswitchd created for this data directory, by moving its bind mount to the
+/// current file name.
 async fn take_over_fabric(config: &Config, state: &State) {
     let Some(earlier) = fabric::Earlier::find(&config.data_dir) else { return };
     let containers = open_namespaces(config, state).await;
@@ -249,7 +250,8 @@ fn serve_metrics(
     }
 }
 
-/// Creates the monitor for vital threads and tasks, and the receiver of their failures. The first failure stops the daemon.
+/// Creates the monitor for essential threads and tasks, and a channel that reports their failures. The first failure stops the
+/// daemon.
 fn vitals() -> (Vitals, mpsc::Receiver<String>) {
     let (sender, failures) = mpsc::channel(1);
     let vitals = Vitals::new(move |failure| {
@@ -260,8 +262,8 @@ fn vitals() -> (Vitals, mpsc::Receiver<String>) {
     (vitals, failures)
 }
 
-/// Opens the kernel fast path (`Fabric`). The inner error is the reason why it is not used. With `--ports tap`, it is only opened
-/// while existing containers have interfaces in it.
+/// Opens the kernel fast path (`Fabric`). The inner `Result` holds either the fast path or the reason why it is not used. With
+/// `--ports tap`, the fast path is opened only if existing containers still use it.
 ///
 /// # Errors
 /// Fails if `--ports veth` is set and not supported on this host.

@@ -88,7 +88,7 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
     umask(before);
     let listener = bound.with_context(|| format!("cannot listen on {}", path.display()))?;
     chown(path, None, gid).with_context(|| format!("cannot change the group of {}", path.display()))?;
-    // An unprivileged user's primary group may have other members.
+    // In rootless mode, grant no group access by default, because the user's primary group may have other members.
     let mode = if group.is_none() && is_in_user_namespace() { 0o600 } else { 0o660 };
     std::fs::set_permissions(path, Permissions::from_mode(mode))
         .with_context(|| format!("cannot set the mode of {}", path.display()))?;

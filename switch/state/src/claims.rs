@@ -44,8 +44,8 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     claims
 }
 
-/// Returns an up-to-date retry of a rejected claim, or `None` if the claim is no longer needed. Only reservations and bindings
-/// are retried.
+/// Rebuilds a change that the cluster rejected from the current state, for a retry. Returns `None` if the change is no longer
+/// needed. Only lease reservations and Docker network bindings are retried.
 pub fn again(view: View<'_>, refused: &SharedChange) -> Option<SharedChange> {
     match refused {
         SharedChange::Reserve(request) => {

@@ -136,21 +136,21 @@ impl Container {
         self.lab()?.hostname.as_deref()
     }
 
-    /// Whether a CNI runtime such as Kubernetes connected the container. Any tenant can choose a pod's name, so a dotted pod name
-    /// must not shadow a real DNS name.
+    /// Whether a CNI runtime such as Kubernetes connected the container. Pod names are untrusted, because any tenant can choose
+    /// them. A name with dots could otherwise shadow a real DNS name.
     pub fn is_pod(&self) -> bool {
         self.kind.runtime() == Some(Runtime::Cni)
     }
 
-    /// Returns the names that act as aliases in all of the container's networks: its hostname, and its own name if that contains
-    /// dots and the container is not a pod.
+    /// Returns the names that act as aliases in all of the container's networks. One is its explicit hostname. The other is its
+    /// container name, if that name contains dots and the container is not a pod.
     pub fn implicit_aliases(&self) -> impl Iterator<Item = Name> {
         let dotted = Some(&self.name).filter(|name| name.as_str().contains('.') && !self.is_pod());
         dotted.cloned().into_iter().chain(self.given_hostname().and_then(|name| name.parse().ok()))
     }
 
-    /// Returns the aliases to store in the container's lease for a network. They include the implicit aliases, because a lease
-    /// does not record whether its container is a pod.
+    /// Returns the aliases to store in the container's address lease for a network. They include the implicit aliases, which
+    /// other nodes cannot derive because a lease does not record whether its container is a pod.
     pub fn shared_aliases(&self, network: &NetworkId) -> Vec<Name> {
         let mut aliases = self.attachment(network).map_or_else(Vec::new, |a| a.aliases.clone());
         for name in self.implicit_aliases() {
@@ -349,7 +349,7 @@ impl State {
         Ok(Applied::ContainerChanged { container: *id })
     }
 
-    /// Changes the link between a container and a network. This also works for endpoints owned by a runtime.
+    /// Changes the settings of the link between a container and a network. This also works for endpoints owned by a runtime.
     pub(super) fn change_link(
         &mut self,
         id: &ContainerId,

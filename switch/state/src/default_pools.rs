@@ -27,10 +27,10 @@ pub struct Choice {
     pub route: Option<IpNet>,
 }
 
-/// Returns the pools that are used unless others are configured: 10.112.0.0/16 to 10.126.0.0/16, then 10.127.0.0/16 in /20s.
+/// Returns the built-in default address pools: 10.112.0.0/16 to 10.126.0.0/16, then 10.127.0.0/16 divided into /20 subnets.
 ///
-/// Docker avoids only subnets that the host has routes to, so it would not notice vswitch's subnets. Docker's own pools are
-/// therefore a last resort for hosts that route all of 10.0.0.0/8 elsewhere, and are used in reverse order.
+/// Docker's own pools come last, in reverse order, for hosts that route all of 10.0.0.0/8 elsewhere. They are a last resort
+/// because Docker may allocate the same subnets: it avoids only subnets in the host's routing table, and vswitch adds no routes.
 pub fn standard_pools() -> Vec<DefaultPool> {
     let large = (112..=126).map(|second| (v4([10, second, 0, 0], 16), 16));
     let own = large.chain([(v4([10, 127, 0, 0], 16), 20)]);
@@ -69,7 +69,7 @@ pub fn unique_local(network: &NetworkId, taken: &[IpNet], routes: &[IpNet]) -> O
 /// Length of a site's unique local prefix (RFC 4193 section 3.1).
 const ULA_PREFIX_LEN: u8 = 48;
 
-/// Returns the first subnet that overlaps with any of `prefixes`, together with the longest prefix that it overlaps with.
+/// Returns the first of `subnets` that overlaps with any of `prefixes`, together with the longest overlapping prefix.
 pub fn overlapping(subnets: &[IpNet], prefixes: &[IpNet]) -> Option<(IpNet, IpNet)> {
     subnets.iter().find_map(|subnet| {
         let others = prefixes.iter().filter(|other| overlap(**other, *subnet));

@@ -70,7 +70,8 @@ pub fn spell_alike(options: &mut BTreeMap<String, String>) {
     }
 }
 
-/// Checks that no prefix in the options of a new network has leading zeros. Stored networks may have them, so `apply` accepts them.
+/// Checks that no IP prefix in the options of a new network has leading zeros. This check is not part of `apply`, because stored
+/// networks may contain such prefixes.
 pub fn check_prefix_options(options: &BTreeMap<String, String>) -> Result<(), String> {
     for option in [EGRESS_ALLOW_OPTION, EGRESS_DENY_OPTION, ROUTE_OPTION] {
         let mut words = options.get(option).into_iter().flat_map(|value| value.split([',', '=']));

@@ -120,7 +120,8 @@ pub(super) fn default_ipv4() -> impl Iterator<Item = IpNet> {
     large.chain((0..=15).map(|third| v4([192, 168, third * 16, 0], 20)))
 }
 
-/// Chooses a subnet for an overlay network that requests none. See [`pools`] for `routed`.
+/// Chooses a subnet for an overlay network that requests none. `routed` lists the prefixes that cluster nodes use themselves, as
+/// in [`pools`].
 pub(super) fn free_overlay(
     ipv6: bool,
     network: &NetworkId,

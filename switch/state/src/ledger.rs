@@ -13,7 +13,7 @@ use super::rejected::Holder;
 use super::sharded::{ShardKey, Sharded};
 use super::{Network, Rejected, gateway_mac};
 
-/// Number of endpoints of a wire.
+/// Number of endpoints in a wire, which is a point-to-point network.
 pub(super) const WIRE_ENDS: usize = 2;
 
 pub(super) fn wire_taken(network: &Network, ends: impl Iterator<Item = Holder>) -> Rejected {
@@ -33,7 +33,8 @@ pub(super) trait Member: PartialEq {
     fn addresses(&self) -> Option<Addresses>;
 }
 
-/// Index of the members of one network. Everything except the cursors is derived from the members.
+/// Index of the endpoints or leases in one network, and of the addresses that they use. Only the allocation cursors cannot be
+/// derived from them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Ledger<M: Member> {
     by_key: Sharded<M::Key, Arc<M>>,
@@ -89,7 +90,7 @@ pub(super) struct Grant {
 }
 
 impl Grant {
-    /// Creates a grant for addresses that were chosen elsewhere.
+    /// Wraps addresses that were not allocated by this ledger in a `Grant`.
     pub(super) fn given(addresses: Addresses) -> Grant {
         Grant { addresses, next: Cursors::default() }
     }
@@ -121,8 +122,8 @@ impl<M: Member> Ledger<M> {
         self.by_key.is_empty()
     }
 
-    /// Chooses the addresses for an attachment of `container` to `network`, which must be this ledger's network. `who` describes
-    /// a conflicting member for error messages.
+    /// Chooses the addresses for an attachment of `container` to `network`, which must be this ledger's network. If a requested
+    /// address is in use, `who` describes its holder for the error message.
     pub(super) fn grant(
         &self,
         network: &Network,
@@ -211,7 +212,7 @@ impl<M: Member> Ledger<M> {
         !self.by_mac.contains_key(&addresses.mac) && addresses.ips().all(|ip| !self.has(&ip))
     }
 
-    /// Checks that no member has one of these addresses. `network` is the name of the network.
+    /// Checks that no endpoint or lease in the network uses any of these addresses. `network` is the name of the network.
     pub(super) fn check_free(
         &self,
         network: &Name,

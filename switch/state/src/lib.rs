@@ -361,7 +361,7 @@ impl State {
     }
 }
 
-/// Whether both point to the same allocation, or both are `None`.
+/// Whether `a` and `b` point to the same allocation, or are both `None`.
 fn same<T>(a: Option<&Arc<T>>, b: Option<&Arc<T>>) -> bool {
     match (a, b) {
         (Some(a), Some(b)) => Arc::ptr_eq(a, b),

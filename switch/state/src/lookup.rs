@@ -48,7 +48,7 @@ pub enum Object<'a> {
     Network(&'a Network),
 }
 
-/// Reference that matches nothing, with a suggestion for the name that was probably meant.
+/// A name or ID that matches no object, with a suggestion for the name that was probably meant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unknown {
     reference: String,
@@ -253,7 +253,7 @@ impl<'a> View<'a> {
             found => found,
         };
         let is_attached = |network: &Network| attachments.iter().any(|a| a.network == network.id);
-        // A removed network's name may have been reused by a network that the container is not attached to.
+        // Also search the container's removed networks by name, because an unrelated network may have taken that name.
         let mut gone = attachments.iter().map(|a| a.network).filter(|id| self.network(id).is_none());
         let is_called =
             |id: &NetworkId| self.local.remembered_name(id).is_some_and(|name| name.as_str() == reference);

@@ -31,8 +31,9 @@ ff02::2\tip6-allrouters
 /// Address to which the hostname of a container without an IP address resolves, following Debian's convention.
 const OWN_ADDRESS_WITHOUT_NETWORK: &str = "127.0.1.1";
 
-/// Maximum number of members for a network to be listed in hosts files. Every start and stop rewrites the files of all members,
-/// so filling a network takes cubic time. In larger networks, containers resolve each other through the gateway's DNS server.
+/// Maximum number of containers in a network whose names are written to hosts files. Every start and stop rewrites the files of
+/// all containers in the network, so filling it takes cubic time. In larger networks, containers resolve each other through the
+/// gateway's DNS server.
 pub const LISTED_MAX: usize = 100;
 
 /// Whether a network is too large to be listed in hosts files, and has a gateway that resolves its names instead.
@@ -99,8 +100,8 @@ impl<'a> HostsFiles<'a> {
     }
 }
 
-/// Returns the hosts file of a container in the `host` network. As in Docker, it starts with the host's own file. Lines from
-/// `own` follow if they were given with `--add-host` or if the host's file lacks their name.
+/// Returns the hosts file of a container in the `host` network. As in Docker, it starts with the host's file, `host`. A line of
+/// the container's generated file, `own`, is appended if it comes from `--add-host` or its name is not in the host's file.
 pub fn after_host_file(host: &str, own: &str, container: &Container) -> String {
     let entries = host.lines().map(|line| line.split('#').next().unwrap_or(line));
     let known: BTreeSet<&str> = entries.flat_map(|entry| entry.split_whitespace().skip(1)).collect();
@@ -182,7 +183,7 @@ pub struct Resolvable<'a> {
     pub name: &'a Name,
     /// The container's name, aliases, short ID and hostname.
     pub names: BTreeSet<String>,
-    /// Dotted names that also resolve without the network's name.
+    /// Names that contain dots and also resolve without the network's name appended.
     pub full_aliases: BTreeSet<String>,
     pub addresses: Addresses,
 }
@@ -205,7 +206,7 @@ pub(crate) fn resolvable_one<'a>(
 struct NetworkMember<'a> {
     id: &'a ContainerId,
     name: &'a Name,
-    /// Whether `name` resolves without the network's name.
+    /// Whether `name` also resolves without the network's name appended.
     has_bare_name: bool,
     aliases: &'a [Name],
     /// Explicitly requested hostname, if any. A lease stores the hostname among its aliases instead.

@@ -19,7 +19,7 @@ pub struct NetworkOption {
     pub values: &'static [&'static str],
     /// The only driver that accepts the option, or `None` if all drivers do.
     pub only: Option<Driver>,
-    /// Kinds of network without addresses in which the option is valid.
+    /// The kinds of network that accept this option even though they have no IP addresses, such as wires.
     pub also_in: &'static [NetworkKind],
     pub help: &'static str,
 }

@@ -97,7 +97,8 @@ pub struct Plan {
     /// Tables to publish before the actions are executed, so that a removed port gets no more frames and a new port is known
     /// before it sends its first frame.
     pub tables: Tables,
-    /// IP addresses that were added or removed. After the actions, changed MAC addresses are announced to existing containers.
+    /// IP addresses that were added to or removed from networks. If an IP address has a new MAC address, that is announced to the
+    /// existing containers after the actions have run.
     pub moves: Moves,
 }
 
@@ -164,8 +165,8 @@ pub struct Attach {
     pub has_checksums: bool,
     pub has_checksum_offload: bool,
     pub addresses: Vec<IpNet>,
-    /// Default gateways reached through this interface. Empty on an internal network, if another interface
-    /// has the default route, or if a [`Action::SetRoutes`] follows.
+    /// Default gateways reached through this interface. Empty if the network is internal, if another interface has the default
+    /// route, or if a later [`Action::SetRoutes`] sets the routes.
     pub gateways: Vec<IpAddr>,
     /// Static routes, excluding default routes.
     pub routes: Vec<Route>,
@@ -178,10 +179,9 @@ pub struct DefaultRoute {
     pub gateway: IpAddr,
 }
 
-/// Plans the change from `old` to `new`.
+/// Plans the actions and tables that take the host from `old` to `new`.
 ///
-/// `known` must be the tables that were planned for `old` with the same settings; `Tables::default()`
-/// rebuilds all tables.
+/// `known` must be the tables that were planned for `old` with the same settings. Pass `Tables::default()` to rebuild all tables.
 pub fn diff(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -> Plan {
     Plan {
         actions: actions(old, new, settings),
@@ -222,7 +222,7 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
     actions
 }
 
-/// Returns an up-to-date retry of a failed action, or `None` if the action is no longer needed.
+/// Rebuilds a failed action from the current state, for a retry. Returns `None` if the action is no longer needed.
 pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Action> {
     match failed {
         Action::Attach(attach) => {
@@ -334,8 +334,8 @@ fn attach(
     }
 }
 
-/// Base metric of a network's static routes, higher than that of a directly connected subnet. The interface number is added, so
-/// the first interface's routes take precedence.
+/// Base metric of a network's static routes. It is higher than the metric of a directly connected subnet. Each route adds its
+/// interface number to it, so the first interface's routes take precedence.
 const ROUTE_METRIC: u32 = 512;
 
 /// Returns the static routes that a network gives to an interface. Routes whose gateway is the interface itself are omitted.
@@ -395,8 +395,8 @@ fn replaced(old: View<'_>, new: View<'_>, container: &ContainerId) -> bool {
 
 /// Returns the actions that rewrite changed hosts files.
 ///
-/// Whole files are compared for the containers in `touched` (whose interfaces changed) and for containers whose own state
-/// changed. The files of other containers change only if the lines of one of their networks do.
+/// `touched` lists the containers whose interfaces changed. For these, and for containers whose own state changed, the whole file
+/// is compared. Any other container's file is rewritten only if the entries for one of its networks changed.
 fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>) -> Vec<Action> {
     let mut networks: BTreeSet<NetworkId> = BTreeSet::new();
     let endpoints = new.local.changed_endpoints(old.local);

@@ -58,7 +58,8 @@ impl<A, const GENERATION: usize> Requests<A, GENERATION> {
         self.count
     }
 
-    /// Whether a request first sent when the count was `asked_at` may have been applied and since evicted from the history.
+    /// Whether a request is so old that its result may have been evicted from the history. `asked_at` is the total request count
+    /// at the time of the request's first attempt.
     pub(super) fn may_be_forgotten(&self, asked_at: u64) -> bool {
         self.count.saturating_sub(asked_at) > Self::REMEMBERED_MIN
     }

@@ -59,8 +59,8 @@ macro_rules! key_by_first_byte {
 
 key_by_first_byte!(NetworkId, ContainerId, EndpointId, RequestId);
 
-/// Number of low key bits that vary within one part. This suits node IDs, IP addresses and derived MAC addresses, which are
-/// allocated sequentially.
+/// Number of low key bits that vary within one part of the map. Sequentially allocated keys, such as node IDs, IP addresses and
+/// derived MAC addresses, therefore share a part.
 const PART_BITS: u32 = 6;
 
 impl ShardKey for NodeId {
@@ -71,7 +71,7 @@ impl ShardKey for NodeId {
     }
 }
 
-/// Key for objects whose ID may also be used on other nodes. All keys with the same ID are in the same part.
+/// Composite key for objects whose ID is unique only per node. All keys with the same object ID are in the same part.
 impl<K: ShardKey> ShardKey for (K, NodeId) {
     type Part = K::Part;
 

@@ -20,7 +20,7 @@ pub struct View<'a> {
     pub local: &'a State,
     pub shared: &'a Shared,
     pub me: NodeId,
-    /// See [`Snapshot::down_inside`].
+    /// Wire endpoints whose containers have set the interface down; see [`Snapshot::down_inside`].
     pub down_inside: &'a BTreeSet<EndpointId>,
 }
 
@@ -53,7 +53,7 @@ impl Snapshot {
     }
 }
 
-/// Node ID used outside a cluster. The value does not matter, because there are no leases.
+/// Placeholder node ID for a node that is not in a cluster. The value does not matter, because such a node has no leases.
 const ALONE: NodeId = NodeId(1);
 
 static EMPTY: Shared = Shared::new();
@@ -90,18 +90,21 @@ impl<'a> View<'a> {
         network.kind == NetworkKind::Wire && ends >= WIRE_ENDS
     }
 
-    /// Returns the endpoint's interface if the endpoint is active and vswitch creates the interface.
+    /// Returns the endpoint's interface if vswitch itself creates it. Returns `None` if the endpoint is in a cluster network and
+    /// lacks its address lease.
     pub fn interface(&self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
         let is_external = || self.network(&endpoint.network).is_some_and(|n| n.external_driver().is_some());
         self.member(endpoint).filter(|_| !is_external())
     }
 
-    /// Returns the endpoint's interface if the endpoint is active and vswitch or a third-party driver creates the interface.
+    /// Returns the endpoint's interface if vswitch or a third-party driver creates it. Returns `None` if the endpoint is in a
+    /// cluster network and lacks its address lease.
     pub fn member(&self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
         self.granted(endpoint).filter(|interface| !interface.is_bare)
     }
 
-    /// Returns the endpoint's interface if the endpoint is active, even if vswitch only allocates its addresses (`is_bare`).
+    /// Returns the endpoint's interface, even if vswitch only allocates its addresses (`is_bare`). Returns `None` if the endpoint
+    /// is in a cluster network and lacks its address lease.
     pub fn granted(&self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
         let interface = endpoint.interface.as_ref()?;
         let in_effect =

@@ -22,7 +22,7 @@ const GUEST_INTERFACES: [&str; 4] = ["docker", "podman", "cni", "virbr"];
 /// Maximum number of addresses that an error message lists.
 const LISTED_MAX: usize = 8;
 
-/// Chooses the address for a new cluster. Returns `None` if the node keeps the address that it has.
+/// Chooses this node's address for a cluster that it creates. Returns `None` if the node keeps its current address.
 pub async fn for_new_cluster(
     daemon: &Arc<Daemon>,
     requested: Option<&str>,
@@ -35,7 +35,7 @@ pub async fn for_new_cluster(
     Ok(Some(local(SocketAddr::new(ip, NODE_PORT))))
 }
 
-/// Resolves and checks the value of `--advertise-addr`. Returns `None` if the node keeps the address that it has.
+/// Resolves and checks the value of `--advertise-addr`. Returns `None` if the node keeps its current address.
 pub async fn specified(daemon: &Arc<Daemon>, requested: Option<&str>) -> Result<Option<OwnAddress>, Error> {
     let Some(requested) = requested else { return require_address(daemon).await.map(|()| None) };
     let address = resolve(requested).await?;
@@ -68,7 +68,8 @@ pub fn nat_warning(daemon: &Daemon) -> Option<String> {
     ))
 }
 
-/// Groups `nodes` by the source address of the route to each, in their order. Nodes without a route are left out.
+/// Groups `nodes` by the local source address that this host uses to reach them, preserving their order. Nodes to which there is
+/// no route are omitted.
 ///
 /// # Errors
 /// Fails if there is no route to any of the nodes.
@@ -133,8 +134,9 @@ async fn resolve(requested: &str) -> Result<SocketAddr, Error> {
     Ok(SocketAddr::new(ip, parsed.port))
 }
 
-/// Returns the addresses of the physical interfaces. If there are none, as in a container or on a host with a bridged or bonded
-/// interface, returns those of the virtual interfaces that do not belong to a container runtime.
+/// Returns the addresses that this node could advertise, which are normally those of its physical interfaces. There may be none,
+/// as in a container or on a host with a bridge or bond. In that case, virtual interfaces are used, except those of container
+/// runtimes.
 fn candidates(addresses: &[StableAddress]) -> Vec<&StableAddress> {
     let has_physical = addresses.iter().any(|address| address.is_physical);
     let is_candidate = |address: &&StableAddress| match has_physical {
@@ -151,7 +153,8 @@ fn is_for_guests(interface: &str) -> bool {
         || interface.strip_prefix("br-").is_some_and(is_short_id)
 }
 
-/// Returns the only one of `addresses`, ignoring the IPv6 addresses of interfaces that also have an IPv4 address.
+/// Returns the single address in `addresses`, and fails if there are none or several. An IPv6 address is ignored if its interface
+/// also has an IPv4 address.
 fn only_address(addresses: &[&StableAddress], owner: &str) -> Result<IpAddr, Error> {
     let has_ipv4 = |name: &str| addresses.iter().any(|other| other.interface == name && other.ip.is_ipv4());
     let preferred: Vec<_> =

@@ -55,7 +55,8 @@ pub fn join_when_possible(daemon: &Arc<Daemon>, store: ClusterStore) {
 
 /// Attempts to join the cluster once. Returns an error, with the reason, if the attempt should be retried.
 async fn join(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), String> {
-    // The node may have been joined manually. A single-node cluster does not count: the join replaces it or reports a conflict.
+    // The user may have joined this node to a cluster manually. A single-node cluster does not count, because joining either
+    // replaces it or reports a conflict.
     if daemon.cluster.state().nodes().count() >= 2 {
         return Ok(());
     }

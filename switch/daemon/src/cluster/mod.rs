@@ -73,7 +73,8 @@ pub(crate) async fn restore(
     })
 }
 
-/// Joins a cluster, and starts listening for other nodes. The outer error means that this node has no usable address.
+/// Joins a cluster, and starts listening for other nodes. The outer `Result` is an error if this node has no usable address. The
+/// inner `Result` is the outcome of the join.
 pub(crate) async fn join(
     daemon: &Arc<Daemon>,
     request: &ClusterJoin,
@@ -82,7 +83,7 @@ pub(crate) async fn join(
         let chosen = address::specified(daemon, request.advertise_addr.as_deref()).await?;
         return Ok(daemon.cluster.join_at(request, chosen).await);
     }
-    // A host name can resolve to both IP versions, and this node has to use the version on which the cluster responds.
+    // A host name can resolve to both IPv4 and IPv6 addresses. This node must use the IP version on which the cluster responds.
     let mut outcome = Err(ClusterError::NoAddress);
     for (chosen, addresses) in address::by_route(&request.addresses).await? {
         outcome = daemon.cluster.join_at(&ClusterJoin { addresses, ..request.clone() }, Some(chosen)).await;
@@ -151,7 +152,7 @@ pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
 /// respond.
 ///
 /// # Errors
-/// Without `force`, fails if containers are connected to overlay networks or the cluster does not confirm the removal.
+/// Without `force`, fails if containers are connected to overlay networks, or if the cluster does not confirm the removal.
 pub async fn leave(cluster: &ClusterHandle, force: bool) -> Result<(), Error> {
     if !force {
         check_unused(cluster)?;

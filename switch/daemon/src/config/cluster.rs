@@ -45,7 +45,7 @@ pub enum ParseError {
     Node { text: String, error: ParseHostPortError },
 }
 
-/// An invalid value or combination of cluster settings that were parsed successfully.
+/// Error for cluster settings that are well-formed but have an invalid value or conflict with each other.
 #[derive(Debug, thiserror::Error)]
 pub enum Mistake {
     #[error(

@@ -51,7 +51,7 @@ fn line(setting: &Arg) -> String {
         return format!("#{key} = false  # {help}\n");
     }
     let (text, default) = help.split_once(" [default: ").unwrap_or((help.as_str(), ""));
-    // The rootless default follows the semicolon.
+    // Use only the system default. The text after the semicolon is the default for rootless mode.
     let default = default.trim_end_matches(']').split(';').next().unwrap_or_default();
     let value = if default.parse::<u32>().is_ok() { default.into() } else { format!("{default:?}") };
     format!("#{key} = {value}  # {text}\n")

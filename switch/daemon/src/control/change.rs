@@ -30,16 +30,16 @@ use vswitch_state::{Applied, LookupError};
 /// Timeout for catching up with the cluster when a request names a network that this node does not know.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A change that has not taken its turn yet, and the resources that it has acquired.
+/// A requested state change that has not started running yet, with the leases and addresses acquired for it so far.
 pub struct Change<'a> {
     pub control: &'a Control,
-    /// ID of the command that fulfills the request. Auxiliary commands before and after it get random IDs.
+    /// Request ID for the change's main command. Any additional commands get random IDs.
     pub id: RequestId,
     /// Guard that blocks a retry of the same request until this change has finished. `None` if the request cannot be retried.
     once: Option<Ordered>,
     /// Endpoints whose addresses were leased for the change.
     endpoints: BTreeMap<NetworkId, NewEndpoint>,
-    /// Guards that keep the leases until the change has finished. Leases without an endpoint would otherwise be released.
+    /// Guards that keep the change's address leases from being released before their endpoints exist.
     held: Vec<Held>,
     /// Addresses that third-party IPAM drivers have assigned for the change.
     assigned: Vec<Assigned>,
@@ -48,7 +48,7 @@ pub struct Change<'a> {
 /// A change that is running exclusively: no other change with the same subject is in progress.
 pub struct Turn {
     pub control: Control,
-    /// ID of the command that fulfills the request. Auxiliary commands before and after it get random IDs.
+    /// Request ID for the change's main command. Any additional commands get random IDs.
     pub id: RequestId,
     /// Endpoints whose addresses were leased for the change.
     endpoints: BTreeMap<NetworkId, NewEndpoint>,
@@ -84,7 +84,8 @@ impl Reply for Created {
     }
 }
 
-/// Pruning is not replayed: each removal is a command with its own ID, so a retry removes whatever remains.
+/// A retried prune request runs again and removes whatever remains. Its response cannot be replayed, because each removal is a
+/// separate command with its own ID.
 impl Reply for Pruned {
     fn again(_: &Applied) -> Option<Pruned> {
         None
@@ -131,7 +132,7 @@ impl Control {
     }
 }
 
-/// Runs a change once it is the change's turn, and returns its result.
+/// Runs a change after all earlier changes with the same `subject` have finished, and returns its result.
 pub async fn in_turn<T, F>(
     change: Change<'_>,
     subject: Option<Subject>,
@@ -145,7 +146,8 @@ where
     let has_leases = !change.endpoints.is_empty();
     let container = if let Some(Subject::Container(id)) = subject { Some(id) } else { None };
     let made = in_task(change, subject, make).await;
-    // A new lease lacks the implicit aliases, which should resolve by the time the response is sent.
+    // A new lease does not include the container's implicit aliases, such as its hostname. Add them before responding, so that
+    // they resolve immediately.
     let has_implicit_aliases = || {
         let state = control.state();
         container.and_then(|id| state.container(&id)).is_some_and(|c| c.implicit_aliases().next().is_some())
@@ -226,8 +228,8 @@ impl<'a> Change<'a> {
         Ok(address)
     }
 
-    /// Leases addresses for an attachment to an overlay network. The previous addresses in `before` are reused if they match the
-    /// request and are still free.
+    /// Leases addresses for an attachment to an overlay network. `before` holds the container's previous addresses, which are
+    /// reused if they match the request and are still free.
     pub async fn lease(
         &mut self,
         container: ContainerId,
@@ -275,14 +277,15 @@ impl Turn {
     }
 
     /// Returns warnings about faults that make other nodes unreachable, if the change connects a container to an overlay network.
-    /// They are not errors, because local containers can still reach each other and the tunnels are retried.
+    /// These faults do not fail the change, because local containers can still reach each other and the daemon keeps trying to
+    /// open the tunnels.
     pub fn warnings(&self) -> Vec<String> {
         if self.endpoints.is_empty() { Vec::new() } else { self.control.daemon.problems.of_overlays() }
     }
 }
 
-/// An address that a third-party IPAM driver has assigned for a request. It is released on drop unless the request's command was
-/// applied. After that, the state owns the address and the plan releases it.
+/// An address that a third-party IPAM driver has assigned for a request. Dropping this value releases the address, unless the
+/// request's command was applied. In that case, the address is released when its attachment is removed.
 struct Assigned {
     control: Control,
     request: RequestId,

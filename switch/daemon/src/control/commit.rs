@@ -69,8 +69,8 @@ pub async fn commit(
     Err(failure)
 }
 
-/// Commits a command whose failure the caller cannot handle: a rollback, or the record of something that has already happened. A
-/// failure is only logged.
+/// Commits a command, and only logs a failure. Use this if the caller cannot handle a failure, as for a rollback or a command
+/// that records a past event.
 pub async fn record(control: &Control, command: impl Into<Command>) {
     let recorded = match propose(control, random_request_id(), command).await {
         Ok((_, begun)) => begun.done().await,

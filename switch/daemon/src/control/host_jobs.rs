@@ -16,18 +16,18 @@ use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{Daemon, error};
 use vswitch_state::plan::{self, Action, Attach};
 
-/// Timeout for a change to wait for its own actions on the host.
+/// Maximum time that a change waits for the host jobs of the containers that it modifies.
 const OWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout for a change to wait for other containers' hosts files, so that its names resolve when the response is sent. Each file
-/// needs a disk write. A lane that has spent this long on one file is not waited for.
+/// Maximum time that a change waits for other containers' hosts files to be rewritten, so that new names resolve when the
+/// response is sent. Each file needs a disk write. The change skips a container whose current write has already taken this long.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of concurrent jobs. Jobs that have run longer than [`SLOW`] do not count.
 const AT_ONCE: usize = 32;
 const SLOW: Duration = Duration::from_millis(500);
 
-/// Time that daemon startup waits for a busy lane. It is longer than creating one interface takes on a busy machine.
+/// Maximum time that daemon startup waits for one running job. This is enough to create an interface on a busy machine.
 pub const STUCK: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub enum HostJob {
         is_retry: bool,
         waiter: Option<Waiter>,
     },
-    /// Removes interfaces that look like ours but belong to none of the container's endpoints.
+    /// Removes interfaces that appear to be created by vswitch but belong to none of the container's endpoints.
     Clean,
     /// Checks whether an adopted namespace still exists.
     FindNamespace,
@@ -52,7 +52,7 @@ pub enum HostJob {
     },
 }
 
-/// The change that waits for a job.
+/// Channel that reports a job's result to the change that is waiting for it.
 #[derive(Debug)]
 pub struct Waiter {
     reply: oneshot::Sender<Option<String>>,
@@ -106,14 +106,14 @@ pub struct Begun {
 impl Begun {
     pub fn push(&mut self, jobs: &Jobs<HostJob>, action: Action, is_own: bool, recovering: bool) {
         let container = container_of(&action);
-        // These failures do not fail the change: a container can run without a port that is in use, and can exit without its
-        // third-party driver.
+        // A failure of these actions does not fail the change. A container can run even if a published port is in use, and can
+        // exit even if its third-party driver is unavailable.
         let may_fail = matches!(action, Action::Publish { .. } | Action::Leave(_) | Action::Release { .. });
         let is_link = matches!(action, Action::SetLink { .. });
         let mut job = HostJob::Act { action, recovering, is_retry: false, waiter: None };
         let id = (container, job.part());
-        // Wait for other containers' hosts files and wire carriers too, so that they are up to date when the response is sent.
-        // Skip lanes that are stuck or held.
+        // Also wait for updates to other containers' hosts files and link settings, so that they are in effect when the response
+        // is sent. Skip containers whose job queue is stuck or paused.
         let is_for_all = is_link || job.part() == Part::Names;
         let is_awaited = is_own || (is_for_all && !jobs.is_stuck(id, OTHERS_TIMEOUT));
         if let (HostJob::Act { waiter, .. }, true) = (&mut job, is_awaited) {
@@ -133,7 +133,7 @@ impl Begun {
         let own = async {
             let mut outcome = Ok(());
             for answer in self.own {
-                // No reply means that the job was superseded by one that another change waits for.
+                // No reply means that a job of a later change superseded this job.
                 if let Ok(Some(reason)) = answer.await {
                     outcome = outcome.and(Err(error(ErrorKind::Failed, reason)));
                 }
@@ -150,7 +150,7 @@ impl Begun {
         let outcome = tokio::time::timeout(OWN_TIMEOUT, own).await.unwrap_or_else(|_| late());
         let others = async {
             for answer in self.others {
-                // The lanes report failures that concern other containers.
+                // The job queues report failures for other containers themselves.
                 _ = answer.await;
             }
         };
@@ -257,7 +257,7 @@ impl HostWorker {
         let state = self.daemon.state();
         let Some(container) = state.container(&attach.container) else { return };
         if !self.host.can_make_again(container).await {
-            // Only notify the waiting change. If the container has exited, it is removed soon anyway.
+            // Report the failure to the waiting change, but do not retry. If the container has exited, it is removed soon anyway.
             let reason = format!("{}: its network namespace cannot be opened", container.name);
             drop(waiter.map(|waiter| waiter.reply.send(Some(reason))));
             return;
@@ -338,7 +338,8 @@ pub fn container_of(action: &Action) -> ContainerId {
     }
 }
 
-/// Returns the target of an action. A later action on the same target supersedes an earlier one.
+/// Returns the key that identifies what an action modifies, such as one interface. A later action with the same key supersedes an
+/// earlier one.
 pub fn wanted(action: &Action) -> Wanted {
     match action {
         Action::Attach(attach) => Wanted::Interface(attach.container, attach.port),

@@ -31,7 +31,8 @@ use vswitch_state::claims::{self, claims};
 use vswitch_state::shared::SharedApplied;
 use vswitch_sys::lock;
 
-/// Minimum interval between reconciliations. Each scans all leases, and other nodes may cause thousands of changes.
+/// Minimum interval between reconciliations of this node's address leases. Each reconciliation scans all leases, and other nodes
+/// may cause thousands of changes.
 const PAUSE: Duration = Duration::from_millis(50);
 
 const RETRY: Duration = Duration::from_secs(1);
@@ -39,10 +40,10 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Interval between reconciliations when nothing changes.
 const LOOK: Duration = Duration::from_secs(30);
 
-/// Backoff for retrying a claim that the cluster rejects.
+/// Backoff for retrying a lease reservation or Docker network binding that the cluster rejects.
 const REFUSED: Pauses = Pauses { first: Duration::from_secs(1), longest: Duration::from_secs(30) };
 
-/// Maximum time that a request waits until other nodes see its released addresses and its new names.
+/// Maximum time that a request waits for its released addresses and new DNS names to be recorded in the cluster state.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tracks the leases whose endpoints are still being created, and serializes reconciliations.
@@ -107,7 +108,8 @@ pub async fn settle_soon(control: &Control) {
     }
 }
 
-/// Updates the cluster state once to match this node's state. A rejected claim is retried with backoff or after the next change.
+/// Runs one reconciliation, which updates the cluster state to match this node's state. An update that the cluster rejects is
+/// retried with backoff or after the next change.
 async fn settle(control: &Control) -> Result<(), ClusterError> {
     let _alone = control.leases.settling.lock().await;
     for claim in find_claims(control) {
@@ -128,12 +130,12 @@ async fn settle(control: &Control) -> Result<(), ClusterError> {
     Ok(())
 }
 
-/// Reserves a lease, which the caller must [hold](Leases::hold). A lease that is granted too late is no longer held, so it gets
-/// released.
+/// Reserves an address lease. The caller must [hold](Leases::hold) the lease. If the cluster grants it after the caller has given
+/// up, the next reconciliation releases it.
 ///
-/// The request may conflict with one of this node's own leases that is about to be released, because its endpoint was just
-/// removed or it dates from before a crash. After a conflict, such leases are released and the request is retried once. It is
-/// retried even if none is found, since [`settle`] may have released the lease in the meantime.
+/// The request may conflict with an obsolete lease of this node, whose endpoint was just removed or was lost in a crash. After a
+/// conflict, all obsolete leases are released and the request is retried once. The retry happens even if there are none, since
+/// [`settle`] may have just released the conflicting lease.
 pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, ClusterError> {
     let propose = |change| control.daemon.cluster.propose(change, random_request_id());
     let request = SharedChange::Reserve(request);
@@ -156,8 +158,8 @@ pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, C
 
 /// Returns the changes that would bring the cluster state in line with this node's state. Empty outside a cluster.
 fn find_claims(control: &Control) -> Vec<SharedChange> {
-    // The order of these reads matters: a lease that already existed and is no longer held either has its endpoint by now or will
-    // never get one.
+    // Read the leases first, then the held set, then the endpoints. If a lease from the first read is not held, its endpoint
+    // either exists by the last read or will never be created.
     let before = control.snapshot().shared;
     let mut held = lock(&control.leases.held).clone();
     let seen = control.snapshot();
@@ -175,7 +177,7 @@ async fn claim_again(control: &Control, refused: &SharedChange) -> Result<(), St
     propose(control, &claim).await.map_err(|error| error.to_string())?.map_or(Ok(()), Err)
 }
 
-/// Proposes a claim to the cluster. Returns the reason if the cluster rejects it.
+/// Proposes an update of this node's leases or bindings to the cluster. Returns the reason if the cluster rejects it.
 async fn propose(control: &Control, claim: &SharedChange) -> Result<Option<String>, ClusterError> {
     let Snapshot { shared, node, .. } = control.snapshot();
     // Do not propose a claim that is certain to be rejected. It would still add a log entry, which would wake this task to
@@ -202,7 +204,8 @@ async fn propose(control: &Control, claim: &SharedChange) -> Result<Option<Strin
     Ok(Some(format!("{effect}: {refusal}")))
 }
 
-/// Returns the retry queue key for a rejected claim, or `None` if the claim is simply repeated after the next change.
+/// Returns the retry queue key for an update that the cluster rejected, or `None` if the update is only repeated after the next
+/// state change.
 fn wanted(claim: &SharedChange) -> Option<Wanted> {
     match claim {
         SharedChange::Reserve(request) => Some(Wanted::Lease(request.container, request.endpoint)),

@@ -1,12 +1,12 @@
-//! The pipeline that every change goes through.
+//! The pipeline that every state change goes through.
 //!
-//! 1. A use case is a function in the module of the object that it affects. It resolves names to IDs, requests what it needs from
-//!    the cluster, and waits for its turn; see [`change`]. [`order`] decides the order of the turns.
-//! 2. During its turn, it chooses the [`Command`](vswitch_proto::command::Command)s that fulfill the request.
+//! 1. Each operation is a function in the module of the object that it affects. It resolves names to IDs, requests what it needs
+//!    from the cluster, and waits for earlier changes to the same object; see [`change`] and [`order`].
+//! 2. The operation then chooses the [`Command`](vswitch_proto::command::Command)s that fulfill the request.
 //! 3. [`commit`] writes each command to the log and applies it, or rejects it without any effect.
 //! 4. [`reconcile`] turns the difference between the old and new state into actions on the host and tables for the data plane.
-//! 5. [`jobs`] runs the actions in per-container lanes, so a job that hangs blocks no other container. If an action fails for the
-//!    container that the change concerns, a compensating command rolls the change back. Other failures are
+//! 5. [`jobs`] runs the actions in per-container queues, so a job that hangs blocks no other container. If an action fails for
+//!    the container being changed, a compensating command rolls the change back. Other failures are
 //!    [retried](crate::shared::waits).
 //!
 //! Each change runs in its own task, and every wait has a timeout. Changes exclude each other only in steps 3 and 4, under the
@@ -67,12 +67,12 @@ pub enum ControlEvent {
     Vanished(ContainerId),
     /// A port's TAP was deleted by another program.
     PortDied(PortId),
-    /// Requests a refresh of what the container engines still list, before a client removes orphaned objects. The reply contains
-    /// those of the given endpoints whose containers are still starting, since no container list includes them.
+    /// Requests up-to-date container lists from the container engines, before a client removes orphaned objects. The reply says
+    /// which of the given endpoints belong to containers that are still starting, since the engines do not list those yet.
     AskOrchestrators(Vec<ContainerId>, oneshot::Sender<Vec<ContainerId>>),
 }
 
-/// The data that commands read and write, one command at a time.
+/// The local state with its log, and the state last applied to the host. Only one command accesses them at a time.
 struct Core {
     replica: Replica,
     followed: Followed,
@@ -126,8 +126,8 @@ impl Control {
         matches!(phase, Some(Phase::Created | Phase::Running))
     }
 
-    /// Queries the container engines for what they still use, before any of their objects is removed. Returns those of
-    /// `endpoints` whose containers are still starting, or `None` if there is no reply.
+    /// Asks the container engines which objects they still use. Call this before removing an engine's objects. Returns the subset
+    /// of `endpoints` whose containers are still starting, or `None` if there is no reply.
     pub async fn ask_orchestrators(&self, endpoints: Vec<ContainerId>) -> Option<Vec<ContainerId>> {
         let (reply, answer) = oneshot::channel();
         self.events.send(ControlEvent::AskOrchestrators(endpoints, reply)).await.ok()?;

@@ -9,8 +9,8 @@ use tokio::sync::OwnedMutexGuard;
 use vswitch_proto::id::{ContainerId, NetworkId, RequestId};
 use vswitch_sys::lock;
 
-/// The key by which changes are serialized. A change that needs several subjects takes them in the order of these variants, which
-/// prevents deadlocks.
+/// The object that a change locks, so that changes to the same object run one at a time. To prevent deadlocks, a change that
+/// needs several locks takes them in the order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Subject {
     Request(RequestId),
@@ -29,7 +29,7 @@ pub struct Order {
     waiting: Arc<()>,
 }
 
-/// Guard for a subject. The next change with that subject starts when this is dropped.
+/// Lock guard for a `Subject`. Dropping it lets the next change with that subject start.
 #[derive(Debug)]
 pub struct Ordered {
     subject: Subject,
@@ -64,7 +64,7 @@ impl Drop for Ordered {
     fn drop(&mut self) {
         self.guard = None;
         let mut queues = lock(&self.queues);
-        // If only the map still references the queue, no other change holds the turn or waits for it.
+        // If the map holds the only reference to the lock, no other change holds the lock or waits for it.
         if queues.get(&self.subject).is_some_and(|queue| Arc::strong_count(queue) == 1) {
             queues.remove(&self.subject);
         }

@@ -1,5 +1,5 @@
-//! Reconciles the host with the state. The difference between two states becomes tables for the data plane and jobs for the
-//! containers' lanes.
+//! Reconciles the host with the state. The difference between two states becomes tables for the data plane and per-container
+//! jobs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ pub struct Followed {
     pub(super) snapshot: Snapshot,
     tables: Arc<Tables>,
     left: Left,
-    /// Learned forwarding entries to evict a second time: one set from the current second and one from the previous second.
+    /// Stale MAC address entries that will be evicted once more, in case a worker relearns them. The first set is from the
+    /// current second, and the other from the previous second.
     stale: [Stale; 2],
     tunnels: Tunnels,
     health: HostHealth,
@@ -44,15 +45,15 @@ impl Followed {
     }
 }
 
-/// Starts applying the whole current state to the host, whatever a previous daemon left behind. Every later change is applied to
-/// the host too.
+/// Starts applying the entire current state to the host, without assuming that a previous daemon applied any of it. From this
+/// call on, every change is applied to the host too.
 pub async fn follow_from_nothing(control: &Control) {
     let mut core = control.core.lock().await;
     core.followed.snapshot = Snapshot::default();
     core.followed.tables = Arc::default();
     core.is_following = true;
     let begun = bring_host(control, &mut core.followed, control.snapshot(), &BTreeSet::new(), true).await;
-    // The lanes report any failures.
+    // Do not wait for the jobs. The job queues report any failures.
     drop(begun);
 }
 
@@ -63,7 +64,7 @@ pub async fn follow_cluster(control: &Control) {
     drop(begun);
 }
 
-/// Runs the periodic checks of the host. Call this once a second. It waits only for the lock.
+/// Runs the periodic checks of the host. Call this once a second. It waits only for the `Core` lock.
 pub async fn tick(control: &Control) {
     let is_pending = {
         let mut core = control.core.lock().await;
@@ -138,8 +139,8 @@ pub(super) async fn bring_host(
     begun
 }
 
-/// Announces addresses that have changed owner to the other containers in their networks. This runs on a separate thread, since
-/// each frame takes a system call.
+/// Announces the new MAC address of each reassigned IP address to the other containers in its network. This runs on a separate
+/// thread, since each frame takes a system call.
 fn announce(control: &Control, tables: &Tables, announcements: &[Announcement]) {
     let mut copies = Vec::new();
     for Announcement { vni, ip, mac } in announcements {

@@ -21,7 +21,8 @@ use vswitch_sys::netns::NetNs;
 /// Polling interval for the host's addresses. The kernel does not report every relevant change, such as a new default route.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Delay after a change, since more changes follow when an interface comes up.
+/// Delay between an address change notification and rereading the addresses. An interface that comes up causes several
+/// notifications.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Reads the addresses of this host. Returns whether they have changed.
@@ -50,7 +51,8 @@ pub async fn look(daemon: &Arc<Daemon>) -> bool {
     has_changed
 }
 
-/// Returns this node's cluster address if the host does not have it. An address from a VPN or from DHCP can appear after startup.
+/// Returns this node's cluster address if it is not assigned to any interface of the host. An address from a VPN or from DHCP can
+/// appear after startup.
 pub fn missing_address(daemon: &Daemon) -> Option<IpAddr> {
     let own = daemon.cluster.own_address()?.listen.ip();
     let here = daemon.surroundings();

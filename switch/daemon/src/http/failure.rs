@@ -1,4 +1,4 @@
-//! Error responses, each an [`Error`] with an HTTP status, and the request extractors that produce them.
+//! HTTP error responses, and the request extractors that can return them. Each response is an [`Error`] with an HTTP status.
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::rejection::PathRejection;
@@ -152,8 +152,8 @@ pub struct Forced {
     pub force: bool,
 }
 
-/// Query parameter `?unclaimed=true`, which protects whatever a container runtime still uses. It is set on behalf of users, and
-/// omitted by the runtimes' plugins.
+/// Query parameter `?unclaimed=true`, which makes a removal or disconnect fail if a container runtime still uses the object.
+/// vswitchctl sets it. The runtimes' own plugins do not.
 #[derive(Deserialize)]
 pub struct Unclaimed {
     #[serde(default)]

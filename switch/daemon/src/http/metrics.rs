@@ -88,7 +88,7 @@ pub async fn serve(mut listeners: mpsc::Receiver<TcpListener>, control: Control)
         let connection = http().serve_connection(TokioIo::new(stream), router.clone());
         tokio::spawn(async move {
             let _place = place;
-            // Ignore connection errors, which are the scraper's concern.
+            // Ignore connection errors, which affect only this scraper.
             let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
         });
     }

@@ -150,8 +150,8 @@ pub async fn topology(State(control): State<Control>, uri: Uri) -> Told<Topology
     Ok(Answer(topology::topology(&control, local).await))
 }
 
-/// Query parameters that describe the packet to trace. It is either the first packet to a service on `to` (a ping by default), or
-/// a raw `frame` in hexadecimal.
+/// Query parameters that describe the packet to trace: either the first packet of a connection to the destination `to` (a ping by
+/// default), or a raw `frame` in hexadecimal.
 #[derive(Deserialize)]
 struct Packet {
     from: String,

@@ -25,10 +25,10 @@ use tokio::time::timeout;
 use vswitch_runtime::Shim;
 
 const BUFFER_BYTES: usize = 64 << 10;
-/// Polling interval for detecting a client's disconnect when reading cannot reveal it.
+/// Interval for polling whether the client has disconnected, used while the relay is not reading from the client.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// Maximum number of buffers of unread client input to discard before closing. Closing a connection with unread input makes the
-/// kernel reset it.
+/// Maximum number of reads that discard pending client input before the connection is closed. The kernel resets a connection that
+/// is closed with unread input.
 const LAST_READS_MAX: usize = 64;
 
 /// Relays until the shim has closed its connection and all output is delivered, or until the client disconnects. `exec`
@@ -100,7 +100,8 @@ async fn output(shim: &mut ReadHalf<'_>, client: &mut (impl AsyncWrite + Unpin))
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         match shim.read(&mut buffer).await {
-            // A shim that closes with unread input resets the connection, but all its output has arrived by then.
+            // If the shim closes its socket with unread input, the read fails with a reset. All of the shim's output has arrived
+            // by then.
             Ok(0) | Err(_) => return End::ShimClosed,
             Ok(length) => {
                 if client.write_all(&buffer[..length]).await.is_err() {
@@ -128,7 +129,7 @@ async fn input(client: &mut (impl AsyncRead + Unpin), first: Bytes, shim: &mut W
             return;
         }
     }
-    // An error means that the shim has closed, which the output direction notices.
+    // An error means that the shim has closed its socket. The output relay detects that too.
     let _ = shim.shutdown().await;
     probe.gone().await;
 }

@@ -43,7 +43,7 @@ static PLACES: Semaphore = Semaphore::const_new(INTERFACES_MAX);
 /// Running captures by ID, each with the signal that stops it.
 static RUNNING: Mutex<BTreeMap<u64, Weak<Notify>>> = Mutex::new(BTreeMap::new());
 
-/// The thread that reads the sockets, or `None` if it could not be started for lack of file descriptors.
+/// Runtime of the thread that reads the capture sockets, or `None` if it could not be started for lack of file descriptors.
 static READER: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let lower = || {
         if let Err(error) = process::lower_priority() {
@@ -125,7 +125,7 @@ pub async fn begin(
     let scope = find(control.snapshot().view(), reference)?;
     let mut interfaces = Interfaces::new(control.clone(), scope, recorder.clone());
     if let Err(refused) = interfaces.follow().await {
-        // Without a receiver, the open interfaces close at once and release their permits for the next capture.
+        // Dropping the channel's receiver makes the reader tasks exit at once, which frees their permits for the next capture.
         drop(blocks);
         interfaces.end().await;
         return Err(refused);
@@ -244,7 +244,7 @@ impl Interfaces {
             };
             let socket = match self.control.host.open_packet_socket(container, interface).await {
                 Ok(socket) => socket,
-                // Still capture the other interfaces.
+                // Continue with the other interfaces.
                 Err(reason) => {
                     result = Err(error(ErrorKind::Failed, reason));
                     continue;
@@ -338,7 +338,7 @@ async fn read(
             queue.send(chunk);
         }
     }
-    // Frames that arrived before the stop belong to the capture. The socket buffer limits how many there are.
+    // Include the frames that were queued before the capture stopped. The socket buffer limits their number.
     let mut block = Vec::new();
     let ended = nanoseconds(SystemTime::now());
     while is_open && let Some(received) = next_frame(socket.get_ref(), &mut buffer) {
@@ -358,7 +358,7 @@ fn next_frame(socket: &PacketSocket, buffer: &mut [u8]) -> Option<ReceivedFrame>
     loop {
         match socket.receive(buffer) {
             Ok(received) => return Some(received),
-            // The socket reports this once when the interface goes down, ahead of the frames that are still queued.
+            // The socket returns this error once when the interface goes down. Frames may still be queued after it.
             Err(error) if error.kind() == std::io::ErrorKind::NetworkDown => {}
             Err(_) => return None,
         }
@@ -453,7 +453,7 @@ async fn record_drops(control: Control, recorder: Recorder, duration: Option<Dur
     }
 }
 
-/// Sends the drops numbered above `last` to the client, and advances `last`.
+/// Sends the dropped frames with sequence numbers above `last` to the client, and advances `last`.
 fn send_drops(control: &Control, recorder: &Recorder, last: &mut u64, queue: mpsc::Permit<'_, Vec<u8>>) {
     let seen = control.snapshot();
     let mut block = Vec::new();

@@ -31,14 +31,15 @@ use vswitch_sys::process;
 mod judge;
 pub mod nat;
 
-/// Timeout for other nodes to start the probe. It is longer than a [`verify`](super::verify) takes there, because a node handles
-/// queries one at a time.
+/// Timeout for other nodes to start the underlay probe. A node handles one query at a time, so the timeout allows for a
+/// [`verify`](super::verify) query that is already running.
 const BEGIN_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Timeout for collecting the results of all nodes. The next two constants are the timeout for one response and the polling
-/// interval.
+/// Timeout for collecting the probe results of all nodes.
 const RESULTS_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Timeout for one node's response to a request for its probe results.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Interval between requests for the probe results.
 const PAUSE: Duration = Duration::from_millis(150);
 
 // Every node that has started the probe must be queried at least once.
@@ -73,7 +74,7 @@ const DESCRIPTORS_MIN: u64 = 4096;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Facts {
-    /// The node's own faults. Empty until the probe has finished.
+    /// Faults that the node found on its own host. Empty until the probe has finished.
     pub own: Diagnosis,
     pub underlay: Underlay,
 }
@@ -183,7 +184,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option
     let mut faults = blocking(move || {
         let mut ports = switch::ports(&reading);
         for port in &mut ports {
-            // A port appears in the state before its interface is created, so it may only seem to be down.
+            // A port appears in the state before its interface is created. Do not report such a port as down.
             port.up |= !down.contains(&port.id) || reading.launches.is_under_way(&port.container_id);
         }
         let mut faults = info::faults(&reading, &ports);
@@ -258,8 +259,8 @@ fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
     lines
 }
 
-/// Returns the severity of a drop reason. Drops that any remote host can trigger are only warnings, since nothing need be wrong
-/// here.
+/// Returns the severity of a drop reason. Drops that any remote host can trigger are only warnings, because they do not prove a
+/// fault on this node.
 fn severity(reason: DropReason) -> Severity {
     match reason {
         DropReason::BadVxlan | DropReason::UnknownVtep => Severity::Warning,

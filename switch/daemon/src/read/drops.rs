@@ -11,7 +11,7 @@ use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::frame::summary::Summary;
 use vswitch_dataplane::drop_notes::DropNote;
 
-/// Returns the recent drops numbered above `after`, and the totals by reason. Blocks briefly.
+/// Returns the recently dropped frames with sequence numbers above `after`, and the drop counts by reason. Blocks briefly.
 pub fn drops(daemon: &Daemon, after: u64) -> DropList {
     let seen = daemon.snapshot();
     read_interfaces(daemon, seen.view());

@@ -40,7 +40,7 @@ pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error
         (*container, protocol(info.protocol), *id, info.container, info.remote, info.host)
     });
     let more = owned.len().saturating_sub(FLOWS_LISTED_MAX) as u64;
-    // Looking up the reasons is slow, so truncate the list first.
+    // Truncate the list first, because looking up why a flow is not offloaded is slow.
     owned.truncate(FLOWS_LISTED_MAX);
     let flows = owned.into_iter().map(|(owner, info)| flow(daemon, owner, info)).collect();
     Ok(FlowList { flows, more })

@@ -7,7 +7,7 @@ use vswitch_proto::text::natural_key;
 use crate::shared::Daemon;
 use vswitch_state::{Container, Interface, Snapshot};
 
-/// Resolution of measured percentages in parts per million, which gives two decimal places.
+/// Step to which measured percentages are rounded down, in parts per million. This gives two decimal places.
 const SHOWN_PPM: u64 = 100;
 
 /// Rate units and their values in bits per second, largest first.

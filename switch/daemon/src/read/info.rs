@@ -189,7 +189,7 @@ pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
             "{descriptors} of {descriptors_max} file descriptors are in use: raise LimitNOFILE= in the systemd unit of vswitchd"
         ));
     }
-    // The package enables the plugin's socket on every host, also on those without Docker.
+    // The vswitch package enables the Docker plugin's socket even on hosts without Docker.
     let expects_docker =
         daemon.config.docker_plugin.is_some() || daemon.state().docker_networks().next().is_some();
     if expects_docker && daemon.engine_lists.contact() == "away" {

@@ -224,8 +224,8 @@ fn write_ports(out: &mut Exposition, ports: &[Port]) {
     out.single("vswitch_unlisted_ports", Kind::Gauge, help, ports.len() - shown.len());
 }
 
-/// Returns the CPU time of each worker, in seconds. The kernel truncates the number off the thread names, so the workers are
-/// ordered by thread ID, which is their start order.
+/// Returns the CPU time of each worker, in seconds. The kernel truncates thread names, which removes the worker number. Workers
+/// are therefore sorted by thread ID, which gives the order in which they started.
 fn worker_seconds() -> Vec<f64> {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let worker = |task: fs::DirEntry| {

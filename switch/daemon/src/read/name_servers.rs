@@ -30,8 +30,8 @@ struct Servers {
 }
 
 impl Servers {
-    /// Returns the DNS servers of a container whose gateway serves DNS. A container that shares another container's network is
-    /// skipped, because it also shares its `resolv.conf`.
+    /// Returns the DNS servers that a container uses, if its gateway provides DNS. A container that shares another container's
+    /// network namespace is skipped, because both have the same `resolv.conf`.
     fn of(daemon: &Daemon, view: View<'_>, container: &Container) -> Option<Servers> {
         container.lab().filter(|lab| lab.network_of.is_none())?;
         let gateway = name_server(view, &container.id)?;
@@ -65,7 +65,7 @@ fn is_link_local(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Returns the DNS servers to test: all that running containers use, except the gateways.
+/// Returns the DNS servers to test. These are all servers that running containers use, except vswitch's own gateways.
 pub fn to_be_asked(daemon: &Daemon, host: &Host, seen: &Snapshot) -> ContainerServers {
     let is_running = |c: &&Container| c.phase == Phase::Running && !daemon.launches.is_under_way(&c.id);
     let subnets: Vec<IpNet> = seen.view().networks().flat_map(|n| &n.pools).map(|pool| pool.subnet).collect();

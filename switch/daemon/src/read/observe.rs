@@ -1,4 +1,4 @@
-//! Diagnostic queries between the daemons of a cluster, each about the switch on one node.
+//! Diagnostic queries that one cluster node sends to another, to inspect the switch on that node.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use vswitch_sys::icmp;
 
-/// Returns a warning for each missing privilege that users would otherwise notice only later.
+/// Returns a warning for each privilege that the rootless daemon lacks, so that users learn of it before an operation fails.
 pub fn missing() -> Vec<String> {
     let ids = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     let checks = [

@@ -11,8 +11,8 @@ use crate::shared::fabric::PortPath;
 use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_state::Network;
 
-/// Returns whether TCP over IPv4 uses `kernel` NAT or `sockets`, and lists everything on this host that restricts offloading.
-/// `routes` describes the routes and routing rules that restrict it.
+/// Returns the NAT mechanism for TCP over IPv4 (`kernel` or `sockets`), and a description of everything on this host that
+/// restricts offloading. `routes` lists the routes and routing rules to include in that description.
 pub fn of_host(policy: &HostPolicy, routes: Vec<String>) -> (&'static str, String) {
     let mut found: Vec<String> = Vec::new();
     for obstacle in policy.tcp.iter().chain(&policy.udp).filter_map(|assessment| assessment.obstacle.as_ref())

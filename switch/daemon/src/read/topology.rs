@@ -47,7 +47,7 @@ pub fn for_node(daemon: &Daemon) -> Option<Vec<u8>> {
     }
 }
 
-/// Removes half of the containers from the list, and the networks that the remaining containers do not use.
+/// Shrinks a host's topology by removing half of its containers, and then the networks that no remaining container uses.
 fn shorten(host: &mut TopologyHost) {
     let kept = host.containers.len() / 2;
     host.unlisted += host.containers.len() - kept;

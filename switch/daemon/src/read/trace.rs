@@ -106,8 +106,8 @@ async fn follow_to_node(daemon: &Daemon, view: View<'_>, onward: Onward, trace: 
     }
 }
 
-/// Appends the steps that another node reported. They are labeled with the node's name from the cluster state, not from its
-/// reply.
+/// Appends the trace steps that another node reported. Each step is labeled with the node name from the cluster state; the name
+/// in the reply is ignored.
 fn add_steps(trace: &mut Trace, node: &Name, rest: Trace) {
     let own = |step| TraceStep { node: node.clone(), ..step };
     trace.steps.extend(rest.steps.into_iter().map(own));
@@ -128,7 +128,7 @@ pub async fn from_node(daemon: &Daemon, host: &Host, from: NodeId, vni: Vni, byt
     Some(steps.end(dropped))
 }
 
-/// An interface and the container record that holds it. For an external container runtime, each endpoint has its own record.
+/// An interface and the container record that it belongs to. A container of an external runtime has one record per endpoint.
 type Place<'a> = (&'a Container, &'a Interface);
 
 fn places<'a>(view: View<'a>, container: &'a Container) -> Vec<Place<'a>> {
@@ -138,8 +138,8 @@ fn places<'a>(view: View<'a>, container: &'a Container) -> Vec<Place<'a>> {
     std::iter::once(container).chain(others).flat_map(of).collect()
 }
 
-/// Resolves the destination `to` as the container would. If the container cannot resolve the name, returns the address of the
-/// container with that name.
+/// Resolves the destination `to` as the sending container would. If that fails, `to` is looked up as a container name, and that
+/// container's address is returned.
 fn address(view: View<'_>, from: &Container, places: &[Place<'_>], to: &str) -> Result<IpAddr, Error> {
     if let Ok(address) = vswitch_proto::address::ip(to) {
         return Ok(address);
@@ -220,7 +220,7 @@ async fn send(
     let hop = if next_hop == to { String::new() } else { format!(", next hop {next_hop}") };
     steps.note("route", format!("{to} through {}{hop}", link.name));
     let known = steps.neighbor(interface.port, next_hop);
-    // Without registered addresses, the container first broadcasts a request for the next hop's MAC address.
+    // In a network without managed IP addresses, the container first broadcasts a request for the next hop's MAC address.
     let asked = steps.is_unaddressed(interface.port).then_some(MacAddr::BROADCAST);
     let Some(receiver) = neighbor.or(known).or(asked) else {
         steps.note("neighbour", format!("no endpoint in the network has address {next_hop}"));

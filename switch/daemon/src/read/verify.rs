@@ -33,22 +33,22 @@ use vswitch_state::{Container, Phase, Snapshot, View, plan};
 /// Delay before a difference is checked again, in case it was caused by a change in progress.
 const PAUSE: Duration = Duration::from_millis(400);
 
-/// Timeout for one check of this node on behalf of another node. A request runs up to two checks, which delay other queries to
-/// this node.
+/// Timeout for one verification pass that another node has requested. A request runs up to two passes, and other queries to this
+/// node wait meanwhile.
 pub(super) const LOOK_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Timeout for one check of this node on behalf of a local client.
+/// Timeout for one verification pass that a local client has requested.
 const OWN_LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of attempts to compare the nodes' states. No attempt starts after `HASHES_TIME`, because each may wait several
-/// seconds for unresponsive nodes.
+/// Maximum number of attempts to compare the nodes' copies of the cluster state.
 const HASHES_MAX: u32 = 3;
+/// Time after which no further comparison starts. Each attempt may wait several seconds for unresponsive nodes.
 const HASHES_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum number of containers inspected concurrently.
 const AT_ONCE: usize = 32;
 
-/// Maximum number of lines that one suggested command adds to a hosts file. A later run reports the rest.
+/// Maximum number of missing hosts file lines that one suggested fix appends. The next `verify` reports the rest.
 const LINES_MAX: usize = 20;
 
 /// Maximum number of findings reported per node.
@@ -98,8 +98,8 @@ pub(super) fn add_answer(all: &mut Diagnosis, name: &Name, answer: Result<Diagno
     }
 }
 
-/// Suffix of the message about a node that did not reply. It does not claim that the node is down, since the node may still reply
-/// to others.
+/// Suffix of the message about a node that did not reply. The message does not say that the node is down, since other nodes may
+/// still reach it.
 const NO_ANSWER: &str = " was not checked: it is busy or unreachable; try again in a few seconds";
 
 /// Returns whether the cluster health finding `known` explains why the node named in `line` did not reply.
@@ -168,7 +168,8 @@ pub async fn node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Di
         let again = look(daemon, host, limit).await;
         found.findings.retain(|finding| again.findings.contains(finding));
         let is_of_tables = |finding: &Finding| finding.message.ends_with(RESTART);
-        // Each check may have run during a different change that had not reached the tables yet.
+        // If the state changed meanwhile, both passes may have seen tables that were not updated yet. Do not report that as a
+        // fault.
         if found.findings.iter().any(is_of_tables) && !is_unchanged(&before, &daemon.snapshot()) {
             found.findings.retain(|finding| !is_of_tables(finding));
             let name = &found.nodes[0];
@@ -329,7 +330,7 @@ fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec
     let view = seen.view();
     let settings = daemon.settings();
     let enter = if daemon.config.is_of_user {
-        // The namespaces belong to the daemon's user namespace.
+        // In rootless mode, nsenter must first enter the daemon's user namespace, which owns the containers' namespaces.
         format!("nsenter -t {} -U --preserve-credentials", std::process::id())
     } else {
         "nsenter".into()

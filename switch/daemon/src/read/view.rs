@@ -1,5 +1,5 @@
-//! Converts one consistent state into the API's network and container types, which follow Docker's. The functions are pure: `now`
-//! is an argument.
+//! Converts a state snapshot into the API's network and container types, which are modeled on Docker's. The functions are pure:
+//! the current time is passed as `now`.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 

@@ -27,7 +27,7 @@ impl Reasons {
         Reasons(reasons)
     }
 
-    /// Adds what a container is waiting for to its row in a listing.
+    /// Adds the reasons why a container is blocked to its row in a container listing.
     pub fn in_row(
         &self,
         id: &ContainerId,
@@ -42,7 +42,7 @@ impl Reasons {
         row
     }
 
-    /// Adds what a container is waiting for to its `inspect` output.
+    /// Adds the reasons why a container is blocked to its `inspect` output.
     pub fn in_container(&self, id: &ContainerId, is_restarting: bool, mut shown: Container) -> Container {
         if is_restarting {
             shown.state.status = "restarting".into();

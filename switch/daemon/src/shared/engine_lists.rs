@@ -12,13 +12,13 @@ use vswitch_proto::id::{ContainerId, NetworkId};
 use super::error;
 use vswitch_sys::lock;
 
-/// Maximum delay until Docker Engine lists an object that it has just created.
+/// Maximum time that Docker Engine takes to show a newly created network or endpoint in its API listings.
 const LISTED_AFTER: Duration = Duration::from_secs(2);
 
 /// Time after which an unreachable Docker Engine is considered permanently stopped. A restart takes less than this.
 const GONE_AFTER: Duration = Duration::from_secs(30);
 
-/// Result of the latest request for the engine's lists.
+/// Result of the latest query for Docker Engine's networks and containers.
 #[derive(Debug, Default)]
 enum Lists {
     /// Not requested yet, or the request failed.
@@ -54,7 +54,7 @@ pub struct EngineLists {
 }
 
 impl EngineLists {
-    /// Records that a background task keeps the lists up to date.
+    /// Records that a background task is querying Docker Engine for its networks and containers.
     pub fn follow(&self) {
         self.is_followed.store(true, Ordering::Relaxed);
     }
@@ -77,12 +77,12 @@ impl EngineLists {
         matches!(&*lock(&self.lists), Lists::Away(_))
     }
 
-    /// Records which objects are missing from the engine's lists, and since when.
+    /// Records which networks and endpoints Docker Engine does not list, and since when.
     pub fn set(&self, missing: Unlisted) {
         *lock(&self.lists) = Lists::Missing(missing);
     }
 
-    /// Records that the request for the engine's lists failed.
+    /// Records that querying Docker Engine for its networks and containers failed.
     pub fn unset(&self, is_away: bool, now: Instant) {
         let mut lists = lock(&self.lists);
         let since = if let Lists::Away(since) = &*lists { *since } else { now };
@@ -117,8 +117,8 @@ impl EngineLists {
     }
 }
 
-/// Returns the error for an object that cannot be removed because Docker Engine may still use it. `what` is a name, or a noun
-/// with its article.
+/// Returns the error for an object that cannot be removed because Docker Engine may still use it. `what` names the object in the
+/// message.
 pub fn not_listed_yet(what: &str) -> Error {
     let message = format!(
         "cannot tell yet whether Docker Engine still has {what}: try again in a few seconds, or in 30 seconds if Docker is \

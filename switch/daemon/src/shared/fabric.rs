@@ -44,8 +44,8 @@ use crossing::Obstacle;
 pub use path::{PortPath, SlowReason};
 pub use pin::{Earlier, file_beside};
 
-/// Interface index of port 0's host end. Other ports add their port number to it. The kernel numbers interfaces from 1 in each
-/// namespace.
+/// Base for the interface indexes of the ports' veth ends in the fast path namespace. Each index is this value plus the port
+/// number. The kernel numbers interfaces from 1 in each namespace.
 const FIRST_INDEX: u32 = 1 << 30;
 
 /// Length of the queue from a port to its worker, in frames. Each slot takes eight bytes. The queue is shorter than on other TAPs
@@ -64,9 +64,9 @@ pub struct Fabric {
     /// Lock this before `ports`.
     fast: Mutex<FastPath>,
     ports: Mutex<BTreeMap<PortId, OpenPort>>,
-    /// The tables that the map entries of all open ports currently match. Lock this after `fast`.
+    /// The forwarding tables that were last written to the eBPF maps for all open ports. Lock this after `fast`.
     followed: Mutex<Arc<Tables>>,
-    /// Whether a call of [`Fabric::follow`] was requested and has not read the tables yet.
+    /// Whether a call to [`Fabric::follow`] is pending and has not read the forwarding tables yet.
     is_follow_pending: AtomicBool,
     /// Interface index of the VXLAN device.
     device: Mutex<Option<u32>>,
@@ -78,9 +78,9 @@ pub struct Fabric {
     /// Whether connections over this host's bridges must use host sockets; see [`netlink::rules_apply_to_bridges`].
     leaves_bridges: AtomicBool,
     inspector: Mutex<Inspector>,
-    /// The reason why kernel NAT is unavailable although a network would use it.
+    /// The reason why kernel NAT is unavailable, if a network needs it and setting it up failed.
     obstacle: Mutex<Option<Obstacle>>,
-    /// Whether the fabric was taken over from a previous daemon without any port maps that this version can read.
+    /// Whether the previous daemon's eBPF port maps are being replaced, because this version cannot read any of them.
     replaces_maps: bool,
     /// Fast path counters at the time this process started.
     before: Counts,
@@ -88,7 +88,7 @@ pub struct Fabric {
     tunnels_before: Counts,
 }
 
-/// Progress of [`Fabric::mend`] through the ports.
+/// Position of the periodic repair ([`Fabric::mend`]), which checks a few ports on each call.
 #[derive(Debug, Clone, Copy)]
 enum Mended {
     /// The port that was checked last.
@@ -101,9 +101,9 @@ enum Mended {
 #[derive(Debug, Clone, Copy)]
 struct OpenPort {
     interfaces: PortInterfaces,
-    /// The reason why the link's settings force its frames onto the slow path, if they do.
+    /// The reason why the port's link settings require the slow path, or `None` if they allow the fast path.
     slow_because: Option<SlowReason>,
-    /// See [`LinkSettings::is_slow_one_way`].
+    /// Whether only the frames from the container need the slow path; see [`LinkSettings::is_slow_one_way`].
     is_slow_one_way: bool,
     /// The port's fast path counters at the time this process opened it.
     before: Counts,
@@ -151,12 +151,12 @@ pub enum FabricError {
 }
 
 impl Fabric {
-    /// Returns whether a previous daemon left a fabric for this data directory.
+    /// Returns whether a previous daemon left a fast path namespace for this data directory.
     pub fn exists(data_dir: &Path) -> bool {
         NetNs::open(&pin::path(data_dir)).is_ok()
     }
 
-    /// Takes over the fabric of a previous daemon, or creates a new one.
+    /// Takes over the fast path namespace of a previous daemon, or creates a new one.
     ///
     /// `translates` sets whether outbound connections use kernel NAT in networks that do not override it.
     ///
@@ -189,8 +189,8 @@ impl Fabric {
             }
             pin::mount(&namespace, &pin).map_err(pin_failed)?;
         } else if !fast.knows_left_connections() {
-            // This ends the offloaded connections: the host rejects packets from the remote ends, and the workers reject those
-            // from the containers.
+            // Removing kernel NAT ends the offloaded connections. The host then rejects their inbound packets, and the workers
+            // reject their outbound packets.
             crossing::remove(&namespace, &mut fast);
         }
         let has_crossing = netlink::link(&namespace, crossing::FABRIC_END)?.is_some();
@@ -216,7 +216,7 @@ impl Fabric {
         })
     }
 
-    /// Returns a callback that diverts packets to the workers which the kernel would otherwise forward.
+    /// Returns a callback that starts or stops diverting a connection's replies from the fast path to a worker.
     pub fn divert(&self) -> Divert {
         let taken = self.fast().diverted_replies();
         Divert(Arc::new(move |vni, container, client, is_taken| taken.set(vni, container, client, is_taken)))
@@ -271,7 +271,7 @@ impl Fabric {
         };
         fast.nat().set_kept(new.port, keeps_connections(&new.settings));
         self.ports().insert(new.port, open);
-        // Read the tables only after inserting the port, so that no change to them is missed.
+        // Read the forwarding tables only after inserting the port, so that no table update is missed.
         let tables = dataplane.tables();
         // Also update the other end of a wire, which was on the slow path while this end was missing.
         let changed = [Some(new.port), other_end(&tables, new.port)].into_iter().flatten();
@@ -307,7 +307,7 @@ impl Fabric {
                 netlink::delete_link(&self.namespace, &end.name)?;
                 Ok(false)
             }
-            // The peer was in a fabric that no longer exists.
+            // The interface's veth peer was in a fast path namespace that no longer exists.
             None if !must_be_new && link.is_ours && !link.is_tap && link.mac == Some(new.link.mac) => {
                 netlink::delete_link(new.namespace, new.name)?;
                 Ok(false)
@@ -364,7 +364,7 @@ impl Fabric {
         self.ports().contains_key(&port)
     }
 
-    /// Returns the interface index of a port's host end, if the port is in the fabric.
+    /// Returns the interface index of a port's veth end in the fast path namespace, or `None` if the port has none.
     pub fn host_end(&self, port: PortId) -> Option<u32> {
         self.ports().get(&port).map(|open| open.interfaces.host_end)
     }
@@ -417,14 +417,14 @@ impl Fabric {
         Ok(())
     }
 
-    /// Returns whether the caller must call [`Fabric::follow`]. That is unnecessary while an earlier call is still waiting for
-    /// the lock, since that call will see the newest tables.
+    /// Requests an update of the eBPF maps, and returns whether the caller must call [`Fabric::follow`]. Returns `false` if an
+    /// earlier call is still waiting for the lock, since that call will apply the newest tables.
     pub fn request_follow(&self) -> bool {
         !self.is_follow_pending.swap(true, Ordering::SeqCst)
     }
 
-    /// Updates the eBPF maps to match the workers' tables. If a port loses a permission, this blocks until the eBPF programs that
-    /// were already running have finished.
+    /// Updates the eBPF maps to match the workers' tables. If the update restricts a port's traffic, this blocks until the eBPF
+    /// programs that were already running have finished.
     pub fn follow(&self, dataplane: &Dataplane) {
         self.follow_with(None, dataplane);
     }
@@ -468,13 +468,13 @@ impl Fabric {
         self.follow_crossing(dataplane);
     }
 
-    /// Returns whether the previous daemon's maps are being replaced. If so, a port that is not attached before
-    /// [`Fabric::finish_take_over`] loses frames until it is attached.
+    /// Returns whether the previous daemon's eBPF maps are being replaced. If so, attach all ports before calling
+    /// [`Fabric::finish_take_over`]. Any other port loses frames until it is attached.
     pub fn replaces_maps(&self) -> bool {
         self.replaces_maps
     }
 
-    /// Completes the takeover by replacing the eBPF programs of an older version whose maps could not be reused.
+    /// Completes the takeover from an older daemon whose eBPF maps could not be reused, by replacing its eBPF programs.
     pub fn finish_take_over(&self, dataplane: &Dataplane) {
         self.follow(dataplane);
         if let Err(error) = self.fast().finish_take_over() {
@@ -522,8 +522,8 @@ impl Fabric {
         dead.into_iter().filter(|port| ports.contains_key(port)).collect()
     }
 
-    /// Returns whether a port's frames to other registered endpoints take the fast or the slow path, or `None` if the port is not
-    /// in the fabric.
+    /// Returns the path (fast or slow) that a port's frames take to other registered endpoints. Returns `None` if the port has no
+    /// interface in the fast path namespace.
     pub fn path(&self, port: PortId, tables: &Tables) -> Option<PortPath> {
         let open = *self.ports().get(&port)?;
         let network = tables.port(port).map(|(_, network)| network);
@@ -565,10 +565,10 @@ impl Fabric {
         since(self.before, self.fast().totals().unwrap_or_default())
     }
 
-    /// Restores parts of the fabric that other programs have removed. Call this once a second.
+    /// Restores parts of the fast path that other programs have removed. Call this once a second.
     ///
-    /// Each call checks the bind mount, without which the fabric would disappear when this process exits, and the eBPF programs
-    /// of the next [`MENDED_AT_ONCE`] ports.
+    /// Each call checks the eBPF programs of the next [`MENDED_AT_ONCE`] ports. It also checks the bind mount that keeps the
+    /// namespace alive after this process exits.
     pub fn mend(&self) {
         // An earlier call may still be blocked by a change in progress.
         let Ok(mut mended) = self.mended.try_lock() else { return };
@@ -618,8 +618,8 @@ impl Fabric {
     }
 }
 
-/// Returns whether offloaded connections survive these link settings. They stall while the link is down, and continue if only the
-/// container's outgoing frames take the slow path.
+/// Returns whether a port's offloaded connections stay open under these link settings. This is true in two cases: the link is
+/// down, which only stalls them, or the slow path is needed only for frames from the container.
 fn keeps_connections(settings: &LinkSettings) -> bool {
     settings.is_down || settings.is_slow_one_way()
 }
@@ -648,7 +648,7 @@ fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option
     known.map(|entry| PortEntry { is_slow: true, host_guard: 0, ..entry })
 }
 
-/// Returns whether a network is a wire to this host. Workers must filter the frames on such a wire.
+/// Returns whether a network is a wire with the host itself at one end. Workers must filter the frames on such a wire.
 fn leads_to_host(network: &Network) -> bool {
     network.kind == NetworkKind::Wire && network.host_port.is_some()
 }

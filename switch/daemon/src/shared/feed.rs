@@ -24,8 +24,8 @@ use vswitch_sys::lock;
 /// Maximum number of events retained for clients that reconnect or read slowly.
 pub const KEPT_MAX: usize = 4096;
 
-/// Maximum total size of a container's label names and values, in bytes, for its events to include the labels. This keeps the
-/// retained events within a few MiB.
+/// Maximum total size of a container's label names and values, in bytes. Larger label sets are omitted from the container's
+/// events, which keeps the retained events within a few MiB.
 const LABELS_BYTES_MAX: usize = 4096;
 
 pub struct Feed {

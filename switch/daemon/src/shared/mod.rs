@@ -49,7 +49,7 @@ use restarts::Restarts;
 use unanswered::Unanswered;
 use waits::Waits;
 
-/// MTU assumed for the network between hosts until it is known, in bytes.
+/// Default MTU of the network between hosts, in bytes. It applies until the actual MTU is known.
 pub const UNDERLAY_MTU: u32 = 1500;
 
 /// The daemon's components and data, shared by all layers.
@@ -63,7 +63,8 @@ pub struct Daemon {
     pub cluster: ClusterHandle,
     pub started_at: Instant,
     pub problems: Arc<Problems>,
-    /// For a node behind a NAT, the reason why its tunnels are open but do not work. See [`nat`](crate::read::doctor::nat).
+    /// The reason why this node's tunnels carry no traffic, if the node is behind a NAT and its probes fail. See
+    /// [`nat`](crate::read::doctor::nat).
     pub nat_problem: Mutex<Option<String>>,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
@@ -156,7 +157,7 @@ impl Daemon {
         Snapshot { local, shared: cluster.map_or_else(Arc::default, |(shared, _)| shared), node, down_inside }
     }
 
-    /// Records whether an end of a wire is set down inside its container.
+    /// Records whether a container has set its wire interface down.
     pub fn set_down_inside(&self, endpoint: EndpointId, is_down: bool) {
         let mut ends = lock(&self.down_inside);
         if ends.contains(&endpoint) == is_down {
@@ -208,8 +209,8 @@ impl Daemon {
         self.shims().get(id).cloned()
     }
 
-    /// Removes the shim of a container that has exited, and wakes the tasks waiting for that. Call this after the exit is
-    /// recorded in the state.
+    /// Removes the shim of an exited container, and wakes the tasks that wait for the exit. Call this after the exit is recorded
+    /// in the state.
     pub fn forget_shim(&self, id: &ContainerId) -> Option<Arc<Shim>> {
         let shim = self.shims().remove(id);
         self.wake();

@@ -13,7 +13,7 @@ use vswitch_proto::id::{MacAddr, PortId};
 /// Maximum number of TAPs whose counters are read per call. Each read has to enter the container's namespace.
 const READ_AT_ONCE: usize = 256;
 
-/// Time for which a reading is cached.
+/// How long the counters and link state read from an interface are cached.
 const SHARED: Duration = Duration::from_millis(200);
 
 /// The most recently read state of a port's interface.
@@ -33,7 +33,7 @@ struct LastReadings {
     ports: BTreeMap<PortId, PortReading>,
     /// Number of frames lost on ports that have since been removed.
     lost_earlier: u64,
-    /// The port at which the next reading starts.
+    /// The first port of the next batch of interfaces to read.
     next: PortId,
     read_at: Option<Instant>,
 }
@@ -64,8 +64,8 @@ impl PortReadings {
         });
     }
 
-    /// Stores the readings that `look` returns. `look` takes the port to start at, and also returns the port at which the next
-    /// call starts.
+    /// Updates the cache by calling `look`, which reads one batch of interfaces. `look` takes the first port of the batch, and
+    /// returns the readings and the first port of the next batch.
     fn read_by(
         &self,
         now: Instant,

@@ -37,8 +37,8 @@ struct Sockets {
     reserved: HashMap<ContainerId, (Name, Vec<BoundPort>)>,
 }
 
-/// Guard for ports that are bound for a container before the change is committed. Dropping it closes the sockets that the
-/// container has not taken.
+/// Guard for host ports that were bound for a container before its change is committed. Dropping the guard closes any sockets
+/// that have not been handed over to the container.
 #[derive(Debug)]
 pub struct Reserved {
     published: Arc<Published>,

@@ -1,5 +1,5 @@
-//! Remembers overlay network creation requests that the cluster has not replied to. Such a request may still take effect. If the
-//! client retries, the original request is reused, so the client learns its outcome.
+//! Remembers requests to create an overlay network that got no reply from the cluster. Such a request may still take effect. If
+//! the client retries, the original request is reused, so the client learns its outcome.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

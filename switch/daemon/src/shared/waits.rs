@@ -27,8 +27,9 @@ use list::{Attempt, News, WaitList};
 pub use list::{Pauses, Shown};
 use vswitch_sys::lock;
 
-/// Maximum number of attempts started at once. `BETWEEN` is the delay before the next batch.
+/// Maximum number of retries started in one batch.
 const AT_ONCE: usize = 64;
+/// Delay between two batches of retries.
 const BETWEEN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -102,12 +103,12 @@ pub struct Waits {
 }
 
 impl Waits {
-    /// Removes a wait that is no longer needed or was completed elsewhere. Returns whether it existed.
+    /// Cancels the retries of an action that is no longer needed or was completed elsewhere. Returns whether any were scheduled.
     pub fn remove(&self, wanted: &Wanted) -> bool {
         lock(&self.list).remove(wanted)
     }
 
-    /// Immediately retries the waits that match `is_it`, because something they may need has just appeared.
+    /// Immediately retries the blocked actions that match `is_it`. Call this when a resource that they may need has appeared.
     pub fn hasten(&self, is_it: impl Fn(&Wanted) -> bool) {
         lock(&self.list).hasten(is_it, Instant::now());
         self.has_changed.notify_one();
@@ -121,7 +122,7 @@ impl Waits {
         lock(&self.list).shown(Instant::now())
     }
 
-    /// Waits until an attempt may be due.
+    /// Sleeps until the next retry may be due.
     async fn next(&self) {
         let next = lock(&self.list).next();
         let due = async {
@@ -205,12 +206,12 @@ impl Daemon {
             Some(News::Over { had_reason: false }) | None => {}
         }
         self.waits.has_changed.notify_one();
-        // Wake the tasks that wait for a container, so that they see whether it is still blocked.
+        // Wake the tasks that are waiting for a container, so that they check whether the container is still blocked.
         self.wake();
     }
 }
 
-/// Runs each due attempt in its own task, for as long as the daemon runs.
+/// Runs each retry in its own task when it is due, for as long as the daemon runs.
 pub async fn keep(daemon: Arc<Daemon>) {
     loop {
         let due = lock(&daemon.waits.list).due(Instant::now(), AT_ONCE);
@@ -218,7 +219,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
         for attempt in due {
             let daemon = Arc::clone(&daemon);
             tokio::spawn(async move {
-                // Use a nested task, so that a panic fails only this attempt and the wait is still retried.
+                // Use a nested task, so that a panic fails only this attempt and the action is still retried.
                 let tried = tokio::spawn((attempt.again)()).await;
                 let result =
                     tried.unwrap_or_else(|error| Err(format!("internal error in vswitchd: {error}")));

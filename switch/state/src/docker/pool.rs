@@ -18,8 +18,8 @@ const ADDRESSES_MAX: usize = super::ENDPOINTS_MAX;
 pub struct AddressPool {
     pub subnet: IpNet,
     pub ip_range: Option<IpNet>,
-    /// Number of requests for the pool that have not been released. It is 0 if the pool was released but its network still
-    /// exists; the pool is then removed with the network.
+    /// Reference count: how often Docker has requested the pool without releasing it. A pool with a count of 0 is kept only until
+    /// its network is removed.
     pub uses: u32,
     pub addresses: BTreeMap<IpAddr, AddressHolder>,
     cursor: Option<IpAddr>,
@@ -47,8 +47,8 @@ impl AddressPool {
         }
     }
 
-    /// Returns the same address for a repeated request. If an endpoint already uses the address, the request must come from a
-    /// different endpoint with the same MAC address, and is rejected.
+    /// Handles a repeated address request by returning the address that was already allocated. Fails if an endpoint is using that
+    /// address, because the request then comes from a second endpoint with the same MAC address.
     fn give_again(
         &self,
         address: IpAddr,
@@ -104,8 +104,8 @@ impl AddressPool {
         free.ok_or(Rejected::AddressesExhausted(rules.range()))
     }
 
-    /// Whether the pool's subnet and addresses are valid. Duplicate interfaces are tolerated, because early versions could store
-    /// them.
+    /// Whether the pool's subnet and addresses are valid. An interface may hold several addresses, because early versions allowed
+    /// that.
     pub(super) fn is_sound(&self) -> bool {
         let within = |ip: &IpAddr| self.subnet.contains(ip);
         self.rules().is_sound()

@@ -47,7 +47,7 @@ impl Left {
     }
 }
 
-/// Collects the changed addresses, only in networks for which this node already had tables.
+/// Collects the IP addresses that were added or removed, in networks that already had a forwarding table on this node.
 pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
     let mut moves = Moves::default();
     let is_here = |vni: &Vni| known.networks.contains_key(vni);

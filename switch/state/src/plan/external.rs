@@ -20,12 +20,13 @@ pub struct External {
     pub interface: String,
     pub mac: MacAddr,
     pub addresses: Vec<IpNet>,
-    /// Whether the network allows outbound traffic. A container uses it for that only if none of its vswitch networks does.
+    /// Whether the network allows outbound traffic. A container sends outbound traffic through this network only if none of its
+    /// vswitch networks allows outbound traffic.
     pub is_way_out: bool,
 }
 
-/// Returns the actions that notify third-party drivers about containers that have exited since `old`. This is for changes that
-/// were not applied to the host when they happened.
+/// Returns the actions that notify third-party drivers about containers that have exited since `old`. Startup recovery uses this
+/// for containers that exited while the daemon was down.
 pub fn ends(old: View<'_>, new: View<'_>) -> Vec<Action> {
     let mut ends = changes(old, new).0;
     ends.extend(releases(old, new));

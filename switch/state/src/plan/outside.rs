@@ -27,7 +27,8 @@ pub struct Surroundings {
     pub vxlan_port: u16,
 }
 
-/// Builds the table for `new`. If `known`, the table built for `old` with the same surroundings, is still correct, it is reused.
+/// Builds the gateway's table of host and cluster addresses for the view `new`. `known` is the table that was built for `old`
+/// with the same surroundings, and is reused if it is still correct.
 pub fn outside(
     old: View<'_>,
     new: View<'_>,

@@ -8,8 +8,8 @@ use super::Action;
 use crate::View;
 use crate::shared::{Lease, Service};
 
-/// Returns two lists of actions: the first unpublishes containers that no longer have ports, and the second publishes changed
-/// ports.
+/// Returns two lists of actions. The first closes the published ports of containers that no longer have any. The second publishes
+/// the ports that changed.
 pub(super) fn changes(
     old: View<'_>,
     new: View<'_>,
@@ -38,7 +38,7 @@ pub(super) fn far_services(view: View<'_>) -> impl Iterator<Item = (&Lease, &Ser
     view.shared.services().filter(move |(lease, _)| lease.node != view.me)
 }
 
-/// Returns the action that opens this node's cluster-wide published ports for a container on another node.
+/// Returns the action that makes this node listen on the cluster-wide published ports of a container on another node.
 fn far_publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     // A node that is not a member has no tunnels.
     view.shared.node(view.me)?;

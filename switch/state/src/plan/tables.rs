@@ -91,7 +91,7 @@ fn has_table(view: View<'_>, network: &Network) -> bool {
     }
 }
 
-/// Returns the networks whose tables may differ between the views, excluding networks in which only a container changed.
+/// Returns the networks whose tables may differ between the two views. A network is omitted if only its containers changed.
 fn changed_networks(old: View<'_>, new: View<'_>, is_first: bool) -> BTreeSet<NetworkId> {
     let mut changed = called_otherwise(old, new);
     changed.extend(new.local.changed_networks(old.local));
@@ -121,8 +121,8 @@ fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkId, BTreeSet
     members
 }
 
-/// Copies the table of a bridge network in which only `containers` changed, and replaces their entries. This is many times
-/// cheaper than rebuilding the table.
+/// Updates a copy of a bridge network's table by replacing the entries of `containers`. Nothing else in the network may have
+/// changed. This is many times cheaper than rebuilding the table.
 fn patch(
     [old, new]: [View<'_>; 2],
     network: &Network,

@@ -45,8 +45,8 @@ impl Shared {
         Ok(SharedApplied::NetworkCreated { network: request.id })
     }
 
-    /// Chooses the subnet for a network that is about to be created: `asked` if given, or otherwise the first free subnet that no
-    /// node uses itself. Whether `asked` is free is checked only when the network is created.
+    /// Chooses the subnet for a new overlay network. This is `asked` if given, and otherwise the first free subnet, preferably
+    /// one that overlaps with no node's own prefixes. A conflict with `asked` is detected only when the network is created.
     pub fn plan_subnet(
         &self,
         asked: Option<IpNet>,
@@ -75,7 +75,7 @@ impl Shared {
         Ok(SharedApplied::NetworkRemoved { network: *id })
     }
 
-    /// Checks that a network can be removed once the node `except` has released its leases and bindings.
+    /// Checks that a network can be removed, ignoring the leases and Docker networks of the node `except`.
     pub fn check_unused(&self, id: &NetworkId, except: Option<NodeId>) -> Result<(), Rejected> {
         let network = self.network(id).ok_or(Rejected::UnknownNetwork(*id))?;
         if network.builtin {

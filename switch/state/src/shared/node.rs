@@ -14,7 +14,8 @@ pub struct Node {
     pub id: NodeId,
     pub info: NodeInfo,
     pub role: Role,
-    /// Intended role. A learner is promoted once it has caught up and the cluster has fewer than the maximum number of voters.
+    /// The role that the node should have. A learner that should be a voter is promoted once it has caught up with the log,
+    /// unless the cluster already has the maximum number of voters.
     pub wanted: Role,
     pub joined_at_ms: u64,
     /// Generation of the CA that signed the node's certificate; see [`Authorities`](super::Authorities).

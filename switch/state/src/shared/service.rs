@@ -13,7 +13,7 @@ use vswitch_proto::id::{EndpointId, NodeId, PortId};
 use super::super::PUBLISHED_MAX;
 use super::{Lease, Rejected, Shared, SharedApplied};
 
-/// Cluster-wide published ports of the container that holds one lease.
+/// The cluster-wide published ports of one container, stored in its address lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     /// Number that identifies the service across the cluster. It is never reused.

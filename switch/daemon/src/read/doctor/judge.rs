@@ -31,7 +31,7 @@ struct Way<'a> {
     to: &'a Tried,
     sent: &'a Sent,
     arrived: Option<&'a Arrived>,
-    /// Received probes that were sent by the kernel's VXLAN device, which the fast path uses.
+    /// Probes that arrived from the sender's kernel VXLAN device, which the fast path uses.
     arrived_by_device: Option<&'a Arrived>,
 }
 
@@ -73,7 +73,7 @@ fn ways_from<'a>(from: &'a Tried, nodes: &'a [Tried]) -> impl Iterator<Item = Wa
     })
 }
 
-/// Returns the faults that must be fixed on this particular host.
+/// Returns the faults whose fix is on the host of `node`.
 fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
     let Some(vtep) = node.underlay.vtep else { return Vec::new() };
     let port = vtep.port();
@@ -117,8 +117,9 @@ fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
     faults
 }
 
-/// Returns the source address of a path's probes if it differs from the tunnel endpoint. This is the address that they arrived
-/// with or, if no probe from the kernel's VXLAN device arrived, the address that the kernel would choose.
+/// Returns the source address of the probes on a path, if it differs from the sender's tunnel endpoint `vtep`. The address is
+/// taken from the received probes. If no probe from the kernel's VXLAN device arrived, the source address that the sender's
+/// kernel would choose is also considered.
 fn other_source(way: &Way<'_>, vtep: IpAddr) -> Option<IpAddr> {
     let arrived = [way.arrived, way.arrived_by_device].into_iter().flatten();
     let other = arrived.map(|arrived| arrived.source).find(|source| *source != vtep);

@@ -18,7 +18,7 @@ use crate::control::reconcile::follow_cluster;
 use crate::host::tunnels::nat_address;
 use crate::shared::random_bytes;
 
-/// Initial interval between probes. While they fail, it doubles up to `PAUSE_MAX`.
+/// Initial interval between underlay probes. The interval doubles after each failure, up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 

@@ -90,7 +90,7 @@ impl<'a> Steps<'a> {
         let way = trace::trace(self.tables, &self.daemon.fdb, frame, ingress, Instant::now());
         self.note("packet", Summary(frame.bytes()).to_string());
         self.note("ingress", self.entrance(ingress, way.decision.entry.as_ref()));
-        // A wire with only one end also has no carrier, but the missing receiver is the real reason.
+        // A wire with only one end has no carrier either, but report that drop as a missing receiver, which is the root cause.
         if let Ingress::Port(port) = ingress
             && way.outcome != Outcome::Dropped(DropReason::NoReceiver)
             && let Some(reason) = self.sender_link(port)
@@ -283,7 +283,8 @@ impl<'a> Steps<'a> {
         closer_look_for_host(host, host_guard(&self.tables.outside), frame)
     }
 
-    /// Records the drop reasons that the forwarding tables cannot predict, such as rate limits and full queues.
+    /// Adds the reasons why the frame may still be dropped at run time, such as rate limits and full queues. The forwarding
+    /// tables cannot predict these drops.
     fn warn(&mut self, way: &trace::Trace<'_>) {
         match way.decision.charge {
             Some(Budget::Storm) => self.may_drop.push(DropReason::StormControl),

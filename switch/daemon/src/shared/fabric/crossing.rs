@@ -169,8 +169,8 @@ impl Fabric {
         let has_changed = self.leaves_bridges.load(Ordering::Relaxed) != leaves_bridges;
         if has_changed || !nat.is_open() || nat.lacks_uplink() {
             let found = netlink::interfaces(&here)?;
-            // Exclude interfaces on which the eBPF programs could not match connections: bridges where the host's own NAT
-            // rewrites addresses, and interfaces with IPv6 packets above 64 KiB, which have an extra header.
+            // Exclude interfaces on which the eBPF programs cannot match packets to connections. On bridges, the host's own NAT
+            // may rewrite addresses. On interfaces that allow packets above 64 KiB, IPv6 packets have an extra header.
             let is_left = |interface: &Interface| {
                 leaves_bridges && interface.is_bridge || interface.gro_bytes > netlink::GSO_BYTES
             };
@@ -182,7 +182,7 @@ impl Fabric {
             nat.choose_uplinks(&chosen.collect::<Vec<_>>());
             found.iter().filter(|found| is_left(found)).try_for_each(|left| fast.leave_uplink(left.index))?;
             self.leaves_bridges.store(leaves_bridges, Ordering::Relaxed);
-            // No connection may use an interface before its filters are known.
+            // Check the interfaces for other programs' tc filters before any connection is offloaded to them.
             self.publish_policy(&nat, !nat.is_open());
         }
         fast.open_crossing(host_end)?;
@@ -209,9 +209,9 @@ pub(super) fn remove(fabric: &NetNs, fast: &mut FastPath) {
     }
 }
 
-/// Removes the eBPF programs of a destroyed fabric from this host's interfaces. They would otherwise keep intercepting packets
-/// for its old connections, even after a new connection reuses the same addresses and ports. `fabric` is the inode number of its
-/// namespace.
+/// Removes the eBPF programs that a destroyed fast path namespace left on this host's interfaces. `fabric` is the inode number of
+/// that namespace. The programs would otherwise intercept the packets of any new connection that reuses an old connection's
+/// addresses and ports.
 pub(super) fn remove_programs_of(fabric: u64) {
     let remove = || {
         let found = netlink::interfaces(&NetNs::current()?)?;

@@ -1,5 +1,5 @@
-//! Manages the files in /run that fabrics are bind-mounted on, one per data directory. A mount inside the data directory would
-//! prevent its removal.
+//! Manages the files in /run on which fast path namespaces (*fabrics*) are bind-mounted. There is one file per data directory. A
+//! mount inside the data directory would prevent the directory's removal.
 //!
 //! Older versions mapped several directories, such as `/srv/a-b` and `/srv/a/b`, to the same file name, and did not mark their
 //! fabrics. A fabric left by such a version belongs to the data directory whose containers have interfaces in it.
@@ -19,7 +19,7 @@ const DIRECTORY: &str = "/run";
 /// Maximum length of the encoded directory path in a file name, in bytes. The kernel limits file names to 255 bytes.
 const NAME_BYTES_MAX: usize = 240;
 
-/// Returns the path of the file that a data directory's fabric is mounted on. It is unique to that directory.
+/// Returns the file on which the fast path namespace of a data directory is bind-mounted. Each directory has its own file.
 pub(super) fn path(data_dir: &Path) -> PathBuf {
     let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into());
     let mut name = Vec::new();
@@ -38,7 +38,7 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
     Path::new(DIRECTORY).join(OsString::from_vec([b"vswitchd", &name[..], b".netns"].concat()))
 }
 
-/// Mounts a fabric on its file. The file underneath the mount stores the namespace's inode number; see [`lost`].
+/// Bind-mounts a fast path namespace on `file`. The file underneath the mount stores the namespace's inode number; see [`lost`].
 pub(super) fn mount(fabric: &NetNs, file: &Path) -> io::Result<()> {
     NetNs::unpin(file)?;
     fs::write(file, fabric.id().inode.to_string())?;
@@ -51,32 +51,33 @@ pub(super) fn lost(file: &Path) -> Option<u64> {
     fs::read_to_string(file).ok()?.parse().ok()
 }
 
-/// Returns the path of another file in /run that is unique to a data directory.
+/// Returns a path in /run with the given extension that is unique to a data directory.
 pub fn file_beside(data_dir: &Path, extension: &str) -> PathBuf {
     path(data_dir).with_extension(extension)
 }
 
-/// Returns the file that older versions used for a data directory. Directories whose paths differ only in dashes and slashes
-/// shared it.
+/// Returns the file on which older versions mounted a data directory's fast path namespace. Directories whose paths differ only
+/// in dashes and slashes had the same file.
 fn shared(data_dir: &Path) -> PathBuf {
     let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into());
     let name = data_dir.to_string_lossy().replace('/', "-");
     Path::new(DIRECTORY).join(format!("vswitchd{name}.netns"))
 }
 
-/// Returns the file that holds an older version's fabric until its data directory is identified.
+/// Returns the file on which an older version's fast path namespace stays mounted until its owner's daemon takes it over.
 fn aside(shared: &Path) -> PathBuf {
     shared.with_extension("netns.earlier")
 }
 
-/// Fabrics left by older versions that may belong to a data directory.
+/// Fast path namespaces that older versions left behind and that may belong to this data directory.
 pub struct Earlier {
     own: PathBuf,
     found: Vec<(PathBuf, NetNs)>,
 }
 
 impl Earlier {
-    /// Looks for older versions' fabrics, unless the data directory already has a fabric of this version.
+    /// Looks for fast path namespaces that older versions left behind. Returns `None` if there are none, or if the data directory
+    /// already has a namespace of this version.
     pub fn find(data_dir: &Path) -> Option<Earlier> {
         let own = path(data_dir);
         let shared = shared(data_dir);
@@ -89,9 +90,9 @@ impl Earlier {
         (!found.is_empty()).then_some(Earlier { own, found })
     }
 
-    /// Moves the fabric that has interfaces of this data directory's containers to the directory's own file, and moves any other
-    /// fabric away from that file. `containers` holds the containers' network namespaces, with `None` for each that cannot be
-    /// opened.
+    /// Mounts the fast path namespace that this daemon's containers are connected to on the data directory's own file. If another
+    /// daemon's namespace is mounted there, it is moved aside. `containers` holds the containers' network namespaces, with `None`
+    /// for each one that cannot be opened.
     pub fn settle(self, containers: &[Option<NetNs>]) -> io::Result<()> {
         let is_joined = |fabric: &NetNs| {
             let mut known = containers.iter().flatten();

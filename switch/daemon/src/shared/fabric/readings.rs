@@ -15,7 +15,8 @@ impl Fabric {
             .unwrap_or_default()
             .into_iter()
             .partition(|reading| reading.link.is_tap);
-        // Ignore host ends that are themselves down: vswitchd did that, for example for `vswitchctl link down`.
+        // Ignore a pair whose end in the fast path namespace is down. vswitchd set that end down itself, for example for
+        // `vswitchctl link down`.
         let without_peer = ends.iter().filter(|end| end.link.up && !end.has_carrier);
         let down: BTreeSet<PortId> = without_peer.filter_map(|end| port_of(&end.link.name)).collect();
         let reading = |tap: &LinkReading| {

@@ -1,4 +1,4 @@
-//! The retry queue itself. It reads no clock: `now` is an argument.
+//! The retry queue's data structure. It reads no clock: the current time is passed as `now`.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -35,7 +35,7 @@ struct Wait<A> {
     pause: Duration,
     /// Time of the next attempt, or `None` while an attempt is running.
     next: Option<Instant>,
-    /// Distinguishes this wait from earlier and later waits for the same action.
+    /// Sequence number that distinguishes this queue entry from earlier and later entries for the same action.
     number: u64,
 }
 
@@ -77,7 +77,7 @@ impl<A> Default for WaitList<A> {
 }
 
 impl<A: Clone> WaitList<A> {
-    /// Adds a wait, or updates the existing wait for the same action. Returns whether the reason is new.
+    /// Adds an action to the retry queue, or updates its existing entry. Returns whether `reason` is new for this action.
     pub fn add(&mut self, wanted: Wanted, reason: &str, pauses: Pauses, again: A, now: Instant) -> bool {
         self.drawn += 1;
         let earlier = self.waits.remove(&wanted);
@@ -97,8 +97,8 @@ impl<A: Clone> WaitList<A> {
         is_new && !reason.is_empty()
     }
 
-    /// Removes a wait that is no longer needed or was completed elsewhere. Returns whether it existed. The result of a running
-    /// attempt is then ignored.
+    /// Removes an action from the retry queue, and returns whether it was queued. The result of a running attempt is then
+    /// ignored.
     pub fn remove(&mut self, wanted: &Wanted) -> bool {
         self.waits.remove(wanted).is_some()
     }
@@ -133,11 +133,11 @@ impl<A: Clone> WaitList<A> {
         is_new.then_some(News::Reason(reason))
     }
 
-    /// Makes the blocked waits that match `is_it` due immediately, since what they need may have appeared.
+    /// Makes the blocked actions that match `is_it` due for an immediate retry.
     pub fn hasten(&mut self, is_it: impl Fn(&Wanted) -> bool, now: Instant) {
         let waits = self.waits.iter_mut().filter(|(wanted, wait)| !wait.reason.is_empty() && is_it(wanted));
         for (_, wait) in waits {
-            // Reset the backoff, since anything else that is missing may appear shortly.
+            // Reset the backoff, since other resources that the action needs may also appear shortly.
             wait.pause = wait.pauses.first;
             wait.next = wait.next.map(|next| next.min(now));
         }
