@@ -77,7 +77,7 @@ fn take_kind(request: &mut docker::CreateNetwork) -> Result<NetworkKind, Error> 
     let is_wire = match request.options.generic.remove(WIRE_OPTION).as_deref() {
         None | Some("off") => false,
         Some("on") => true,
-        Some(other) => return Err(invalid(format!("invalid {WIRE_OPTION} {other:?}: give on or off"))),
+        Some(other) => return Err(invalid(format!("invalid {WIRE_OPTION} {other:?}: give 'on' or 'off'"))),
     };
     match (is_wire, has_addresses) {
         (true, true) => Err(invalid("a wire has no addresses: add --ipam-driver null")),
