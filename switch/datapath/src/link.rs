@@ -16,7 +16,8 @@ pub struct Rates {
 }
 
 impl fmt::Display for Rates {
-    /// Formats as `100mbit`, or as `to 10mbit, from 1mbit` if the directions differ. Empty without a limit.
+    /// Formats the limits as `100mbit`, or as `to 10mbit, from 1mbit` if the directions differ. Writes nothing if there is no
+    /// limit.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.to_container, self.from_container) {
             (None, None) => Ok(()),
@@ -44,8 +45,8 @@ impl LinkSettings {
         self.is_down || self.impairment.is_some() || self.rates != Rates::default()
     }
 
-    /// Returns whether only the frames from the container must pass through a worker. This is false if the link is down or has a
-    /// rate limit toward the container.
+    /// Returns whether the container's outgoing frames must pass through a worker while its incoming frames need not. This is
+    /// false if the link is down or has a rate limit toward the container.
     pub fn is_slow_one_way(&self) -> bool {
         self.is_slow() && !self.is_down && self.rates.to_container.is_none()
     }

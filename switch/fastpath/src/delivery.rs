@@ -42,7 +42,7 @@ const REQUEST: u16 = 0x01;
 const ACKNOWLEDGE: u16 = 0x04;
 const DUMP: u16 = 0x300;
 const CREATE: u16 = 0x400;
-/// RTMGRP_LINK.
+/// RTMGRP_LINK, the rtnetlink multicast group for notifications about interfaces.
 const LINK_GROUP: u32 = 1;
 const HEADER_BYTES: usize = 16;
 
@@ -55,13 +55,13 @@ const DELETE_TABLE: u16 = NFTABLES << 8 | 2;
 const NEW_CHAIN: u16 = NFTABLES << 8 | 3;
 const NEW_RULE: u16 = NFTABLES << 8 | 6;
 const GET_RULE: u16 = NFTABLES << 8 | 7;
-/// NFPROTO_NETDEV.
+/// NFPROTO_NETDEV, the nftables family for chains that are bound to an interface.
 const NETDEV: u8 = 5;
 
 const TABLE: &[u8] = b"vswitch\0";
 const CHAIN: &[u8] = b"relay\0";
 
-/// Maintains the relay and the per-port flags that allow direct delivery.
+/// Maintains the nftables rule that relays frames to containers, and the per-port flags that let frames bypass that rule.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     maps: Arc<Maps>,
@@ -90,8 +90,8 @@ impl Delivery {
         Ok(delivery)
     }
 
-    /// Initializes the flag of a port that is already in the maps. This queries the host end, and the socket filter processes the
-    /// reply like a notification.
+    /// Initializes the flag that allows direct delivery to a port, which must already be in the maps. This queries the port's
+    /// host end over rtnetlink, and the socket filter sets the flag from the reply.
     pub(crate) fn add_port(&self, slot: u32, host_end: u32) -> io::Result<()> {
         self.maps.set_flag(slot, false)?;
         self.send(&message(GET_LINK, REQUEST, &link_header(host_end, 0)))
@@ -122,7 +122,8 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        // Other handles may keep the maps open. If this call fails, the kernel empties the array once they are all closed.
+        // Empty the program array explicitly, because other handles may keep it open. If this fails, the kernel empties the array
+        // when the last handle is closed.
         let _ = self.maps.set_direct(None);
     }
 }

@@ -23,9 +23,11 @@ const REQUEST: u16 = 0x01;
 const ACKNOWLEDGE: u16 = 0x04;
 const CREATE: u16 = 0x400;
 
-/// TC_H_CLSACT, and its ingress (TC_H_MIN_INGRESS) and egress (TC_H_MIN_EGRESS) hooks.
+/// TC_H_CLSACT, the parent ID of the `clsact` qdisc.
 const CLSACT: u32 = 0xffff_fff1;
+/// Parent ID of filters on the ingress hook of `clsact` (TC_H_MIN_INGRESS).
 const INGRESS: u32 = 0xffff_fff2;
+/// Parent ID of filters on the egress hook of `clsact` (TC_H_MIN_EGRESS).
 const EGRESS: u32 = 0xffff_fff3;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 /// ETH_P_ALL, for frames of all protocols.
@@ -43,8 +45,8 @@ impl Place {
     /// The handle and priority to use on an interface that has no other filters.
     pub(crate) const ONLY: Place = Place { handle: 1, priority: 1 };
 
-    /// Returns a place that runs after the filters of other software, so that they can consume frames first. The handle
-    /// distinguishes several daemons on one host.
+    /// Returns a handle and priority that make a filter run after the filters of other software, which can then consume frames
+    /// first. The handle distinguishes several daemons on one host.
     pub(crate) const fn behind_others(handle: u32) -> Place {
         Place { handle, priority: 0xff00 }
     }
@@ -54,7 +56,7 @@ impl Place {
     }
 }
 
-/// Attributes (`TCA_*`).
+/// Types of the netlink attributes of a tc filter (`TCA_*`).
 const KIND: u16 = 1;
 const OPTIONS: u16 = 2;
 const PROGRAM: u16 = 6;
@@ -64,11 +66,11 @@ const PROGRAM_ID: u16 = 11;
 /// TCA_BPF_FLAG_ACT_DIRECT: the program's return value is the action to apply to the frame.
 const DIRECT: u32 = 1;
 
-/// Name of our filters.
+/// Name that identifies the tc filters of vswitchd.
 const NAME: &[u8] = b"vswitch\0";
 
 const HEADER_BYTES: usize = 16;
-/// `struct tcmsg`.
+/// Size of `struct tcmsg`.
 const TC_BYTES: usize = 20;
 
 /// Attaches a program to the ingress hook of an interface, replacing any program at the same `place`.
@@ -133,7 +135,7 @@ pub(crate) fn detach(interface: u32, place: Place) -> io::Result<()> {
 pub fn has_foreign_filter(interface: u32) -> io::Result<bool> {
     let is_foreign = |filter: &Vec<u8>| {
         let attributes = filter.get(TC_BYTES..).unwrap_or_default();
-        // The list has an entry without options for each priority, followed by the filters.
+        // For each priority, the kernel lists one entry without options before the filters. Skip those entries.
         attribute(attributes, OPTIONS).is_some_and(|options| attribute(options, PROGRAM_NAME) != Some(NAME))
     };
     Ok(filters(interface, INGRESS)?.iter().any(is_foreign))

@@ -12,23 +12,27 @@ use vswitch_sys::bpf::{Instruction, Program, ProgramKind, RecordQueue};
 use crate::program::{holding_filter, listener_filter, no_packet_filter, reservation_filter};
 use crate::{LICENSE, Unsupported};
 
-/// Offsets in a queue record, which holds the socket cookie, the packet length, the ingress interface and the packet. In the
-/// record of a segment, the interface is 0 and the packet has no IP header.
+/// Offset of the packet length in a queue record. A record holds the socket cookie, the packet length, the ingress interface and
+/// the packet.
 pub(crate) const LENGTH_AT: usize = 8;
+/// Offset of the ingress interface index in a queue record. The index is 0 for a segment of a NAT connection.
 pub(crate) const INTERFACE_AT: usize = LENGTH_AT + 4;
+/// Offset of the packet in a queue record. A segment of a NAT connection is stored without its IP header.
 pub(crate) const PACKET_AT: usize = INTERFACE_AT + 4;
-/// Maximum size of a queued SYN, and the size of its record.
+/// Maximum size of a queued SYN, including its IP header.
 pub(crate) const PACKET_BYTES_MAX: usize = 100;
+/// Size of the queue record for a SYN.
 pub(crate) const RECORD_BYTES: usize = (PACKET_AT + PACKET_BYTES_MAX).next_multiple_of(8);
 
 /// Value that replaces the interface index for a SYN whose connection cannot use kernel NAT.
 pub const UNSEALED: u32 = u32::MAX;
 
-/// TTL or hop limit that marks a SYN reinjected by a worker, so that the filter does not hold it again. If a client's own SYN
-/// happens to have this value, the client is simply accepted before the container is contacted.
+/// TTL or hop limit that a worker sets when it reinjects a SYN, so that the socket filter does not queue the SYN again. If a
+/// client's own SYN happens to have this value, the client is simply accepted before the container is contacted.
 pub const RELEASED_HOPS: u8 = 199;
 
-/// Size of the queue of held SYNs, enough for a few thousand. When it is full, the listening sockets reply to clients directly.
+/// Size in bytes of the queue of SYNs that wait for a worker, enough for a few thousand. When the queue is full, the listening
+/// sockets reply to clients directly.
 const SYN_QUEUE_BYTES: u32 = 1 << 18;
 
 /// Size of the packet queue, enough for 16 segments of the maximum size. TCP retransmits any segments that do not fit.
@@ -105,7 +109,8 @@ impl FirstPackets {
         &self.of_containers
     }
 
-    /// Returns the next queued packet. The descriptor signals new packets only after this has returned `None`.
+    /// Returns the next queued packet. The queue's file descriptor signals new packets only after this method has returned
+    /// `None`.
     pub fn take(&mut self) -> Option<Received> {
         take(&mut self.queue)
     }
@@ -145,7 +150,8 @@ pub enum Hold {
     LocalAndSealed,
 }
 
-/// One worker's queue of held SYNs, and the filters that fill it. Unlike [`FirstPackets`], it is also used without the fast path.
+/// One worker's queue of client SYNs that are held back from the listening sockets, and the socket filters that fill the queue.
+/// Unlike [`FirstPackets`], it is also used without the fast path.
 #[derive(Debug)]
 pub struct HeldSyns {
     queue: RecordQueue,
@@ -179,7 +185,7 @@ impl HeldSyns {
         }
     }
 
-    /// Returns the next held SYN. The descriptor signals new SYNs only after this has returned `None`.
+    /// Returns the next queued SYN. The queue's file descriptor signals new SYNs only after this method has returned `None`.
     pub fn take(&mut self) -> Option<FirstPacket> {
         loop {
             if let Received::First(syn) = take(&mut self.queue)? {

@@ -28,12 +28,12 @@ pub const REPLIES_MAX: u32 = 16_384;
 /// Maximum number of connections that use kernel NAT. Additional connections are proxied through host sockets.
 pub const TRANSLATIONS_MAX: u32 = 32_768;
 
-/// Slot that holds the counters for this host's VXLAN traffic. It follows the slots of the ports.
+/// Index of this host's VXLAN counters in the counter map. It follows the indexes of the ports.
 pub(crate) const TUNNEL_SLOT: u32 = PORTS_MAX;
 
 pub(crate) const MAPS_COUNT: usize = 9;
 
-/// Names and shapes of the maps. The programs refer to a map by its index in this list.
+/// Name, type and dimensions of each eBPF map. The programs refer to a map by its index in this list.
 pub(crate) const MAPS: [(&str, MapShape); MAPS_COUNT] = [
     // Interface index (host end or TAP) -> slot of its port.
     ("vswitch_links", shape(MapKind::Hash, 4, 4, 2 * PORTS_MAX)),
@@ -54,12 +54,13 @@ pub(crate) const MAPS: [(&str, MapShape); MAPS_COUNT] = [
     ("vswitch_nat", shape(MapKind::SharedArray, 4, NAT_VALUE_BYTES, TRANSLATIONS_MAX)),
 ];
 
-/// Index of the flag that is set if the nftables relay exists. The other flags are indexed by port slot, and are set if the
-/// container's interface is known to have no native XDP program. See [`crate::delivery`].
+/// Index in the flags map of the flag that is set if the nftables relay exists. Each other flag belongs to one port, and is set
+/// if the container's interface is known to have no native XDP program. See [`crate::delivery`].
 pub(crate) const RELAY_FLAG: u32 = PORTS_MAX;
 
-/// Shapes of the maps that are not reused after a restart: the flags, and the program array for direct delivery.
+/// Type and dimensions of the map of delivery flags, which is recreated on every restart.
 pub(crate) const FLAGS: MapShape = shape(MapKind::Array, 4, 4, PORTS_MAX + 1);
+/// Type and dimensions of the program array for direct delivery, which is recreated on every restart.
 pub(crate) const DIRECT: MapShape = shape(MapKind::ProgramArray, 4, 4, 1);
 
 const fn shape(kind: MapKind, key_bytes: u32, value_bytes: u32, entries: u32) -> MapShape {
@@ -100,8 +101,9 @@ pub(crate) fn endpoint_key(network: u32, mac: MacAddr) -> EndpointKey {
     key
 }
 
-/// Returns the map key of the wire end (local or remote) that receives the frames sent by port `from`. The key contains the VNI
-/// and the port number, which is never reused. For frames from another host, `from` is [`FAR_END`](crate::FAR_END).
+/// Returns the map key for finding the receiver of the frames that port `from` sends into a wire. The receiver may be local or
+/// remote. The key contains the VNI and the port number, which is never reused. For frames from another host, `from` is
+/// [`FAR_END`](crate::FAR_END).
 pub(crate) fn wire_key(network: u32, from: PortId) -> EndpointKey {
     let mut key = EndpointKey::default();
     for (word, bytes) in [network, from.0, WIRE_KEY_END].into_iter().zip(key.as_chunks_mut::<4>().0) {
@@ -131,12 +133,12 @@ pub(crate) struct PortValue {
     /// Registered IPv4 address, or 0.0.0.0 if there is none. Any port may send from the unspecified address (RFC 2131 section
     /// 4.1, RFC 4862 section 5.4).
     pub ipv4: [u8; 4],
-    /// VNI of the port's network, even if the port is slow, or 0 if the port is not configured yet. The eBPF programs do not read
-    /// it.
+    /// VNI of the port's network, or 0 if the port is not configured yet. Unlike `network`, it stays set while the port uses the
+    /// slow path. The eBPF programs do not read it.
     pub vni: u32,
     /// Registered IPv6 address, or `::` if there is none.
     pub ipv6: [u8; 16],
-    /// Number of the peer port plus 1 if this port is an end of a wire, otherwise 0.
+    /// The peer's port number plus 1 if this port is an end of a wire, otherwise 0.
     pub wire: u32,
 }
 
@@ -185,8 +187,8 @@ impl PortValue {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(crate) struct TcpEnds {
-    /// Scope of the key. This is the VNI within a network, the container's switch port number for outbound NAT packets, and
-    /// [`from_outside`] for inbound NAT packets.
+    /// Scope in which the addresses are unique. For packets within a network, this is the VNI. For outbound NAT packets, it is
+    /// the container's switch port number. For inbound NAT packets, it is the result of [`from_outside`].
     pub network: u32,
     /// Source and destination port, in network byte order.
     pub ports: [u8; 4],
@@ -288,15 +290,15 @@ pub(crate) struct DirectionValue {
     pub ended: u32,
     /// Sequence number of the last reset, in network byte order.
     pub reset_at: [u8; 4],
-    /// The sequence number that follows the last FIN, which is the number that acknowledges it.
+    /// The sequence number after the last FIN. The other side acknowledges the FIN with this number.
     pub finished_at: u32,
 }
 
 /// Deadlines for one direction of an offloaded UDP flow, in nanoseconds of the kernel's monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DatagramTimes {
-    /// Time at which the next packet is due to take the slow path. When one does, the program sets this to
-    /// [`DatagramTimes::TAKEN`].
+    /// Time after which one packet must take the slow path to keep the conntrack entry alive. The eBPF program then sets this
+    /// field to [`DatagramTimes::TAKEN`].
     pub turn: u64,
     /// Time at which the offload expires, after which all packets take the slow path.
     pub until: u64,
@@ -308,8 +310,9 @@ impl DatagramTimes {
 }
 
 impl DirectionValue {
-    /// Offsets at which the two fields of [`DatagramTimes`] are stored.
+    /// Offset in `DirectionValue` at which a UDP flow stores `DatagramTimes::turn`.
     pub(crate) const TURN: usize = offset_of!(DirectionValue, acknowledged);
+    /// Offset in `DirectionValue` at which a UDP flow stores `DatagramTimes::until`.
     pub(crate) const UNTIL: usize = offset_of!(DirectionValue, reset_at);
 
     pub(crate) fn of_datagrams(packets: u64, bytes: u64, times: DatagramTimes) -> DirectionValue {
@@ -406,8 +409,9 @@ pub(crate) fn tunnel_address(ip: IpAddr) -> [u8; 16] {
     }
 }
 
-/// BPF_F_TUNINFO_IPV6 and BPF_F_DONT_FRAGMENT: tunnel endpoints do not fragment (RFC 7348 section 4.3).
+/// BPF_F_TUNINFO_IPV6: the tunnel key holds an IPv6 address.
 const IPV6: u32 = 1;
+/// BPF_F_DONT_FRAGMENT, which is set because tunnel endpoints must not fragment VXLAN packets (RFC 7348 section 4.3).
 const DONT_FRAGMENT: u32 = 4;
 
 /// Returns the `BPF_F_*` flags for sending VXLAN packets.
@@ -481,7 +485,7 @@ impl RemoteValue {
     }
 }
 
-/// Instructions for sending a probe through the VXLAN device. They are stored in the probe's frame at the offset
+/// The destination and flow hash for sending a probe through the VXLAN device. They are stored in the probe's frame at the offset
 /// [`WAY_AT`](vswitch_datapath::frame::probe::WAY_AT).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]

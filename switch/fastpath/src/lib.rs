@@ -80,11 +80,12 @@ pub use layout::{Counts, PORTS_MAX, REMOTE_ENDPOINTS_MAX, REPLIES_MAX, TRANSLATI
 pub use program::CROSSING;
 pub use replies::DivertedReplies;
 
-/// Index of the loopback interface in every network namespace. In the fabric, this interface carries the relay (see
-/// `delivery.rs`) and the program through which the next daemon finds the maps.
+/// Index of the loopback interface in every network namespace. In the fabric, the nftables relay (see `delivery.rs`) is attached
+/// to this interface. So is an eBPF program that lets the next daemon find the maps.
 const LOOPBACK: u32 = 1;
 
-/// License declared for the eBPF programs. Some BPF helpers require a GPL-compatible license, which the project's MIT license is.
+/// License declared for the eBPF programs. Some BPF helpers require a GPL-compatible license, and the project's MIT license
+/// qualifies.
 const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
 
 /// Indexes of a port's two interfaces in the fabric.
@@ -112,12 +113,13 @@ pub struct PortEntry {
 /// Placeholder port number for the end of a wire that is on another host. No real port has this number.
 pub const FAR_END: PortId = PortId(u32::MAX - 1);
 
-/// Value of `host_guard` for a slow port whose NAT connections stay open. Replies from external hosts are still offloaded, but
-/// frames from other containers take the slow path.
+/// Value of `host_guard` for a port that uses the slow path but keeps its kernel NAT connections. Replies from external hosts are
+/// still offloaded, but frames from other containers take the slow path.
 pub const ONLY_ANSWERS: u16 = u16::MAX;
 
-/// Returns the highest TCP or UDP port that vswitchd uses, divided by 256, plus 1. Frames to a lower block of 256 ports on the
-/// host take the slow path, so that a worker can drop those addressed to vswitchd.
+/// Returns the `host_guard` value for the host's own switch port: the highest TCP or UDP port of vswitchd, divided by 256, plus
+/// 1. Frames to a destination port below `host_guard * 256` take the slow path, so that a worker can drop those addressed to
+/// vswitchd.
 pub fn host_guard(outside: &Outside) -> u16 {
     let own = outside.own_ports.iter().copied().chain([outside.vxlan_port, vxlan::PORT]);
     own.max().unwrap_or_default() / 256 + 1
@@ -201,16 +203,17 @@ pub struct FastPath {
     from_switch: Program,
     delivery: Delivery,
     ports: BTreeMap<PortId, AttachedPort>,
-    /// Copy of the map from the key of a local endpoint to the slot of its port.
+    /// Userspace copy of the eBPF map of local endpoints, which gives each endpoint's index in the port array.
     endpoints: HashMap<EndpointKey, u32>,
-    /// Copy of the map of endpoints on other hosts.
+    /// Userspace copy of the eBPF map of endpoints on other hosts.
     remote: HashMap<EndpointKey, Vec<u8>>,
     /// Accumulated counters of the ports that were removed.
     removed: Counts,
     nat: Nat,
     /// See [`FastPath::knows_left_connections`].
     knows_left_connections: bool,
-    /// Programs that will replace those of the previous daemon, by interface index. `None` once the maps are complete.
+    /// The eBPF programs to attach once the new maps are filled, by interface index. They replace the previous daemon's programs.
+    /// `None` if no such takeover is in progress.
     postponed: Option<BTreeMap<u32, Postponed>>,
     /// Result of loading the variant of `from_container` that includes NAT.
     translates: Result<(), Arc<LoadError>>,
@@ -219,8 +222,8 @@ pub struct FastPath {
     crossing: Option<Crossing>,
 }
 
-/// A program to attach once the takeover from the previous daemon is finished. Each variant names the source of the program's
-/// frames.
+/// An eBPF program to attach once the takeover from the previous daemon is finished. The variants stand for `from_container`,
+/// `from_switch` and `from_tunnel`.
 #[derive(Debug)]
 enum Postponed {
     Container,
@@ -343,8 +346,8 @@ impl FastPath {
         Ok(fast)
     }
 
-    /// Completes a map update that the previous daemon was making when it exited. Otherwise a port could receive frames meant for
-    /// the previous owner of its slot.
+    /// Completes any map update that was interrupted when the previous daemon exited. Otherwise a port could receive frames meant
+    /// for a removed port that had the same index in the port array.
     fn complete_changes(&self) -> io::Result<()> {
         let found = self.maps.read_endpoints()?;
         let is_outdated = |(key, slot): &(&EndpointKey, &u32)| self.endpoints.get(*key) != Some(*slot);
@@ -480,8 +483,8 @@ impl FastPath {
         self.nat.clone()
     }
 
-    /// Returns whether the NAT maps of the previous daemon were reused. If not, its programs must be removed from the host's
-    /// interfaces with [`FastPath::close_crossing`], because they would keep translating inbound packets.
+    /// Returns whether the NAT maps of the previous daemon were reused. If not, that daemon's eBPF programs would keep
+    /// translating inbound packets, and must be detached from the host's interfaces with [`FastPath::close_crossing`].
     pub fn knows_left_connections(&self) -> bool {
         self.knows_left_connections
     }
@@ -543,8 +546,8 @@ impl FastPath {
         })
     }
 
-    /// Detaches the NAT program from a host interface. The interface stays unused until [`Nat::choose_uplinks`] selects it again.
-    /// Idempotent.
+    /// Detaches the NAT program from a host interface. Kernel NAT does not use the interface until [`Nat::choose_uplinks`]
+    /// selects it again. Idempotent.
     pub fn leave_uplink(&self, interface: u32) -> io::Result<()> {
         remove_uplink_program(interface, self.fabric.id().inode)
     }
@@ -673,8 +676,8 @@ impl FastPath {
         is_used.iter().position(|used| !used).map(|slot| slot as u32).ok_or(FastPathError::Full)
     }
 
-    /// Returns the slot of the port that receives fast path frames for a key, or `None` if that port is slow or several ports
-    /// share the key.
+    /// Returns the port array index of the port that an endpoint key refers to. Returns `None` if that port uses the slow path or
+    /// several ports share the key.
     fn owner(&self, key: EndpointKey) -> Option<u32> {
         let mut owners = self.ports.values().filter(|port| port.key() == Some(key));
         owners.next().filter(|port| port.is_fast() && owners.next().is_none()).map(|port| port.slot)
@@ -694,7 +697,8 @@ impl FastPath {
             let loses_answers =
                 old.host_guard == ONLY_ANSWERS && new.host_guard != ONLY_ANSWERS && !port.is_fast();
             if before.is_fast() || loses_answers {
-                // The port's NAT connections may continue during the change. The larger guard value is the stricter one.
+                // The port's NAT connections may continue during the change. Until it is complete, use the larger `host_guard`,
+                // which is stricter.
                 let host_guard = if loses_answers { 0 } else { old.host_guard.max(new.host_guard) };
                 self.maps.write_port(PortValue { network: 0, host_guard, ..old })?;
                 must_wait = true;
@@ -713,8 +717,8 @@ impl FastPath {
         }
         for (id, _) in changes {
             let Some(value) = self.ports.get(id).map(|port| port.value(*id)) else { continue };
-            // A program may see the first write half done, so that write keeps the port slow. The second write changes only one
-            // word.
+            // An eBPF program may see a partly written entry. So first write the entry with `network` set to 0, which keeps the
+            // port on the slow path. Then set `network`, which is a single word.
             self.maps.write_port(PortValue { network: 0, ..value })?;
             self.maps.write_port(value)?;
         }
@@ -734,8 +738,8 @@ impl FastPath {
     }
 }
 
-/// Returns the list of postponed programs if attaching to this interface must wait. That is the case during a takeover, if the
-/// interface still has an old program that can forward in the meantime.
+/// Returns the list of postponed programs if a new program must not be attached to this interface yet. This applies during a
+/// takeover, while the previous daemon's program still forwards the interface's frames.
 fn to_postpone(
     postponed: &mut Option<BTreeMap<u32, Postponed>>,
     interface: u32,

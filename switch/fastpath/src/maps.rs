@@ -98,7 +98,8 @@ impl Maps {
         [links, macs, ports, counts, remote, replies, diverted, flows, nat, flags, direct]
     }
 
-    /// Writes a delivery flag. `index` is the slot of a port, or [`layout::RELAY_FLAG`].
+    /// Sets or clears a flag that controls how frames are delivered to containers. `index` is a port's index in the port array,
+    /// or [`layout::RELAY_FLAG`].
     pub(crate) fn set_flag(&self, index: u32, is_set: bool) -> io::Result<()> {
         self.flags.update(&index.to_ne_bytes(), &u32::from(is_set).to_ne_bytes())
     }
@@ -209,7 +210,8 @@ impl Maps {
         NatValue::from_bytes(&bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Writes the number of diverted connections. If it is 0, the programs skip the lookup.
+    /// Writes the number of connections whose replies are diverted to workers. While it is 0, the eBPF programs do not look for
+    /// such replies.
     pub(crate) fn set_diverted(&self, connections: u32) -> io::Result<()> {
         self.diverted.update(&[0; 4], &connections.to_ne_bytes())
     }

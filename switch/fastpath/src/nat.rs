@@ -57,8 +57,9 @@ pub struct Connection {
 const PUBLISHED: u32 = 1;
 const UDP: u32 = 2;
 
-/// Byte ranges of a [`NatValue`]: the settings that only workers write, and the recorded state of the inbound direction.
+/// Byte range of the settings in a [`NatValue`], which only workers write.
 const SETTINGS: Range<usize> = offset_of!(NatValue, host_end)..offset_of!(NatValue, sent);
+/// Byte range of the inbound direction's counters and TCP state in a `NatValue`.
 const RECEIVED: Range<usize> = offset_of!(NatValue, received)..size_of::<NatValue>();
 
 /// Flags in [`DirectionValue::ended`].
@@ -81,7 +82,8 @@ pub struct Sent {
     pub finished_at: Option<u32>,
     /// Sequence number of the last reset.
     pub reset_at: Option<u32>,
-    /// For UDP, whether the periodic packet has taken the slow path and the worker has not scheduled the next one yet.
+    /// For a UDP flow, whether a packet has taken the slow path to keep the conntrack entry alive, and the worker has not yet
+    /// scheduled the next such packet.
     pub has_taken_turn: bool,
 }
 
@@ -113,17 +115,17 @@ pub struct Nat(Arc<Shared>);
 struct Shared {
     maps: Arc<Maps>,
     slots: Mutex<Slots>,
-    /// Marks the slots that were removed but that programs may still be reading. The flags are lock-free because an idle-priority
-    /// thread sets them.
+    /// One flag per NAT table slot, set if the slot's connection was removed but eBPF programs may still be reading it. The flags
+    /// are atomics, because an idle-priority thread sets them and must not hold a lock.
     removed: Box<[AtomicBool]>,
     datagrams: Mutex<Datagrams>,
     /// Number of times that all UDP offloads were canceled. It changes only while `datagrams` is locked.
     epoch: AtomicU64,
     /// Interface index of the host end of each port that may use kernel NAT.
     host_ends: Mutex<HashMap<PortId, u32>>,
-    /// Slow ports whose existing connections are kept.
+    /// Ports that keep their existing NAT connections while they use the slow path.
     kept: Mutex<HashSet<PortId>>,
-    /// State of the host interfaces that NAT connections use or have requested.
+    /// Kernel NAT status of each host interface that a connection uses or needs, by interface index.
     uplinks: Mutex<BTreeMap<u32, Uplink>>,
     /// Whether the NAT programs are attached to the veth pair between the fabric and the host.
     is_open: AtomicBool,
@@ -137,7 +139,7 @@ struct Slots {
     left: BTreeMap<PortId, Vec<(u32, Connection)>>,
 }
 
-/// The state of a host interface with respect to kernel NAT, which needs a program on the interface to translate replies.
+/// Whether kernel NAT can use a host interface. The interface needs an eBPF program that translates inbound packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Uplink {
     /// A connection needs the interface, but its suitability has not been checked yet.
@@ -145,8 +147,8 @@ pub enum Uplink {
     /// The interface is suitable, and the program will be attached soon.
     Awaited,
     Ready,
-    /// NAT connections cannot use the interface. Either it is not an Ethernet interface (a VPN, for example), or the program
-    /// would not see its frames unmodified, or the program cannot be attached.
+    /// Kernel NAT cannot use the interface. The possible reasons are that it is not an Ethernet interface (a VPN, for example),
+    /// that the eBPF program would not see its original frames, or that attaching the program failed.
     Unfit,
 }
 
@@ -156,7 +158,7 @@ pub struct HostInterface {
     pub index: u32,
     /// Whether the interface is suitable for kernel NAT.
     pub is_fit: bool,
-    /// Whether a default route uses the interface, so that its program is attached in advance.
+    /// Whether a default route uses the interface. If so, the NAT program is attached before any connection needs it.
     pub is_usual: bool,
 }
 
@@ -170,8 +172,8 @@ pub struct Translation {
     is_stopped: bool,
 }
 
-/// A connection whose translation has been disabled. Its flow keys stay reserved until this value is dropped, which takes two
-/// system calls.
+/// A NAT connection whose packets are not translated anymore. Its flow keys stay in the eBPF map until this value is dropped.
+/// Removing them takes two system calls.
 #[derive(Debug)]
 pub struct Disabled(Translation);
 
@@ -296,8 +298,9 @@ impl Nat {
         lock(&self.0.kept).contains(&port) || self.admits(port)
     }
 
-    /// Sets whether a port keeps its NAT connections while it is slow, because its link is down or it has [`ONLY_ANSWERS`]. Set
-    /// this before the port becomes slow, and clear it after the port is fast again.
+    /// Sets whether a port keeps its NAT connections while it uses the slow path. This is meant for ports whose link is down and
+    /// ports with [`ONLY_ANSWERS`]. Set it before the port moves to the slow path, and clear it after the port is back on the
+    /// fast path.
     ///
     /// [`ONLY_ANSWERS`]: crate::ONLY_ANSWERS
     pub fn set_kept(&self, port: PortId, is_kept: bool) {
@@ -309,7 +312,7 @@ impl Nat {
         }
     }
 
-    /// Returns the NAT state of a host interface. An unknown interface is registered, so that it is checked soon.
+    /// Returns whether kernel NAT can use a host interface. An unknown interface is queued for a suitability check.
     pub fn uplink(&self, interface: u32) -> Uplink {
         *lock(&self.0.uplinks).entry(interface).or_insert(Uplink::Asked)
     }
@@ -319,12 +322,12 @@ impl Nat {
         lock(&self.0.uplinks).values().any(|uplink| matches!(uplink, Uplink::Asked | Uplink::Awaited))
     }
 
-    /// Records which host interfaces are suitable for kernel NAT. Schedules the program for those that were requested or that
-    /// most connections will use. `found` must list all interfaces of the host.
+    /// Records which host interfaces are suitable for kernel NAT. A suitable interface is marked to receive the NAT program if a
+    /// connection needs it or a default route uses it. `found` must list all interfaces of the host.
     pub fn choose_uplinks(&self, found: &[HostInterface]) {
         let mut uplinks = lock(&self.0.uplinks);
         let is_there = |index: u32| found.iter().any(|interface| interface.index == index);
-        // If an interface appeared after `found` was listed, the next connection requests it again.
+        // This may also remove an interface that is newer than `found`. The next connection through that interface adds it again.
         uplinks.retain(|index, _| is_there(*index));
         for HostInterface { index, is_fit, is_usual } in found.iter().copied() {
             let uplink = match uplinks.get(&index).copied() {
@@ -348,7 +351,8 @@ impl Nat {
         lock(&self.0.uplinks).insert(interface, uplink);
     }
 
-    /// Records that attaching the program to an interface failed. If the interface had the program before, one retry is allowed.
+    /// Records that attaching the NAT program to an interface failed. If the program was attached there before, one retry is
+    /// allowed.
     pub(crate) fn miss_uplink(&self, interface: u32) {
         let had_program = self.uplink(interface) == Uplink::Ready;
         self.set_uplink(interface, if had_program { Uplink::Awaited } else { Uplink::Unfit });
@@ -453,7 +457,7 @@ impl Translation {
         self.slot
     }
 
-    /// Returns the state recorded for the container's packets and for the remote peer's packets, in that order.
+    /// Returns the counters and TCP state for each direction: first the container's packets, then the remote peer's.
     pub fn sent(&self) -> io::Result<[Sent; 2]> {
         let value = self.nat.0.maps.read_nat(self.slot)?;
         let read = if self.connection.is_udp { Sent::of_datagrams } else { Sent::from };
@@ -486,8 +490,8 @@ impl Translation {
         maps.write_nat_part(self.slot, NatValue { kind, ..value }, SETTINGS)
     }
 
-    /// Overwrites the state recorded for the remote peer's packets. Call this after handling a packet that the programs did not
-    /// translate.
+    /// Overwrites the counters and TCP state of the remote peer's packets. Call this after handling a packet that the eBPF
+    /// programs did not translate.
     pub fn set_received(&self, sent: Sent) -> io::Result<()> {
         let received = DirectionValue {
             packets: sent.packets,
@@ -507,8 +511,8 @@ impl Translation {
         self.nat.0.maps.read_nat(self.slot).is_ok_and(|value| value.received.ended & SEEN != 0)
     }
 
-    /// Resets the recorded state because a new connection reuses the same addresses and ports. Concurrent counter updates by the
-    /// programs may be lost.
+    /// Resets the counters and TCP state when a new connection reuses the same addresses and ports. Concurrent counter updates by
+    /// the eBPF programs may be lost.
     pub fn restart(&self) -> io::Result<()> {
         let maps = &self.nat.0.maps;
         let (sent, received) = Default::default();
@@ -520,7 +524,7 @@ impl Translation {
     /// # Errors
     /// Fails if the kernel rejects the map update.
     pub fn stop(&mut self) -> io::Result<()> {
-        // If it is already stopped, its flow keys may belong to another connection.
+        // If translation was already stopped, the flow keys may belong to another connection and must not be removed.
         if std::mem::replace(&mut self.is_stopped, true) {
             return Ok(());
         }
@@ -545,8 +549,8 @@ impl Translation {
         stopped
     }
 
-    /// Stops translating the connection without a system call, by writing flow keys that match no packet to its slot. The thread
-    /// that drops the result completes the removal.
+    /// Stops translating the connection without a system call, by overwriting its entry with flow keys that match no packet.
+    /// Dropping the returned value removes the entry.
     ///
     /// # Errors
     /// Fails if the map cannot be accessed. The entry is then removed immediately.

@@ -88,7 +88,7 @@ pub(crate) enum Check {
     Uplink,
     /// A worker has recently renewed the offload of the UDP flow.
     Lease,
-    /// The UDP packet is not the one that must periodically take the slow path to keep the conntrack entry alive.
+    /// The UDP flow is not due to send its periodic packet through the slow path, which keeps the conntrack entry alive.
     Turn,
     /// An inbound packet is addressed to the host interface that received it (`PACKET_HOST`).
     PacketType,
@@ -163,7 +163,7 @@ enum Label {
     Known,
     /// The output interface has been chosen.
     Send,
-    /// `R2` holds the frame's number of VXLAN packets. Wires use a separate copy of this code.
+    /// `R2` holds the number of VXLAN packets that the frame produces. Wires use a separate copy of this code.
     Counted {
         is_wire: bool,
     },
@@ -192,7 +192,7 @@ enum Label {
     Delivery(delivery::DeliveryLabel),
     /// The frame comes from an interface that belongs to no port.
     NoSender,
-    /// The port may use its NAT connections.
+    /// The sending port is allowed to use its kernel NAT connections.
     GoesOn,
     /// An inbound packet is not translated, and is left to the host.
     NotOurs,
@@ -316,13 +316,13 @@ const SEGMENT_BYTES_MIN: i32 = 96;
 /// the jumbo payload length (RFC 2675). The kernel adds this header to GSO frames, but not to their segments.
 const JUMBO: i32 = i32::from_ne_bytes([6, 0, 0xc2, 4]);
 
-/// TC_ACT_OK.
+/// TC_ACT_OK: the frame continues into the network stack.
 const PASS: i32 = 0;
-/// TC_ACT_SHOT.
+/// TC_ACT_SHOT: the frame is dropped.
 const SHOT: i32 = 2;
 /// PACKET_HOST: the frame is addressed to the interface that receives it.
 const FOR_THIS_HOST: i32 = 0;
-/// BPF_MTU_CHK_SEGS.
+/// BPF_MTU_CHK_SEGS: `bpf_check_mtu` checks each segment of a GSO frame.
 const EACH_SEGMENT: i32 = 1;
 
 /// Registers that keep their meaning throughout a program.
@@ -369,7 +369,7 @@ impl Program {
         self.code.jump_if(R0, Equal, 0, otherwise);
     }
 
-    /// Sets the register `port` to the entry of the port whose slot number `R0` points to.
+    /// Points the register `port` to a port's map entry. `R0` must point to the port's index in the port array.
     fn port_of_slot(&mut self, port: Register, otherwise: Label) {
         self.code.load(U32, R1, R0, 0);
         self.code.store(U32, R10, KEY, R1);
@@ -419,8 +419,8 @@ impl Program {
         self.port_of_slot(RECEIVER, Slow);
     }
 
-    /// Sends a frame to the slow path unless its headers show that `SENDER` may send it. `is_of_port` is true for frames from a
-    /// local port, which may be larger than 64 KiB.
+    /// Checks the frame's headers, and sends the frame to the slow path unless `SENDER` is clearly allowed to send it.
+    /// `is_of_port` is true for frames from a local port, which may be larger than 64 KiB.
     fn check_packet(&mut self, is_of_port: bool) {
         self.code.load(U16, R1, FRAME, frame::ETHERTYPE);
         self.code.jump_if(R1, NotEqual, wire(0x0800), Ipv6);
@@ -441,7 +441,8 @@ impl Program {
         self.slow_unless_same(Check::SourceIp, U32, frame::IPV4_SOURCE, port!(ipv4));
         self.code.load(U8, R1, FRAME, frame::IPV4_PROTOCOL);
         self.code.jump_if(R1, NotEqual, UDP, Fits);
-        // In a later fragment these bytes are payload. A false match only sends the fragment to a worker.
+        // In a fragment other than the first, these bytes are payload instead of a port. A false match only sends the fragment to
+        // a worker.
         self.code.load(U16, R1, FRAME, frame::IPV4_DESTINATION_PORT);
         self.slow_if(Check::Dhcp, R1, Equal, wire(68));
         self.code.jump(Fits);
@@ -526,8 +527,8 @@ impl Program {
         self.slow_if(Check::Segments, R0, NotEqual, 0);
     }
 
-    /// If `RECEIVER` is the host's own switch port, sends the frame to the slow path unless the host is certainly allowed to
-    /// receive it.
+    /// Checks a frame that is addressed to the host's own switch port. Sends it to the slow path unless the host is clearly
+    /// allowed to receive it. Frames to other ports fall through.
     fn check_host(&mut self) {
         const CHECK: Check = Check::Host;
         self.code.load(U16, R3, RECEIVER, port!(host_guard));
@@ -596,10 +597,10 @@ impl Program {
     fn pass_wire(&mut self) {
         self.read_frame(frame::ETHERNET_BYTES, Slow);
         self.code.load(U32, R1, CONTEXT, context::GSO_SIZE);
-        // A frame without GSO has the size 0, which wraps around to the largest unsigned number.
+        // A frame without GSO has a segment size of 0. Subtracting 1 turns that into the largest unsigned number.
         self.code.add(R1, -1);
         self.slow_if(Check::SegmentCount, R1, Less, SEGMENT_BYTES_MIN - 1);
-        // For a slow port, `network` is 0, so both lookups fail.
+        // If the port must use the slow path, its `network` is 0, so neither the local nor the remote lookup finds the other end.
         self.code.load(U32, R1, SENDER, port!(network));
         self.code.load(U32, R2, SENDER, port!(port));
         self.write_wire_key();

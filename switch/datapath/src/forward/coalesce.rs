@@ -65,7 +65,7 @@ const TCP_URG: u8 = 0x20;
 #[derive(Debug, Clone, Copy)]
 pub enum Inner<'a> {
     Tcp(TunneledSegment<'a>),
-    /// A frame that might belong to any TCP flow. All groups must be written before it.
+    /// A frame that cannot be parsed and might belong to any TCP flow. All open groups must be written out before this frame.
     Opaque,
     Other,
 }
@@ -148,7 +148,7 @@ impl TunneledSegment<'_> {
         self.headers.len()
     }
 
-    /// Returns whether the segment can start a group, which requires that it is mergeable and has neither FIN nor PSH.
+    /// Returns whether the segment can start a group. It must be mergeable and have neither FIN nor PSH set.
     pub fn begins_group(&self) -> bool {
         self.is_mergeable() && !self.ends_group()
     }
@@ -205,7 +205,7 @@ pub enum Fit {
     Added,
     /// The segment completed the group with this index, which must now be written.
     Completed(usize),
-    /// The segment belongs to the flow of the group with this index, but cannot be merged. The group must be written first.
+    /// The segment cannot be merged into its flow's open group, which has this index. That group must be written out first.
     Breaks(usize),
     /// No group is open for the segment's flow.
     New,
@@ -332,7 +332,7 @@ impl Group {
         let ports = self.transport_at;
         self.is_ipv6 == segment.is_ipv6
             && self.network_at == segment.network_at
-            // The VLAN tags must match, if there are any.
+            // Any VLAN tags must match too.
             && headers[TYPE_AT..self.network_at] == segment.headers[TYPE_AT..self.network_at]
             && headers[ports..ports + 4] == segment.headers[ports..ports + 4]
             && headers[addresses..ports] == segment.headers[addresses..ports]

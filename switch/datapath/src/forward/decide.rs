@@ -26,9 +26,10 @@ pub struct Decision<'t> {
     pub learn: Option<MacAddr>,
     /// The rate limit that the frame is charged to, if any.
     pub charge: Option<Budget>,
-    /// Whether the frame belongs to a flow between a local container and a client that connected through another node.
+    /// Whether the frame belongs to a flow between a local container and a client that connected to a published port on another
+    /// node.
     pub is_carried: bool,
-    /// The port rewrite to apply to a frame of such a flow before delivery. It is set when the decision is recorded.
+    /// How to rewrite the client's port before delivery, if `is_carried` is true. `Forwarder::record` sets this field.
     pub rewrite: Option<flow::PortRewrite>,
 }
 
@@ -91,7 +92,8 @@ pub fn decide<'t>(
         }
     };
     let verdict = find_receiver(tables, fdb, frame, &entry, now);
-    // A frame for the gateway enters a tunnel only if it is a reply to a client of another node.
+    // A frame addressed to the gateway is sent into a tunnel only if it is a reply to a client that connected through another
+    // node.
     let is_carried = matches!(verdict, Verdict::Tunnel(_)) && is_for_gateway(entry.network, frame);
     let charge = match verdict {
         Verdict::Port(_) | Verdict::Tunnel(_) | Verdict::Uplink | Verdict::Drop(_) => None,
@@ -102,7 +104,8 @@ pub fn decide<'t>(
     Decision { entry: Some(entry), verdict, learn, charge, is_carried, rewrite: None }
 }
 
-/// Decides on a frame that another node's gateway relays from one of its clients to a local container.
+/// Returns the decision for a client's packet that another node's gateway relays to a local container, or `None` for any other
+/// frame.
 #[cold]
 fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Option<Decision<'t>> {
     let Side::Tunnel(vtep) = entry.side else { return None };
@@ -116,8 +119,8 @@ fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Op
     is_carried.then_some(Decision { is_carried: matches!(verdict, Verdict::Port(_)), ..decision })
 }
 
-/// Returns whether the host is routing a foreign packet into a network without addresses. In other networks, [`guard`] checks
-/// this.
+/// Returns whether the host is routing another machine's packet into a network that has no IP addresses. In networks with IP
+/// addresses, [`guard`] checks this instead.
 #[inline]
 fn is_forwarded(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
     let network = entry.network;
@@ -183,7 +186,8 @@ fn find_receiver(
         return answer(frame, entry).unwrap_or_else(|| flood(tables, frame, entry));
     }
     let location = network.location(destination).or_else(|| {
-        // A frame addressed to its own source belongs to its ingress, even if that address is not learned yet.
+        // If the destination MAC address equals the source, the destination is at the ingress, even if the address is not learned
+        // yet.
         let is_own = destination == frame.ethernet().source();
         if is_own { Some(entry.location()) } else { fdb.look_up(entry.vni, destination, now) }
     });
@@ -202,8 +206,8 @@ fn find_receiver(
     }
 }
 
-/// Returns the verdict for a container's frame in an isolated network, if it is not addressed to the gateway's MAC address. Only
-/// the gateway and the host itself can receive such a frame.
+/// Returns the verdict for a frame that a container in an isolated network sends to any MAC address other than the gateway's.
+/// Only the gateway and the host itself can receive such a frame.
 fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdict {
     let network = entry.network;
     let destination = frame.ethernet().destination();
@@ -238,8 +242,8 @@ fn give(tables: &Tables, network: &Network, frame: &Frame<'_>, to: PortId) -> Ve
     Verdict::Port(to)
 }
 
-/// Returns the verdict for a packet that leaves an overlay network. A reply to a client of another node goes to that node, and
-/// all other packets go to this host's NAT gateway.
+/// Returns the verdict for a packet that leaves an overlay network. A reply to a client that connected through another node goes
+/// back to that node. Other packets from local containers go to this host's NAT gateway.
 fn leave(
     tables: &Tables,
     overlay: &Overlay,
@@ -272,14 +276,13 @@ fn answer(frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Option<Verdict> {
     neighbor::owner(network, target, frame.ethernet().source()).map(Verdict::Neighbor)
 }
 
-/// Returns `verdict` for a frame from a local port. A frame from a tunnel is dropped, because the sender's own host provides the
-/// same gateway.
+/// Returns `verdict` if the frame came from a local port, or a drop if it came from a tunnel. Each host runs the gateway for its
+/// own containers only.
 fn for_switch(verdict: Verdict, entry: &EntryPoint<'_>) -> Verdict {
     if entry.port().is_some() { verdict } else { Verdict::Drop(DropReason::GatewayUnhandled) }
 }
 
-/// Returns whether the frame may pass to or from a tunnel endpoint. A VLAN-tagged frame may pass only if the endpoint supports
-/// tags.
+/// Returns whether the frame may be exchanged with a tunnel endpoint. VLAN-tagged frames require an endpoint that supports tags.
 fn may_cross(tables: &Tables, network: &Network, frame: &Frame<'_>, vtep: IpAddr) -> bool {
     !frame.is_tagged() || network.overlay.as_ref().is_some_and(|overlay| tables.takes_tags(overlay, vtep))
 }
@@ -297,9 +300,9 @@ fn flood(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdict 
     }
 }
 
-/// Returns whether a frame to a link-local address is forwarded as an exception. This applies to spanning tree frames in a
-/// network without addresses. Its members may be bridges, which can detect loops only if this switch passes their BPDUs on, as a
-/// Linux bridge without STP does.
+/// Returns whether a frame to a link-local MAC address is forwarded instead of dropped. Only spanning tree frames (BPDUs) in a
+/// network without IP addresses are forwarded, as on a Linux bridge without STP. The network's members may be bridges, which need
+/// BPDUs to detect loops.
 fn passes_bridge(network: &Network, destination: MacAddr) -> bool {
     network.kind == NetworkKind::Unaddressed && destination == SPANNING_TREE
 }

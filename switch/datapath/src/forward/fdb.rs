@@ -112,14 +112,15 @@ pub struct Fdb {
     config: FdbConfig,
     /// [`FdbConfig::age`] in nanoseconds.
     age: u64,
-    /// The first time passed to the database. Entry timestamps are relative to it.
+    /// The reference time for entry timestamps. It is the first `Instant` that a caller passes in.
     origin: OnceLock<Instant>,
     entries: Slots<Counts>,
     vteps: Vteps,
-    /// Per location, whether the last new address was refused. Several locations share a flag, so a location may miss a chance to
-    /// learn while another thread holds the lock.
+    /// Flags that mark the ports and tunnel endpoints whose last new address was refused. While a flag is set, learning there
+    /// does not wait for the lock. Several locations share each flag, so a location that is not full may occasionally skip
+    /// learning.
     full: [AtomicBool; FULL],
-    /// Number of addresses that were refused without taking the lock.
+    /// Number of addresses that were not learned because their location was marked as full and another thread held the lock.
     turned_away: AtomicU64,
     flows: Flows,
 }
@@ -129,7 +130,7 @@ const FULL: usize = 64;
 /// Entry counts and statistics, protected by the table's lock.
 #[derive(Debug, Default)]
 struct Counts {
-    /// Number of learned entries per location. Locations without entries are omitted.
+    /// Number of learned entries per port or tunnel endpoint. Counts of zero are not stored.
     held: HashMap<Location, usize>,
     learned_len: usize,
     static_len: usize,
@@ -214,7 +215,8 @@ impl Fdb {
         self.full[location.number()].load(Ordering::Relaxed)
     }
 
-    /// Sets whether a location is full. The shared flag is written only if it changes, which is rare.
+    /// Marks a port or tunnel endpoint as full or not full. All threads read the flag, so it is written only when its value
+    /// changes.
     fn set_full(&self, location: Location, is_full: bool) {
         if self.is_full(location) != is_full {
             self.full[location.number()].store(is_full, Ordering::Relaxed);
@@ -371,7 +373,7 @@ impl Fdb {
         stats
     }
 
-    /// Converts a time to nanoseconds since `origin`, which wraps after 584 years. Earlier times become 0.
+    /// Converts a time to nanoseconds since `origin`. The result wraps after 584 years, and is 0 for times before `origin`.
     fn ticks(&self, at: Instant) -> u64 {
         let origin = *self.origin.get_or_init(|| at);
         let passed = at.saturating_duration_since(origin);
@@ -444,7 +446,8 @@ struct FdbEntry {
     seen: u64,
 }
 
-/// Tags for the kind of location, stored above the location's 32-bit number.
+/// Tags that mark a packed location as a port, an IPv4 tunnel endpoint or an IPv6 tunnel endpoint. The tag is stored above the
+/// low 32 bits, which identify the location.
 const PORT: u64 = 0;
 const IPV4: u64 = 4;
 const IPV6: u64 = 6;
@@ -460,7 +463,7 @@ impl Fdb {
         FdbEntry { location, seen }
     }
 
-    /// Packs an entry into a slot value. Returns `None` if the entry has an IPv6 tunnel endpoint and all numbers are used up.
+    /// Packs an entry into a hash table value. Returns `None` if the entry's IPv6 tunnel endpoint cannot be assigned a number.
     fn value(&self, entry: FdbEntry) -> Option<SlotValue> {
         let (kind, number) = match entry.location {
             Location::Port(port) => (PORT, port.0),
@@ -476,7 +479,7 @@ impl FdbEntry {
         self.seen == STATIC
     }
 
-    /// Returns whether seeing the address at `location` at the time `now` would leave this entry unchanged.
+    /// Returns whether this entry needs no update when its address is seen at `location` at the time `now`.
     fn confirms(self, location: Location, now: u64) -> bool {
         const REFRESH_NS: u64 = REFRESH.as_nanos() as u64;
         self.is_static() || (self.location == location && now.saturating_sub(self.seen) < REFRESH_NS)

@@ -34,10 +34,11 @@ use crate::gateway::tcp::IDLE_MAX;
 use crate::gateway::tcp::segment::{FIN, RST, SYN};
 use crate::recent::Recent;
 
-/// Maximum number of connections per node that are tracked until they close.
+/// Maximum number of open TCP connections that are tracked per remote node. Further connections go into the cache of recent
+/// flows.
 const OPEN_PER_NODE_MAX: usize = 16_384;
 
-/// Maximum number of connections from all nodes that are tracked until they close.
+/// Maximum number of open TCP connections that are tracked for all remote nodes together.
 const OPEN_MAX: usize = 65_536;
 
 /// Maximum number of entries per generation in the cache of recently used flows.
@@ -49,10 +50,10 @@ const OTHERS_TIME: Duration = Duration::from_secs(300);
 /// Interval between sweeps for idle connections.
 const SWEEP_PAUSE: Duration = Duration::from_secs(600);
 
-/// How long a connection keeps its port after both FINs, because its last segments may be retransmitted.
+/// How long a closed connection keeps its client port reserved, in case its last segments are retransmitted.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Number of client ports to try for a flow, including the client's original port.
+/// Maximum number of candidates to try when choosing a free client port for a flow. The client's original port is one of them.
 const PORTS_TRIED: u32 = 8;
 
 /// Offset of the checksum in an ICMP message.
@@ -69,11 +70,10 @@ struct FlowTable {
     /// Number of entries in `open` per node. Nodes without entries are omitted.
     counts: Map<IpAddr, usize>,
     others: Recent<FlowKey, FlowEntry, OTHERS_MAX>,
-    /// Flows of UDP clients that this node accepted itself. They are stored separately, so that they cannot evict the flows of
-    /// other nodes.
+    /// UDP flows of clients that connected directly to this node. They have their own cache, so that they cannot evict flows
+    /// relayed by other nodes.
     local: Recent<FlowKey, FlowEntry, OTHERS_MAX>,
-    /// Number of [`ClientClaim`]s for each TCP connection that this node accepted itself. An entry is removed when it reaches
-    /// zero.
+    /// Number of [`ClientClaim`]s for each TCP connection that this node accepted directly. Counts of zero are not stored.
     claims: Map<FlowKey, u32>,
     swept_at: Option<Instant>,
 }
@@ -82,12 +82,12 @@ struct FlowTable {
 struct FlowEntry {
     origin: Origin,
     used_at: Instant,
-    /// Whether the client and the container have sent a FIN.
+    /// Whether a FIN has been seen from the client (index 0) and from the container (index 1).
     has_fin: [bool; 2],
     is_reset: bool,
 }
 
-/// The node and the original port that a flow's client packets come from.
+/// Identifies where a flow comes from: the node that accepted the client, and the client's original source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Origin {
     /// Tunnel endpoint of the node that accepted the client, or `None` for this node.
@@ -164,8 +164,8 @@ impl Drop for ClientClaim {
 }
 
 impl Fdb {
-    /// Reserves a client's address and port for a TCP connection that this node has accepted for a local container. Returns
-    /// `None` if a connection through another node is using them.
+    /// Reserves the client's address and port for a TCP connection that this node has accepted on behalf of a local container.
+    /// Returns `None` if a connection relayed by another node already uses that address and port.
     pub fn claim_tcp_client(
         self: &Arc<Fdb>,
         vni: Vni,
@@ -201,7 +201,7 @@ impl Fdb {
     }
 }
 
-/// Returns whether a packet from another node's gateway has a protocol that is relayed: TCP, UDP, or ICMP for errors.
+/// Returns whether a packet uses one of the protocols that nodes relay for their clients: TCP, UDP, or ICMP (for errors).
 pub(super) fn is_of_flow(frame: &Frame<'_>) -> bool {
     let protocol = Packet::parse(frame).map(|packet| packet.protocol);
     matches!(protocol, Some(PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_ICMP | PROTOCOL_ICMPV6))
@@ -223,7 +223,7 @@ impl FlowKey {
     }
 }
 
-/// A packet of a flow, or an ICMP error about one.
+/// The parsed fields of a packet that belongs to a flow, or of an ICMP error that quotes such a packet.
 struct FlowPacket {
     key: FlowKey,
     /// The TCP flags, or 0 for other protocols.
@@ -239,7 +239,7 @@ impl FlowPacket {
     fn parse(vni: Vni, frame: &Frame<'_>, is_answer: bool) -> Option<FlowPacket> {
         let packet = Packet::parse(frame)?;
         let quote = Quote::parse(&packet);
-        // An error quotes a packet of the opposite direction.
+        // The packet quoted in an ICMP error traveled in the opposite direction to the error.
         let (protocol, [source, destination], transport, client_is_source) = match quote {
             Some(quote) => {
                 (quote.protocol, [quote.source.ip(), quote.destination.ip()], quote.transport, is_answer)
@@ -263,7 +263,7 @@ impl FlowPacket {
         let ports = transport.first_chunk::<4>()?;
         let port_at = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
         let client_at = if client_is_source { 0 } else { 2 };
-        // The outer and the quoted transport message both extend to the end of the packet.
+        // `transport` extends to the end of the packet, even if it is quoted in an ICMP error, so its length gives its offset.
         let end = ethernet::HEADER_BYTES + packet.bytes.len();
         let client_port = PortRewrite {
             port: port_at(client_at),
@@ -287,15 +287,15 @@ impl Flows {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the tunnel endpoint of the node that must receive a container's reply, or `None` if the frame is not for a client
-    /// of another node.
+    /// Returns the tunnel endpoint of the node that accepted the client to which a container is replying. Returns `None` if the
+    /// frame is not a reply to such a client.
     pub(super) fn find(&self, vni: Vni, frame: &Frame<'_>, now: Instant) -> Option<IpAddr> {
         let packet = FlowPacket::parse(vni, frame, true)?;
         self.lock().get(&packet.key, now)?.origin.vtep
     }
 
-    /// Records a client's packet from a tunnel, or a container's reply. Returns the rewrite of the client's port, if one is
-    /// needed.
+    /// Updates the flow table for a client's packet from a tunnel, or for a container's reply. Returns how to rewrite the
+    /// client's port, if that is needed.
     ///
     /// # Errors
     /// Fails if no port is free for a new flow.
@@ -348,8 +348,8 @@ impl FlowEntry {
 }
 
 impl Origin {
-    /// Returns the candidate ports that the container may see for this client, in order of preference. The client's own port
-    /// comes first. The alternatives are in the dynamic range (RFC 6335) and differ between nodes.
+    /// Returns the source ports that this client's flow may use toward the container, in order of preference. The client's own
+    /// port comes first. The alternatives are in the dynamic range (RFC 6335) and differ between nodes.
     fn ports(self) -> impl Iterator<Item = u16> + Clone {
         /// Multiplier for Fibonacci hashing.
         const FACTOR: u32 = 0x9e37_79b9;
@@ -419,7 +419,7 @@ impl FlowTable {
         packet.rewrite_to(flow.origin.port)
     }
 
-    /// Updates and stores a flow after one of its packets. `flags` holds the packet's TCP flags.
+    /// Updates a flow's state for one packet, and stores the flow in the table. `flags` holds the packet's TCP flags.
     fn note(&mut self, key: FlowKey, mut flow: FlowEntry, flags: u8, is_answer: bool, now: Instant) {
         flow.used_at = now;
         flow.has_fin[usize::from(is_answer)] |= flags & FIN != 0;

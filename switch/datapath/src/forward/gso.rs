@@ -28,11 +28,12 @@ use crate::frame::{DATAGRAMS_MAX, Datagrams, Frame, SEND_BYTES_MAX, TCP_CHECKSUM
 /// options.
 const HEADER_BYTES_MAX: usize = 256;
 
-/// Returns the `gso_max_size` for an interface with this MTU, chosen so that the TCP segments of one frame fit into one send.
-/// With the kernel's default, most frames would need two sends, because each segment repeats the headers.
+/// Returns the `gso_max_size` for an interface with this MTU. The value lets all TCP segments of one GSO frame fit into a single
+/// send call on the VXLAN socket. With the kernel's default, most frames would need two calls, because each segment repeats the
+/// headers.
 ///
-/// TCP subtracts space for headers from this value (`sk_setup_caps` in net/core/sock.c). The calculation assumes IPv4 and TCP
-/// timestamps.
+/// The kernel's TCP stack subtracts space for headers from this value (`sk_setup_caps` in net/core/sock.c). The calculation
+/// assumes IPv4 and TCP timestamps.
 pub fn frame_bytes(mtu: u32) -> u32 {
     /// The largest value of MAX_TCP_HEADER (include/net/tcp.h), plus one.
     const KEPT: u32 = 320 + 1;
@@ -47,7 +48,7 @@ pub(super) const TCP_FIN: u8 = 0x01;
 pub(super) const TCP_PSH: u8 = 0x08;
 pub(super) const TCP_CWR: u8 = 0x80;
 
-/// Encapsulates and segments frames. It owns the buffer for the headers of one send.
+/// Encapsulates frames in VXLAN and segments GSO frames. It owns the buffer that holds the headers for one send call.
 #[derive(Debug)]
 pub struct Segmenter {
     slab: Box<[[u8; HEADER_BYTES_MAX]; DATAGRAMS_MAX]>,

@@ -63,7 +63,8 @@ pub(super) enum Source {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refusal {
     Drop(DropReason),
-    /// The frame is a duplicate address probe, which must be answered on behalf of the owner with this MAC address.
+    /// The frame is a duplicate address probe for a registered IP address. The switch must reply on behalf of the owner, which
+    /// has this MAC address.
     Defend(MacAddr),
 }
 
@@ -86,7 +87,8 @@ const REDIRECT: u8 = 137;
 /// Maximum number of options in a neighbor discovery message. Real messages have only a few.
 const OPTIONS_MAX: usize = 32;
 
-/// Checks all addresses that a frame claims. The caller has already rejected frames from the gateway's MAC address.
+/// Checks that the sender may use every MAC and IP address that the frame claims. The caller has already rejected frames from the
+/// gateway's MAC address.
 #[inline]
 pub(super) fn check(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, Refusal> {
     let is_ordinary = match entry.side {
@@ -96,8 +98,8 @@ pub(super) fn check(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Sour
     if is_ordinary { Ok(Source::Registered) } else { check_claims(entry, frame) }
 }
 
-/// Quickly accepts the most common frames from a port: IPv4 from its own address, and TCP or UDP from its own IPv6 address.
-/// Packets to a DHCP client are excluded.
+/// Returns whether a frame from a local port can skip the full check. This applies to IPv4 packets from the port's own address,
+/// and to TCP or UDP packets from its own IPv6 address, unless they are addressed to a DHCP client.
 #[inline]
 fn is_from_port(port: &Port, frame: &Ethernet<'_>) -> bool {
     match frame.ethertype() {
@@ -114,8 +116,8 @@ fn is_from_port(port: &Port, frame: &Ethernet<'_>) -> bool {
     }
 }
 
-/// Quickly accepts the most common frames from other hosts: IPv4 from the registered MAC and IP address of an endpoint on that
-/// host.
+/// Returns whether a frame from another host can skip the full check. This applies to IPv4 packets from the registered MAC and IP
+/// address of an endpoint on that host.
 #[inline]
 fn is_from_remote(network: &Network, vtep: IpAddr, frame: &Ethernet<'_>) -> bool {
     let Some(overlay) = &network.overlay else { return false };
@@ -141,7 +143,7 @@ fn check_claims(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, 
     let network = entry.network;
     let location = entry.location();
     let registered = match entry.side {
-        // The usual case.
+        // Usually the source is the port's own MAC address, which needs no lookup.
         Side::Port(_, port) if port.mac == frame.source() => Some(location),
         _ => network.location(frame.source()),
     };
@@ -166,13 +168,13 @@ fn check_claims(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, 
     Ok(source)
 }
 
-/// The sender of a frame. Its source MAC address does not belong to another endpoint.
+/// The sender of a frame whose source MAC address has already passed port security.
 struct Sender<'t> {
     network: &'t Network,
     mac: MacAddr,
     location: Location,
     is_port: bool,
-    /// Whether the sender is the host itself, which might be routing foreign packets.
+    /// Whether the sender is the host itself, which might be routing packets from other machines.
     is_host: bool,
 }
 

@@ -57,8 +57,8 @@ pub(super) fn admits(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
     is_inside(source) && transport.is_open(tables) && transport.stays(is_inside)
 }
 
-/// Returns whether a frame that the host sends into a network without addresses originates on the host, as opposed to being
-/// routed by it.
+/// Returns whether the host itself originated a frame, instead of routing it for another machine. This check is used in networks
+/// without IP addresses.
 pub(super) fn is_own(tables: &Tables, network: &Network, frame: &Frame<'_>) -> bool {
     let host = network.host_port.and_then(|id| tables.ports.get(&id));
     let Some(port) = host else { return false };
@@ -74,7 +74,7 @@ pub(super) fn is_own(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
     source.is_none_or(|ip| ip.is_unspecified() || is_local(ip) || own.has(ip))
 }
 
-/// The host's port with its addresses.
+/// The host's own port in a network, with the data needed to find the port's IP addresses.
 struct Own<'t> {
     port: &'t Port,
     network: &'t Network,
@@ -83,7 +83,8 @@ struct Own<'t> {
 }
 
 impl Own<'_> {
-    /// Returns the addresses that the user has assigned to the interface. They count only in a network without addresses.
+    /// Returns the IP addresses that the user has assigned to the host's interface. The result is empty if the network manages IP
+    /// addresses itself.
     fn given(&self) -> impl Iterator<Item = IpNet> {
         let counts = !self.network.kind.has_addresses();
         let of_port = self.on_ports.iter().filter(move |(mac, _)| counts && *mac == self.port.mac);
@@ -101,7 +102,7 @@ impl Own<'_> {
     }
 }
 
-/// Returns whether the host's reply to `ip`, a source address used by `sender`, would stay inside the network.
+/// Returns whether the host would send its reply to `ip` into this network. `ip` is the source address of a packet from `sender`.
 fn is_inside(own: &Own<'_>, sender: MacAddr, ip: IpAddr) -> bool {
     let network = own.network;
     if network.is_isolated {
@@ -135,9 +136,9 @@ impl TransportPart<'_> {
         }
     }
 
-    /// Returns false for an ICMP error whose quoted packet was not sent into the network, and true for all other messages. The
-    /// quote starts after 8 bytes (RFC 792, RFC 4443 section 2.1). A truncated quote is rejected, because it might continue in
-    /// the next fragment.
+    /// Returns whether an ICMP message may reach the host. An error is rejected unless the packet that it quotes was sent into
+    /// the network. The quote starts after 8 bytes (RFC 792, RFC 4443 section 2.1). A truncated quote is rejected too, because it
+    /// might continue in the next fragment.
     fn stays(self, is_inside: impl Fn(IpAddr) -> bool) -> bool {
         let TransportPart::Message { protocol, message } = self else { return true };
         match (protocol, message) {

@@ -32,7 +32,7 @@ pub enum Side<'t> {
 }
 
 impl<'t> EntryPoint<'t> {
-    /// Looks up an ingress in the tables. If it is unknown, returns the drop reason for its frames.
+    /// Looks up the port or tunnel that a frame came from. Returns a drop reason if the tables do not contain it.
     #[inline]
     pub fn find(tables: &'t Tables, ingress: Ingress) -> Result<EntryPoint<'t>, DropReason> {
         match ingress {

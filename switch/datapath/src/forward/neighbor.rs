@@ -20,7 +20,8 @@ use crate::frame::Frame;
 /// Maximum length of a reply, including its virtio-net header.
 pub const REPLY_BYTES_MAX: usize = vnet_hdr::HEADER_BYTES + ANSWER_BYTES_MAX;
 
-/// Returns the MAC address that owns the requested IP address, unless the owner itself sent the request.
+/// Returns the MAC address of the endpoint that owns `target`. Returns `None` if there is no owner, or if the owner itself is
+/// asking.
 pub(super) fn owner(network: &Network, target: IpAddr, asker: MacAddr) -> Option<MacAddr> {
     network.neighbors.get(&target).copied().filter(|&mac| mac != asker)
 }

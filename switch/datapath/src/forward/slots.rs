@@ -31,17 +31,18 @@ pub(super) type SlotKey = [u64; 2];
 /// A value of two words. The first word must fit in [`VALUE_BITS`] bits.
 pub(super) type SlotValue = [u64; 2];
 
-/// Number of bits in a slot's second word that hold the value. The remaining bits hold the key.
+/// Number of bits of a slot's second word that belong to the value. The remaining bits belong to the key.
 const VALUE_BITS: u32 = 40;
 
 /// Number of slots in the initial table (8 KiB).
 const FIRST: usize = 256;
-/// Maximum number of table sizes, each twice the previous size. The largest table holds 20 million entries.
+/// Maximum number of tables. Each table is twice as large as the previous one, and the largest holds 20 million entries.
 const LEVELS: usize = 18;
 const ATTEMPTS: usize = 64;
 /// Number of slots that one call of [`SlotsGuard::retain_part`] visits (128 KiB).
 const PART: usize = 4096;
-/// Number of passes that [`Slots::retain`] attempts before it holds the lock for a whole pass.
+/// Maximum number of scans that [`Slots::retain`] attempts while periodically releasing the lock. After that, it scans the whole
+/// table without releasing the lock.
 const PASSES: usize = 4;
 /// Maximum number of keys per call of [`Slots::touch`], enough for the source and destination of 16 frames.
 const TOUCHED: usize = 32;
@@ -51,9 +52,10 @@ const LARGE: usize = 4096;
 #[derive(Debug)]
 pub(super) struct Slots<B> {
     levels: [OnceLock<Level>; LEVELS],
-    /// Index of the table in use.
+    /// Index of the current table in `levels`.
     level: AtomicUsize,
-    /// Sequence counter for removals. It is odd while entries are being shifted into a hole.
+    /// Sequence counter that lets readers detect a concurrent removal. It is odd while entries are being shifted into the freed
+    /// slot.
     moves: AtomicU64,
     /// The hasher has a random key, because senders control the addresses in the table.
     hasher: RandomState,
@@ -234,8 +236,9 @@ impl<'a, B> SlotsGuard<'a, B> {
         before - self.guarded.len
     }
 
-    /// Applies `keep` to the next [`PART`] slots like [`Slots::retain`], and returns the slot at which to continue. If the caller
-    /// releases the lock between calls, other writers may move entries into slots that were already visited.
+    /// Removes the entries that `keep` rejects from the next [`PART`] slots, like [`Slots::retain`]. Returns the slot at which to
+    /// continue. If the caller releases the lock between calls, other writers may move entries into slots that were already
+    /// visited.
     pub(super) fn retain_part(
         &mut self,
         from: usize,
@@ -264,7 +267,7 @@ impl<'a, B> SlotsGuard<'a, B> {
         loop {
             at = (at + 1) & level.mask();
             let Some((key, value)) = level.slots[at].peek() else { break };
-            // Shift the entry only if that does not put it before its home slot.
+            // Shift the entry back only if it does not end up before the slot that its hash selects.
             if behind(self.slots.hash(key) as usize, at) >= behind(hole, at) {
                 level.slots[hole].write(key, value);
                 hole = at;
@@ -290,7 +293,7 @@ impl<'a, B> SlotsGuard<'a, B> {
 
 #[derive(Debug)]
 struct Level {
-    /// The slots, whose number is a power of two.
+    /// The hash table's slots. Their number is a power of two.
     slots: Box<[Slot]>,
 }
 

@@ -22,10 +22,11 @@ const ADDRESSES_MAX: usize = 65_536;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Stale {
     networks: HashSet<Vni>,
-    /// Tunnel endpoints that have left a network, because they are not accepted anymore or have no endpoints in it.
+    /// Tunnel endpoints that have left a network. Either the network stopped accepting their packets, or their host has no
+    /// endpoints left in the network.
     vteps: HashSet<(Vni, IpAddr)>,
-    /// Addresses whose registration changed. A newly registered address maps to `None`, because it is stale wherever it was
-    /// learned. A deregistered address maps to its former location.
+    /// MAC addresses that were registered or deregistered, each with the location where a learned entry for it is stale. That is
+    /// the former location for a deregistered address, and `None` (any location) for a newly registered address.
     addresses: HashMap<(Vni, MacAddr), Option<Location>>,
     /// Whether a node has left the cluster, so that the flows of its clients must be removed.
     has_lost_node: bool,
@@ -69,7 +70,7 @@ impl Stale {
         }
     }
 
-    /// Merges in later changes, which take precedence.
+    /// Adds the stale entries of a later table change. If both describe the same address, `later` takes precedence.
     pub fn extend(&mut self, later: Stale) {
         self.networks.extend(later.networks);
         self.vteps.extend(later.vteps);

@@ -44,8 +44,8 @@ impl Default for StormLimit {
 /// The storm control limits of one worker. See the module documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardConfig {
-    /// Limit on flooded frames and on ARP and neighbor requests that the switch answers, per port and per tunnel endpoint of a
-    /// network.
+    /// Rate limit for flooded frames, and for ARP requests and neighbor solicitations that the switch answers. It applies
+    /// separately to each port, and to each tunnel endpoint in each network.
     pub storm: Option<StormLimit>,
     /// Limit on frames to the gateway, per port.
     pub gateway: Option<StormLimit>,
@@ -69,7 +69,8 @@ impl StormControl {
         StormControl { storm: Buckets::new(config.storm), gateway: Buckets::new(config.gateway) }
     }
 
-    /// Takes a token for a decision that needs one. If the bucket is empty, the verdict becomes a drop.
+    /// Takes a token from the sender's bucket if the frame is subject to a rate limit. If the bucket is empty, the verdict
+    /// becomes a drop.
     #[inline]
     pub(super) fn charge(&mut self, tables: &Tables, decision: &mut Decision<'_>, now: Instant) {
         let (Some(budget), Some(entry)) = (decision.charge, &decision.entry) else { return };
@@ -83,8 +84,8 @@ impl StormControl {
     }
 }
 
-/// The limit of a tunnel endpoint, as a multiple of the limit of a port. The remote host already limits each of its containers,
-/// so a single container cannot exhaust the limit for all of them.
+/// Ratio of a tunnel endpoint's rate limit to a port's rate limit. The remote host already limits each of its containers, so one
+/// container cannot use up the limit of its whole host.
 const TUNNEL_PORTS: u32 = 4;
 
 #[derive(Debug)]
@@ -92,7 +93,7 @@ struct Buckets {
     limit: Option<StormLimit>,
     /// Time at which each bucket is full again. A missing entry means that the bucket is full.
     full_at: HashMap<(Vni, Location), Instant>,
-    /// Map size at which unneeded entries are deleted.
+    /// Size of `full_at` that triggers the next cleanup of unneeded buckets.
     tidy_at: usize,
 }
 

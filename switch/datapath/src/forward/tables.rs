@@ -24,7 +24,7 @@ pub type Map<K, V> = HashMap<K, V, RandomState>;
 /// A set with the same fast hash function as `Map`.
 pub type Set<K> = HashSet<K, RandomState>;
 
-/// Lowest port ID for proxy ports, which represent containers on other hosts.
+/// Lowest ID of a proxy port. A proxy port represents a container on another host whose published ports this host serves.
 pub const FIRST_REMOTE_PORT: u32 = 1 << 31;
 
 /// Lowest ID for the TAPs that pass frames from the kernel's VXLAN device to workers. These TAPs are not switch ports.
@@ -42,7 +42,8 @@ pub struct Tables {
     pub resolvers: Map<PortId, Arc<Resolver>>,
     /// Tunnel endpoints of the cluster's other nodes.
     pub vteps: Set<IpAddr>,
-    /// The subset of `vteps` that handles ECN marks in the outer header (RFC 6040). Older versions of vswitchd ignore the marks.
+    /// The tunnel endpoints in `vteps` that handle ECN marks in the outer header (RFC 6040). Older versions of vswitchd ignore
+    /// the marks.
     pub marked_vteps: Set<IpAddr>,
     /// Maximum size of an inner IP packet plus its VLAN tags that fits into a VXLAN packet, in bytes.
     pub tunnel_mtu: u32,
@@ -58,8 +59,8 @@ impl Tables {
         Some((port, network))
     }
 
-    /// Returns the ports whose forwarding may differ from `old`, including added and removed ports. Returns `None` if all ports
-    /// are affected.
+    /// Returns the ports whose frames may be forwarded differently than with the `old` tables, including added and removed ports.
+    /// Returns `None` if all ports are affected.
     pub fn changed_ports(&self, old: &Tables) -> Option<Vec<PortId>> {
         if (self.tunnel_mtu, &self.vteps, &self.outside) != (old.tunnel_mtu, &old.vteps, &old.outside) {
             return None;
@@ -127,7 +128,7 @@ pub struct Network {
     /// How strictly source addresses and address claims are checked (see `forward/guard.rs`).
     pub security: PortSecurity,
     pub servers: Servers,
-    /// The network's state for other hosts, or `None` for a single-host network.
+    /// The network's remote endpoints and tunnels, or `None` for a single-host network.
     pub overlay: Option<Overlay>,
     pub names: Names,
     pub egress: Egress,
@@ -140,7 +141,7 @@ pub struct Network {
     pub kind: NetworkKind,
     /// Whether connections to external hosts may use kernel NAT. `None` selects the daemon's default.
     pub is_translated: Option<bool>,
-    /// The network's static routes, each a prefix and the address of the member that routes it.
+    /// The network's static routes. Each is a destination prefix and the IP address of its next hop in the network.
     pub routes: Vec<(IpNet, IpAddr)>,
 }
 
@@ -178,16 +179,16 @@ pub struct Names {
     /// The addresses for each container name. A container may have several names, and several containers may share a name. A
     /// dotted name resolves only with the network's suffix.
     pub addresses: HashMap<Box<str>, Vec<IpAddr>>,
-    /// Dotted names that resolve without a suffix: aliases that deliberately override public DNS names, and the names of the
-    /// host.
+    /// DNS names that contain a dot but resolve without the network's suffix. These are the host's names, and aliases that
+    /// deliberately override public DNS names.
     pub aliases: HashMap<Box<str>, Vec<IpAddr>>,
     /// The name for reverse lookups of each address, as `container.network` in its original case.
     pub containers: HashMap<IpAddr, Box<str>>,
-    /// The network's subnets. Reverse lookups for their addresses are never forwarded.
+    /// The network's subnets. Reverse DNS lookups for addresses in them are never forwarded to upstream servers.
     pub subnets: Vec<IpNet>,
 }
 
-/// A container's own DNS settings, which supplement the records of the network that it queries.
+/// The DNS settings of one container. They apply in addition to the DNS records of its network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolver {
     /// The container's other networks, whose names it can also resolve.
@@ -200,7 +201,7 @@ pub struct Resolver {
     pub is_relayed: bool,
 }
 
-/// The state of a network that spans several hosts.
+/// The remote endpoints and tunnels of a network that spans several hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overlay {
     /// This host's own tunnel endpoint.

@@ -51,7 +51,7 @@ pub enum Found {
     Learned(Location, Duration),
     /// The address is a multicast or broadcast address.
     Group,
-    /// The address is ignored, because the network is a wire.
+    /// The destination MAC address was not looked up, because a wire forwards every frame to its other end.
     OtherEnd,
     Nowhere,
 }
@@ -303,8 +303,9 @@ pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static
     }
 }
 
-/// Returns the reason why a frame to the host's own port takes the slow path, in addition to [`closer_look`]. The TCP and UDP
-/// ports of vswitchd are below `guarded` times 256.
+/// Returns the reason why a frame to the host's own switch port takes the slow path, if there is one. These checks apply in
+/// addition to those of [`closer_look`]. Destination ports below `guarded * 256` take the slow path, because vswitchd may use
+/// them.
 pub fn closer_look_for_host(host: &Port, guarded: u16, frame: &Frame<'_>) -> Option<&'static str> {
     let bytes = frame.bytes();
     let headers = Headers::parse(bytes).filter(|headers| {

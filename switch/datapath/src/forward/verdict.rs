@@ -233,7 +233,7 @@ drop_reasons! {
 }
 
 impl DropReason {
-    /// Whether the packet was dropped because it would have opened a forbidden outbound flow or exceeded the flow limit.
+    /// Returns whether this reason means that a new outbound flow was refused, either by the egress policy or by the flow limit.
     pub fn refuses_flow(self) -> bool {
         use DropReason::{EgressDenied, EgressFlows, EgressIsolated, EgressOff, EgressReserved};
         matches!(self, EgressOff | EgressDenied | EgressIsolated | EgressReserved | EgressFlows)

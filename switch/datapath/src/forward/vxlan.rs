@@ -27,13 +27,13 @@ pub fn decapsulate(datagram: &[u8]) -> Result<(Vni, Frame<'_>), DropReason> {
     Ok((vni, frame))
 }
 
-/// Returns the virtio-net header for delivering an unverified inner frame to a port with this MTU. The header is empty unless the
-/// frame's checksum is partial.
+/// Returns the virtio-net header for delivering a decapsulated frame, whose checksum has not been verified, to a port with this
+/// MTU. The header is empty unless the frame's checksum is partial.
 ///
-/// On a virtual underlay, the sending kernel leaves the inner TCP or UDP checksum to a NIC that does not exist, and a UDP socket
-/// cannot report this. The checksum field then holds the sum of the pseudo-header. If a complete checksum happens to have this
-/// value, completing it again gives the same value. A corrupt packet is no more likely to have this value than to pass
-/// verification.
+/// On a virtual underlay, the sending kernel offloads the inner TCP or UDP checksum, but no physical NIC completes it. A UDP
+/// socket cannot report this, so the checksum is treated as partial if it equals the sum of the pseudo-header. This is harmless
+/// if a complete checksum happens to have that value, because completing it again changes nothing. A corrupt packet is as
+/// unlikely to have that value as to pass checksum verification.
 pub fn unfinished(frame: &Frame<'_>, mtu: usize) -> VnetHdr {
     let bytes = frame.bytes();
     let Some(vnet) = partial_checksum(bytes) else { return VnetHdr::default() };
@@ -70,17 +70,17 @@ pub(super) fn uncut_tcp(vnet: VnetHdr, headers: &[u8], payload_bytes: usize, mtu
     }
 }
 
-/// Decapsulates a received message that the kernel reports as several datagrams, but that is really one datagram containing a USO
-/// frame.
+/// Decapsulates a message that contains a single unsegmented UDP GSO (USO) frame, although the kernel reports it as several
+/// datagrams. Returns `None` for any other message.
 ///
 /// On a virtual underlay, the sending kernel leaves USO frames unsegmented, and a socket with UDP_GRO reports the inner segment
 /// size as the outer one. In such a message, the first inner packet has a partial checksum, and its IP length covers exactly the
 /// whole message.
 ///
-/// A sender must not be able to swallow later datagrams by stating a false length. Cluster nodes never send such packets
-/// ([`super::gso`] drops them). A static remote might, but it puts a VXLAN header in front of each datagram. So a message counts
-/// as several datagrams if a VXLAN header appears where the second one would start. If a payload matches those 40 bits by chance,
-/// its frame is lost.
+/// A false IP length must not cause later datagrams to be treated as payload. Cluster nodes never send a false length
+/// ([`super::gso`] drops such packets). A static remote might, but it puts a VXLAN header in front of each datagram. A message is
+/// therefore treated as several datagrams if a VXLAN header appears where the second datagram would start. If a USO frame's
+/// payload matches those 40 header bits by chance, the frame is lost.
 pub fn uncut(message: &[u8], segment_bytes: usize) -> Option<(Vni, Frame<'_>, VnetHdr)> {
     let gso_size = u16::try_from(segment_bytes).ok()?;
     if message.get(segment_bytes..).is_some_and(begins_with_header) {

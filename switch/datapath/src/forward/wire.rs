@@ -13,8 +13,8 @@ use super::ingress::{EntryPoint, Ingress, Side};
 use super::tables::Tables;
 use super::verdict::{DropReason, Verdict};
 
-/// Returns the verdict for frames from a port that is an end of a wire, or `None` for any other port. The filter for frames to
-/// the host is not applied.
+/// Returns the verdict for all frames from a port at one end of a wire, or `None` if the port is not in a wire. This does not
+/// apply the filter for frames to the host (`host_port.rs`).
 pub fn wire_verdict(tables: &Tables, port: PortId) -> Option<Verdict> {
     let entry = EntryPoint::find(tables, Ingress::Port(port)).ok()?;
     (entry.network.kind == NetworkKind::Wire).then(|| other_end(tables, &entry))

@@ -14,7 +14,7 @@ pub const UDP_HEADER_BYTES: usize = 8;
 
 pub const VLAN_TAG_BYTES: usize = 4;
 
-/// Maximum number of IPv6 extension headers to skip. Linux accepts fewer, namely one of each kind that it knows.
+/// Maximum number of IPv6 extension headers to skip. This is more than Linux accepts, which is one header of each known kind.
 const IPV6_EXTENSIONS_MAX: usize = 8;
 
 /// The header positions of an IP packet in a frame with at most two VLAN tags.
@@ -95,7 +95,8 @@ pub fn network_header(frame: &[u8]) -> Option<(u16, usize)> {
     None
 }
 
-/// Parses an IPv4 header, with the same result as [`ipv6_headers`]. IPv4 has no routing header (RFC 791 section 3.1).
+/// Parses an IPv4 header, and returns the same tuple as [`ipv6_headers`]. The routing header flag is always false, because IPv4
+/// has no such header (RFC 791 section 3.1).
 fn ipv4_header(packet: &[u8]) -> Option<(u8, usize, bool)> {
     let header = packet.first_chunk::<IPV4_HEADER_BYTES_MIN>()?;
     let bytes = usize::from(header[0] & 0x0f) * 4;

@@ -12,7 +12,8 @@ const FRAME_BYTES_MIN: usize = BEGIN.len() + 16;
 /// Offset of a byte that is 1 if the frame was sent through the kernel's VXLAN device.
 const DEVICE_AT: usize = FRAME_BYTES_MIN;
 
-/// Offset in a probe frame of the destination and flow hash for the kernel's VXLAN device. Receivers ignore these bytes.
+/// Offset of the bytes in a probe frame that give the sender's eBPF program the destination and the flow hash. Receivers ignore
+/// these bytes.
 pub const WAY_AT: usize = 40;
 
 /// VXLAN header with the VNI 0 and the I flag, which marks the VNI as valid.
@@ -25,7 +26,7 @@ const BEGIN: [u8; 22] = *b"\x02\0\0\0\0\x01\x02\0\0\0\0\x02\x88\xb6vswprobe";
 /// The contents of a probe packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Probe {
-    /// Random ID of the test run, used to query the receivers for the probes that arrived.
+    /// Random ID of the test run. The sender uses it to ask the other nodes which probes they received.
     pub trial: u64,
     pub sender: NodeId,
     /// Whether the probe was sent through the kernel's VXLAN device, like the frames of the fast path.

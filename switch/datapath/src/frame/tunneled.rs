@@ -12,7 +12,8 @@ use super::headers::{VLAN_TAG_BYTES, is_vlan};
 
 pub const PREFIX_BYTES: usize = ORIGIN_AT + 32;
 pub const ETHERTYPE_AT: usize = 12;
-/// EtherType of the prefix. It is reserved for local experiments (IEEE 802 section 9.2.4), so real frames here do not use it.
+/// EtherType of the prefix. The value is reserved for local experiments (IEEE 802 section 9.2.4), so ordinary frames do not use
+/// it.
 pub const ETHERTYPE: u16 = 0x88b5;
 /// Offset of the origin in the prefix. The origin consists of the VNI (4 bytes), the tunnel endpoint (16 bytes), 8 unused bytes,
 /// and a word that is 1 for IPv6 or 0 for IPv4. An IPv4 address is stored as a `u32`. Numbers are in native byte order.
@@ -55,7 +56,7 @@ pub fn restore(raw: &[u8], restored: &mut Vec<u8>) -> Option<(Option<Vni>, IpAdd
 
 /// Adjusts the offsets in a virtio-net header for the removal of the prefix.
 fn without_prefix(mut vnet: [u8; vnet_hdr::HEADER_BYTES]) -> [u8; vnet_hdr::HEADER_BYTES] {
-    /// Offsets of `hdr_len` and `csum_start`.
+    /// Byte offsets of `hdr_len` and `csum_start`, the two fields of the virtio-net header that include the prefix length.
     const COUNTED: [usize; 2] = [2, 6];
     for at in COUNTED {
         let before = u16::from_le_bytes([vnet[at], vnet[at + 1]]);

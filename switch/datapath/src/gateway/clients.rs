@@ -1,4 +1,4 @@
-//! Chooses the source address under which a container sees the clients of its published ports.
+//! Chooses the source address that a container sees for each client of its published ports.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,14 +9,16 @@ use crate::forward::tables::{FIRST_REMOTE_PORT, Network, Tables};
 /// The addresses used in packets between a container and a client of its published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientAddresses {
-    /// The client's own address, or the gateway's address if the container could not reply to the client directly.
+    /// The source address that the container sees. It is the client's own address, or the gateway's address if the container's
+    /// replies would not reach the client's address.
     pub client: IpAddr,
     pub container: IpAddr,
 }
 
 impl ClientAddresses {
-    /// Chooses the addresses for a client of the container on port `to`. If the container could not reply to the client's
-    /// address, the gateway's address is used instead. Returns `None` if the container or the gateway has no suitable address.
+    /// Chooses the addresses for packets between `client` and the container on port `to`. If the container's replies would not
+    /// reach the client's address, the gateway's address is used instead. Returns `None` if the container or the gateway has no
+    /// suitable address.
     pub fn new(client: IpAddr, to: PortId, tables: &Tables) -> Option<ClientAddresses> {
         let (port, network) = tables.port(to)?;
         let ipv4 = port.ipv4.map(IpAddr::V4);
@@ -39,10 +41,10 @@ pub struct LocalClient {
     pub address: SocketAddr,
 }
 
-/// The path that replies take to a [`LocalClient`] that appears under its own address.
+/// The path of a container's replies to a [`LocalClient`] whose source address is preserved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyPath {
-    /// Replies go to the gateway, as to any other client.
+    /// Replies are routed through the gateway, like replies to external clients.
     Routed,
     /// Replies are addressed directly to the client, because both containers are in the same network. The switch must intercept
     /// them.
@@ -51,15 +53,16 @@ pub enum ReplyPath {
 
 impl LocalClient {
     /// Chooses the addresses for this client's packets to the container on port `to`. Returns `None` if that container cannot
-    /// reply to the client's own address. The client then appears as the host, whose socket it uses.
+    /// reply to the client's own address. In that case the client connects through a host socket, and the container sees it as
+    /// the host.
     pub fn addresses_for(&self, to: PortId, tables: &Tables) -> Option<(ClientAddresses, ReplyPath)> {
         let (port, network) = tables.port(to)?;
         let client = self.address.ip();
         let container = if client.is_ipv4() { port.ipv4.map(IpAddr::V4) } else { port.ipv6.map(IpAddr::V6) }?;
         let seen = ClientAddresses { client, container };
         if tables.is_member(port.vni, self.port) {
-            // The server's kernel drops packets from its own address, and containers in an isolated network cannot reply to each
-            // other.
+            // The client's address is unusable if it equals the server's, whose kernel would drop the packets. It is also
+            // unusable in an isolated network, where containers cannot reply to each other.
             let is_found = client != container && !network.is_isolated;
             return is_found.then_some((seen, ReplyPath::Direct));
         }
@@ -67,8 +70,8 @@ impl LocalClient {
     }
 }
 
-/// Returns whether the container on port `to` reaches `client` through the gateway, which is true unless one of its interfaces is
-/// in the client's subnet.
+/// Returns whether the container on port `to` sends packets for `client` through the gateway. It does so unless one of its
+/// interfaces is in the client's subnet.
 fn is_routed(client: IpAddr, to: PortId, tables: &Tables) -> bool {
     if to.0 >= FIRST_REMOTE_PORT {
         // The container is on another host and its networks are unknown, so check the subnets of all networks.

@@ -102,26 +102,27 @@ impl Service {
     }
 }
 
-/// The facts about this host and its cluster that the egress policy of every network needs.
+/// The addresses, ports and deny list of this host and its cluster, which the egress policy of every network uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outside {
-    /// The subnets of all networks on this host and in the cluster. For networks without subnets, this includes the subnets of
-    /// the host's own interfaces in them.
+    /// The subnets of all networks on this host and in the cluster. If a network has no subnets, the subnets of the host's
+    /// interface in that network are used.
     pub subnets: Prefixes,
     /// Destinations that no container may reach.
     pub deny: Prefixes,
     /// All addresses of this host.
     pub host: Prefixes,
-    /// The MAC address and the IP address with prefix of each interface that connects this host to a network.
+    /// The interfaces that connect this host to a network, each as a MAC address and an IP address with its prefix length.
     pub on_ports: Vec<(MacAddr, IpNet)>,
     /// Addresses of the other cluster nodes and of other tunnel endpoints.
     pub peers: Prefixes,
-    /// The ports that vswitchd listens on, on this host and on its peers.
+    /// The TCP and UDP ports that vswitchd listens on, whether on this host or on other nodes.
     pub own_ports: Vec<u16>,
     /// The UDP port that all cluster nodes use for VXLAN.
     pub vxlan_port: u16,
-    /// The host addresses that connections to a gateway's address are sent to. They are never loopback addresses.
+    /// The host's IPv4 address that receives connections to a gateway's address. It is never a loopback address.
     pub ipv4: Option<Ipv4Addr>,
+    /// The host's IPv6 address that receives connections to a gateway's address. It is never the loopback address.
     pub ipv6: Option<Ipv6Addr>,
 }
 
@@ -165,8 +166,8 @@ pub fn reach(
     }
 }
 
-/// Returns the address to bind a socket to before connecting to `address`, if one is needed. For `ANY_LISTENER`, the kernel would
-/// otherwise choose 127.0.0.1, which some services trust.
+/// Returns the source address that a socket must bind to before connecting to `address`, or `None` if no bind is needed. For
+/// `ANY_LISTENER`, the kernel would otherwise choose the source address 127.0.0.1, which some services trust.
 pub fn source_for(address: IpAddr) -> Option<IpAddr> {
     (address == ANY_LISTENER).then_some(address)
 }
@@ -186,7 +187,8 @@ pub fn check_source(entry: &EntryPoint<'_>, source: IpAddr) -> Result<(), DropRe
 
 /// Returns whether all addresses of a prefix are reserved, so that no allow list can make them reachable.
 pub fn is_never_reached(prefix: &IpNet) -> bool {
-    // A shorter prefix could start and end in two different reserved ranges.
+    // Checking the first and last address works only for long prefixes. A short prefix could start in one reserved range and end
+    // in another.
     let prefix_len_min = if prefix.addr().is_ipv4() { 4 } else { 8 };
     let ends = [prefix.network(), prefix.broadcast()];
     prefix.prefix_len() >= prefix_len_min && ends.into_iter().all(is_reserved)
@@ -204,7 +206,8 @@ impl Outside {
         address.is_loopback() || self.host.contains(address)
     }
 
-    /// Returns whether the address belongs to this host or another node, so that packets from it may originate from containers.
+    /// Returns whether the address belongs to this host or another node. A packet from such an address may be a container's
+    /// packet after NAT.
     pub fn is_node(&self, address: IpAddr) -> bool {
         self.is_host(address) || self.peers.contains(address)
     }
@@ -214,13 +217,13 @@ impl Outside {
         self.own_ports.contains(&port)
     }
 
-    /// Returns whether a UDP port may be in use for VXLAN. That covers this cluster's port, and the standard port, which another
-    /// daemon on this host may use for its own cluster.
+    /// Returns whether a UDP port may be in use for VXLAN. This is true for this cluster's VXLAN port. It is also true for the
+    /// standard VXLAN port, which another daemon on this host may use.
     pub fn is_tunnel_port(&self, port: u16) -> bool {
         [self.vxlan_port, vxlan::PORT].contains(&port)
     }
 
-    /// Returns the host address to connect to in place of `own`, an address of the gateway.
+    /// Returns the host address that receives a container's connection to the gateway address `own`.
     fn stand_in(&self, own: IpAddr, loopback: bool) -> Result<IpAddr, DropReason> {
         match own {
             IpAddr::V4(_) if loopback => Ok(Ipv4Addr::LOCALHOST.into()),
@@ -255,7 +258,8 @@ impl Outside {
     }
 }
 
-/// Returns whether an address is reserved, because it does not identify a single host or refers to the local host.
+/// Returns whether an address is always blocked. Such an address is either not a unicast address, or is meaningful only on the
+/// local host or link.
 fn is_reserved(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => matches!(ip.octets(), [0 | 127 | 224..=239, ..] | [255, 255, 255, 255]),

@@ -176,7 +176,7 @@ impl Incomplete {
         let start = fragment.offset;
         let end = fragment.offset + payload.len();
         let ip_bytes = payload_at - vnet_hdr::HEADER_BYTES - ethernet::HEADER_BYTES;
-        // The length field of IPv4 includes the header, that of IPv6 does not.
+        // The IPv4 length field includes the IP header, but the IPv6 length field does not.
         let bytes_max = if ip_bytes == IPV6_HEADER_BYTES { 65_535 } else { 65_535 - ip_bytes };
         if payload.is_empty() || end > bytes_max || fragment.more && !payload.len().is_multiple_of(8) {
             return false;

@@ -21,8 +21,7 @@ mod outbound;
 
 pub use outbound::{ContainerError, Quote, is_error};
 
-/// Maximum size of an error packet for ICMP (RFC 1812 section 4.3.2.3) and for ICMPv6, where it is the minimum IPv6 MTU (RFC 4443
-/// section 2.4 (c)).
+/// Maximum size of an ICMP error packet, as (IPv4, IPv6). See RFC 1812 section 4.3.2.3 and RFC 4443 section 2.4 (c).
 const ERROR_BYTES_MAX: (usize, usize) = (576, 1280);
 
 /// Maximum number of bytes that [`error`] writes.

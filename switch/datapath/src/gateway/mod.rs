@@ -74,8 +74,8 @@ pub fn answer(network: &Network, frame: &Frame<'_>, reply: &mut [u8]) -> Option<
     }
 }
 
-/// Returns whether a frame sent to the gateway's MAC address must be routed to another address or to a service on this host. The
-/// remaining frames are requests to the gateway itself: ARP, ICMP and DNS.
+/// Returns whether a frame sent to the gateway's MAC address must be routed, either to another address or to a service on this
+/// host. Returns false for ARP, ICMP and DNS requests to the gateway itself.
 pub fn is_transit(gateway: &Gateway, frame: &Frame<'_>) -> bool {
     let Some(headers) = Headers::parse(frame.bytes()) else { return false };
     let addresses = headers.addresses(frame.bytes());
@@ -86,7 +86,7 @@ pub fn is_transit(gateway: &Gateway, frame: &Frame<'_>) -> bool {
     let is_question = match headers.protocol {
         PROTOCOL_TCP => false,
         PROTOCOL_UDP => port() == Some(&dns::PORT.to_be_bytes()),
-        // An ICMP error may concern a client that appears under the gateway's address.
+        // An ICMP error to the gateway's address is routed too, because the container may see a client under that address.
         packet::PROTOCOL_ICMP | packet::PROTOCOL_ICMPV6 => !frame
             .bytes()
             .get(headers.transport_at)
@@ -262,8 +262,8 @@ fn begin(
     Some((&mut bytes[ethernet::HEADER_BYTES..], total))
 }
 
-/// Decides whether to verify a checksum: a complete checksum is verified, and a partial one is not. The checksum field is
-/// `field_at` bytes into the payload at `payload_at`. Returns `None` if the offload metadata points to a different field.
+/// Returns whether a frame's checksum needs verification, which it does unless it is partial. The checksum field is at the offset
+/// `payload_at + field_at`. Returns `None` if the offload metadata points to a different field.
 fn checksum_to_verify(frame: &Frame<'_>, payload_at: usize, field_at: usize) -> Option<Checksum> {
     let vnet = frame.vnet();
     if !vnet.needs_csum() {

@@ -143,7 +143,7 @@ impl Peers {
     }
 }
 
-/// Maximum number of clients per generation of the cache.
+/// Maximum number of UDP clients in each of the two generations of the client cache.
 const GENERATION_MAX: usize = 2048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,7 +170,7 @@ pub struct Clients {
     ports: Recent<SocketAddr, u16, GENERATION_MAX>,
 }
 
-/// Number of gateway ports to try for a client before another client is evicted.
+/// Number of gateway ports to try for a new client. If all are in use, another client loses its port.
 const PORTS_TRIED: u16 = 32;
 
 impl Clients {

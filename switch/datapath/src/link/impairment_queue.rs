@@ -27,7 +27,7 @@ use crate::frame;
 /// Maximum time that a frame waits for the rate limit, unless the backlog is smaller than [`LINE_BYTES_MIN`].
 const LINE_WAIT_MAX: Duration = Duration::from_millis(50);
 
-/// Backlog that is always allowed, in bytes, regardless of how long it takes to send.
+/// Number of bytes that may always wait for the rate limit, regardless of how long they take to send.
 const LINE_BYTES_MIN: u64 = 64 << 10;
 
 /// Size of a memory chunk, which holds at least three frames of the maximum size.
@@ -71,7 +71,7 @@ struct Piece {
 struct Place {
     begin: usize,
     end: usize,
-    /// Time at which the simulated line finishes sending the frame.
+    /// Time at which the rate limiter finishes transmitting the frame.
     sent_at: Instant,
     release_at: Instant,
     is_queued: bool,
@@ -82,10 +82,10 @@ struct Place {
 pub struct Held<'a> {
     /// The frame, preceded by its virtio-net header.
     pub raw: &'a [u8],
-    /// Time at which the simulated line finishes sending the frame. The delay starts at this time.
+    /// Time at which the rate limiter finishes transmitting the frame. The configured delay starts at this time.
     pub sent_at: Instant,
     pub release_at: Instant,
-    /// Whether the frame had to wait for the line to finish the previous frame.
+    /// Whether the frame had to wait for the rate limiter to finish transmitting the previous frame.
     pub is_queued: bool,
 }
 
@@ -95,9 +95,10 @@ pub struct ImpairmentQueue {
     impairment: Impairment,
     /// Number of frames seen so far, including lost frames.
     frames: u64,
-    /// Time at which the simulated line finishes sending all queued frames.
+    /// Time at which the rate limiter finishes transmitting all queued frames.
     free_at: Instant,
-    /// Remainder of the last division by the rate, in billionths of a bit.
+    /// Rounding remainder from the previous frame's transmission time, in billionths of a bit. It is carried over to the next
+    /// frame.
     rest: u64,
     /// Release time of the newest frame. Later frames are never released before it.
     last_release: Instant,
@@ -188,7 +189,7 @@ impl ImpairmentQueue {
         LINE_WAIT_MAX.max(Duration::from_nanos(bits_ns / self.impairment.bits_per_s.max(1)))
     }
 
-    /// Schedules a frame on the simulated line, and returns the time at which it finishes sending.
+    /// Schedules a frame for transmission at the configured rate, and returns the time at which the transmission ends.
     fn send(&mut self, bytes: usize, now: Instant) -> Instant {
         let bits_per_s = u128::from(self.impairment.bits_per_s);
         if bits_per_s == 0 {

@@ -20,8 +20,8 @@ use vswitch_proto::id::PortId;
 use super::{Connection, Nat, Translation, lock};
 use crate::layout::{DatagramTimes, DirectionValue, NatValue, TcpEnds};
 
-/// Maximum interval at which one UDP packet per direction takes the slow path. Later packets may overtake that packet, which some
-/// applications treat as loss, so the interval is as long as possible.
+/// Maximum interval at which a packet of an offloaded UDP flow takes the slow path, in each direction. The interval is as long as
+/// possible, because later packets may overtake that packet, and some applications treat reordering as loss.
 const TURN_MAX: Duration = Duration::from_secs(15);
 
 /// Files that contain the host's conntrack timeouts for UDP, in seconds. They do not exist if conntrack is not loaded.
@@ -36,10 +36,12 @@ pub const LEASE: Duration = Duration::from_secs(10);
 /// Maximum number of offloaded UDP flows per switch port.
 const PER_PORT_MAX: u32 = 256;
 
-/// The flow keys of the offloaded UDP flows by slot, and the number of flows per switch port.
+/// Tracks the UDP flows that are offloaded to the kernel.
 #[derive(Debug, Default)]
 pub(super) struct Datagrams {
+    /// The flow keys of each offloaded flow, by its slot in the NAT table.
     ends: BTreeMap<u32, Vec<TcpEnds>>,
+    /// Number of offloaded flows per switch port.
     counts: HashMap<PortId, u32>,
 }
 
@@ -89,8 +91,8 @@ impl Nat {
         }
     }
 
-    /// Offloads the inbound direction of a UDP flow. [`Translation::complete`] adds the outbound direction. `epoch` is the epoch
-    /// in which the route for `connection` was looked up.
+    /// Offloads the inbound direction of a UDP flow. [`Translation::complete`] adds the outbound direction. `epoch` is the value
+    /// that `Nat::epoch` returned when the route for `connection` was looked up.
     ///
     /// # Errors
     /// Fails if the routes have changed, a limit is reached, the port may not use kernel NAT, or another flow has the same
@@ -151,8 +153,8 @@ impl Translation {
         !lock(&self.nat.0.datagrams).ends.contains_key(&self.slot)
     }
 
-    /// Extends the offload of a UDP flow by `LEASE`. `next_turns` selects, for the outbound and the inbound direction, whether to
-    /// schedule another packet for the slow path. Concurrent counter updates by the programs may be lost.
+    /// Extends the offload of a UDP flow by `LEASE`. For each direction (outbound, inbound) that is true in `next_turns`, this
+    /// also schedules the next packet that must take the slow path. Concurrent counter updates by the eBPF programs may be lost.
     pub fn renew(&self, next_turns: [bool; 2]) -> io::Result<()> {
         let maps = &self.nat.0.maps;
         let value = maps.read_nat(self.slot)?;

@@ -7,7 +7,7 @@ use vswitch_proto::api::SocketReason;
 
 use super::{Nat, lock};
 
-/// A part of the host's configuration that the eBPF programs would bypass.
+/// A firewall rule or other host setting that prevents offloading, because the eBPF programs would bypass it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
     pub reason: SocketReason,
@@ -15,7 +15,7 @@ pub struct Obstacle {
     pub description: String,
 }
 
-/// How the host's configuration treats the flows of one IP version and one transport protocol.
+/// Describes whether and how the host's configuration allows offloading the flows of one IP version and transport protocol.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Assessment {
     /// The reason why every packet must pass through the host's network stack, or `None` if flows may be offloaded.
@@ -31,7 +31,7 @@ pub struct Assessment {
 /// A snapshot of the host's firewall, routing rules, IPsec policies and tc filters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostPolicy {
-    /// Assessments for IPv4 and IPv6.
+    /// Whether and how TCP connections can be offloaded, for IPv4 (index 0) and IPv6 (index 1).
     pub tcp: [Assessment; 2],
     pub udp: [Assessment; 2],
     /// A counter that changes whenever the firewall changes, even if the assessments stay the same.

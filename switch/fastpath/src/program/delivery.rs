@@ -22,7 +22,7 @@ pub(super) enum DeliveryLabel {
     Direct,
     /// The frame goes through the veth driver, unless the relay is unavailable.
     Indirect,
-    /// The frame is ready for the relay, because it has no CHECKSUM_COMPLETE value.
+    /// The frame can be redirected to the nftables relay, because it carries no NIC-computed checksum (CHECKSUM_COMPLETE).
     Relay,
     NoRelay,
     Transmit,
@@ -45,20 +45,21 @@ const MESSAGE_TYPE_AT: i32 = 4;
 const INTERFACE_AT: i32 = 20;
 const ATTRIBUTES_AT: i32 = 32;
 const NEW_LINK: i32 = 16;
-/// IFLA_MAX_MTU, and the maximum number of attributes to search for it. In practice it is among the first ten.
+/// IFLA_MAX_MTU, the netlink attribute that holds an interface's maximum MTU.
 const MAX_MTU: i32 = 51;
+/// Maximum number of netlink attributes to search for IFLA_MAX_MTU. In practice it is among the first ten.
 const ATTRIBUTES_MAX: usize = 24;
 /// ETH_MAX_MTU, the maximum MTU of a veth interface whose peer has no native XDP program.
 const MAX_MTU_WITHOUT_XDP: i32 = 0xffff;
 
 impl Program {
-    /// Delivers a frame that is addressed to the port's own MAC address to the port's container, and exits.
+    /// Delivers a frame to a port's container, and exits. The frame must be addressed to the port's own MAC address.
     pub(super) fn give(&mut self, port: Register) {
         self.code.set(MAY_SKIP, 1);
         self.deliver(port);
     }
 
-    /// Delivers a frame with any destination MAC address to the port's container, and exits.
+    /// Delivers a frame to a port's container, and exits. The frame may have any destination MAC address.
     pub(super) fn hand_over(&mut self, port: Register) {
         for (at, size) in [(0, U32), (4, U16)] {
             self.code.load(size, R1, super::FRAME, frame::DESTINATION + at);
@@ -66,7 +67,7 @@ impl Program {
             self.code.jump_if(R1, NotEqual, R2, Label::ToAll);
         }
         self.give(port);
-        // Only the driver classifies a frame as unicast, multicast or addressed to another host, so it cannot be skipped.
+        // The frame must pass through the veth driver, which classifies it as unicast, multicast or addressed to another host.
         self.code.label(Label::ToAll);
         self.code.set(MAY_SKIP, 0);
         self.deliver(port);
@@ -118,7 +119,7 @@ impl Program {
         let label = Label::Delivery;
         self.code.load(U32, R1, RECEIVER, port!(wire));
         self.code.jump_if(R1, Equal, 0, label(Direct));
-        // Only the value for `FAR_END` is greater than `i32::MAX`.
+        // `wire` exceeds `i32::MAX` only if the other end of the wire is on another host (`FAR_END`).
         self.code.jump_if(R1, Less, i32::MAX, label(Indirect));
         self.code.load(U32, R1, CONTEXT, context::VLAN_PRESENT);
         self.code.jump_if(R1, Equal, 0, label(Indirect));

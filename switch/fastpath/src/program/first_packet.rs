@@ -29,20 +29,22 @@ const PROTOCOL: Register = R8;
 /// Register that points to the space reserved for a record in the queue.
 const RESERVED: Register = R9;
 
-/// Stack offsets of the record and of the byte that holds the TCP flags.
+/// Stack offset of the queue record that is being built.
 const RECORD: i16 = -(RECORD_BYTES as i16);
+/// Stack offset of the byte that holds the packet's TCP flags.
 const FLAGS: i16 = RECORD - 8;
 
-/// Minimum and maximum length of a TCP header. A SYN that is longer than the maximum carries data and is left to the socket.
+/// Minimum length of a TCP header.
 const TCP_BYTES: i32 = 20;
+/// Maximum length of a TCP header. A longer SYN carries data, and is left to the socket.
 const TCP_BYTES_MAX: i32 = 60;
 const _: () = assert!(TCP_BYTES_MAX as usize + IPV6.bytes as usize == PACKET_BYTES_MAX);
 
 const SYN: i32 = 2;
 const SYN_OR_ACK: i32 = 2 | 16;
 
-/// Size classes for the records of segments, because the verifier requires constant sizes. The largest is for segments merged by
-/// GRO.
+/// The sizes in which queue space for a TCP segment can be reserved. The eBPF verifier requires constant sizes. The largest size
+/// is for segments merged by GRO.
 const SEGMENT_BYTES: [i32; 4] = [128, 1500, 9000, 65_535];
 
 /// Index of the loopback interface in every network namespace.
@@ -68,12 +70,13 @@ enum FirstPacketLabel {
     Dropped,
 }
 
-/// Builds the filter for a listening socket. It queues sealed SYNs for the worker, and lets all other packets reach the socket.
+/// Builds the filter for a listening socket. It queues SYNs with a valid seal (see the module documentation) for the worker, and
+/// lets all other packets reach the socket.
 pub(crate) fn listener_filter() -> Vec<Instruction> {
     filter_of_listener(None)
 }
 
-/// Builds a filter for a listening socket that also queues the unsealed SYNs selected by `hold`.
+/// Builds a filter like `listener_filter` that also queues SYNs without a valid seal if `hold` selects their client.
 pub(crate) fn holding_filter(hold: Hold) -> Vec<Instruction> {
     filter_of_listener(Some(hold))
 }
@@ -179,7 +182,8 @@ fn hand_over(code: &mut Assembler<FirstPacketLabel>, version: Version, hold: Opt
     code.exit();
 }
 
-/// Marks the record of an unsealed SYN as unsealed if `hold` selects the SYN. Otherwise leaves the SYN to the socket.
+/// Handles a SYN without a valid seal. If `hold` selects the client, sets the record's interface to `UNSEALED` and falls through.
+/// Otherwise lets the SYN reach the socket.
 fn select_unsealed(code: &mut Assembler<FirstPacketLabel>, version: Version, hold: Hold) {
     let packet = RECORD + PACKET_AT as i16;
     if hold != Hold::All {
@@ -192,7 +196,7 @@ fn select_unsealed(code: &mut Assembler<FirstPacketLabel>, version: Version, hol
     code.load(U8, R1, R10, packet + version.hops);
     code.jump_if(R1, Equal, i32::from(RELEASED_HOPS), FirstPacketLabel::Other);
     if version == IPV6 {
-        // For a link-local client, the reinjected SYN would not identify the client's link.
+        // Leave link-local clients to the socket, because a reinjected SYN would not identify the client's interface.
         code.load(U8, R1, R10, packet + version.source);
         code.jump_if(R1, Equal, LINK_LOCAL, FirstPacketLabel::Other);
     }

@@ -82,8 +82,8 @@ impl Transport {
     }
 }
 
-/// How long to wait for a non-GSO packet when a UDP packet is due to take the slow path, in nanoseconds. Conntrack timeouts are
-/// longer than this.
+/// How long a UDP flow waits for a non-GSO packet to use as its periodic slow path packet, in nanoseconds. After this time, a GSO
+/// packet is used. Conntrack timeouts are longer than this.
 const SINGLE_WITHIN: i32 = 1_000_000_000;
 
 /// Field offsets and sizes for one IP version. Offsets are relative to an IP header without options.
@@ -176,8 +176,9 @@ pub(super) enum NatLabel {
     /// The packet is not a reset.
     Acknowledged,
     Noted,
-    /// `Scattered`: the headers are not all in the linear part of the packet buffer. `Gathered`: they are all in the linear part.
+    /// The headers are not all in the linear part of the packet buffer.
     Scattered,
+    /// The headers are all in the linear part of the packet buffer.
     Gathered,
     /// The packet is a SYN that opens a connection.
     First,
@@ -187,13 +188,15 @@ pub(super) enum NatLabel {
     Turn,
     /// This UDP packet stays on the fast path.
     Beside,
-    /// Like `Scattered` and `Gathered`, but for the whole TCP header.
+    /// The TCP header is not entirely in the linear part of the packet buffer.
     ScatteredSegment,
+    /// The whole TCP header is in the linear part of the packet buffer.
     GatheredSegment,
     /// The packet is an ICMP message.
     Message,
-    /// Like `Scattered` and `Gathered`, but for an ICMP message and the headers that it quotes.
+    /// The ICMP header and the headers that it quotes are not all in the linear part of the packet buffer.
     ScatteredMessage,
+    /// The ICMP header and the headers that it quotes are all in the linear part of the packet buffer.
     GatheredMessage,
 }
 
@@ -215,7 +218,8 @@ impl Program {
         self.code.jump(Slow);
     }
 
-    /// Jumps to `Slow` unless `SENDER` is a fast port, or a slow port with [`ONLY_ANSWERS`].
+    /// Jumps to `Slow` unless `SENDER` may use kernel NAT connections. The port must be on the fast path or have
+    /// [`ONLY_ANSWERS`].
     fn check_connections(&mut self) {
         self.code.load(U32, R1, SENDER, offset_of!(PortValue, network) as i16);
         self.code.jump_if(R1, NotEqual, 0, Label::GoesOn);
@@ -224,7 +228,7 @@ impl Program {
         self.code.label(Label::GoesOn);
     }
 
-    /// Sends the packet to the slow path unless `SENDER` is a fast port.
+    /// Sends the packet to the slow path unless the fast path is enabled for the `SENDER` port.
     fn check_fast(&mut self) {
         self.code.load(U32, R1, SENDER, offset_of!(PortValue, network) as i16);
         self.code.jump_if(R1, Equal, 0, Slow);
@@ -281,13 +285,15 @@ impl Program {
         self.code.load(U32, R2, RECEIVER, nat!(mtu));
         self.slow_if(Check::PathMtu, R1, Greater, R2);
         if version.transport == Transport::Udp {
-            // The host socket would send with the TTL decremented by the gateway. Only the default TTL is sent unchanged.
+            // The slow path decrements the TTL, unless it has the default value. The eBPF code never changes the TTL, so it
+            // handles only that case.
             self.code.load(U8, R1, FRAME, IP + version.hops);
             self.slow_if(Check::Hops, R1, NotEqual, i32::from(HOPS));
             self.take_turn(version, nat!(sent), Slow);
         }
         self.note(version, nat!(sent));
-        // This check follows `note`, so that a worker can still see when a connection of a slow port has closed.
+        // Check this only after recording the TCP state, so that a worker can see a connection close even if the port uses the
+        // slow path.
         self.check_fast();
         self.code.load(U32, R1, RECEIVER, nat!(kind));
         self.code.and(R1, NOT_OFFLOADED as i32);
@@ -432,7 +438,7 @@ impl Program {
         self.code.load(U32, R1, CONTEXT, context::GSO_SIZE);
         self.code.jump_if(R1, NotEqual, 0, beside);
         self.code.label(turn);
-        // Mark the turn as taken. The worker schedules the next one.
+        // Record that this periodic packet took the slow path. The worker schedules the next one.
         self.code.set(R1, -1);
         self.code.store(U64, RECEIVER, field(DirectionValue::TURN), R1);
         if self.without != Some(Check::Turn) {
@@ -571,7 +577,8 @@ impl Program {
         self.code.call(function::STORE_BYTES);
     }
 
-    /// Redirects the frame across the veth pair between the fabric and the host, and exits. `end` is the index of the near end.
+    /// Redirects the frame across the veth pair between the fabric and the host, and exits. `end` is the index of the pair's
+    /// interface in the program's own namespace.
     fn cross(&mut self, end: u32) {
         self.code.set(R1, end as i32);
         self.code.set(R2, 0);
@@ -652,10 +659,11 @@ impl Program {
         self.code.label(offloaded);
     }
 
-    /// Tags an inbound SYN with its seal (see `load_seal`), and leaves it to the host's network stack.
+    /// Stores a hash of an inbound SYN's addresses and ports in its metadata (see `load_seal`), and passes the SYN to the host's
+    /// network stack.
     fn seal(&mut self, version: Version) {
         if !version.is_ipv4() {
-            // Do not seal link-local clients, because the socket needs to know their interface.
+            // Skip link-local clients, which only the host socket can serve because it knows their interface.
             const LINK_LOCAL: u16 = 0xfe80;
             self.code.load(U16, R1, FRAME, IP + version.source);
             self.code.and(R1, wire(0xffc0));
@@ -726,8 +734,8 @@ pub(super) fn load_seal<L: Copy + PartialEq>(
     at: i16,
     version: Version,
 ) {
-    /// Multiplier that makes the hash depend on word order. A NAT rule may replace the address and port with values that have the
-    /// same sum.
+    /// Multiplier that makes the hash depend on the order of its input words. A plain sum would miss a NAT rule that replaces the
+    /// address and port with values that have the same sum.
     const FACTOR: i32 = 0x5bd1_e995;
     const PRIME: i32 = 65_521;
     let addresses = (version.source..version.source + 2 * version.address_bytes).step_by(4);
@@ -741,8 +749,8 @@ pub(super) fn load_seal<L: Copy + PartialEq>(
     code.add(R1, 1);
 }
 
-/// Builds the program for outbound packets that reach the host from the fabric. It sends each packet through the interface in its
-/// mark, using the host's routes to find the next hop.
+/// Builds the program for outbound packets that reach the host from the fabric. It sends each packet through the interface whose
+/// index is in the packet's mark, using the host's routes to find the next hop.
 pub(crate) fn to_uplink() -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without: None };
     let code = &mut program.code;
@@ -793,8 +801,8 @@ pub(crate) fn from_uplink(without: Option<Check>, host_end: u32) -> Vec<Instruct
     program.code.finish()
 }
 
-/// Builds the program for inbound packets that reach the fabric from the host. It delivers each packet to the container whose
-/// host end is in the packet's mark.
+/// Builds the program for inbound packets that reach the fabric from the host. It delivers each packet to a container. The
+/// packet's mark holds the interface index of the host end of that container's veth pair.
 pub(crate) fn to_container(without: Option<Check>) -> Vec<Instruction> {
     let mut program = Program { code: Assembler::new(), without };
     program.code.set(CONTEXT, R1);

@@ -20,11 +20,12 @@ use crate::layout::{
     tunnel_address, tunnel_flags,
 };
 
-/// Stack offsets of the prefix that is prepended to frames for a worker, and of the tunnel key within that prefix.
+/// Stack offset of the prefix that is prepended to a frame from a tunnel before the frame is passed to a worker.
 const PREFIX: i16 = -16 - PREFIX_BYTES as i16;
+/// Stack offset of the tunnel key within `PREFIX`.
 const ORIGIN: i16 = PREFIX + ORIGIN_AT as i16;
-/// Stack offset of the local address that a VXLAN packet was sent to. It overlaps the end of the prefix, and is valid only until
-/// the IP version is written there.
+/// Stack offset of the local address that a VXLAN packet was sent to. The address overlaps the end of `PREFIX`, so writing the
+/// prefix's IP version field overwrites it.
 const LOCAL: i16 = ORIGIN + TUNNEL_KEY_BYTES as i16;
 
 /// Offset of a field of [`RemoteValue`].
@@ -110,10 +111,11 @@ impl Program {
         self.code.store(U32, R10, ORIGIN + remote!(is_ipv6), R1);
     }
 
-    /// Reads a frame's origin from the tunnel key.
+    /// Reads a frame's VNI and source tunnel endpoint from the tunnel key.
     ///
-    /// The VXLAN device receives on all addresses of this host, but the cluster blocks containers only from the tunnel endpoint's
-    /// address. If a packet was sent to any other address, its source is set to zero, so that a worker drops and counts it.
+    /// The VXLAN device accepts packets to any address of this host, but the cluster prevents containers from reaching only the
+    /// tunnel endpoint's address. A packet sent to any other address might be forged. Its source is therefore set to zero, so
+    /// that a worker drops and counts it.
     fn read_tunnel_key(&mut self, local: IpAddr) {
         let is_ipv6 = i32::from(local.is_ipv6());
         self.code.set(R1, CONTEXT);

@@ -15,7 +15,7 @@ const CHUNK: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Vteps {
-    /// The addresses indexed by number, allocated in chunks. Reading them takes no lock.
+    /// The IPv6 tunnel endpoint for each number. The list is allocated in chunks, and can be read without a lock.
     addresses: [OnceLock<Box<[OnceLock<Ipv6Addr>; CHUNK]>>; CHUNKS],
     numbers: Mutex<HashMap<Ipv6Addr, u32>>,
 }

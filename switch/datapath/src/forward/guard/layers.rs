@@ -30,7 +30,7 @@ pub(super) fn untagged<'a>(frame: &Ethernet<'a>) -> Option<(u16, &'a [u8])> {
         if !matches!(ethertype, ETHERTYPE_VLAN | ETHERTYPE_QINQ) {
             return Some((ethertype, payload));
         }
-        // A truncated tag is not followed by a packet.
+        // If the VLAN tag is truncated, the frame has no payload to check.
         let Some((&[_, _, high, low], rest)) = payload.split_first_chunk() else { return Some((0, &[])) };
         ethertype = u16::from_be_bytes([high, low]);
         payload = rest;
@@ -64,8 +64,8 @@ impl<'a> Ipv6<'a> {
         let header = packet.first_chunk::<IPV6_HEADER_BYTES>()?;
         let source = Ipv6Addr::from(*header[8..].first_chunk::<16>()?);
         let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
-        // Zero means that the length is in a jumbo option (RFC 2675). If that option is missing, the kernel does not trim the
-        // packet.
+        // A payload length of zero means that the real length is in a jumbo option (RFC 2675). If that option is missing, the
+        // receiving kernel processes all bytes of the frame.
         let is_unknown = length == 0 && header[6] == HOP_BY_HOP;
         let end = if is_unknown { packet.len() } else { packet.len().min(IPV6_HEADER_BYTES + length) };
         Some(Ipv6 { source, upper: upper(&packet[..end], header[6]) })

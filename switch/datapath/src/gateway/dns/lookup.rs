@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use super::question::is_failure;
 
-/// Delay before the next server is also queried.
+/// How long a lookup waits for one DNS server before it also queries the next server.
 const HEAD_START: Duration = Duration::from_millis(300);
 /// Interval at which a query to a server is retransmitted, in case a packet was lost.
 const ROUND: Duration = Duration::from_millis(1500);
@@ -68,7 +68,7 @@ pub struct Lookup {
     servers: Vec<AskedServer>,
     epoch: u64,
     began: Instant,
-    /// The server that the query is being retried with over TCP. The other servers are not queried in the meantime.
+    /// The DNS server that is being queried again over TCP, if any. No other server is queried in the meantime.
     transfer: Option<SocketAddr>,
     is_repeated: bool,
 }
@@ -206,8 +206,8 @@ impl Lookup {
         asked.for_each(|asked| asked.state = State::Open);
     }
 
-    /// Restarts the lookup after its clients have received a failure, because they will retry and a slow server may still
-    /// respond. Returns false if no server can still respond or the lookup was already restarted.
+    /// Restarts a lookup whose clients have already been sent a failure. The clients will retry, and a slow server may respond by
+    /// then. Returns false if no server can still respond or the lookup was already restarted.
     pub fn repeat(&mut self, now: Instant) -> bool {
         let may_repeat = !self.is_repeated && self.is_open();
         if may_repeat {
@@ -221,15 +221,15 @@ impl Lookup {
         self.servers.iter().any(|asked| asked.address == server && asked.asked_at.is_some())
     }
 
-    /// Returns whether a server is the first reachable one. Only its responses may be cached, because the others are valid only
-    /// while it does not respond.
+    /// Returns whether `server` is the first reachable server in the list. Only that server's responses may be cached, because
+    /// later servers are merely fallbacks.
     pub fn is_first(&self, server: SocketAddr) -> bool {
         let first = self.servers.iter().find(|asked| asked.state != State::Unreachable);
         first.is_some_and(|first| first.address == server)
     }
 
-    /// Returns how long to keep listening for the servers that precede `answered`. Returns `None` if none of them is pending or
-    /// the time is up.
+    /// Returns the deadline for late responses from the servers that come before `answered` in the list. Returns `None` if no
+    /// such response is pending or the deadline has passed.
     pub fn listens_until(&self, answered: SocketAddr, now: Instant) -> Option<Instant> {
         let mut earlier = self.servers.iter().take_while(|asked| asked.address != answered);
         let until = self.began + TIME_MAX;

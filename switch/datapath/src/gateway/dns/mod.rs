@@ -111,7 +111,8 @@ pub struct Query<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     Response(Vec<u8>),
-    /// The query must be forwarded to upstream servers. If `is_alias` is true, the name exists even if they return NXDOMAIN.
+    /// The query must be forwarded to upstream servers. If `is_alias` is true, the name is a container alias, so it exists even
+    /// if those servers return NXDOMAIN.
     Foreign {
         is_alias: bool,
     },
@@ -123,10 +124,10 @@ impl<'a> Scope<'a> {
         let resolver = resolver(tables, entry);
         let is_host = entry.port().is_some() && entry.port() == entry.network.host_port;
         let has_way_out = match server {
-            // The host's own resolver sent the query here, so forwarding it would loop.
+            // The query comes from the host's own resolver, so forwarding it to the host's DNS servers would create a loop.
             _ if is_host => false,
             Server::Gateway => way_out(tables, entry).is_some(),
-            // The query is addressed to another server, so it can only leave through this network.
+            // A query to a server other than the gateway needs outbound access in the network that it was sent in.
             Server::Elsewhere => !entry.network.egress.is_off,
         };
         Scope {
@@ -138,14 +139,14 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Returns whether dotted aliases override the response of the server that the query is addressed to.
+    /// Returns whether the gateway answers queries for dotted aliases itself, instead of leaving them to the queried server.
     fn means_aliases(&self) -> bool {
         self.server == Server::Gateway || self.is_relayed || !self.has_way_out
     }
 }
 
-/// Returns the upstream DNS servers for a container. These are its configured servers that the egress policy allows, or the
-/// host's servers if none are configured.
+/// Returns the upstream DNS servers for a container. If the container has its own servers, those that the egress policy blocks
+/// are omitted. If it has none, the host's servers are used.
 pub fn servers(tables: &Tables, entry: &EntryPoint<'_>, of_host: &Arc<Servers>) -> Arc<Servers> {
     match (resolver(tables, entry), way_out(tables, entry)) {
         (Some(resolver), Some(network)) if !resolver.servers.is_empty() => {
@@ -175,7 +176,7 @@ fn way_out<'a>(tables: &'a Tables, entry: &EntryPoint<'a>) -> Option<&'a Network
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Resolved<'a> {
     Addresses(&'a [IpAddr]),
-    /// The addresses of an alias, which may have other record types in public DNS.
+    /// The name is an alias with these addresses. Its other record types may exist in public DNS.
     Alias(&'a [IpAddr]),
     /// The container name for a reverse lookup.
     Container(&'a str),
@@ -206,7 +207,8 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
     let is_ours = match found {
         Ok(Resolved::Alias(_)) => [Rtype::A, Rtype::AAAA, Rtype::ANY].contains(&question.qtype()),
         Ok(_) => true,
-        // A network's name may also be a real top-level domain, so only reverse lookups in its subnets are never forwarded.
+        // An unknown name under a network's domain is forwarded, because the network's name may also be a real top-level domain.
+        // Reverse lookups in the network's subnets are never forwarded.
         Err(Missing::Absent) => reverse::address(&name).is_some(),
         Err(Missing::Foreign) => false,
     };

@@ -80,7 +80,7 @@ impl Question {
         }
         let name = &mut question[HEADER_BYTES..HEADER_BYTES + name_bytes];
         let asker = Asker { id, name: (&*name).into(), is_alias: false };
-        // This leaves the label lengths intact, because they are below the ASCII letters.
+        // Lowercasing leaves the label length bytes intact, because their values are lower than those of ASCII letters.
         name.make_ascii_lowercase();
         Some((Question { message, name_bytes }, asker))
     }

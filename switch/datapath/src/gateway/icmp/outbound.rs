@@ -20,7 +20,7 @@ const QUOTED_BYTES_MIN: usize = 8;
 /// Maximum number of transport bytes that a translated error quotes.
 const QUOTED_BYTES_MAX: usize = 512;
 
-/// Smallest MTUs that a container may report, for IPv4 and IPv6.
+/// Smallest MTU that a container may report in a "packet too big" error, as (IPv4, IPv6).
 const MTU_MIN: (u32, u32) = (576, 1280);
 
 /// Whether an ICMP or ICMPv6 message of this type is an error that quotes a packet.

@@ -14,8 +14,8 @@ const MSS_MIN: u16 = 48;
 /// Default MSS for a container that does not advertise one (RFC 9293 section 3.7.1).
 const MSS_DEFAULT: u16 = 536;
 
-/// Number of acknowledged bytes to collect before removing them from the socket. If the sender is on this host, each removal runs
-/// its TCP code, so removals are batched.
+/// Number of acknowledged bytes that triggers their removal from the socket's receive queue. Removals are batched, because each
+/// removal also runs the sender's TCP code if the sender is on this host.
 const DISCARD_BYTES: u32 = 128 << 10;
 
 /// Maximum and initial congestion window. There is no real network between the switch and a local container, so only the
@@ -55,7 +55,8 @@ pub(super) struct Download {
     congestion: u32,
     congestion_max: u32,
     threshold: u32,
-    /// Value of `sent` when the last loss was detected. No new loss recovery starts until it is acknowledged (RFC 6582).
+    /// Value of `sent` when the last loss was detected. No new loss recovery starts until the container has acknowledged this
+    /// sequence number (RFC 6582).
     recovery: Seq,
     pub(super) timer: RetransmissionTimer,
 }
@@ -220,7 +221,7 @@ impl Download {
         self.end == Some(self.next) && self.room() > 0
     }
 
-    /// Starts the timer for zero window probes if only the container's window prevents sending.
+    /// Starts the timer for zero window probes if sending is blocked only by the container's receive window.
     pub(super) fn wait(&mut self, now: Instant) {
         let has_more = self.is_readable && !self.is_at_end() || self.end == Some(self.next);
         if has_more && self.room() == 0 && self.unacknowledged == self.sent {
@@ -232,7 +233,7 @@ impl Download {
         self.next == self.sent
     }
 
-    /// Records that `units` sequence numbers were sent, as payload, a SYN or a FIN.
+    /// Records that a segment was sent. `units` is its length in sequence space, where SYN and FIN each count as one.
     pub(super) fn advance(&mut self, units: u32, now: Instant) {
         let is_new = self.is_new();
         self.next = self.next + units;

@@ -70,7 +70,7 @@ pub struct Machine {
     download: Download,
     /// Whether the remote peer has sent its FIN, so that the socket will receive no more data.
     is_final: bool,
-    /// Whether the socket has a pending error, which follows the data still in its queue.
+    /// Whether the socket has a pending error. The error is handled after the data that is still in the receive queue.
     is_broken: bool,
     /// Whether the socket was shut down for writing after the container's FIN.
     is_shut: bool,
@@ -94,8 +94,8 @@ enum TcpState {
     Established,
     /// Both directions are closed, but the container may not have received the last ACK.
     TimeWait,
-    /// The connection is over. `tells` means that the container must still be sent a reset, and `aborts` means that the remote
-    /// peer must.
+    /// The connection is closed. If `tells` is true, a reset must still be sent to the container. If `aborts` is true, a reset
+    /// must be sent to the remote peer.
     Closed {
         tells: bool,
         aborts: bool,
@@ -115,7 +115,8 @@ pub enum Action {
     Discard(u32),
     /// Shut down the socket for writing.
     Shut,
-    /// Check whether the remote peer has shown the requested sign of life, and if so, call [`Machine::peer_responded`].
+    /// Check whether the remote peer has sent the ACK or other packet that proves it is alive. If it has, call
+    /// [`Machine::peer_responded`].
     CheckPeer(PeerCheck),
     /// Close the socket, but keep the flow so that it can still reply to the container.
     Close,
@@ -128,8 +129,8 @@ pub enum Taken {
     /// Write this range of the payload to the socket, and then call [`Machine::accept`]. The range may be empty.
     Payload(Range<usize>),
     Refused(Segment),
-    /// The container has opened a new connection from the same port. The caller must replace this flow with a new one for the
-    /// segment.
+    /// The segment opens a new connection from the same port. The caller must replace this flow with a new flow that starts with
+    /// this segment.
     Renewed,
 }
 
@@ -138,7 +139,7 @@ pub enum Taken {
 pub enum Drained {
     /// No data is available yet. New data will trigger an event.
     Empty,
-    /// The remote peer has closed its direction (EOF).
+    /// The remote peer has finished sending (EOF).
     End,
     Error,
 }
@@ -226,8 +227,8 @@ impl Machine {
     fn take_in_syn_sent(&mut self, segment: &Segment, payload_bytes: usize, now: Instant) -> Taken {
         let is_answer = segment.has(ACK) && segment.ack == self.download.sent && self.has_sent_syn();
         if segment.has(ACK) && !is_answer {
-            // The ACK belongs to an old connection that only the container remembers. The reset clears that state, so retransmit
-            // the SYN immediately, but only the first time.
+            // The ACK belongs to an old connection that is still open in the container. The reset sent in reply closes that
+            // connection, so the SYN can be retransmitted immediately. Do this only once.
             if self.challenged_at.replace(now).is_none() {
                 self.download.repeat();
             }
@@ -268,8 +269,9 @@ impl Machine {
         let units = segment.units(payload_bytes);
         let expected = self.upload.next;
         let edge = self.upload.edge.or_later(expected);
-        // Detect a keepalive probe (RFC 9293 section 3.8.4), a window probe, or a retransmission of the last byte. If the socket
-        // is full, the remote peer has closed its window, so it is alive and need not be checked.
+        // Detect a keepalive probe (RFC 9293 section 3.8.4), a window probe, or a retransmission of the last byte. Each triggers
+        // a check that the remote peer is alive. The check is skipped if the socket is full, because a peer that has closed its
+        // window is alive.
         let is_probe = segment.seq + 1 == expected && payload_bytes <= 1 && segment.flags & !PSH == ACK;
         let is_probe = is_probe && self.state == TcpState::Established && !self.upload.is_held;
         if is_probe {
@@ -347,7 +349,7 @@ impl Machine {
         }
     }
 
-    /// Schedules a duplicate ACK, to report that data is missing before the segments that the caller has queued.
+    /// Schedules a duplicate ACK, which reports a gap before the out-of-order segments that the caller has queued.
     pub fn report_gap(&mut self) {
         self.upload.report_gap(1);
     }
@@ -500,8 +502,8 @@ impl Machine {
         Action::Write(segment)
     }
 
-    /// Records that an [`Action::Copy`] read `bytes` bytes (more than 0), and sets the remaining flags of its segment. `is_all`
-    /// means that the socket had no more data, and that new data will trigger an event.
+    /// Records that an [`Action::Copy`] read `bytes` bytes, which must be more than 0, and completes the TCP flags in `segment`.
+    /// `is_all` means that the socket has no more data, and that new data will trigger an event.
     pub fn copied(&mut self, segment: &mut Segment, bytes: usize, is_all: bool, now: Instant) {
         self.active_at = now;
         if self.download.is_new() {
@@ -601,8 +603,7 @@ impl Machine {
         self.download.mss
     }
 
-    /// Returns the next sequence number expected from the container, and the acknowledgment number that covers everything sent to
-    /// it.
+    /// Returns the next sequence number expected from the container, and the next new sequence number to send to the container.
     pub fn position(&self) -> (Seq, Seq) {
         (self.upload.next, self.download.sent)
     }

@@ -7,11 +7,12 @@
 
 use std::time::{Duration, Instant};
 
-/// Number of single-write requests after which the next request is assumed to be a single write too. A TLS handshake has fewer
-/// than this.
+/// Number of consecutive requests that must each consist of a single write before the next request is assumed to do so too. A TLS
+/// handshake has fewer requests than this.
 const REQUESTS: u8 = 4;
 
-/// Idle time after which the remote peer might have disappeared, so that waiting for its ACK is worth the delay.
+/// Idle time after which the remote peer might have disappeared. After such a pause, the ACK to the container may be withheld
+/// until the peer responds, even though this may delay the container.
 const IDLE: Duration = Duration::from_millis(10);
 
 /// The detector's current knowledge of whether a container waits for an ACK between small writes.
@@ -65,7 +66,7 @@ impl NagleDetector {
         self.at = now;
         if !is_small {
             if self.habit != WriteHabit::SendsOn && self.last == SmallPiece::Withheld {
-                // The ACK for this data also covers the withheld byte.
+                // The ACK for this data also acknowledges the last byte of the previous write, whose ACK was withheld.
                 self.last = SmallPiece::Acknowledged;
             }
             return self.habit == WriteHabit::SendsOn;

@@ -7,9 +7,10 @@
 
 use std::time::{Duration, Instant};
 
-/// Minimum and maximum delay between checks for the peer's ACK. Most responses arrive before the first check, and a container
+/// Minimum delay between checks for the remote peer's ACK. Most responses arrive before the first check, and a container
 /// retransmits only after 200 ms. Each later delay is half of the time waited so far.
 const PAUSE_MIN: Duration = Duration::from_millis(40);
+/// Maximum delay between checks for the remote peer's ACK.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Time after which the remote peer counts as unresponsive. It is longer than a round trip around the earth.
@@ -65,7 +66,8 @@ impl PeerLiveness {
         }
     }
 
-    /// Finishes the current check. Returns whether the container sent a probe during it, or `None` if no check was running.
+    /// Finishes the current liveness check. Returns whether the container sent a keepalive probe during the check, or `None` if
+    /// no check was running.
     pub(super) fn end(&mut self) -> Option<bool> {
         self.0.take().map(|open| open.is_probed)
     }

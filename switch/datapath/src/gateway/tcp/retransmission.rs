@@ -15,8 +15,9 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default)]
 pub(super) struct RetransmissionTimer {
     pub(super) deadline: Option<Instant>,
-    /// Smoothed round-trip time and its variation, in microseconds. They are 0 until the first measurement.
+    /// Smoothed round-trip time in microseconds, or 0 before the first measurement.
     round_trip: u32,
+    /// Variation of the round-trip time in microseconds, or 0 before the first measurement.
     variation: u32,
     /// The sequence number being timed, and when it was sent. Retransmitted data is never timed (Karn's algorithm).
     timed: Option<(Seq, Instant)>,

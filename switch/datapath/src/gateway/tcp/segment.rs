@@ -25,8 +25,9 @@ const SYN_OPTION_BYTES: usize = 12;
 /// Maximum number of blocks in a SACK option (RFC 2018 section 3).
 const SACK_BLOCKS_MAX: usize = 4;
 
-/// Length of a SACK option without its blocks, including padding, and the length of a block.
+/// Length of a SACK option without its blocks, including padding.
 const SACK_HEADER_BYTES: usize = 4;
+/// Length of one block in a SACK option.
 const SACK_BLOCK_BYTES: usize = 8;
 
 /// TCP option kinds.
@@ -189,7 +190,7 @@ impl Segment {
     }
 }
 
-/// The addresses and ports of the packets that one connection sends to its container.
+/// The addresses and ports for the TCP segments that the gateway sends to a container on one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TcpAddresses {
     pub envelope: Envelope,

@@ -24,7 +24,8 @@ pub(super) struct Upload {
     /// Right edge of the receive window, which never moves back.
     pub(super) edge: Seq,
     acknowledged: Seq,
-    /// The last acknowledgment number sent. It is lower than `acknowledged` if the last byte was withheld.
+    /// The last acknowledgment number sent to the container. It is lower than `acknowledged` if the ACK for the last byte was
+    /// withheld.
     last_ack: Seq,
     /// Whether the ACK for the last byte is being withheld until the remote peer acknowledges the data.
     pub(super) is_unconfirmed: bool,
@@ -126,8 +127,8 @@ impl Upload {
     /// Records that the socket has accepted the data that the caller was buffering.
     pub(super) fn release(&mut self) {
         self.is_held = false;
-        // Send a window update, because the window did not advance in the meantime. After a FIN it is unnecessary, and the
-        // container may have exited.
+        // Send a window update, because the window did not advance while the socket was full. Skip the update after the
+        // container's FIN, because the container sends no more data and may have exited.
         self.owes_ack |= !self.has_ended;
     }
 
@@ -148,8 +149,8 @@ impl Upload {
         self.owes_ack && self.duplicates == 0 && !self.is_held && !self.has_ended
     }
 
-    /// Builds a segment with the sequence number `seq` that acknowledges the container's data, except for any withheld bytes. It
-    /// also advances the window, unless the socket is full.
+    /// Builds a segment with the sequence number `seq` that acknowledges the container's data, unless an ACK is being withheld
+    /// for some of it. The segment also advances the receive window, unless the socket is full.
     pub(super) fn acknowledge(&mut self, seq: Seq, flags: u8) -> Segment {
         if !self.is_held && !self.has_ended && !self.is_peer_silent {
             self.edge = self.edge.or_later(self.next + self.window);
@@ -160,8 +161,8 @@ impl Upload {
         Segment { seq, ack: self.last_ack, flags: flags | ACK, window, ..Segment::default() }
     }
 
-    /// Returns the acknowledgment number to send. Nothing is withheld after the container's FIN, or while the window is closed
-    /// because the socket is full.
+    /// Returns the acknowledgment number to send to the container. An ACK is never withheld after the container's FIN, or while a
+    /// full socket keeps the window closed.
     fn ack_number(&self) -> Seq {
         match (self.is_peer_silent, self.is_unconfirmed) {
             _ if self.has_ended || self.is_held => self.next,
