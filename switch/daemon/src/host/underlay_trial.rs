@@ -64,8 +64,8 @@ pub struct Underlay {
     pub arrived: Vec<Arrived>,
     /// Whether the node distinguishes probes sent by VXLAN devices from other probes. Older versions do not.
     pub tells_devices: bool,
-    /// Nodes whose probes were captured on the host's external interface, before the firewall. This is collected only if some
-    /// probes were not delivered.
+    /// Nodes whose probes were captured on the interface that carries the tunnels, before the firewall. This is collected only if
+    /// some probes were not delivered.
     pub seen: Vec<NodeId>,
     /// MAC address of another machine that also uses the tunnel endpoint's IP address.
     pub rival: Option<MacAddr>,

@@ -208,7 +208,7 @@ impl Decoder<'_> {
             "counter" | "log" | "last" => {}
             "meta" | "ct" | "payload" if reads => self.load(name, data),
             "exthdr" if reads => {
-                // Of all TCP options, only the MSS is limited to the handshake. Any other option can vary from packet to packet.
+                // The MSS option appears only in the handshake. Any other TCP option is treated as varying from packet to packet.
                 let varies = data.number(6) == Some(1) && data.bytes(2) != [2];
                 self.steps.extend(varies.then(|| Step::PerPacket("a TCP option".into())));
                 self.loaded = Loaded::Other;

@@ -17,7 +17,7 @@ use vswitch_sys::netns::NetNs;
 
 use super::{NetlinkError, collect};
 
-/// Maximum time to wait for the kernel to add the local route of a new IPv6 address.
+/// Maximum total time to wait for the kernel to add the local routes of an interface's new IPv6 addresses.
 const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks for the local route of a new IPv6 address.
 const LOCAL_ROUTE_POLL: Duration = Duration::from_millis(1);

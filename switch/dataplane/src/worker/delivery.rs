@@ -164,7 +164,7 @@ impl<'a> Delivery<'a> {
     fn leave(&self, inbound: &Inbound<'_>, taken: Option<Result<Cost, DropReason>>) -> Cost {
         match taken {
             Some(Ok(cost)) => cost,
-            // The NAT gateway may have sent an ICMP error. Charge that work to the sender too.
+            // The NAT gateway may have replied with an ICMP error or a TCP reset. Charge that work to the sender too.
             Some(Err(reason)) => self.drop(inbound, reason) + self.uplink.last_cost(),
             None => self.drop(inbound, DropReason::UnknownPort),
         }

@@ -42,11 +42,11 @@ pub(super) struct Pipeline {
     on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
 }
 
-/// Whether a TAP device or socket may have more data to read.
+/// Whether a VXLAN socket, the NAT gateway or an impairment queue may have more data to process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Readiness {
     Ready,
-    /// All data has been read. New data will trigger a new event.
+    /// Nothing is left to process for now. New work will trigger a new event.
     Drained,
 }
 
@@ -95,7 +95,7 @@ impl Pipeline {
         })
     }
 
-    /// Starts the next scheduling round, which replenishes the budget of every port and VXLAN socket.
+    /// Starts the next scheduling round, which replenishes the budget of every `Account`.
     pub(super) fn begin_round(&mut self) {
         self.round += 1;
     }

@@ -26,7 +26,7 @@ const DATAGRAM: u64 = 2048;
 /// Cost of generating a gateway reply.
 const ANSWER: u64 = 8192;
 
-/// Budget of one port or VXLAN socket per round. It equals the cost of forwarding 128 frames of 1,500 bytes between two ports.
+/// Budget that each `Account` receives per round. It equals the cost of forwarding 128 frames of 1,500 bytes between two ports.
 pub(super) const QUANTUM: u64 = 128 * (FRAME + OUTPUT + 1500);
 
 /// The cost of processing a frame.
@@ -85,8 +85,8 @@ impl AddAssign for Cost {
     }
 }
 
-/// The processing budget of one port or VXLAN socket. The budget for elapsed rounds is added when the account is next used,
-/// rather than in every round.
+/// The processing budget of one port, VXLAN socket or impairment queue, or of one container's flows in the NAT gateway. The
+/// budget for elapsed rounds is added when the account is next used, rather than in every round.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Account {
     balance: i64,

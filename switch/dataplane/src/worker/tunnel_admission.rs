@@ -231,8 +231,8 @@ fn weight(datagrams: usize, bytes: &[u8]) -> u64 {
 #[derive(Debug)]
 struct SketchRow {
     arrivals: [u64; SLOTS],
-    /// A sender whose recent traffic is at most this value is never throttled. The value is chosen so that capping every sender
-    /// at it would halve the total traffic.
+    /// A sender whose recent traffic is at most this value counts as light, which normally exempts it from drops. The value is
+    /// chosen so that capping every sender at it would halve the total traffic.
     light: u64,
     /// Threshold to which heavy senders are throttled.
     level: u64,

@@ -751,7 +751,7 @@ impl Uplink {
 
 /// Epoll token of the NAT gateway's timer. Flow keys never collide with this token or the two below.
 const TIMER: u64 = 0;
-/// Epoll token of the queue of client SYNs that are eligible for kernel NAT.
+/// Epoll token of the queue of kernel NAT packets that socket filters pass to the worker, such as client SYNs.
 const FIRST_PACKETS: u64 = 1;
 /// Epoll token of the queue of client SYNs that are held while the container is probed.
 const HELD_SYNS: u64 = 2;

@@ -310,8 +310,7 @@ pub(in super::super) fn take_error(uplink: &mut Uplink, tuple: &FlowTuple) -> Op
     ClientSyn::parse(&probe.packet).map(|syn| [syn.host, syn.client])
 }
 
-/// Records that the container refused a client. From then on, the SYN of each new client is held until the container has answered
-/// a probe.
+/// Records that the container refused a client. Until the container accepts a probe, the SYNs of all new clients are held.
 pub(in super::super) fn note_refusal(uplink: &mut Uplink, listener: FlowKey) {
     if let Some((Flow::Listen(port), io)) = uplink.flow(listener) {
         (port.screening.has_server, port.screening.loses_released) = (false, false);
