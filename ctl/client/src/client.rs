@@ -70,6 +70,9 @@ impl Client {
 
     /// Attaches to the process of a running container. If the client reads too slowly, the daemon normally disconnects it. With
     /// `foreground`, the daemon waits for the client instead.
+    ///
+    /// # Errors
+    /// As `Client::fetch`.
     pub async fn attach(&self, container: &str, foreground: bool) -> Result<Stream, Error> {
         let call = Call::post(&["containers", container, "attach"]);
         let call = call.query("foreground", if foreground { "true" } else { "false" });

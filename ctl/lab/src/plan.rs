@@ -188,7 +188,7 @@ fn steps<'a>(nodes: impl Iterator<Item = &'a Node>, step: fn(String) -> Step) ->
     nodes.map(|node| step(node.name.clone())).collect()
 }
 
-/// Returns one node per distinct image, so that each image is pulled only once.
+/// Returns one node for each distinct combination of image, container engine and pull policy, to avoid redundant pulls.
 fn images<'a>(nodes: impl Iterator<Item = &'a Node>) -> impl Iterator<Item = &'a Node> {
     let with_images =
         nodes.filter_map(|node| Some(((node.image.as_ref()?, &node.runtime, node.pull as u8), node)));

@@ -76,8 +76,8 @@ impl SignalsTo {
     }
 }
 
-/// Terminal state and signal handlers of an attached session. They are set up before the container's process starts, so that no
-/// signal or keystroke is lost.
+/// Terminal state and signal handlers of an attached session. `vswitchctl run` sets them up before it starts the container, so
+/// that no signal or keystroke is lost.
 pub struct Session {
     options: Options,
     raw: Option<RawMode>,

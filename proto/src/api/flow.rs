@@ -101,7 +101,8 @@ pub enum SocketReason {
     TcFilter,
     /// The host applies its own NAT to the packets.
     HostNat,
-    /// The container's first packet got no reply through kernel NAT, so the connection is retried through a host socket.
+    /// The first packet of this connection, or of a recent one to the same destination, got no reply through kernel NAT. A
+    /// connection from a host socket might get one.
     Unanswered,
     /// The container cannot reply to the client's address, so the gateway's address is substituted for it.
     StandIn,

@@ -82,8 +82,8 @@ pub enum SharedChange {
     DropAuthority {
         generation: u64,
     },
-    /// Records that Docker Engine on the requesting node uses an overlay network. The network cannot be removed until `Unbind` is
-    /// applied.
+    /// Records that Docker Engine on the requesting node uses an overlay network. The network cannot be removed while this
+    /// binding exists. `Unbind` deletes the binding, and so does removing the node.
     Bind {
         network: NetworkId,
         /// Docker's ID for the network.

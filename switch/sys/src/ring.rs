@@ -287,8 +287,8 @@ impl Ring {
         self.demand.set(demand.next_window());
     }
 
-    /// Counts the last read as `bytes` bytes larger than it was. The ring then provides fewer buffers to the kernel, which limits
-    /// read-ahead for frames that are expensive to forward.
+    /// Counts the last read as `bytes` bytes larger than it was. The ring may then provide fewer buffers to the kernel, which
+    /// limits read-ahead for frames that are expensive to forward.
     pub fn add_read_cost(&self, bytes: usize) {
         self.demand.set(self.demand.get().with_cost(bytes));
     }

@@ -13,8 +13,8 @@ use crate::args::{ForwardArgs, Forwarded, Local, flatten};
 use crate::client::{Call, Client};
 use crate::failure::{CONFLICT, FAILED, Failure, complain, print};
 
-/// Offset added to a privileged local port that the user is not allowed to bind. For example, 80 becomes 8080 and 443 becomes
-/// 8443.
+/// Offset added to the container's port number if no local port was specified and the user may not bind that number. For example,
+/// 80 becomes 8080 and 443 becomes 8443.
 const BESIDE: u16 = 8000;
 
 /// Delay before retrying a failed `accept`, for example when the process has run out of file descriptors.

@@ -403,7 +403,7 @@ impl Making {
     }
 
     /// Marks a node as ready by removing the `UNREADY` suffix from its container name. Does nothing for a Docker or Podman node
-    /// that shares another network namespace, because `vswitchd` has no container for it.
+    /// that shares another network namespace and has no links, because `vswitchd` has no container for it.
     async fn finish(&self, node: &Node) -> Result<(), Failure> {
         let call = Call::post(&["containers", &self.name_here(&node.name), "rename"]);
         match self.client.perform(call.query("name", node.container.as_str())).await {
