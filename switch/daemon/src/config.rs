@@ -390,8 +390,8 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Returns whether the settings allow veth interfaces. `--no-tso` and `--no-uso` rule them out, because these offloads can
-    /// only be disabled on TAP interfaces.
+    /// Returns whether the settings allow veth interfaces. With `--ports auto`, `--no-tso` and `--no-uso` rule them out, because
+    /// these offloads can only be disabled on TAP interfaces.
     pub fn may_have_veth(&self) -> bool {
         match self.ports {
             Ports::Auto => self.tso && self.uso,

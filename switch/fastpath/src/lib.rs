@@ -117,9 +117,9 @@ pub const FAR_END: PortId = PortId(u32::MAX - 1);
 /// still offloaded, but frames from other containers take the slow path.
 pub const ONLY_ANSWERS: u16 = u16::MAX;
 
-/// Returns the `host_guard` value for the host's own switch port: the highest TCP or UDP port of vswitchd, divided by 256, plus
-/// 1. Frames to a destination port below `host_guard * 256` take the slow path, so that a worker can drop those addressed to
-/// vswitchd.
+/// Returns the `host_guard` value for the host's own switch port: `highest / 256 + 1`, where `highest` is the highest TCP or UDP
+/// port of vswitchd. Frames to a destination port below `host_guard * 256` take the slow path, so that a worker can drop those
+/// addressed to vswitchd.
 pub fn host_guard(outside: &Outside) -> u16 {
     let own = outside.own_ports.iter().copied().chain([outside.vxlan_port, vxlan::PORT]);
     own.max().unwrap_or_default() / 256 + 1

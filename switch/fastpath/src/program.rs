@@ -192,7 +192,7 @@ enum Label {
     Delivery(delivery::DeliveryLabel),
     /// The frame comes from an interface that belongs to no port.
     NoSender,
-    /// The sending port is allowed to use its kernel NAT connections.
+    /// The port in `SENDER` may use its kernel NAT connections. For an inbound packet, this is the receiving port.
     GoesOn,
     /// An inbound packet is not translated, and is left to the host.
     NotOurs,

@@ -30,7 +30,8 @@ pub struct Choice {
 /// Returns the built-in default address pools: 10.112.0.0/16 to 10.126.0.0/16, then 10.127.0.0/16 divided into /20 subnets.
 ///
 /// Docker's own pools come last, in reverse order, for hosts that route all of 10.0.0.0/8 elsewhere. They are a last resort
-/// because Docker may allocate the same subnets: it avoids only subnets in the host's routing table, and vswitch adds no routes.
+/// because Docker may allocate the same subnets: it avoids only subnets in the host's routing table, which normally does not list
+/// vswitch's subnets.
 pub fn standard_pools() -> Vec<DefaultPool> {
     let large = (112..=126).map(|second| (v4([10, second, 0, 0], 16), 16));
     let own = large.chain([(v4([10, 127, 0, 0], 16), 20)]);

@@ -50,7 +50,7 @@ const OTHERS_TIME: Duration = Duration::from_secs(300);
 /// Interval between sweeps for idle connections.
 const SWEEP_PAUSE: Duration = Duration::from_secs(600);
 
-/// How long a closed connection keeps its client port reserved, in case its last segments are retransmitted.
+/// How long a connection keeps its client port reserved after both FINs, in case its last segments are retransmitted.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Maximum number of candidates to try when choosing a free client port for a flow. The client's original port is one of them.

@@ -75,7 +75,7 @@ pub fn answer(network: &Network, frame: &Frame<'_>, reply: &mut [u8]) -> Option<
 }
 
 /// Returns whether a frame sent to the gateway's MAC address must be routed, either to another address or to a service on this
-/// host. Returns false for ARP, ICMP and DNS requests to the gateway itself.
+/// host. Returns false for ARP, and for unfragmented ICMP requests and UDP DNS queries to the gateway itself.
 pub fn is_transit(gateway: &Gateway, frame: &Frame<'_>) -> bool {
     let Some(headers) = Headers::parse(frame.bytes()) else { return false };
     let addresses = headers.addresses(frame.bytes());

@@ -113,8 +113,8 @@ impl Program {
 
     /// Reads a frame's VNI and source tunnel endpoint from the tunnel key.
     ///
-    /// The VXLAN device accepts packets to any address of this host, but the cluster prevents containers from reaching only the
-    /// tunnel endpoint's address. A packet sent to any other address might be forged. Its source is therefore set to zero, so
+    /// The VXLAN device accepts packets to any address of this host, but the tunnel endpoint's address is the only one that the
+    /// cluster blocks for containers. A packet sent to any other address might be forged. Its source is therefore set to zero, so
     /// that a worker drops and counts it.
     fn read_tunnel_key(&mut self, local: IpAddr) {
         let is_ipv6 = i32::from(local.is_ipv6());

@@ -91,7 +91,8 @@ fn has_table(view: View<'_>, network: &Network) -> bool {
     }
 }
 
-/// Returns the networks whose tables may differ between the two views. A network is omitted if only its containers changed.
+/// Returns the networks whose tables may differ between the two views. A change to an endpoint counts, but a change to a
+/// container's record alone does not.
 fn changed_networks(old: View<'_>, new: View<'_>, is_first: bool) -> BTreeSet<NetworkId> {
     let mut changed = called_otherwise(old, new);
     changed.extend(new.local.changed_networks(old.local));

@@ -66,8 +66,8 @@ impl PeerLiveness {
         }
     }
 
-    /// Finishes the current liveness check. Returns whether the container sent a keepalive probe during the check, or `None` if
-    /// no check was running.
+    /// Finishes the current liveness check. Returns whether the container sent a probe, such as a keepalive or window probe,
+    /// during the check. Returns `None` if no check was running.
     pub(super) fn end(&mut self) -> Option<bool> {
         self.0.take().map(|open| open.is_probed)
     }
