@@ -23,7 +23,8 @@ const PRIVATE: u32 = 0o600;
 /// Size limit for updating a container's `resolv.conf`, in bytes. A larger file is left unchanged.
 const RESOLV_CONF_BYTES_MAX: u64 = 64 << 10;
 
-/// Marker on the first line of a `resolv.conf`. While it is present, vswitch keeps the second line up to date.
+/// Marker comment on the first line of a container's `resolv.conf`. While it is present, vswitch updates the `nameserver` line
+/// below it when the container's networks change.
 const KEPT: &str = "# The next line follows the container's networks for as long as this one is here.\n";
 
 const NAME_SERVER: &str = "nameserver ";

@@ -85,7 +85,8 @@ fn id_of(namespace: &NetnsIdentity) -> ContainerId {
     ContainerId(id)
 }
 
-/// Returns the node's name, with a suffix if a container already has that name.
+/// Chooses the name of the container record that represents the host. This is the node's name, with a suffix if a container
+/// already has that name.
 fn free_name(state: &State, node: &Name) -> Name {
     let is_free = |name: &Name| !state.containers().any(|container| container.name == *name);
     let similar = (1..).map_while(|number: u32| format!("{node}-host{number}").parse().ok());
@@ -109,8 +110,8 @@ fn check_kind(network: &Network) -> Result<(), Error> {
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Returns a warning that the network's containers can reach the host's services. There is no warning if the user assigns the
-/// host's addresses.
+/// Returns a warning that the containers in a network can reach the host's services, now that the host is connected to it.
+/// Returns `None` for a network in which vswitch assigns no IP addresses.
 fn exposure(control: &Control, container: &ContainerId, network: &NetworkId) -> Option<String> {
     let seen = control.snapshot();
     let network = seen.view().network(network)?;

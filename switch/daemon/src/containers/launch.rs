@@ -35,8 +35,8 @@ static MAKERS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(available_parallelism().map_or(1, |processors| processors.get().div_ceil(2)))
 });
 
-/// Maximum time to wait for a `MAKERS` permit. After that, the container is created without a permit, since the permit holders
-/// may be stuck on unresponsive file systems.
+/// Maximum time to wait for the `MAKERS` semaphore, which limits concurrent container creation. After this time, the container is
+/// created anyway, since the other creations may be stuck on unresponsive file systems.
 const MAKER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for a killed process to exit.

@@ -18,8 +18,8 @@ use crate::shared::{error, find_container, random_request_id};
 use vswitch_runtime::{cgroup, files};
 use vswitch_state::{Container, Phase, View};
 
-/// Removes a container. With `force`, the container may be running, or orphaned by its container engine. If `unclaimed` is set, a
-/// container that Podman or a CNI runtime still runs is not removed.
+/// Removes a container. `force` also allows removing a running container, or one that Docker Engine no longer lists. If
+/// `unclaimed` is set, the removal fails for a container that Podman or a CNI runtime still runs.
 pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed: bool) -> Result<(), Error> {
     let control = change.control;
     let seen = control.snapshot();

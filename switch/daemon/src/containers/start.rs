@@ -145,7 +145,8 @@ async fn reserve(turn: &Turn, container: &Container) -> Result<Reserved, Error> 
     Ok(reserved)
 }
 
-/// Starts the command of a created container, and assigns the reserved ports to it.
+/// Starts the command of a created container. Then records the container as running, with the host ports in `reserved` as its
+/// published ports.
 pub async fn begin(
     control: &Control,
     id: &ContainerId,
@@ -169,8 +170,8 @@ pub fn started(control: &Control, id: &ContainerId, ports: Vec<PublishedPort>) -
     command(control, id, command::Start::Asked, ports, new)
 }
 
-/// Returns the command that marks a container as running. The command includes the overlay endpoints that were leased for the
-/// current change (`turn`).
+/// Builds the state machine command that marks a container as running. It includes the container's endpoints in overlay networks,
+/// which the current change (`turn`) has leased from the cluster.
 pub fn started_in(
     turn: &Turn,
     id: &ContainerId,

@@ -78,7 +78,8 @@ pub fn here_first(control: &Control, reference: String) -> String {
     }
 }
 
-/// Removes and returns the routes of a requested endpoint. They are stored in the container's directory, not in the state.
+/// Takes the routes out of an endpoint's configuration and returns them. Routes are handled separately because they are stored in
+/// the container's directory, not in the daemon's state.
 pub fn take_routes(endpoint: &mut EndpointConfig) -> Result<Vec<Route>, Error> {
     if endpoint.interface.is_none() && !endpoint.routes.is_empty() {
         return Err(error(ErrorKind::Invalid, "routes require an interface name"));
@@ -86,7 +87,8 @@ pub fn take_routes(endpoint: &mut EndpointConfig) -> Result<Vec<Route>, Error> {
     Ok(std::mem::take(&mut endpoint.routes))
 }
 
-/// Converts a requested endpoint into an attachment, obtaining addresses from a third-party IPAM driver if the network has one.
+/// Builds the `Attachment` that records a container's connection to a network, from the endpoint settings in an API request. If
+/// the network has a third-party IPAM driver, the addresses are requested from that driver.
 async fn attachment(
     change: &mut Change<'_>,
     reference: &str,
@@ -264,8 +266,8 @@ pub async fn attachments(
     Ok(attachments)
 }
 
-/// Disconnects a container from a network, even if the network no longer exists. If `unclaimed` is set, a connection that Podman
-/// or a CNI runtime created for a running container is not removed.
+/// Disconnects a container from a network, even if the network no longer exists. If `unclaimed` is set, this fails if Podman or a
+/// CNI runtime created the connection and still runs the container.
 pub async fn disconnect(
     change: Change<'_>,
     network: &str,

@@ -51,8 +51,8 @@ pub async fn set_link(change: Change<'_>, container: &str, place: &str, is_up: b
     .await
 }
 
-/// Commits a change to a link. `commands` returns the command and its rollback, which is committed if the change cannot be
-/// applied to the host.
+/// Changes the settings of the link between a container and a network, such as its impairment. `commands` returns two state
+/// machine commands: one that applies the change, and one that undoes it if the host cannot be configured accordingly.
 async fn change_link(
     change: Change<'_>,
     container: &str,

@@ -28,12 +28,13 @@ use vswitch_state::{Container, Phase};
 /// Maximum number of containers whose interfaces are checked each second. Each check takes about a millisecond of CPU time.
 const LOOKED_AT: usize = 16;
 
-/// Time after which a running host job is considered hung. Hung jobs do not count against the `LOOKED_AT` limit.
+/// Time after which a job that configures or checks a container's interfaces is considered hung. Running jobs reduce the number
+/// of containers that are checked each second (`LOOKED_AT`), but hung jobs do not.
 const HUNG: Duration = Duration::from_secs(30);
 
 pub type LastLookedAt = Option<ContainerId>;
 
-/// Reports a port whose interface was deleted. [`look`] then recreates the interface.
+/// Reports that the interface of a switch port was deleted. [`look`] then recreates the interface.
 pub fn port_died(control: &Control, port: PortId) {
     let seen = control.snapshot();
     let mut connected = seen.local.endpoints().filter_map(|e| Some((e, e.interface.as_ref()?)));

@@ -11,8 +11,8 @@ use crate::shared::feed::{self, Feed};
 use crate::shared::{now_ms, random_request_id};
 use vswitch_state::Container;
 
-/// Removes a Docker endpoint and its interface. The interface is removed even if it was already detached from the switch because
-/// the endpoint's address lease was not in effect.
+/// Removes a Docker endpoint and its interface. This includes an interface that is already detached from the switch, which
+/// happens while the cluster's lease of the endpoint's address is not in effect.
 pub async fn remove(control: &Control, endpoint: ContainerId, id: RequestId) -> Result<(), Error> {
     let was_attached = is_attached(control, &endpoint).await;
     let state = control.state();

@@ -138,8 +138,8 @@ pub async fn reserve_again(control: &Control, id: &ContainerId) -> Result<Reserv
     reserve_for(control, Publisher { container: *id, name, runtime }, requests, attachments).await
 }
 
-/// Publishes a Podman container's ports whenever the container is running. They are closed between runs, so that Podman can bind
-/// them again.
+/// Spawns a task that publishes a Podman container's ports each time the container starts. The task unpublishes the ports when
+/// the container exits, so that Podman can bind them again at the next start.
 pub fn publish_while_run(control: &Control, id: ContainerId) {
     let control = control.clone();
     // A recreated container gets its own task, so remember which instance this task serves.
@@ -165,8 +165,8 @@ pub fn publish_while_run(control: &Control, id: ContainerId) {
     });
 }
 
-/// Publishes a container's ports as soon as its networks are known and the ports are free. Gives up once `is_over` returns
-/// `true`.
+/// Spawns a task that publishes a container's ports. The task retries until this node knows the container's networks and the host
+/// ports are free, or until `is_over` returns `true`.
 pub fn publish_soon(
     control: &Control,
     id: ContainerId,

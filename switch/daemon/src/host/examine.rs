@@ -202,8 +202,9 @@ pub fn differences(wanted: &Interface, present: &[Present]) -> Vec<Difference> {
     differences
 }
 
-/// Returns the expected configuration of an interface under its actual name, since a container engine or a process in the
-/// container may have renamed it. An engine's container can have several endpoints, each of which is called `eth0` in the state.
+/// Returns the expected configuration of an interface, updated with the name that the interface actually has in the container.
+/// The name in the daemon's state may be wrong: the container can rename an interface, and the state calls every Docker
+/// endpoint's interface `eth0`.
 pub fn adapted(container: &Container, wanted: &Interface, present: &[Present]) -> Interface {
     let mut adapted = wanted.clone();
     match find(wanted, present, container.owner().is_some()) {
@@ -218,8 +219,8 @@ pub fn adapted(container: &Container, wanted: &Interface, present: &[Present]) -
     adapted
 }
 
-/// Finds an interface by its MAC address, or else by its name. If `is_guessed` is set, a match by name also requires a matching
-/// IP address.
+/// Finds the expected interface `wanted` among a container's actual interfaces, by MAC address or else by name. `is_guessed`
+/// means that the expected name is unreliable, so a match by name also requires a matching IP address.
 fn find<'a>(wanted: &Interface, present: &'a [Present], is_guessed: bool) -> Option<&'a Present> {
     let has_address =
         |here: &Present| wanted.addresses.iter().any(|own| here.addresses.contains(&own.address));
@@ -229,9 +230,9 @@ fn find<'a>(wanted: &Interface, present: &'a [Present], is_guessed: bool) -> Opt
     by_mac.min_by_key(|here| here.link.name != wanted.name).or_else(|| present.iter().find(by_name))
 }
 
-/// Removes routes from the expected configuration `wanted` if another interface of the container provides them. This applies to
-/// routes whose destination the other interface reaches, and to the default route. `docker run --gw-priority` or another driver's
-/// network can move the default route.
+/// Removes each route from an interface's expected configuration (`wanted`) if another interface of the container already reaches
+/// the same destination. This includes the default route, which `docker run --gw-priority` or another driver's network can move
+/// to another interface.
 fn leave_to_engine(wanted: &mut Interface, present: &[Present]) {
     let others: Vec<&Present> = present.iter().filter(|other| other.link.name != wanted.name).collect();
     wanted.gateways.retain(|gateway| {

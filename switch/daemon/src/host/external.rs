@@ -111,8 +111,10 @@ impl Host {
     }
 }
 
-/// Returns whether the interface is in the container, under any name, and has its IPv4 address. IPv6 is not checked, since it may
-/// be disabled there. An interface that a crash left half-configured is removed or returned to the host.
+/// Returns whether a third-party driver's interface is already in the container, under any name, and has its IPv4 address. IPv6
+/// is not checked, since the container may have it disabled.
+///
+/// If a crash left the interface without its address, this function deletes the interface or moves it back to the host.
 fn is_complete(namespace: &NetNs, wanted: &External, lent: &Lent) -> bool {
     let present = netlink::present(namespace).unwrap_or_default();
     let Some(found) = present.iter().find(|found| found.link.mac == Some(wanted.mac)) else { return false };
@@ -125,7 +127,7 @@ fn is_complete(namespace: &NetNs, wanted: &External, lent: &Lent) -> bool {
     is_complete
 }
 
-/// Creates an endpoint in the driver and joins it. On failure, the endpoint is deleted again.
+/// Calls `CreateEndpoint` and then `Join` on a third-party network driver. If `Join` fails, the endpoint is deleted again.
 async fn make(driver: &Driver, wanted: &External, sandbox: &str) -> Result<Joined, DriverError> {
     let address =
         |ipv6: bool| wanted.addresses.iter().find(|a| a.addr().is_ipv6() == ipv6).map(IpNet::to_string);

@@ -133,7 +133,8 @@ fn has_own_settings(daemon: &Daemon, attach: &Attach, present: &Link) -> bool {
     attach.addresses.is_empty() && present.is_ours && (present.up || !is_of_host(daemon, attach))
 }
 
-/// Applies new settings to a link that is in use. The carrier changes last, once the new settings are in effect.
+/// Applies new link settings, such as an impairment, to an attached switch port. The interface's carrier is turned on or off
+/// last, once the other settings are in effect.
 pub(super) fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -> Result<(), InterfaceError> {
     daemon.dataplane.set_link(port, settings)?;
     match daemon.fabric_of(port) {
@@ -146,8 +147,8 @@ pub(super) fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -
     Ok(())
 }
 
-/// Returns the fast-path fabric if the interface should be a veth pair, or `None` if it should be a TAP. An existing interface
-/// (`present`) keeps its type. A new one is a TAP if the fabric is full.
+/// Decides whether a container's interface is a veth pair or a TAP. Returns the fabric, which manages the fast path's veth pairs,
+/// or `None` for a TAP. An existing interface (`present`) keeps its type. A new interface is a TAP if the fabric is full.
 fn fabric_for<'a>(daemon: &'a Daemon, present: Option<&Link>) -> Option<&'a Fabric> {
     daemon.fabric.as_ref().ok().filter(|fabric| match present {
         Some(link) => !link.is_tap,
@@ -182,8 +183,8 @@ pub(super) fn link_config(daemon: &Daemon, attach: &Attach) -> LinkConfig {
     }
 }
 
-/// Returns an interface's maximum GSO frame size, in bytes. If workers forward most frames of an overlay network, a frame must
-/// fit into a single UDP send.
+/// Returns an interface's maximum GSO frame size, in bytes. The size is reduced in an overlay network if the daemon creates TAPs
+/// instead of veth pairs, because a worker must be able to tunnel each frame with a single UDP send.
 fn gso_bytes(daemon: &Daemon, attach: &Attach) -> u32 {
     match attach {
         Attach { is_overlay: true, mtu, .. } if !daemon.makes_veth() => gso::frame_bytes(*mtu),

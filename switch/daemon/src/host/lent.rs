@@ -80,7 +80,7 @@ impl Lent {
         Ok(true)
     }
 
-    /// Returns the interfaces of all exited containers to the host. Failures are only logged.
+    /// Moves lent interfaces back to the host, except those whose endpoints are still in use. Failures are only logged.
     pub(super) fn give_back_unused(&self, is_in_use: impl Fn(&EndpointId) -> bool) {
         for loan in self.loans().into_iter().filter(|loan| !is_in_use(&loan.endpoint)) {
             if let Err(error) = self.give_back(&loan.endpoint) {

@@ -73,8 +73,8 @@ const MOVE_POLL_PART: u32 = 16;
 pub struct Host {
     daemon: Arc<Daemon>,
     pub first_processes: FirstProcesses,
-    /// The adopted namespaces, used to detect when a path refers to a different namespace. Keeping them open prevents their inode
-    /// numbers from being reused.
+    /// Open handles to the network namespaces of adopted containers, used to detect that a container's namespace path has come to
+    /// refer to a different namespace. An open handle prevents the kernel from reusing the namespace's inode number.
     adopted: Mutex<HashMap<ContainerId, Arc<NetNs>>>,
     /// Containers in which a process keeps the hosts file open. Updates of these hosts files do not wait for the file to be
     /// closed.
@@ -260,8 +260,8 @@ impl Host {
         }
     }
 
-    /// Removes a port and, unless `is_kept` is set, its interface. If the workers do not release the TAP, the interface is
-    /// deleted by name in the namespace given by `inside`.
+    /// Removes a switch port, and deletes its interface unless `is_kept` is set. `inside` gives the interface's network namespace
+    /// and name, which are used to delete a TAP that the worker threads fail to release.
     pub async fn detach(&self, port: PortId, is_kept: bool, inside: Option<(NamespaceSource, String)>) {
         self.forget_wire_end(port).await;
         let daemon = Arc::clone(&self.daemon);
@@ -389,8 +389,9 @@ impl Host {
         NamespaceSource { name: container.name.to_string(), place, sandbox, known, recorded }
     }
 
-    /// Returns each port that has an interface, with `true` if the interface was moved out of its container's network namespace.
-    /// A Docker endpoint's interface does not count as moved while it is in Docker Engine's own namespace.
+    /// Checks whether the interfaces of these switch ports were moved out of their container's network namespace. Returns each
+    /// port that has an interface, with `true` if it was moved. A Docker endpoint's interface does not count as moved while it is
+    /// in Docker Engine's own namespace.
     pub async fn find_moved(&self, container: &Container, ports: Vec<PortId>) -> Vec<(PortId, bool)> {
         let is_owned = container.owner().is_some();
         let source = self.namespace_of(container);
@@ -562,8 +563,9 @@ fn identify(namespace: &NetNs, path: &str) -> Result<NetnsIdentity, NetNsError> 
     Ok(NetnsIdentity { boot_id, device: id.device, inode: id.inode, cookie })
 }
 
-/// Returns whether an interface must stay in its container when its switch port is detached. Docker cannot replace a container's
-/// interface. The interface therefore stays, carries no traffic, and is reused once its address lease is in effect again.
+/// Returns whether an interface must stay in its container when its switch port is detached. This applies to Docker endpoints
+/// that still exist, because Docker cannot replace a container's interface. The interface carries no traffic until the cluster's
+/// lease of its address is in effect again.
 fn is_kept(state: &State, container: &ContainerId, endpoint: &EndpointId) -> bool {
     let owner = state.container(container).and_then(Container::owner);
     owner.is_some_and(|owner| owner.sandbox.is_some()) && state.endpoint(endpoint).is_some()

@@ -91,8 +91,8 @@ impl OwnedInterface {
         OwnedInterface { name: owner.interface.clone(), attach, sandbox, joined }
     }
 
-    /// Creates the interface in the engine's namespace, or takes over an existing one. An existing interface was either created
-    /// by a previous daemon, or kept in its container while its address lease was not in effect.
+    /// Creates the interface in the container engine's network namespace, or takes over the interface if it already exists. It
+    /// may remain from a previous run of the daemon, or from before the cluster's lease of its address was interrupted.
     pub fn create(&self, daemon: &Daemon, config: TapConfig) -> Result<Tap, InterfaceError> {
         let host = namespace(&daemon.config)?;
         let link = link_config(daemon, &self.attach);
@@ -166,8 +166,8 @@ pub fn take_queue(container: &NetNs, mac: MacAddr) -> Result<(), NetlinkError> {
     found.map_or(Ok(()), |link| netlink::take_qdisc(container, link))
 }
 
-/// Removes a detached interface that was kept in its container, after the container has exited and the engine has moved the
-/// interface back out.
+/// Deletes a Docker endpoint's interface that stayed in its container after it was detached from the switch. Call this after the
+/// container has exited and Docker has moved the interface back to its own network namespace.
 pub fn remove(daemon: &Daemon, name: &str) -> Result<(), InterfaceError> {
     let host = namespace(&daemon.config)?;
     match netlink::link(&host, name)? {

@@ -63,7 +63,8 @@ impl Host {
 pub struct PodmanSockets {
     /// PID of the container's init process, if it is running.
     pub process: Option<i32>,
-    /// The sockets of conmon or, before the container has started, of all Podman processes.
+    /// Duplicates of the sockets that conmon, Podman's monitor process for the container, has open. If the container has not
+    /// started yet, the sockets come from all Podman processes instead.
     sockets: Vec<Listener>,
 }
 

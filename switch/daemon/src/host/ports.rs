@@ -119,9 +119,9 @@ impl Claim<'_> {
     }
 }
 
-/// Reserves host ports for a container by binding them. The container takes over the sockets when its next state command is
-/// applied. If Podman has not started the container yet, the ports are only checked and then released, so that Podman can bind
-/// them.
+/// Reserves host ports for a container by binding sockets to them. The sockets are used once the change that publishes the ports
+/// is applied. For a Podman container that has not started yet, the ports are only checked and then released, so that Podman can
+/// bind them.
 ///
 /// # Errors
 /// Fails if a port is in use or not permitted. In that case no port stays bound.
@@ -164,7 +164,8 @@ fn kept(container: &ContainerId, runtime: Option<Runtime>) -> Option<PodmanSocke
     (runtime == Some(Runtime::Podman)).then(|| PodmanSockets::of(container))
 }
 
-/// Binds the sockets for a request on the first free host port in its range.
+/// Binds the sockets for a port to be published. Uses the first free host port in the requested range, or any free port if the
+/// request has no range.
 fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, BindError> {
     let Some(range) = request.host_ports else {
         // The kernel picks a port that is free for the first address only, so retry if it is in use for the second.
@@ -184,7 +185,8 @@ fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, Bind
     if range.first == range.last { outcome } else { Err(BindError::RangeInUse(range)) }
 }
 
-/// Binds one port on every address that the request covers. Port 0 selects any free port.
+/// Binds `host_port` on the requested host address, or on the IPv4 and IPv6 wildcard addresses if the request has none. Port 0
+/// selects any free port.
 fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<Vec<BoundPort>, BindError> {
     let all = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
     let addresses = request.host_ip.as_ref().map_or(&all[..], std::slice::from_ref);
@@ -345,7 +347,8 @@ impl Host {
     }
 }
 
-/// Opens a container's missing sockets, and hands all its sockets to the data plane.
+/// Opens a socket for each of a container's published ports that has none yet, and passes all the sockets to the data plane. `to`
+/// is the switch port that receives their traffic.
 fn publish(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[PublishedPort]) -> Open {
     let before = daemon.published.open(&container);
     let seen = daemon.snapshot();
@@ -407,8 +410,8 @@ fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&s
     format!("{subject}{}", reason.named(port.protocol, port.host_ip))
 }
 
-/// Hands a switch port's published ports to the data plane again. The data plane discards them when the port's device is
-/// detached.
+/// Restores the published TCP and UDP ports that forward to the switch port `to`. This is needed because the data plane discards
+/// their sockets when the switch port's interface is detached.
 pub(super) fn publish_again(daemon: &Daemon, to: PortId) {
     let Some(open) = daemon.published.leading_to(to) else { return };
     if let Err(error) = hand_over(&daemon.dataplane, to, &open.sockets) {

@@ -35,8 +35,8 @@ pub struct Tunnels {
     /// Whether this process has opened or closed the tunnel endpoint at least once. Until then, a previous daemon's VXLAN device
     /// may still exist.
     has_begun: bool,
-    /// The VXLAN address announced to the cluster, if it has ever been assigned to this host. Such an address is not behind a
-    /// NAT, so if it disappears, its interface has gone down.
+    /// The VXLAN address that this node announces to the cluster, if one of the host's interfaces has ever had it. If such an
+    /// address disappears, the daemon assumes that the interface went down, not that the host is behind a NAT.
     seen_locally: Option<IpAddr>,
     /// The local address of the tunnels, and the MTU of the interface that has it.
     measured: Option<(IpAddr, u32)>,
@@ -169,7 +169,8 @@ impl Tunnels {
     }
 }
 
-/// Returns the advertised address if it is not assigned to this host, which means that a NAT translates it.
+/// Returns this node's advertised cluster address if the node is behind a NAT. A NAT is assumed if the address is not assigned to
+/// this host.
 pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
     let advertised = daemon.cluster.own_address()?.advertise?.ip();
     let here = daemon.surroundings();

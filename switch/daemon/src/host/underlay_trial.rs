@@ -70,7 +70,7 @@ pub struct Underlay {
     /// MAC address of another machine that also uses the tunnel endpoint's IP address.
     pub rival: Option<MacAddr>,
     pub silent_name_servers: Vec<SocketAddr>,
-    /// This node's ports that were down when the run started.
+    /// This node's switch ports that were down when the probe run started.
     #[serde(skip)]
     pub down: Vec<PortId>,
     /// This node's DNS servers that respond only with errors.
@@ -193,8 +193,8 @@ async fn try_underlay(daemon: &Arc<Daemon>, trial: u64) -> Underlay {
     }
 }
 
-/// Runs a check on the tunnels' interface, and returns `None` if it fails. A rootless daemon lacks the privileges for these
-/// checks.
+/// Runs a blocking check on the host interface that carries the VXLAN tunnels. Returns `None` if the check fails, for example
+/// because a rootless daemon lacks the privileges.
 async fn looked<T: Send + 'static>(look: impl FnOnce() -> io::Result<T> + Send + 'static) -> Option<T> {
     let found = blocking(look).await;
     found
@@ -239,8 +239,8 @@ async fn send_all(
     .await
 }
 
-/// Sends one probe for each packet size, and returns the error from the smallest, which is first in `lengths`. Each `flow` uses
-/// its own source port, as container traffic does.
+/// Sends one probe packet of each size in `lengths` to another host. Returns the errno value if the first size, which is the
+/// smallest, could not be sent. `flow` selects the UDP source port, as it does for container traffic.
 fn send(daemon: &Daemon, probe: Probe, to: IpAddr, lengths: &[u32], flow: u32) -> Option<i32> {
     let mut error = None;
     for bytes in lengths.iter().rev() {

@@ -45,7 +45,7 @@ impl Host {
         }
     }
 
-    /// Stops watching the interface of a port.
+    /// Stops watching the up/down state of the wire end that is connected to this switch port.
     pub(super) async fn forget_wire_end(&self, port: PortId) {
         let Some((id, task)) = lock(&self.wire_ends).remove(&port) else { return };
         task.abort();
@@ -54,8 +54,8 @@ impl Host {
         self.daemon.set_down_inside(id, false);
     }
 
-    /// Reads the up/down state of all wire ends once, at startup. Otherwise an end whose peer is down would regain its carrier
-    /// until the peer's watch task has started.
+    /// Reads whether each wire end's interface is up or down, once at daemon startup. Without this, an interface whose peer is
+    /// down would briefly regain its carrier, until the task that watches the peer has started.
     pub async fn read_wire_ends(&self) {
         let seen = self.daemon.snapshot();
         for endpoint in seen.local.endpoints().filter(|endpoint| is_wire_end(seen.view(), endpoint)) {
@@ -85,9 +85,11 @@ impl Host {
         }
     }
 
-    /// Waits until an externally managed container no longer uses this namespace. The caller must then close its netlink socket,
-    /// which would keep the namespace and its interfaces alive. The daemon detects the container's exit by the removal of those
-    /// interfaces.
+    /// Waits until an endpoint's container no longer uses this network namespace. For a container that vswitchd runs itself, it
+    /// waits forever.
+    ///
+    /// The caller must then close its netlink socket. An open socket keeps the namespace and its interfaces alive, and would
+    /// prevent the daemon from detecting that the container has exited.
     async fn wait_until_abandoned(&self, id: EndpointId, namespace: NetNsId) {
         loop {
             tokio::time::sleep(SEARCH_PAUSE).await;

@@ -68,8 +68,8 @@ fn add_unique_local(create: &mut CreateNetwork, taken: &[IpNet], routes: &[IpNet
     Ok(())
 }
 
-/// Completes a request for an overlay network, and returns any warnings. If the request specifies no subnet, the cluster chooses
-/// one.
+/// Prepares the command that creates an overlay network: checks the requested subnets, and adds the prefixes that the cluster
+/// must avoid if it chooses a subnet. Returns warnings for the user.
 pub async fn complete_overlay(create: &mut CreateNetwork, seen: &Snapshot) -> Result<Vec<String>, Error> {
     let mut routes = routes().await;
     check(&create.pools, seen.local.networks())?;

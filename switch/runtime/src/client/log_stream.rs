@@ -17,7 +17,7 @@ use crate::protocol::Request;
 
 /// Maximum number of frames queued for a slow reader. The rest of the log stays on disk.
 const FRAMES_QUEUED_MAX: usize = 2;
-/// Number of bytes that each frame counts toward the batch size, in addition to its text.
+/// Overhead, in bytes, that is added to the text length of each frame when the size of a batch of log output is calculated.
 const FRAME_BYTES: usize = 64;
 /// Amount of text that is read in one batch, in bytes. This is also the approximate size of a frame.
 const BATCH_BYTES_MAX: usize = 32 << 10;
@@ -159,8 +159,8 @@ struct Reading {
     printer: Printer,
     since: Option<String>,
     until: Option<String>,
-    /// Output that is missing at the start of the log. It is reported only once the first entry shows that it affects the
-    /// requested time range.
+    /// Amount of output that log rotation has deleted from the start of the log. The reader is notified of it only if the
+    /// timestamp of the first remaining entry shows that the deleted output may be in the requested time range.
     start: Option<Gap>,
     is_past: bool,
 }

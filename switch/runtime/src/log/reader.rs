@@ -35,7 +35,8 @@ pub(crate) struct Reader {
     file: Option<BufReader<File>>,
     /// The part of an incomplete line that has been read so far.
     partial: Vec<u8>,
-    /// The read position, stored as the current file's header with the output read so far added to its line and byte counts.
+    /// Read position in the log: the current file's sequence number, and the number of lines and bytes of output before this
+    /// position.
     position: Option<Header>,
     /// Output that remains to be skipped before the requested tail begins.
     skipped: Skip,

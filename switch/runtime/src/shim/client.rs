@@ -13,10 +13,10 @@ use vswitch_proto::api::stream::{Decoder, Frame, StreamError};
 
 use crate::protocol::Answer;
 
-/// Queue size, in bytes, above which a client counts as full. The client stays full until its queue drops to half this size.
+/// Size, in bytes, above which a client's output queue counts as full. The queue stays full until it drops to half this size.
 const QUEUE_BYTES_MAX: usize = 256 << 10;
-/// Queue size, in bytes, above which a background client is disconnected. Queues share their buffers, so this also limits the
-/// total memory of all queues.
+/// Size of the output queue, in bytes, above which an attached client that is not in the foreground is disconnected. The clients'
+/// queues share their buffers, so this also limits the total memory of all queues.
 const BEHIND_BYTES_MAX: usize = 8 << 20;
 /// How long a background client's queue may stay full before the client is disconnected.
 const FULL_MAX: Duration = Duration::from_secs(1);

@@ -15,7 +15,8 @@ use super::client::{Client, Role};
 use super::supervisor::{INIT, Supervisor};
 use crate::log::Stream;
 
-/// Maximum blocking time that a [`HoldBudget`] can save up for slow background clients.
+/// Capacity of a [`HoldBudget`]: the longest time for which slow background clients can block the container's output in one
+/// burst.
 const BUDGET_MAX: Duration = Duration::from_secs(3);
 /// Minimum remaining budget at which background clients may start to block the container's output. A minimum is needed because
 /// the output may stay blocked for an entire poll interval.

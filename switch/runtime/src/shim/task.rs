@@ -159,7 +159,8 @@ impl Task {
         Ok(())
     }
 
-    /// Makes the channel non-blocking, so that [`Task::next_note`] returns `WouldBlock` instead of waiting.
+    /// Sets the socket for the process's status messages to non-blocking mode, so that [`Task::next_note`] returns `WouldBlock`
+    /// instead of waiting.
     pub(super) fn do_not_wait_for_notes(&self) -> io::Result<()> {
         self.channel.as_ref().map_or(Ok(()), set_nonblocking)
     }

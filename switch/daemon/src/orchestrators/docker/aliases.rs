@@ -19,8 +19,8 @@ impl AliasRetries {
         self.0.get(endpoint).is_some_and(|attempts| *attempts < ATTEMPTS_MAX)
     }
 
-    /// Counts one failed attempt for each endpoint whose aliases could not be fetched for `inventory`. Returns the endpoints that
-    /// have just reached `ATTEMPTS_MAX`.
+    /// Counts one failed attempt for each endpoint whose aliases could not be fetched during the latest listing of Docker's
+    /// containers (`inventory`). Returns the endpoints whose count has just reached `ATTEMPTS_MAX`.
     pub fn follow(&mut self, inventory: &EngineInventory) -> Vec<EndpointId> {
         self.0.retain(|endpoint, attempts| {
             let is_given_up = *attempts >= ATTEMPTS_MAX;

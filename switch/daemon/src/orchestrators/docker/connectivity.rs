@@ -129,8 +129,8 @@ async fn release(control: &Control, endpoint: ContainerId) -> Result<(), Error> 
     commit(control, random_request_id(), release, None).await.map(|_| ())
 }
 
-/// Transfers an endpoint's released ports to another endpoint of the same container, if that endpoint already publishes the same
-/// ports for the other IP version.
+/// Moves the published ports that the endpoint `released` has given up to another endpoint of the same container. A port is moved
+/// only if the other endpoint already publishes it for the other IP version.
 async fn hand_back(control: &Control, released: &Container) {
     let state = control.state();
     for sibling in siblings(&state, released) {
@@ -142,7 +142,8 @@ async fn hand_back(control: &Control, released: &Container) {
     }
 }
 
-/// Binds ports for an endpoint. Matching ports in `before` are reused, so that automatically chosen port numbers stay the same.
+/// Binds the host ports that an endpoint will publish. The port numbers of its previously published ports (`before`) are tried
+/// first, so that automatically chosen numbers stay the same.
 async fn reserve_for(
     control: &Control,
     held: &Container,
@@ -239,7 +240,8 @@ fn overlap(request: &PortRequest, port: &PublishedPort) -> bool {
     request.protocol == port.protocol && is_same_address && request.host_ports.is_some_and(is_in)
 }
 
-/// Returns whether the container of a joined endpoint has exited, judging by whether its network namespace still exists.
+/// Returns whether the Docker container that an endpoint belongs to has exited, judging by whether the container's network
+/// namespace still exists.
 async fn has_ended(control: &Control, holder: &Container, until: Instant) -> bool {
     let Some(path) = holder.owner().and_then(|owner| owner.sandbox.clone()) else { return true };
     let port =

@@ -97,8 +97,8 @@ pub(super) fn endpoint_in(
     }
 }
 
-/// Leases an endpoint in an overlay network that has no IP addresses. In other overlay networks, Docker's earlier address request
-/// has already created the lease.
+/// Obtains the cluster's lease for a new endpoint if its overlay network has no IP addresses. In an overlay network with
+/// addresses, the lease was already obtained when Docker requested an address.
 async fn lease_without_addresses(
     change: &mut Change<'_>,
     request: &docker::CreateEndpoint,

@@ -429,7 +429,8 @@ struct Attached {
 }
 
 impl Settings {
-    /// Returns the valid endpoints. A container that is not running has endpoints without an ID, which are skipped.
+    /// Converts Docker's list of a container's networks into a map of endpoints. Entries without a valid endpoint ID are skipped,
+    /// such as those of a container that is not running.
     fn checked(self, container: ContainerId, name: &Option<Name>) -> BTreeMap<EndpointId, EngineEndpoint> {
         let attached = self.networks.unwrap_or_default().into_values();
         let endpoints = attached.filter_map(|attached| {

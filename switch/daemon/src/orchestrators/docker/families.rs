@@ -27,7 +27,8 @@ pub enum Families {
     Ipv6,
 }
 
-/// An endpoint that loses ports to another endpoint: its ID, its previous ports, and the ports that it keeps.
+/// A Docker endpoint whose published ports are partly or fully taken over by another endpoint of the same container. The tuple
+/// holds its ID, its previous ports, and the ports that it keeps.
 pub type Taken = (ContainerId, Vec<PublishedPort>, Vec<PublishedPort>);
 
 pub fn siblings<'a>(state: &'a State, endpoint: &Container) -> impl Iterator<Item = &'a Container> + use<'a> {
@@ -74,7 +75,8 @@ impl Families {
         host_ip.is_none_or(|ip| self.has(&ip)).then_some(PortRequest { host_ip, ..request })
     }
 
-    /// Returns the sibling endpoints that lose ports when another endpoint takes over these address families.
+    /// Returns the `siblings` that must give up published ports when a new endpoint takes over these address families. Siblings
+    /// are the other endpoints of the same container.
     pub fn taken_from(self, siblings: &[&Container]) -> Vec<Taken> {
         let is_left = |port: &&PublishedPort| !self.has(&port.host_ip);
         let taken = |sibling: &&Container| {
@@ -124,8 +126,8 @@ pub fn with_numbers(requests: &[PortRequest], before: &[PublishedPort]) -> Vec<P
     requests.iter().map(|request| PortRequest { host_ports: number(request), ..request.clone() }).collect()
 }
 
-/// Returns each `released` port that is missing from `ports`, provided that `ports` has the same mapping for the other address
-/// family.
+/// Returns the published ports in `released` that `ports` has only for the other address family. For example, the result includes
+/// `[::]:80` if `ports` has the same mapping only on `0.0.0.0:80`.
 pub fn missing_family(ports: &[PublishedPort], released: &[PublishedPort]) -> Vec<PublishedPort> {
     let has = |ip: IpAddr, port: &PublishedPort| ports.contains(&PublishedPort { host_ip: ip, ..*port });
     let is_missing = |port: &&PublishedPort| match port.host_ip {

@@ -27,7 +27,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(15);
 /// Maximum number of container PIDs requested from Docker per inventory.
 const VISITED_AT_ONCE: usize = 64;
 
-/// Missing objects and failed alias requests, tracked across successive listings of Docker's networks and containers.
+/// State that is kept between listings of Docker's networks and containers: which of vswitchd's objects Docker no longer lists,
+/// and which endpoints' aliases could not be fetched.
 #[derive(Default)]
 struct Known {
     missing: Missing,
@@ -169,8 +170,8 @@ pub async fn take_away(docker: &Docker, leftover: Leftover) {
     }
 }
 
-/// Finds the init processes of containers whose namespace is not visible at its path. Any that are not found are retried in later
-/// inventories.
+/// Finds the init process of each Docker container whose network namespace cannot be opened at the path that Docker reported. The
+/// namespace can then be opened through that process. Failed lookups are retried the next time Docker's containers are listed.
 async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &EngineInventory) {
     let state = docker.control.state();
     let found = &docker.control.host.first_processes;

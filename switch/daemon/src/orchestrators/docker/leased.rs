@@ -37,7 +37,8 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the release of an address, or the removal of a network, to take effect in the cluster.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the address pool of an overlay network. If the network does not exist, its creation is planned.
+/// Answers Docker's request for an address pool with the subnet of an overlay network. If the overlay network does not exist yet,
+/// a subnet is chosen and remembered until Docker creates the network.
 pub async fn request_pool(
     docker: &Docker,
     name: &Name,
@@ -137,9 +138,11 @@ async fn plan_shared_pool(
     })
 }
 
-/// Creates a planned overlay network if it does not exist, and returns its ID if this call created it. If another host creates
-/// the network concurrently, that network is used. It is checked against Docker's request later, when the Docker network is bound
-/// to it.
+/// Creates the overlay network for which Docker has requested address pools, unless it already exists. Returns its ID if this
+/// call created it.
+///
+/// If another host creates the network concurrently, that network is used. Its settings are compared with Docker's request later,
+/// when the Docker network is bound to it.
 pub async fn make_network(
     docker: &Docker,
     name: &Name,
@@ -239,7 +242,8 @@ async fn request_known_address(
     Ok(given(address, subnet))
 }
 
-/// Returns the requested address in a network that is only planned. The address is fully validated when the network is created.
+/// Answers Docker's request for a gateway or auxiliary address in an overlay network that has not been created yet. The address
+/// is fully validated later, when the network is created.
 fn planned_address(
     planned: &Planned,
     name: &Name,
@@ -342,9 +346,9 @@ async fn give_back(docker: &Docker, endpoint: EndpointId, until: Instant) -> Res
     ask(docker, SharedChange::Release { endpoints: vec![endpoint] }, until).await.map(|_| ())
 }
 
-/// Releases an address in an overlay network. If the cluster is unreachable, the address is released locally at once and in the
-/// cluster later. If this node does not know the network, the address is searched for in the reservations of all unknown
-/// networks.
+/// Releases an address in an overlay network. If the cluster is unreachable, the address is released on this node at once and in
+/// the cluster later. If the pool names a network that this node does not know, the address is looked up among this node's
+/// address reservations in all such networks.
 pub async fn release_address(
     docker: &Docker,
     pool: PoolId,
@@ -369,7 +373,8 @@ pub async fn release_address(
     Ok(Answer::NOTHING)
 }
 
-/// Reconciles leases and bindings with the cluster, up to a timeout. Any remaining work is completed later.
+/// Brings the cluster's record of this node's address leases and Docker networks up to date. Waits only briefly, and never past
+/// `until`. Any remaining work is completed later.
 pub async fn settle_by(docker: &Docker, until: Instant) {
     _ = timeout_at(until.min(Instant::now() + RELEASE_TIMEOUT), settle_soon(&docker.control)).await;
 }
@@ -386,7 +391,7 @@ pub async fn ask(docker: &Docker, change: SharedChange, until: Instant) -> Resul
     in_time(until, async { asked.await.map_err(failed) }).await
 }
 
-/// Records a reservation or its release in the local state.
+/// Records in this node's state that an address was reserved for Docker, or released.
 async fn note(docker: &Docker, change: DockerChange) -> Result<(), Error> {
     adjust(&docker.control, change).await
 }

@@ -52,7 +52,8 @@ impl Docker {
         Docker { control, planned: Arc::default(), calls: Arc::default() }
     }
 
-    /// Returns a handle for one client, whose concurrent changes are limited by the semaphore `places`.
+    /// Returns a copy of this handle for one connection to the plugin socket. The semaphore `places` limits how many changes the
+    /// connection can have in progress at once.
     fn of(&self, places: Arc<Semaphore>) -> Docker {
         Docker { control: self.control.of(places), ..self.clone() }
     }

@@ -141,9 +141,9 @@ async fn create_here(
     .await
 }
 
-/// Removes orphaned Docker networks that overlap with the `wanted` subnets. This cannot wait for the grace period for orphans,
-/// since Docker reuses subnets much sooner. `change` is the change that needs the subnets. If it would be rejected anyway,
-/// nothing is removed.
+/// Frees the `wanted` subnets by removing overlapping Docker networks that Docker Engine no longer has. Such orphaned networks
+/// are normally removed after a grace period, but Docker reuses their subnets much sooner. Nothing is removed if `change`, the
+/// command that needs the subnets, is itself invalid.
 pub async fn take_subnets_from_forgotten(
     control: &Control,
     wanted: &[IpNet],
@@ -226,7 +226,8 @@ fn of_cluster(seen: &Snapshot, planned: &Planned, request: &docker::CreateNetwor
     })
 }
 
-/// Builds the binding of a Docker network to an overlay network, after checking that their addresses and options match.
+/// Builds the record that maps a Docker network to the overlay network `name`, after checking that their addresses and options
+/// match.
 fn bind(
     seen: &Snapshot,
     settings: Settings,

@@ -38,7 +38,7 @@ struct Plan {
     turn: u64,
 }
 
-/// The plans, keyed by network name and by whether the subnet is IPv6.
+/// Subnets that were offered to Docker for overlay networks that do not exist yet, keyed by network name and IP version.
 #[derive(Debug, Default)]
 pub struct Planned {
     plans: Mutex<BTreeMap<(Name, bool), Plan>>,
@@ -46,8 +46,9 @@ pub struct Planned {
 }
 
 impl Planned {
-    /// Selects and records the subnet of a planned network. `choose` receives the subnets to avoid and returns the selection. If
-    /// Docker repeats a request without naming a subnet, it has rejected the previous subnet, which is then avoided.
+    /// Chooses and remembers a subnet for an overlay network that Docker is about to create. `choose` receives the subnets to
+    /// avoid and returns its choice. If Docker repeats a request without naming a subnet, it has rejected the previous choice,
+    /// which is then avoided too.
     pub fn plan(
         &self,
         name: &Name,
@@ -92,8 +93,8 @@ impl Planned {
         lock(&self.plans).retain(|(other, _), _| other != name);
     }
 
-    /// Builds the request that creates the planned network with Docker's options. Returns `None` if Docker's subnets are not the
-    /// planned ones.
+    /// Builds the request that creates an overlay network, from Docker's `CreateNetwork` call. Returns `None` if the subnets in
+    /// the call are not those that were offered to Docker for this network.
     pub fn network(&self, name: &Name, request: &docker::CreateNetwork) -> Option<NetworkCreate> {
         let plans = lock(&self.plans);
         let pool = |(ipv6, data): (bool, &IpamData)| {
