@@ -130,7 +130,7 @@ pub struct Gate {
 struct Table {
     /// The clients, keyed by user ID and session ID.
     clients: HashMap<(u32, i32), Client>,
-    /// Connections that may be evicted, oldest first.
+    /// Connections that have not sent a complete request yet, oldest first. They may be evicted to admit new connections.
     yielding: BTreeMap<u64, (Permits, Arc<Notify>)>,
     accepted: u64,
     refusals: u64,

@@ -44,8 +44,8 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     claims
 }
 
-/// Rebuilds a change that the cluster rejected from the current state, for a retry. Returns `None` if the change is no longer
-/// needed. Only lease reservations and Docker network bindings are retried.
+/// Rebuilds the rejected cluster change `refused` so that it can be retried, using the current state. Returns `None` if the
+/// change is no longer needed. Only lease reservations and Docker network bindings are retried.
 pub fn again(view: View<'_>, refused: &SharedChange) -> Option<SharedChange> {
     match refused {
         SharedChange::Reserve(request) => {
@@ -102,7 +102,8 @@ fn publication(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     (ports != known).then_some(SharedChange::Publish { endpoint: lease.endpoint, ports })
 }
 
-/// Returns a change that reports this end of a wire as down or up, if its link or interface has changed state.
+/// Returns a change that tells the cluster whether this node's end of a wire is up or down. Returns `None` if the lease already
+/// records the current link state, or if its network is not a wire.
 fn link(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     view.shared.network(&lease.network).filter(|network| network.kind == NetworkKind::Wire)?;
     let endpoint = view.local.endpoint(&lease.endpoint)?;
@@ -111,8 +112,8 @@ fn link(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     (is_down != lease.is_down).then_some(SharedChange::SetLink { endpoint: lease.endpoint, is_down })
 }
 
-/// Returns a change that binds a Docker network to its cluster network, if it is not bound yet. A bound network cannot be
-/// removed.
+/// Returns a change that records in the cluster state that a Docker network uses an overlay network. Returns `None` if that is
+/// already recorded. The record (a binding) prevents the overlay network from being removed.
 fn binding(view: View<'_>, docker: &DockerNetwork) -> Option<SharedChange> {
     view.shared.network(&docker.network).filter(|_| docker.scope == Scope::Cluster)?;
     let known = view.shared.binding(docker.id, view.me);

@@ -142,8 +142,8 @@ impl Container {
         self.kind.runtime() == Some(Runtime::Cni)
     }
 
-    /// Returns the names that act as aliases in all of the container's networks. One is its explicit hostname. The other is its
-    /// container name, if that name contains dots and the container is not a pod.
+    /// Returns the DNS aliases that the container automatically has in all of its networks. Its hostname is an alias if it was
+    /// set explicitly. Its name is an alias if it contains dots and the container is not a pod.
     pub fn implicit_aliases(&self) -> impl Iterator<Item = Name> {
         let dotted = Some(&self.name).filter(|name| name.as_str().contains('.') && !self.is_pod());
         dotted.cloned().into_iter().chain(self.given_hostname().and_then(|name| name.parse().ok()))
@@ -371,13 +371,13 @@ impl State {
         Ok(Applied::ContainerChanged { container: *id })
     }
 
-    /// Returns the container with this name, considering only containers whose names must be unique.
+    /// Returns the container with this name. Containers whose names need not be unique, such as Docker's, are ignored.
     pub(super) fn namesake(&self, name: &Name) -> Option<&Container> {
         self.containers.candidates(name).find(|c| c.kind.has_unique_name() && c.name == *name)
     }
 
-    /// Validates a request to share another container's network namespace. The new container must have no attachments, and the
-    /// other container must be a lab container with its own namespace.
+    /// Validates a request to share another container's network namespace. The new container must not request any networks. The
+    /// other container must be run by vswitch (a lab container) and have its own namespace.
     fn check_shared_network(&self, container: &Container, request: &CreateContainer) -> Result<(), Rejected> {
         let ContainerKind::Lab(spec) = &container.kind else { return Ok(()) };
         let Some(owner) = spec.network_of else { return Ok(()) };

@@ -67,7 +67,8 @@ fn default_name(interface: u8) -> String {
 struct Interfaces {
     numbers: BTreeSet<u8>,
     names: BTreeSet<String>,
-    /// Interface names that attachments have requested. Their interfaces may not exist yet.
+    /// Interface names that were explicitly requested for the container's network connections. These interfaces may not exist
+    /// yet.
     asked: BTreeSet<String>,
 }
 

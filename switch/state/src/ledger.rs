@@ -33,8 +33,8 @@ pub(super) trait Member: PartialEq {
     fn addresses(&self) -> Option<Addresses>;
 }
 
-/// Index of the endpoints or leases in one network, and of the addresses that they use. Only the allocation cursors cannot be
-/// derived from them.
+/// Index of the endpoints or leases in one network, and of the addresses that they use. It also stores where the next search for
+/// a free address starts (`cursors`). Everything else can be rebuilt from the endpoints or leases.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Ledger<M: Member> {
     by_key: Sharded<M::Key, Arc<M>>,
@@ -85,12 +85,13 @@ impl Search<'_> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Grant {
     pub(super) addresses: Addresses,
-    /// Positions after the chosen addresses, where the next search begins.
+    /// Addresses at which the next search for a free IPv4 or IPv6 address starts.
     next: Cursors,
 }
 
 impl Grant {
-    /// Wraps addresses that were not allocated by this ledger in a `Grant`.
+    /// Creates a `Grant` for addresses that were allocated elsewhere. Inserting it does not change where the next search for a
+    /// free address starts.
     pub(super) fn given(addresses: Addresses) -> Grant {
         Grant { addresses, next: Cursors::default() }
     }
@@ -105,7 +106,8 @@ impl<M: Member> Ledger<M> {
         self.by_key.get(key).map(Arc::as_ref)
     }
 
-    /// Returns the first member at or after `key`; see [`Sharded::first_from`].
+    /// Returns the first endpoint or lease whose key is at least `key`. Only one part of the map is searched; see
+    /// [`Sharded::first_from`].
     pub(super) fn first_from(&self, key: &M::Key) -> Option<&M> {
         self.by_key.first_from(key).map(Arc::as_ref)
     }
@@ -238,7 +240,8 @@ impl<M: Member> Ledger<M> {
         }
     }
 
-    /// Inserts a member with the addresses chosen for it, and advances the cursors past those addresses.
+    /// Inserts an endpoint or lease whose addresses come from `grant`. The next search for a free address starts after those
+    /// addresses.
     pub(super) fn insert_granted(&mut self, member: &Arc<M>, grant: &Grant) {
         let Cursors { ipv4, ipv6 } = grant.next;
         self.cursors.ipv4 = ipv4.or(self.cursors.ipv4);

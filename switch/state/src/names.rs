@@ -100,8 +100,9 @@ impl<'a> HostsFiles<'a> {
     }
 }
 
-/// Returns the hosts file of a container in the `host` network. As in Docker, it starts with the host's file, `host`. A line of
-/// the container's generated file, `own`, is appended if it comes from `--add-host` or its name is not in the host's file.
+/// Returns the hosts file for a container in the `host` network. As in Docker, the result starts with `host`, the contents of the
+/// host's /etc/hosts. Lines from `own`, the file generated for the container, are then appended. A line is skipped if the host's
+/// file already has its name, unless the name comes from `--add-host`.
 pub fn after_host_file(host: &str, own: &str, container: &Container) -> String {
     let entries = host.lines().map(|line| line.split('#').next().unwrap_or(line));
     let known: BTreeSet<&str> = entries.flat_map(|entry| entry.split_whitespace().skip(1)).collect();
@@ -232,8 +233,9 @@ impl<'a> NetworkMember<'a> {
     }
 }
 
-/// Returns the members of a network. In a local network, these are the running containers plus `viewer`, which must resolve its
-/// own name before it starts. In a cluster network, they are the containers with a lease.
+/// Returns the containers whose names resolve in a network. In a cluster network, these are the containers with an address lease.
+/// In a local network, they are the running containers. `viewer` is included even if it is not running, because a container's own
+/// name must resolve before it starts.
 fn members<'a>(
     view: View<'a>,
     id: &NetworkId,

@@ -83,7 +83,8 @@ impl Network {
         self.options.get(PORT_SECURITY_OPTION).and_then(|value| value.parse().ok()).unwrap_or_default()
     }
 
-    /// Returns the servers that containers may run. In a network without addresses, DHCP servers and routers are always allowed.
+    /// Returns whether containers may act as DHCP servers or IPv6 routers. In a network without addresses, both are always
+    /// allowed.
     pub fn servers(&self) -> Servers {
         if !self.kind.has_addresses() {
             return Servers { dhcp: true, router: true };
@@ -236,7 +237,7 @@ impl State {
         Ok(Applied::NetworkCreated { network: id })
     }
 
-    /// Creates a network. `matters` selects the existing networks that it must not overlap with.
+    /// Creates a network. Its subnets must not overlap with those of any existing network for which `matters` returns true.
     pub(super) fn make_network(
         &mut self,
         request: &CreateNetwork,

@@ -338,7 +338,8 @@ fn attach(
 /// interface number to it, so the first interface's routes take precedence.
 const ROUTE_METRIC: u32 = 512;
 
-/// Returns the static routes that a network gives to an interface. Routes whose gateway is the interface itself are omitted.
+/// Returns the network's static routes to install on a container's interface. A route is omitted if its next hop is the
+/// interface's own address, or if the interface has no address of that IP version.
 pub fn static_routes(network: &Network, interface: &Interface) -> Vec<Route> {
     let metric = Some(ROUTE_METRIC + u32::from(interface.number));
     let has = |ipv6: bool| interface.addresses().any(|own| own.is_ipv6() == ipv6);
@@ -385,7 +386,8 @@ fn set_routes(old: View<'_>, new: View<'_>, container: ContainerId) -> Option<Ac
     differs.then_some(Action::SetRoutes { container, routes: routes_now })
 }
 
-/// Whether an interface was replaced by a new interface with the same name, which removes its routes.
+/// Whether one of the container's interfaces was replaced by a new interface with the same name. The old interface's routes are
+/// lost in that case.
 fn replaced(old: View<'_>, new: View<'_>, container: &ContainerId) -> bool {
     let before: BTreeMap<String, EndpointId> =
         old.interfaces_of(container).map(|(endpoint, interface)| (interface.name(), endpoint.id)).collect();

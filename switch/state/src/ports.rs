@@ -51,8 +51,9 @@ fn request_of(port: &PublishedPort, requests: &[PortRequest]) -> Option<usize> {
 }
 
 impl Container {
-    /// Returns the container's ports that remain after removing those in `named`. An entry of `named` that has no host port is
-    /// compared with container ports first, and with host ports if none matches. Container port 0 matches any container port.
+    /// Returns the container's port requests and published ports, without the ports in `named`. If an entry of `named` has only
+    /// one port number, that number is compared with the container ports first, and then with the host ports. Container port 0
+    /// matches any container port.
     pub fn without_ports(&self, named: &[PortRequest]) -> Result<Unpublished, NotUnpublished> {
         let requests = self.port_requests();
         let mut gone = vec![false; requests.len()];

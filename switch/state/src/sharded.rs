@@ -144,12 +144,13 @@ impl<K: ShardKey, V> Sharded<K, V> {
         self.part_of(key)?.get(key)
     }
 
-    /// Returns the entries at or after `key`, up to the end of the key's part.
+    /// Returns the entries whose keys are at least `key`. Only the part (shard) of the map that `key` belongs to is searched.
     pub(super) fn range_from(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
         self.part_of(&key).into_iter().flat_map(move |part| part.range(key..))
     }
 
-    /// Returns the first value at or after `key` within the key's part.
+    /// Returns the value of the first entry whose key is at least `key`. Only the part (shard) of the map that `key` belongs to
+    /// is searched.
     pub(super) fn first_from(&self, key: &K) -> Option<&V> {
         self.range_from(*key).next().map(|(_, value)| value)
     }

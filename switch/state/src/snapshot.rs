@@ -206,7 +206,8 @@ pub(super) fn rebuild_networks<M: Member>(
     Ok((networks, ledgers))
 }
 
-/// Inserts a member into its network's ledger. Fails if the member conflicts with an existing member.
+/// Inserts an endpoint or lease into its network's address index (ledger). Fails if the network does not exist, or already has an
+/// entry with the same container, IP address or MAC address.
 pub(super) fn enter<M: Member>(
     ledgers: &mut Ledgers<M>,
     network: &NetworkId,

@@ -119,7 +119,8 @@ impl<'a> View<'a> {
         self.shared.lease(&endpoint.id).is_some_and(fits)
     }
 
-    /// Returns a container's active interfaces, sorted by interface number.
+    /// Returns the interfaces that vswitch creates for a container, sorted by interface number. An interface in a cluster network
+    /// is omitted if its address lease is missing.
     pub fn interfaces_of(
         self,
         container: &ContainerId,
@@ -135,7 +136,8 @@ impl<'a> View<'a> {
         self.local.endpoints_in(network).filter_map(move |e| Some((e, self.interface(e)?)))
     }
 
-    /// Returns this node's leases that have neither an endpoint nor a reservation. They should be released.
+    /// Returns this node's address leases that should be released, because no local endpoint uses them and Docker Engine has not
+    /// reserved them.
     pub fn stale_leases(self) -> impl Iterator<Item = &'a Lease> + use<'a> {
         let local = self.local;
         let unused = move |id| local.endpoint(id).is_none() && local.reservation(id).is_none();

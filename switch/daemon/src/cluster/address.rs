@@ -99,7 +99,8 @@ pub async fn by_route(nodes: &[SocketAddr]) -> Result<Vec<(OwnAddress, Vec<Socke
     }
 }
 
-/// Returns the source address of a route, or a stable address of the route's interface if the source is temporary.
+/// Returns the address to advertise for a route that has the source address `source`. This is normally `source` itself. A
+/// temporary IPv6 address is replaced by a stable IPv6 address of the same interface.
 fn stable_source(source: IpAddr, interface: &str, stable: &[StableAddress]) -> Option<IpAddr> {
     if source.is_ipv4() || source.is_loopback() || stable.iter().any(|address| address.ip == source) {
         return Some(source);

@@ -37,7 +37,7 @@ pub struct Change<'a> {
     pub id: RequestId,
     /// Guard that blocks a retry of the same request until this change has finished. `None` if the request cannot be retried.
     once: Option<Ordered>,
-    /// Endpoints whose addresses were leased for the change.
+    /// Endpoints that this change will create in overlay networks, with the addresses already leased from the cluster.
     endpoints: BTreeMap<NetworkId, NewEndpoint>,
     /// Guards that keep the change's address leases from being released before their endpoints exist.
     held: Vec<Held>,
@@ -50,7 +50,7 @@ pub struct Turn {
     pub control: Control,
     /// Request ID for the change's main command. Any additional commands get random IDs.
     pub id: RequestId,
-    /// Endpoints whose addresses were leased for the change.
+    /// Endpoints that this change will create in overlay networks, with the addresses already leased from the cluster.
     endpoints: BTreeMap<NetworkId, NewEndpoint>,
 }
 
@@ -270,7 +270,8 @@ impl<'a> Change<'a> {
 }
 
 impl Turn {
-    /// Returns the endpoint for an attachment to a network: the leased endpoint, or a new one that has no addresses yet.
+    /// Returns the endpoint that this change should create in `network`. If addresses were leased in that network, the endpoint
+    /// has those addresses. Otherwise it has a random ID and no addresses yet.
     pub fn endpoint(&self, network: &NetworkId) -> NewEndpoint {
         let leased = self.endpoints.get(network).copied();
         leased.unwrap_or_else(|| EndpointId(random_bytes()).into())

@@ -42,7 +42,7 @@ pub enum HostJob {
     },
     /// Removes interfaces that appear to be created by vswitch but belong to none of the container's endpoints.
     Clean,
-    /// Checks whether an adopted namespace still exists.
+    /// Checks whether the network namespace of an adopted container still exists.
     FindNamespace,
     /// Checks whether the container's interfaces are in the right namespace. This is much more expensive than `FindNamespace`.
     FindInterfaces,
@@ -74,7 +74,7 @@ impl HostJob {
         }
     }
 
-    /// Queues a check in a container's lane, unless the same check is already queued.
+    /// Adds this check to a container's queue of interface jobs, unless the same kind of check is already queued.
     pub fn push_check(self, jobs: &Jobs<HostJob>, container: ContainerId) {
         let kind = mem::discriminant(&self);
         jobs.push_once((container, Part::Interfaces), self, |other| mem::discriminant(other) == kind);
@@ -82,8 +82,8 @@ impl HostJob {
 }
 
 impl Job for HostJob {
-    /// Returns whether this job makes `earlier` unnecessary. Attaching never supersedes detaching, since the old TAP must still
-    /// be removed.
+    /// Returns whether this job makes the queued job `earlier` unnecessary. A job that attaches an interface never replaces a job
+    /// that detaches it, because the old TAP must still be removed.
     fn supersedes(&self, earlier: &HostJob) -> bool {
         match (self, earlier) {
             (HostJob::Act { action, .. }, HostJob::Act { action: earlier, .. }) => {

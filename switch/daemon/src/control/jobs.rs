@@ -111,12 +111,12 @@ impl<W: Job> Jobs<W> {
         Hold { jobs: self.clone(), container }
     }
 
-    /// Returns whether a lane is held, or has been running one job for at least `timeout`.
+    /// Returns whether a job queue (lane) is paused by `hold`, or has been running the same job for at least `timeout`.
     pub fn is_stuck(&self, id: LaneId, timeout: Duration) -> bool {
         lock(&self.inner.lanes).get(&id).is_some_and(|lane| is_stuck(lane, timeout))
     }
 
-    /// Returns the number of lanes whose current job has been running for less than `timeout`.
+    /// Returns the number of job queues (lanes) that are running a job which started less than `timeout` ago.
     pub fn busy(&self, timeout: Duration) -> usize {
         let is_busy = |lane: &&Lane<W>| lane.since.is_some_and(|since| since.elapsed() < timeout);
         lock(&self.inner.lanes).values().filter(is_busy).count()

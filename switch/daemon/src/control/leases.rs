@@ -46,7 +46,8 @@ const REFUSED: Pauses = Pauses { first: Duration::from_secs(1), longest: Duratio
 /// Maximum time that a request waits for its released addresses and new DNS names to be recorded in the cluster state.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Tracks the leases whose endpoints are still being created, and serializes reconciliations.
+/// Tracks the address leases whose endpoints are still being created. It also ensures that only one task at a time reconciles
+/// this node's leases with the cluster state.
 #[derive(Debug, Default)]
 pub struct Leases {
     held: Mutex<HashSet<EndpointId>>,
@@ -101,7 +102,8 @@ pub async fn keep(control: Control) {
     }
 }
 
-/// Reconciles the leases, giving up after `SETTLE_TIMEOUT`. [`keep`] completes any remaining work later.
+/// Updates this node's address leases in the cluster state, giving up after `SETTLE_TIMEOUT`. The background task [`keep`]
+/// completes any remaining work later.
 pub async fn settle_soon(control: &Control) {
     if control.snapshot().node.is_some() {
         _ = tokio::time::timeout(SETTLE_TIMEOUT, settle(control)).await;
@@ -204,8 +206,8 @@ async fn propose(control: &Control, claim: &SharedChange) -> Result<Option<Strin
     Ok(Some(format!("{effect}: {refusal}")))
 }
 
-/// Returns the retry queue key for an update that the cluster rejected, or `None` if the update is only repeated after the next
-/// state change.
+/// Returns the key under which a rejected cluster update is added to the retry queue. Only lease reservations and Docker network
+/// bindings have a key. Other updates are proposed again after the next state change.
 fn wanted(claim: &SharedChange) -> Option<Wanted> {
     match claim {
         SharedChange::Reserve(request) => Some(Wanted::Lease(request.container, request.endpoint)),

@@ -47,7 +47,7 @@ const CHANGES_MAX: u32 = 256;
 /// Time allowed for running changes to finish when the daemon stops.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Handle to everything that a change needs. Cheap to clone; each client has its own.
+/// Handle through which requests change the daemon's state. It is cheap to clone, and each API client has its own.
 #[derive(Clone)]
 pub struct Control {
     pub daemon: Arc<Daemon>,
@@ -63,7 +63,7 @@ pub struct Control {
 
 /// A notification for the higher layers; see [`events`](crate::events).
 pub enum ControlEvent {
-    /// A check found that an adopted namespace was missing or had been replaced.
+    /// The network namespace of an adopted container no longer exists or was replaced.
     Vanished(ContainerId),
     /// A port's TAP was deleted by another program.
     PortDied(PortId),

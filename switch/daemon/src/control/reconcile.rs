@@ -27,8 +27,8 @@ pub struct Followed {
     pub(super) snapshot: Snapshot,
     tables: Arc<Tables>,
     left: Left,
-    /// Stale MAC address entries that will be evicted once more, in case a worker relearns them. The first set is from the
-    /// current second, and the other from the previous second.
+    /// Stale entries that were evicted from the forwarding table in the current second (index 0) and the previous second (index
+    /// 1). They will be evicted again, because a worker may have relearned them.
     stale: [Stale; 2],
     tunnels: Tunnels,
     health: HostHealth,
@@ -84,10 +84,11 @@ pub async fn is_attached(control: &Control, id: &ContainerId) -> bool {
     control.core.lock().await.followed.snapshot.view().interfaces_of(id).next().is_some()
 }
 
-/// Plans the transition of the host to the state `new`, publishes the tables, and queues the actions.
+/// Starts applying the state `new` to the host: publishes new forwarding tables to the data plane, and queues the jobs that
+/// configure the containers.
 ///
-/// The caller can wait for the actions of the containers in `changed`. Failures for other containers are logged and retried. If
-/// `recovering` is set, interfaces created by a previous daemon are taken over.
+/// The caller can use the returned value to wait for the jobs of the containers in `changed`. Failures for other containers are
+/// logged and retried. If `recovering` is set, interfaces created by a previous daemon are taken over.
 pub(super) async fn bring_host(
     control: &Control,
     followed: &mut Followed,

@@ -172,7 +172,8 @@ async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
     (all, tried)
 }
 
-/// Returns this node's probe results and its own faults, or `None` if the probe ID is unknown here.
+/// Returns this node's results for the underlay probe with the ID `trial`, and the faults found on this host. Returns `None` if
+/// this node does not know that probe.
 pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option<Facts> {
     let underlay = host.trial(trial)?;
     if !underlay.is_over {

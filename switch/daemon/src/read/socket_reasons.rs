@@ -33,8 +33,8 @@ pub fn of_host(policy: &HostPolicy, routes: Vec<String>) -> (&'static str, Strin
     }
 }
 
-/// Returns the reason why all new connections of a port use host sockets. Returns `None` if some may be offloaded, or if the port
-/// has no outbound connections.
+/// Returns the reason why all new outbound connections from a switch port are proxied through host sockets. Returns `None` if
+/// some may be offloaded to the kernel, or if the port cannot have outbound connections.
 pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<SocketReason> {
     if port.0 >= FIRST_REMOTE_PORT {
         return Some(SocketReason::OtherNode);
@@ -64,7 +64,8 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
     })
 }
 
-/// Describes why a flow of a port uses a host socket.
+/// Describes why a flow is proxied through a host socket instead of being offloaded to the kernel. `port` is the switch port of
+/// the flow's container.
 pub fn of_flow(daemon: &Daemon, port: PortId, network: &Network, reason: SocketReason) -> String {
     let reason = match reason {
         // These reasons are generic, so prefer a reason that applies to the whole port.

@@ -214,7 +214,7 @@ pub fn read_interfaces(daemon: &Daemon, view: View<'_>) {
     daemon.port_readings.read(daemon, &ports.collect());
 }
 
-/// Adds the frames that were lost before they reached a worker to a port's counters.
+/// Adds `lost_frames` to a switch port's `rx_dropped` counter. These frames were lost before a worker could read them.
 fn with_losses(counters: PortCounters, lost_frames: u64) -> PortCounters {
     PortCounters { rx_dropped: counters.rx_dropped + lost_frames, ..counters }
 }

@@ -33,7 +33,8 @@ const SOURCE_PORT: u16 = 40_000;
 /// The packet to trace.
 #[derive(Debug)]
 pub enum Question {
-    /// The first packet to a service. The destination is an IP address, a container or a DNS name.
+    /// The first packet of a TCP connection, UDP flow or ping. The string is the destination: an IP address, a container or a DNS
+    /// name.
     Service(String, Service),
     /// A raw Ethernet frame.
     Frame(Vec<u8>),

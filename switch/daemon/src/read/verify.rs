@@ -42,7 +42,8 @@ const OWN_LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of attempts to compare the nodes' copies of the cluster state.
 const HASHES_MAX: u32 = 3;
-/// Time after which no further comparison starts. Each attempt may wait several seconds for unresponsive nodes.
+/// Time limit for starting new attempts to compare the nodes' copies of the cluster state. Each attempt may wait several seconds
+/// for unresponsive nodes.
 const HASHES_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum number of containers inspected concurrently.
@@ -102,7 +103,8 @@ pub(super) fn add_answer(all: &mut Diagnosis, name: &Name, answer: Result<Diagno
 /// still reach it.
 const NO_ANSWER: &str = " was not checked: it is busy or unreachable; try again in a few seconds";
 
-/// Returns whether the cluster health finding `known` explains why the node named in `line` did not reply.
+/// Returns whether the cluster health finding `known` explains `line`, a message that a node did not reply. It does if it says
+/// that the same node is unresponsive or has a wrong clock.
 fn explains(known: &Finding, line: &str) -> bool {
     let node = line.strip_suffix(NO_ANSWER);
     let reason = node.and_then(|node| known.message.strip_prefix(node));

@@ -107,9 +107,9 @@ fn leased(view: View<'_>, network: &Network) -> BTreeMap<String, api::NetworkCon
     view.shared.leases_in(&network.id).map(shown).collect()
 }
 
-/// Returns the key under which a lease is listed among a network's containers, normally the container ID. Hosts cloned from one
-/// disk image can have containers with the same ID. The duplicates then get an `ep-` key, which Docker uses for endpoints on
-/// other hosts.
+/// Returns the key for a container in the API's description of an overlay network. This is normally the container ID. Hosts
+/// cloned from one disk image can have containers with the same ID. Each duplicate then gets `ep-` followed by its endpoint ID,
+/// as Docker does for endpoints on other hosts.
 fn key_of(view: View<'_>, lease: &Lease) -> String {
     let shared = view.shared;
     let container = lease.container;

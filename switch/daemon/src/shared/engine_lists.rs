@@ -26,7 +26,7 @@ enum Lists {
     NotKnown,
     /// Nothing has been listening on the engine's socket since this time.
     Away(Instant),
-    /// The engine returned its lists, and these objects are missing from them.
+    /// Docker Engine replied. The value holds the local networks and endpoints that it did not list.
     Missing(Unlisted),
 }
 
@@ -39,7 +39,7 @@ pub struct Unlisted {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Listed {
-    /// The engine is unreachable, or may not have listed the object yet.
+    /// Docker Engine is unreachable, or the network or endpoint may be too new to appear in its listings.
     NotKnown,
     Yes,
     /// The engine does not list the object, or has been unreachable for a long time.

@@ -97,7 +97,7 @@ enum Mended {
     Closed,
 }
 
-/// A port that this process has opened.
+/// A switch port that this process has attached to the fast path.
 #[derive(Debug, Clone, Copy)]
 struct OpenPort {
     interfaces: PortInterfaces,
@@ -288,8 +288,8 @@ impl Fabric {
         found.map(|link| link.index).ok_or_else(|| NetlinkError::NoLink(name.into()))
     }
 
-    /// Takes over the interface if it exists and is connected to the fabric, and returns whether it did. An interface orphaned by
-    /// a crash is removed.
+    /// Reuses the container's existing interface if its veth peer is in the fast path namespace, and returns whether it did. An
+    /// interface that was orphaned by a crash and cannot be reused is deleted.
     fn take_over(&self, new: &NewInterface<'_>) -> Result<bool, FabricError> {
         let Some(link) = netlink::link(new.namespace, new.name)? else { return Ok(false) };
         let must_be_new = new.config.must_be_new;
@@ -369,7 +369,8 @@ impl Fabric {
         self.ports().get(&port).map(|open| open.interfaces.host_end)
     }
 
-    /// Returns whether a port's interface is one of `links`, or `None` if the interface does not exist.
+    /// Returns whether the container's end of a switch port's veth pair is among the interfaces in `links`. Returns `None` if the
+    /// veth pair does not exist.
     pub fn is_among(&self, port: PortId, links: &[Link]) -> Option<bool> {
         let host_end = self.host_end(port)?;
         let end = netlink::link_at(&self.namespace, host_end).ok()??;
@@ -429,7 +430,8 @@ impl Fabric {
         self.follow_with(None, dataplane);
     }
 
-    /// Updates the eBPF maps like [`Fabric::follow`], and also refreshes the port `also` even if its tables did not change.
+    /// Updates the eBPF maps like [`Fabric::follow`]. The map entry of the switch port `also` is rewritten even if the forwarding
+    /// tables did not change for that port.
     fn follow_with(&self, also: Option<PortId>, dataplane: &Dataplane) {
         let mut fast = self.fast();
         self.is_follow_pending.store(false, Ordering::SeqCst);
@@ -540,7 +542,8 @@ impl Fabric {
         })
     }
 
-    /// Returns the path for one end of a wire, assuming that its own link and network allow the fast path.
+    /// Returns whether frames from one end of a wire take the fast or the slow path, which depends on the other end. The caller
+    /// has already checked the link settings and network options of `port`.
     fn path_of_wire(&self, port: PortId, tables: &Tables) -> PortPath {
         match other_end(tables, port).map(|other| (other, self.ports().get(&other).copied())) {
             None => PortPath::Slow(SlowReason::LinkDown),
@@ -618,8 +621,8 @@ impl Fabric {
     }
 }
 
-/// Returns whether a port's offloaded connections stay open under these link settings. This is true in two cases: the link is
-/// down, which only stalls them, or the slow path is needed only for frames from the container.
+/// Returns whether a container's kernel NAT connections stay open under these link settings. They do if the link is down, which
+/// only stalls them. They also do if only the frames sent by the container need the slow path.
 fn keeps_connections(settings: &LinkSettings) -> bool {
     settings.is_down || settings.is_slow_one_way()
 }

@@ -45,8 +45,8 @@ impl Default for LastReadings {
 }
 
 impl PortReadings {
-    /// Reads the interfaces of the given ports, unless the cached reading is recent. If there are very many TAPs, each call reads
-    /// the next batch. Blocks briefly.
+    /// Reads the lost frame count and link state of each given switch port, unless the cached values are recent. One call reads
+    /// at most `READ_AT_ONCE` TAPs, and the next call continues with the rest. Blocks briefly.
     pub fn read(&self, daemon: &Daemon, ports: &BTreeMap<PortId, MacAddr>) {
         self.read_by(Instant::now(), ports, |first| {
             let mut found = daemon.fabric.as_ref().map(Fabric::read_ports).unwrap_or_default();

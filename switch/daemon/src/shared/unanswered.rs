@@ -36,7 +36,8 @@ impl Unanswered {
         UnderWay { unanswered: self, asked: Some(asked) }
     }
 
-    /// Removes and returns an identical earlier request, unless it was rejected or its network has since been removed.
+    /// Removes and returns the unanswered request that is identical to `request`, if there is one. Returns `None` if the cluster
+    /// rejected that request, or if the network that it created has since been removed.
     pub fn take(&self, request: &NetworkCreate, state: &Shared) -> Option<Asked> {
         let mut all = lock(&self.0);
         let at = all.iter().position(|asked| asked.request == *request)?;

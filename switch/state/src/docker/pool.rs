@@ -28,16 +28,17 @@ pub struct AddressPool {
 vswitch_proto::record!(unleveled AddressPool { subnet, ip_range, uses, addresses, cursor });
 
 impl AddressPool {
-    /// Returns the address already allocated to the gateway or to an interface, so that a repeated request gets the same address.
-    /// Auxiliary addresses have no distinct holder and never match.
+    /// Returns the address that this pool has already allocated to `holder` (the gateway or an interface), so that a repeated
+    /// request gets the same address. Auxiliary addresses are never returned, because the pool does not record who requested
+    /// them.
     fn held_by(&self, holder: AddressHolder) -> Option<IpAddr> {
         let held =
             self.addresses.iter().find(|(_, held)| **held == holder && holder != AddressHolder::Nobody);
         held.map(|(address, _)| *address)
     }
 
-    /// Checks that an interface has no address from this pool yet. Each interface gets only one, so that a repeated request has
-    /// an unambiguous result.
+    /// Checks that this pool has not yet allocated an address to the interface `holder`. Each interface gets only one address, so
+    /// that a repeated request has an unambiguous result.
     fn check_has_none(&self, holder: AddressHolder) -> Result<(), Rejected> {
         match (holder, self.held_by(holder)) {
             (AddressHolder::Interface(mac), Some(address)) => {
@@ -63,7 +64,8 @@ impl AddressPool {
         }
     }
 
-    /// Returns a `Pool` that defines which addresses may be allocated. It does not reserve a gateway address.
+    /// Converts this Docker address pool to a `Pool` with the same subnet and IP range, for use in address allocation. The result
+    /// reserves no gateway address.
     fn rules(&self) -> Pool {
         Pool {
             subnet: self.subnet,
@@ -73,8 +75,8 @@ impl AddressPool {
         }
     }
 
-    /// Chooses the address for a request. An address for which `is_taken` is true is allocated only if it is explicitly
-    /// requested.
+    /// Chooses an IP address from this pool for `holder`, or validates `address` if one was requested. Automatic selection skips
+    /// the addresses for which `is_taken` returns true.
     fn choose(
         &self,
         address: Option<IpAddr>,

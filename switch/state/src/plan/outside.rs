@@ -17,7 +17,8 @@ pub struct Surroundings {
     pub host: Vec<IpNet>,
     /// MAC and IP addresses of the interfaces that vswitchd has created on the host itself.
     pub on_ports: Vec<(MacAddr, IpNet)>,
-    /// Host addresses that containers reach when they connect to their gateway's address.
+    /// IPv4 address of the host that a container reaches when it connects to its gateway's address. `ipv6` is the IPv6
+    /// equivalent.
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
     pub deny: Vec<IpNet>,
@@ -27,8 +28,8 @@ pub struct Surroundings {
     pub vxlan_port: u16,
 }
 
-/// Builds the gateway's table of host and cluster addresses for the view `new`. `known` is the table that was built for `old`
-/// with the same surroundings, and is reused if it is still correct.
+/// Builds the table of host and cluster addresses that the gateway uses to check outbound traffic, for the state `new`. `known`
+/// is the table that was built for the state `old` with the same host information (`here`). It is reused if it is still correct.
 pub fn outside(
     old: View<'_>,
     new: View<'_>,

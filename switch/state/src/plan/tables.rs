@@ -122,8 +122,8 @@ fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkId, BTreeSet
     members
 }
 
-/// Updates a copy of a bridge network's table by replacing the entries of `containers`. Nothing else in the network may have
-/// changed. This is many times cheaper than rebuilding the table.
+/// Returns a copy of a bridge network's forwarding table with updated entries for `containers`. The caller must ensure that
+/// nothing else in the network has changed. This is many times cheaper than rebuilding the table.
 fn patch(
     [old, new]: [View<'_>; 2],
     network: &Network,

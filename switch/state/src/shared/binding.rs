@@ -46,7 +46,8 @@ impl Shared {
         }
     }
 
-    /// Adds or updates a binding. If the new binding has no name, the previous name is kept.
+    /// Records that a Docker network on a node uses an overlay network, or updates that record. If `binding` has no Docker
+    /// network name, the previously recorded name is kept.
     pub(super) fn bind(&mut self, mut binding: Binding) -> Result<SharedApplied, Rejected> {
         let Binding { docker, node, .. } = binding;
         self.network(&binding.network).ok_or(Rejected::UnknownNetwork(binding.network))?;

@@ -22,7 +22,7 @@ pub struct Lease {
     pub addresses: Addresses,
     /// Cluster-wide published ports of the container, if any.
     pub service: Option<Service>,
-    /// Whether this end of a wire is down.
+    /// Whether the container's link is down. This is only set in a wire, which is a point-to-point network.
     pub is_down: bool,
 }
 
@@ -137,7 +137,7 @@ impl Shared {
         if lease.node == from { Ok(lease) } else { Err(Rejected::LeaseOfAnother(self.holder(lease))) }
     }
 
-    /// Checks that a container on a node has no lease in a network, ignoring the lease `except`.
+    /// Checks that a container does not already have an address lease in `network`. The lease with the ID `except` is ignored.
     fn check_unleased(
         &self,
         network: &Network,

@@ -266,7 +266,8 @@ impl Shared {
         self.ledgers.get(network)?.at(&of)
     }
 
-    /// Returns a container's lease in a network, from the lowest-numbered node that has one.
+    /// Returns a container's address lease in a network, on any node. If several nodes have a container with this ID, the lease
+    /// of the node with the lowest ID is returned.
     pub fn lease_anywhere(&self, container: &ContainerId, network: &NetworkId) -> Option<&Lease> {
         let first = self.ledgers.get(network)?.first_from(&(*container, NodeId(0)));
         first.filter(|lease| lease.container == *container)

@@ -45,8 +45,9 @@ impl Shared {
         Ok(SharedApplied::NetworkCreated { network: request.id })
     }
 
-    /// Chooses the subnet for a new overlay network. This is `asked` if given, and otherwise the first free subnet, preferably
-    /// one that overlaps with no node's own prefixes. A conflict with `asked` is detected only when the network is created.
+    /// Chooses the subnet for a new overlay network. If the user requested the subnet `asked`, it is returned, and overlaps are
+    /// checked only when the network is created. Otherwise the first free subnet is chosen, preferably one that does not overlap
+    /// with the prefixes that the nodes' hosts use.
     pub fn plan_subnet(
         &self,
         asked: Option<IpNet>,

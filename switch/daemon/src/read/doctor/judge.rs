@@ -73,7 +73,7 @@ fn ways_from<'a>(from: &'a Tried, nodes: &'a [Tried]) -> impl Iterator<Item = Wa
     })
 }
 
-/// Returns the faults whose fix is on the host of `node`.
+/// Returns the faults that must be fixed on the host of `node`, such as a firewall that blocks the VXLAN port.
 fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
     let Some(vtep) = node.underlay.vtep else { return Vec::new() };
     let port = vtep.port();
@@ -117,9 +117,9 @@ fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
     faults
 }
 
-/// Returns the source address of the probes on a path, if it differs from the sender's tunnel endpoint `vtep`. The address is
-/// taken from the received probes. If no probe from the kernel's VXLAN device arrived, the source address that the sender's
-/// kernel would choose is also considered.
+/// Returns the unexpected source address of the probes from one node to another, or `None` if they come from the sender's tunnel
+/// endpoint `vtep`. The received probes are checked first. If no probe from the kernel's VXLAN device arrived, the source address
+/// that the sender's kernel would choose is checked too.
 fn other_source(way: &Way<'_>, vtep: IpAddr) -> Option<IpAddr> {
     let arrived = [way.arrived, way.arrived_by_device].into_iter().flatten();
     let other = arrived.map(|arrived| arrived.source).find(|source| *source != vtep);

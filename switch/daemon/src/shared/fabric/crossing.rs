@@ -56,7 +56,7 @@ impl Fabric {
         !network.is_slow && network.kind.has_addresses() && network.is_translated.unwrap_or(self.translates)
     }
 
-    /// Returns the container ports of all networks that use kernel NAT.
+    /// Returns the switch ports of the containers in all networks that use kernel NAT.
     pub(super) fn translated<'a>(&self, tables: &'a Tables) -> BTreeSet<PortId> {
         let networks = tables.networks.values().map(|network| &**network);
         let networks = networks.filter(|network| self.translates(network));

@@ -64,7 +64,8 @@ fn shared(data_dir: &Path) -> PathBuf {
     Path::new(DIRECTORY).join(format!("vswitchd{name}.netns"))
 }
 
-/// Returns the file on which an older version's fast path namespace stays mounted until its owner's daemon takes it over.
+/// Returns the temporary mount point for a fast path namespace that an older vswitchd created for another data directory. The
+/// namespace stays mounted there until that directory's daemon takes it over.
 fn aside(shared: &Path) -> PathBuf {
     shared.with_extension("netns.earlier")
 }
@@ -90,9 +91,9 @@ impl Earlier {
         (!found.is_empty()).then_some(Earlier { own, found })
     }
 
-    /// Mounts the fast path namespace that this daemon's containers are connected to on the data directory's own file. If another
-    /// daemon's namespace is mounted there, it is moved aside. `containers` holds the containers' network namespaces, with `None`
-    /// for each one that cannot be opened.
+    /// Finds the fast path namespace that this daemon's containers are connected to, and mounts it on this data directory's file
+    /// in /run. If another daemon's namespace is mounted on that file, it is moved to a temporary mount point. `containers` holds
+    /// the containers' network namespaces, with `None` for each one that cannot be opened.
     pub fn settle(self, containers: &[Option<NetNs>]) -> io::Result<()> {
         let is_joined = |fabric: &NetNs| {
             let mut known = containers.iter().flatten();
