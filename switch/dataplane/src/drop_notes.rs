@@ -56,7 +56,7 @@ impl DropNote {
     }
 }
 
-/// The part of a dropped frame that is still available. The default is empty.
+/// The data of a dropped frame that is available for a drop sample. The default value has no data.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Remains<'a> {
     /// The first bytes of the frame.

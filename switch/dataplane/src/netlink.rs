@@ -547,7 +547,8 @@ fn gateway_of(attribute: &RouteAttribute) -> Option<IpAddr> {
     }
 }
 
-/// Returns the prefix of a route if a new subnet must not overlap it.
+/// Returns a route's destination prefix, which new subnets must not overlap. Returns `None` for routes that cannot conflict with
+/// a subnet, such as default, local, link-local and multicast routes.
 fn occupied_prefix(route: &RouteMessage) -> Option<IpNet> {
     let occupies = match route.header.kind {
         RouteType::Local | RouteType::Broadcast | RouteType::Anycast | RouteType::Multicast => false,

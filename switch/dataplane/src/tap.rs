@@ -362,8 +362,8 @@ fn set_iff_when_released(
     }
 }
 
-/// Enables the requested offloads. It tries all of them in one call first, because each call makes the kernel renegotiate the
-/// device's features. If the kernel lacks some, it enables them one by one.
+/// Enables the requested offloads on a TAP device, and returns those that the kernel accepted. All are requested in one call
+/// first, because each call makes the kernel renegotiate the device's features. If that fails, they are requested one by one.
 fn grant(fd: BorrowedFd<'_>, offloads: Offloads) -> io::Result<Granted> {
     let wanted = offloads.others();
     let all = wanted.iter().fold(0, |mask, bits| mask | bits);

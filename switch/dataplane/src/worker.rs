@@ -124,8 +124,8 @@ pub struct DataplaneConfig {
     pub forward: ForwardConfig,
     /// Whether to coalesce TCP segments from tunnels. Takes effect only if the underlay uses UDP GRO.
     pub coalesce: bool,
-    /// Callback that diverts hairpin replies from the fast path to a worker. Required if frames between containers can bypass the
-    /// workers.
+    /// Callback that diverts replies from the fast path to a worker, for connections in which a container connects to a port
+    /// published on its own host (hairpin). Required if frames between containers can bypass the workers.
     pub divert: Option<Divert>,
     /// Handle to kernel NAT for external connections. If `None`, all connections are proxied through host sockets.
     pub nat: Option<Nat>,
@@ -396,8 +396,8 @@ impl Dataplane {
         attached
     }
 
-    /// Attaches a port to all workers. The owning worker goes last, so that every worker can write to the port before its first
-    /// frame is read.
+    /// Attaches a switch port to all workers. The worker that reads the port's device goes last, so that every worker can write
+    /// to the port before its first frame is read.
     fn attach_to_workers(
         &self,
         port: PortId,
@@ -456,9 +456,11 @@ impl Dataplane {
         Some(links.get(port)?.impaired.values().into())
     }
 
-    /// Replaces the published ports of a container. Connections to these sockets are forwarded to the container, with the
-    /// client's address as the source. The port must have a device, and the publications are removed when that device is
-    /// detached. A port that represents a container on another host needs no device.
+    /// Replaces the published TCP and UDP ports of the container on the switch port `port`. Connections to the sockets in
+    /// `publications` are forwarded to the container, with the client's address as the source.
+    ///
+    /// For a container on this host, the switch port must have a device, and detaching that device unpublishes the ports. A
+    /// container on another host needs no device.
     pub fn publish_ports(&self, port: PortId, publications: Vec<Publication>) -> Result<(), PublishError> {
         let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         self.command(self.owner(port), |done| Command::Publish { port, publications, done })?
@@ -664,8 +666,8 @@ impl Dataplane {
     }
 }
 
-/// Returns the offloads to disable for an impairment. Impairments that act on individual packets need segmentation offload off.
-/// Corruption needs checksum offload off, so that the receiver detects the damage.
+/// Returns the TAP offloads that must be disabled for a link impairment. Segmentation offload is disabled if the impairment acts
+/// on individual packets. Checksum offload is disabled if it corrupts packets, so that the recipient detects the damage.
 fn offloads(impairment: Option<&Impairment>) -> Offloads {
     let cuts = impairment.is_some_and(Impairment::needs_packets);
     let no_csum = impairment.is_some_and(|impairment| impairment.corruption_ppm > 0);

@@ -149,7 +149,8 @@ fn read_once(socket: &OwnedFd) -> io::Result<Ruleset> {
     Ok(ruleset)
 }
 
-/// Returns the flags of a set. A set counts as dynamic if its elements have a statement other than a counter, such as a quota.
+/// Returns the flags of an nftables set. The set is also flagged as dynamic if its elements have a statement that can affect
+/// packets, such as a quota. Only counters are exempt.
 fn flags_of_set(message: &[u8]) -> u32 {
     const FLAGS: u16 = 3;
     const STATEMENT: u16 = 17;
@@ -180,7 +181,7 @@ fn base_chain(message: &[u8]) -> Option<BaseChain> {
     })
 }
 
-/// The value that a rule has loaded for its next comparison.
+/// The value that an nftables rule has loaded into a register, for its next expression to compare.
 #[derive(Debug, Clone, Copy)]
 enum Loaded {
     Nothing,
@@ -277,8 +278,8 @@ impl Decoder<'_> {
         self.steps.extend(varying.map(|name| Step::PerPacket(name.into())));
     }
 
-    /// Appends a comparison to the decoded rule. If it is a TCP flags test that the analysis can evaluate, it replaces the
-    /// `Step::PerPacket` placeholder that [`Decoder::load`] added for the flags.
+    /// Appends a comparison to the decoded rule. [`Decoder::load`] marks any read of the TCP flags as `Step::PerPacket`. If the
+    /// comparison is a TCP flags test that the analysis can evaluate, that mark is removed.
     fn push_match(&mut self, step: Step) {
         if matches!(step, Step::Test { field: Field::TcpFlags, .. }) {
             self.steps.pop_if(|last| matches!(last, Step::PerPacket(name) if name == TCP_FLAGS));

@@ -111,7 +111,7 @@ pub(super) enum Verdict {
     Goto(Name),
 }
 
-/// The places where ruleset evaluation can continue after a rule or verdict.
+/// Where a packet can go after an nftables rule or verdict: to the next rule, back to the calling chain, both or neither.
 #[derive(Debug, Clone, Copy, Default)]
 struct Exits {
     to_next_rule: bool,
@@ -243,7 +243,7 @@ impl<'a> Walk<'a> {
         exits
     }
 
-    /// Returns the values that a field can have. An empty list means that they are unknown.
+    /// Returns the values that a field can have in the packet being analyzed. An empty list means that the values are unknown.
     fn values(&self, field: Field) -> Vec<u32> {
         let is_tcp = self.protocol == Protocol::Tcp;
         match field {

@@ -59,9 +59,11 @@ pub fn add_veth(
     })
 }
 
-/// Creates a veth pair that connects two namespaces and belongs to no container, such as the pair for `vswitch0`. Both ends are
-/// up and have no IPv6 addresses. One end is `name` in `ns`, with the given index. The other is `far_name` in `far`, and its
-/// index is returned. The kernel replaces `%d` in `far_name` with the first free number.
+/// Creates a veth pair between two namespaces for vswitch's own use, such as the pair for `vswitch0`. Both ends are up and have
+/// no IPv6 addresses.
+///
+/// One end is created in `ns`, with the given `name` and `index`. The other end is created in `far` as `far_name`, in which the
+/// kernel replaces `%d` with the first free number. Returns the interface index of the end in `far`.
 pub fn add_crossing(
     ns: &NetNs,
     name: &str,

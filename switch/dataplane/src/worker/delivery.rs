@@ -126,7 +126,8 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// Copies the frame, rewrites the client's TCP or UDP port in the copy, and executes the decision on the copy.
+    /// Forwards a copy of the frame with a TCP or UDP port number changed as `rewrite` specifies. The port number belongs to a
+    /// client of a published port.
     #[cold]
     fn execute_rewritten(
         &mut self,
@@ -180,8 +181,8 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// Sends a reply to the port that sent the request. Returns `None` if there is no reply or the request did not come from a
-    /// port.
+    /// Writes the gateway's reply to the switch port that the request came from. Returns `None` if there is no reply or the
+    /// request came from a tunnel.
     fn answer(&self, entry: Option<EntryPoint<'_>>, answer: Option<&[u8]>) -> Option<Cost> {
         let answer = answer?;
         let port = entry?.port()?;

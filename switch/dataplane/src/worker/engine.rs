@@ -109,7 +109,8 @@ pub(super) fn choose(
     }
 }
 
-/// Rejects io_uring on kernels that account its waits as iowait.
+/// Fails if a chosen I/O engine uses io_uring and the kernel reports the engine's idle time as iowait, which makes the host look
+/// busy.
 fn require_idle_waits(chosen: Chosen) -> Result<Chosen, EngineError> {
     let are_idle = chosen.engines.iter().all(|engine| match engine {
         Engine::Epoll(_) => true,

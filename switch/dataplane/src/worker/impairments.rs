@@ -133,7 +133,8 @@ impl Impairments {
         self.ports.is_empty()
     }
 
-    /// Calls `pass` for the frames that are due, up to each port's budget for this round. Then sets the timer for the next frame.
+    /// Calls `pass` for each delayed frame whose release time has come, until the frame's switch port has used up its processing
+    /// budget for this round. Then sets the timer for the next release time.
     pub(super) fn release(
         &mut self,
         now: Instant,

@@ -13,8 +13,9 @@ const NS_PER_S: u64 = 1_000_000_000;
 /// Special rate value for a meter that drops everything.
 const CLOSED: u64 = u64::MAX;
 
-/// The minimum burst size is the traffic of `1 / BURST_PARTS` seconds at the configured rate. With a smaller burst, TCP stays
-/// below that rate, because it pauses for 200 ms after a loss and cannot catch up later.
+/// Divisor for the rate limiter's minimum burst size: a burst can always hold `1 / BURST_PARTS` seconds of traffic at the
+/// configured rate. With a smaller burst, TCP would not reach that rate, because it pauses for 200 ms after a loss and cannot
+/// catch up later.
 const BURST_PARTS: u64 = 4;
 
 /// The rate limiter for one direction of a port.

@@ -273,7 +273,8 @@ impl Output {
         }
     }
 
-    /// Sends datagrams to a tunnel endpoint. The flow selects the source port, see [`Underlay::send`].
+    /// Sends VXLAN datagrams to a tunnel endpoint and updates the tunnel counters. The hash `flow` selects the UDP source port;
+    /// see [`Underlay::send`].
     fn send(
         &self,
         underlay: &Underlay,

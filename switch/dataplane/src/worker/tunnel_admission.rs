@@ -40,7 +40,8 @@ const BACKLOG: u64 = 16 * QUANTUM;
 /// `BACKLOG` because the backlog delays all of them.
 const BACKLOG_SHARED: u64 = 6 * QUANTUM;
 
-/// Maximum value of [`TunnelAdmission::parts`].
+/// Maximum value of [`TunnelAdmission::parts`]. Even under the worst overload, the worker aims to forward `1 / PARTS_MAX` of the
+/// tunnel traffic.
 const PARTS_MAX: u64 = 64;
 
 /// Approximate kernel memory overhead per message, in bytes.
@@ -210,8 +211,8 @@ impl CountMinSketch {
         self.0.iter().zip(place).any(|(row, slot)| row.is_light(slot))
     }
 
-    /// Decides whether to forward a message from a heavy sender. It uses the row with the smaller sum, which includes less
-    /// traffic from other senders.
+    /// Decides whether to forward a tunnel message from a sender that is being throttled. The decision uses the sketch row in
+    /// which the sender's slot has the smaller sum, because that sum includes less traffic from other senders.
     fn thin_out(&mut self, place: SketchSlots, weight: u64) -> bool {
         let arrived = |row: usize| self.0[row].arrivals[place[row]];
         let row = usize::from(arrived(1) < arrived(0));
@@ -263,7 +264,8 @@ impl SketchRow {
         self.arrivals[slot] <= self.light
     }
 
-    /// Decides whether to forward a message, so that the slot's forwarded traffic stays within the threshold.
+    /// Decides whether to forward a tunnel message of cost `weight`. Just enough messages are rejected to keep the traffic of the
+    /// senders in this sketch slot within the throttling threshold (`level`).
     fn thin_out(&mut self, slot: usize, weight: u64) -> bool {
         let credit = &mut self.credits[slot];
         let arrived = self.arrivals[slot].max(1);

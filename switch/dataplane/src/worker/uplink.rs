@@ -193,7 +193,8 @@ pub(super) struct Io {
     held: Map<PortId, usize>,
     /// Whether IPv4 and IPv6 sockets support a peek offset. See [`vswitch_sys::tcp::can_peek_from`].
     can_peek_from: [bool; 2],
-    /// Buffer for data that is read only to skip over it, on kernels without a peek offset.
+    /// Buffer that receives unwanted bytes when the kernel cannot peek at an offset into a socket's receive queue. The bytes
+    /// before the offset must then be read too.
     scratch: Box<[u8]>,
     /// Index of the worker's counters.
     index: usize,
@@ -210,7 +211,7 @@ pub(super) struct Io {
     raw_sender: Option<PacketSender>,
     /// Allocator of local host ports for container flows.
     ports: LocalPorts,
-    /// Handle to kernel NAT. It moves into `translator` when the translator is opened.
+    /// Handle to kernel NAT. It is held here only until `translator` is created, which then owns it.
     nat: Option<Nat>,
     /// The kernel NAT state. `None` until a flow needs it.
     translator: Option<Translator>,
@@ -242,7 +243,8 @@ impl Io {
         self.translator.as_ref().map(Translator::nat).or(self.nat.as_ref())
     }
 
-    /// Opens the translator and its sockets. This is done lazily, because a worker that only proxies flows does not need them.
+    /// Creates the worker's kernel NAT state (`Translator`) and opens its sockets. This is done on first use, because a worker
+    /// that only proxies flows does not need them.
     fn open_translator(&mut self) {
         let Some(nat) = self.nat.take() else { return };
         self.translator = Translator::open(nat);
@@ -254,7 +256,7 @@ impl Io {
         }
     }
 
-    /// Schedules a flow to be served again in this or the next round, after the others.
+    /// Schedules a flow to be served again in this round or the next, after the other ready flows of its container.
     pub(super) fn reschedule(&mut self, key: FlowKey, events: EpollFlags) {
         self.scheduler.schedule(key, events);
     }
@@ -509,7 +511,8 @@ impl Uplink {
         self.io.scheduler.fire_timer();
     }
 
-    /// Marks the end of a round's read phase, and schedules the delayed ACKs that are due.
+    /// Notifies the NAT gateway that the worker has finished reading frames for this round. TCP flows that received no more data
+    /// are then scheduled to send their delayed ACKs.
     pub(super) fn end_reading(&mut self) {
         self.io.scheduler.end_reading();
     }
@@ -672,7 +675,7 @@ impl Uplink {
         }
     }
 
-    /// Adopts the offloaded flows of a port that a previous daemon process left in the kernel.
+    /// Adopts the offloaded flows that a previous daemon process left in the kernel for the container on this switch port.
     pub(super) fn take_over(&mut self, tx: &TxContext<'_>, port: PortId) {
         translated_tcp::take_over(self, port, tx.now);
         self.claim_taken_over(tx, port);

@@ -56,7 +56,7 @@ pub(super) enum Command {
         publications: Vec<Publication>,
         done: SyncSender<io::Result<()>>,
     },
-    /// Frees a host port.
+    /// Closes the flows that occupy a TCP or UDP port on the host, so that a container can publish that port.
     ReleaseHostPort {
         port: u16,
         done: SyncSender<io::Result<()>>,

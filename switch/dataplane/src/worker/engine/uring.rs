@@ -151,7 +151,7 @@ impl UringEngine {
         Ok(round)
     }
 
-    /// Writes the pending frame with write(2) if it is the only one.
+    /// If exactly one frame is queued for writing, writes it with write(2), which is cheaper than an io_uring request.
     fn write_single(&self, pipeline: &Pipeline) {
         if let Some((key, result)) = self.ring.write_single() {
             pipeline.output.written(PortId(key), result);
@@ -386,7 +386,8 @@ impl Sources {
         self.note_ended(source);
     }
 
-    /// Handles a poll completion.
+    /// Handles the completion of an io_uring poll request by marking the polled input as readable. `more` is false if the request
+    /// has terminated and must be resubmitted.
     fn note_polled(&mut self, source: Source, more: bool) {
         if !self.own.contains_key(&source) {
             return;

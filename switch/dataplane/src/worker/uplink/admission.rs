@@ -16,8 +16,8 @@ const FLOWS_PER_PORT_MAX: u32 = 16_384;
 /// all flows.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
-/// Number of connections evicted at once, provided that this frees enough space. It is small so that the kernel can reuse the
-/// freed memory for new connections, since the kernel caches only a few freed entries.
+/// Number of connections evicted at once when a flow limit is reached, unless more must be evicted to make space. The number is
+/// small because the kernel caches only a few freed entries for reuse by new connections.
 const DISPLACED_AT_ONCE: usize = 8;
 
 /// Cached candidates for eviction.

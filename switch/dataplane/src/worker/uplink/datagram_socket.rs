@@ -53,7 +53,8 @@ pub(super) fn refusal(error: &io::Error) -> DropReason {
     }
 }
 
-/// A host socket that sends a container's datagrams. Its TTL and fragmentation settings follow the container's last packet.
+/// A host socket that sends a container's datagrams. Its TTL and Don't Fragment options are derived from the most recent packet
+/// that the container sent.
 pub(super) struct DatagramSocket {
     fd: OwnedFd,
     is_ipv6: bool,

@@ -144,7 +144,8 @@ impl HairpinTable {
         self.sockets().get(&HairpinSocket::Udp { port: sender.port(), is_ipv6: sender.is_ipv6() }).copied()
     }
 
-    /// Starts diverting a container's replies to the NAT gateway, for a client in the same network.
+    /// Starts diverting the replies from the server `container` to `client` through the NAT gateway. Both are in the same
+    /// network, so the replies would otherwise bypass the gateway. The diversion lasts until the returned guard is dropped.
     ///
     /// # Errors
     /// Fails if the replies cannot be diverted from the fast path.
@@ -194,7 +195,8 @@ impl HairpinTable {
 }
 
 impl HairpinGuard {
-    /// Whether the entry registers a client's socket, as opposed to diverted replies.
+    /// Whether this guard's hairpin table entry maps a host socket to a client container. The other kind of entry diverts a
+    /// server's replies.
     pub(super) fn is_of_socket(&self) -> bool {
         matches!(self.entry, HairpinEntry::Socket(..))
     }

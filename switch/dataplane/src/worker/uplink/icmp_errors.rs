@@ -102,8 +102,8 @@ pub(super) fn take(
     if uplink.io.send_raw(packet, host.ip(), remote.ip()) { Ok(()) } else { Err(DropReason::EgressInvalid) }
 }
 
-/// Applies a container's ICMP error to a TCP flow. If the error must be forwarded, returns the host's address and the remote
-/// address.
+/// Handles an ICMP error that a container sent about one of its TCP connections. If the error must be forwarded to the remote
+/// peer, returns the connection's external addresses: first the host's, then the peer's.
 fn take_of_tcp(
     uplink: &mut Uplink,
     tuple: &FlowTuple,

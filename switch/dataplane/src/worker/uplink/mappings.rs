@@ -123,8 +123,9 @@ struct MappingQueue {
 }
 
 impl Mappings {
-    /// Returns the container from which a NAT mapping must be evicted before `port` can get a new mapping, or `None` if no limit
-    /// is reached.
+    /// Returns the container that must lose a NAT mapping before the container on `port` can get a new one. This is `port` itself
+    /// if it is at its own limit, or the container with the most mappings if the worker is at its limit. Returns `None` if
+    /// neither limit is reached.
     fn debtor(&self, port: PortId) -> Option<PortId> {
         if self.queues.get(&port).is_some_and(|queue| queue.count >= MAPPINGS_PER_PORT_MAX) {
             return Some(port);

@@ -41,7 +41,7 @@ pub(super) struct Resolver {
     streams: stream::StreamTable,
 }
 
-/// A client that waits for a response.
+/// A DNS client in a container that is waiting for the response to its query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct WaitingClient {
     asker: Asker,
@@ -153,7 +153,8 @@ fn ask(
     wait(uplink, tx, (client.port, Arc::new(key)), client)
 }
 
-/// Adds a client to the lookup for its question, and starts that lookup if necessary.
+/// Adds a DNS client to the upstream lookup for its question, and starts that lookup if there is none. On failure, the client
+/// gets an error response.
 fn wait(
     uplink: &mut Uplink,
     tx: &TxContext<'_>,

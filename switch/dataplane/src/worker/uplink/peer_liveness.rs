@@ -12,8 +12,8 @@ use vswitch_sys::tcp;
 /// Tolerance for the limited precision of the kernel's TCP timestamps, including a safety margin.
 const TOLERANCE: Duration = Duration::from_millis(20);
 
-/// Whether the remote peer has sent the response that `check` requires, either an acknowledgment or any packet. For a new check,
-/// this starts keepalive probes if needed.
+/// Whether the remote peer of a TCP socket has shown that it is alive. Depending on `check`, the peer must have acknowledged data
+/// or sent any packet. In the latter case, a new check starts keepalive probes if the peer has been silent.
 pub(super) fn has_responded(socket: &TcpStream, check: &PeerCheck, now: Instant) -> io::Result<bool> {
     match check.evidence {
         Evidence::Acknowledgement => {

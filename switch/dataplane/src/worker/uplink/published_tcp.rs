@@ -140,7 +140,8 @@ impl PublishedTcpPort {
         &mut self.choice
     }
 
-    /// Removes the socket's filter and unregisters the socket, so that it can be published again.
+    /// Removes the listening socket's eBPF filter and unregisters the socket from kernel NAT and SYN probing, so that the socket
+    /// can be published again.
     pub(super) fn leave(&mut self, io: &mut Io) {
         // If this fails, the filter stays attached. Clients can still connect, because the worker reinjects the SYNs that the
         // filter intercepts.
@@ -149,7 +150,8 @@ impl PublishedTcpPort {
         self.screening.leave(io);
     }
 
-    /// Updates the socket's filter to match the current offload and screening state.
+    /// Updates the listening socket's eBPF filter, which passes some client SYNs to the worker: those that can use kernel NAT,
+    /// and those that must wait until the container has answered a probe.
     fn renew_filter(&mut self, io: &Io, now: Instant) {
         let translates = self.choice.translates();
         let wanted = match self.screening.hold(translates, now).filter(|_| io.screener.is_some()) {
@@ -231,7 +233,8 @@ impl PublishedTcpPort {
         Some(AcceptedConnection { ends, listener: key, reason, socket })
     }
 
-    /// Chooses the addresses that the container sees for a client. `host` returns the address to which the client connects.
+    /// Chooses the source and destination addresses that the container sees for a connection to its published port. `host`
+    /// returns the host address that the client connected to.
     fn ends_of(
         &self,
         client: SocketAddr,
@@ -275,7 +278,8 @@ impl ClientEnds {
         }
     }
 
-    /// Reserves a client address that none of the container's other flows uses. The client's real address is preferred.
+    /// Reserves the source address and port that the container will see for a client of its published port. The pair must not
+    /// collide with another connection to the container. The client's real address is preferred.
     ///
     /// # Errors
     /// Fails if no free address is found.

@@ -53,7 +53,8 @@ impl PeerWorkers {
         self.to.len()
     }
 
-    /// Queues a frame for the worker that owns a port's flows. Returns false if this worker should handle the frame itself.
+    /// Queues a frame from a tunnel for the worker that handles the NAT flows of the switch port `port`. Returns false if the
+    /// calling worker should handle the frame itself.
     fn pass_on(&self, port: PortId, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<bool, DropReason> {
         let owner = port.0 as usize % self.count();
         let Side::Tunnel(vtep) = entry.side else { return Ok(false) };
@@ -78,8 +79,9 @@ pub(super) fn shared_network(tx: &TxContext<'_>, port: PortId) -> Option<Vni> {
 }
 
 impl Uplink {
-    /// Claims the addresses of a client's TCP connection. Returns `None` if no claim is needed, because the container cannot have
-    /// clients through other nodes.
+    /// Reserves the client address and port of a TCP connection to a published port, so that no client that connects through
+    /// another node appears to the container with the same pair. Returns `None` if the container cannot be reached through other
+    /// nodes, so no reservation is needed.
     ///
     /// # Errors
     /// Fails if a connection through another node already uses the addresses.
@@ -98,7 +100,8 @@ impl Uplink {
         self.claims.extend(claim.map(|claim| (tuple, claim)));
     }
 
-    /// Claims the addresses of a port's offloaded connections that survived a restart of the daemon.
+    /// Reserves the client addresses of a container's kernel NAT connections that survived a restart of the daemon. See
+    /// `claim_client`.
     pub(super) fn claim_taken_over(&mut self, tx: &TxContext<'_>, port: PortId) {
         if shared_network(tx, port).is_none() {
             return;
@@ -111,8 +114,8 @@ impl Uplink {
         }
     }
 
-    /// Returns the port whose flows a packet belongs to. If another worker owns that port, it queues the packet for that worker
-    /// and returns `None`.
+    /// Returns the switch port of the container that sent a packet, which may be on another host. If the packet came from a
+    /// tunnel and another worker handles that container's flows, queues the packet for that worker and returns `None`.
     ///
     /// # Errors
     /// The drop reason, if the packet is dropped.

@@ -245,7 +245,7 @@ fn connect(
     Ok(())
 }
 
-/// Opens a connection to a container for a client that its published port has accepted.
+/// Opens the container side of a proxied TCP connection, after the listening socket of a published port has accepted a client.
 ///
 /// # Errors
 /// The drop reason, if the connection cannot be opened. The client's connection is then reset.
@@ -339,7 +339,8 @@ impl Io {
 }
 
 impl Connection {
-    /// Creates a connection. For `can_peek_from`, see [`tcp::can_peek_from`].
+    /// Creates a proxied TCP connection. `can_peek_from` is true if the kernel can peek at an offset into the socket's receive
+    /// queue ([`tcp::can_peek_from`]).
     fn new(
         tuple: FlowTuple,
         addresses: TcpAddresses,

@@ -65,7 +65,7 @@ const LOOK_MAX: Duration = Duration::from_secs(10);
 /// earlier copy must have been duplicated in transit.
 const SENT_AGAIN_FROM: Duration = Duration::from_millis(500);
 
-/// Minimum value of [`syn_time`].
+/// Lower bound of the host's TCP connect timeout ([`syn_time`]).
 const SYN_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// Minimum time for which the kernel keeps translating a closed connection, in case its last packets are retransmitted.
@@ -116,7 +116,8 @@ pub(super) struct UnfitFlow {
     pub(super) reason: SocketReason,
 }
 
-/// Maps a transient error to the reason that is shown for the resulting proxied flow.
+/// Converts any error from setting up kernel NAT to `SocketReason::NotReady`, which is then shown as the reason why the flow is
+/// proxied.
 pub(super) fn not_ready<E>(_: E) -> SocketReason {
     SocketReason::NotReady
 }
@@ -329,9 +330,9 @@ impl TranslatedFlow {
         Outcome::Flow(After::Keep)
     }
 
-    /// Whether a retransmitted SYN suggests that the destination is reachable only through a host socket. This is the case if
-    /// neither this connection nor any recent one has had a reply from it. If other connections have had replies, the SYN was
-    /// simply lost.
+    /// Whether a retransmitted SYN suggests that the destination is reachable only through a host socket. This is the case if the
+    /// destination has not replied to this connection or to any other recent kernel NAT connection. If it has replied to others,
+    /// the SYN was simply lost.
     fn is_unanswered(&self, io: &Io, now: Instant) -> bool {
         let destination = self.translation.connection().remote;
         now.saturating_duration_since(self.opened_at) >= SENT_AGAIN_FROM
@@ -349,8 +350,9 @@ impl TranslatedFlow {
         UnfitFlow { tuple: self.tuple, addresses: self.addresses, syn: self.syn, reason }
     }
 
-    /// Clears the connection's recorded traffic if the container has sent a reset. Call this when the SYN is retransmitted. Such
-    /// a reset either refused a client, or closed an older connection that the remote peer still had open.
+    /// Clears the connection's recorded traffic if the container has sent a reset, so that the connection does not count as
+    /// closed. Call this when the SYN is retransmitted. The container sent that reset either to refuse an inbound client, or to
+    /// close an older connection that the remote peer still had open.
     fn forget_refusal(&mut self) {
         if self.translation.sent().is_ok_and(|[container, _]| container.reset_at.is_some()) {
             self.restart();

@@ -181,8 +181,9 @@ struct Refused {
     mtu: Option<u32>,
 }
 
-/// Returns the key under which a mapping tracks a remote peer. Normally this is only the IP address. For a cluster node the key
-/// includes the port, because containers of other networks share the node's address.
+/// Returns the key under which a UDP mapping remembers a remote peer that may reply. Normally the key is only the IP address. For
+/// a loopback address or a cluster node, it includes the UDP port. A node's address alone is not enough, because containers of
+/// other networks share it.
 fn peer(tx: &TxContext<'_>, remote: SocketAddr) -> SocketAddr {
     match remote.ip() {
         // A service may reply from a different loopback address than the one that the request was sent to.
@@ -314,8 +315,8 @@ impl UdpMapping {
         }
     }
 
-    /// Checks the sender of a received message. Returns the sender's address as the container sees it, and the container's IP
-    /// address. Returns `None` if the sender is unknown.
+    /// Decides whether a datagram that a host socket received may be forwarded to the container. If so, returns the sender's
+    /// address as the container sees it, and the container's IP address. Returns `None` if the sender is not accepted.
     fn admit(
         &mut self,
         hairpins: &HairpinTable,

@@ -25,7 +25,8 @@ use vswitch_sys::{tcp, udp};
 
 /// Maximum number of lookups per container. Each lookup uses a host port for up to nine seconds.
 const LOOKUPS_PER_PORT_MAX: u32 = 1024;
-/// Finished lookups keep listening for late responses only while their container has at most this many lookups.
+/// Maximum number of DNS lookups that a container may have for an answered lookup to stay open. An answered lookup stays open
+/// only to cache a late response from a more preferred server.
 const LISTENING_PER_PORT_MAX: u32 = 64;
 
 /// Maximum number of reads from a DNS lookup's socket before other flows are served.
@@ -244,16 +245,16 @@ impl Lookup {
         }
     }
 
-    /// Caches a response if it came from the preferred server. Responses from a server on this host are not cached, because that
-    /// server has its own cache and notices immediately when the host changes networks.
+    /// Caches a DNS response if it came from the first-choice upstream server. Responses from a server on this host are not
+    /// cached, because that server has its own cache and notices immediately when the host changes networks.
     fn keep(&self, server: SocketAddr, response: &[u8], io: &mut Io, tx: &TxContext<'_>) {
         if self.course.is_first(server) && !tx.tables.outside.is_host(server.ip()) {
             io.names.cache.put(Arc::clone(&self.name.1), response, tx.now);
         }
     }
 
-    /// After the clients have been answered, keeps listening for a late response from a more preferred server, in order to cache
-    /// it.
+    /// Keeps an answered DNS lookup open in case a server that is preferred over `answered` still responds, so that its response
+    /// can be cached. Ends the lookup once there is no reason to wait.
     fn listen(&mut self, answered: SocketAddr, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
         let name = &self.name;
         if io.names.lookups.get(name) == Some(&key) {

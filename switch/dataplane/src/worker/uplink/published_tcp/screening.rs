@@ -124,8 +124,8 @@ impl Screening {
         }
     }
 
-    /// Returns which clients the socket filter should hold. `translates` is true if the worker also takes the SYNs that are
-    /// eligible for kernel NAT.
+    /// Returns which client SYNs the listening socket's filter should hold and pass to the worker, or `None` if no client needs a
+    /// probe. `translates` is true if the worker also needs the SYNs that are eligible for kernel NAT.
     pub(super) fn hold(&self, translates: bool, now: Instant) -> Option<Hold> {
         if !self.has_server {
             return Some(Hold::All);
@@ -139,7 +139,8 @@ impl Screening {
         Some(start + WINDOW).filter(|end| count >= HELD_PER_WINDOW && now < *end)
     }
 
-    /// Returns the next time at which the listener must be served even if it has no events.
+    /// Returns the next time at which the worker must update the probing state of the listening socket, even if the socket has no
+    /// events.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
         let times = [self.busy_until(now), self.awaited.map(|(_, at)| at), self.probes_until];
         times.into_iter().flatten().filter(|at| *at > now).min()

@@ -199,7 +199,8 @@ impl ClientChoice {
         self.cookie.is_some()
     }
 
-    /// Returns the end of the most recent period in which all new clients are proxied.
+    /// Returns the time at which new clients of the published port may use kernel NAT again, after one client could not. The time
+    /// may be in the past.
     pub(in super::super) fn paused_until(&self) -> Option<Instant> {
         self.pause
     }

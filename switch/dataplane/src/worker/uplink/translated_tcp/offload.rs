@@ -64,12 +64,13 @@ pub(super) struct Offload {
     is_offloaded: bool,
     /// Why the host's configuration or the connection's route prevents offloading.
     obstacle: Option<SocketReason>,
-    /// The firewall generation against which the connection was last checked.
+    /// The version number (*generation*) of the host's firewall rules against which the connection was last checked.
     firewall_generation: Option<u64>,
     /// For each [`Direction`], whether the firewall has yet to accept a packet.
     is_unverified: [bool; 2],
-    /// The firewall generation from which inbound packets count as accepted by the firewall. The worker must first drain its
-    /// packet queue in this generation, because queued packets may have passed older rules.
+    /// The version (*generation*) of the firewall rules that an inbound packet must have passed to show that the firewall accepts
+    /// the connection. Packets count only once the worker has emptied its packet queue under that version, because queued packets
+    /// may have passed older rules.
     counts_from_generation: u64,
     probes_left: u8,
     probed_at: Option<Instant>,
@@ -204,7 +205,8 @@ impl TranslatedFlow {
         }
     }
 
-    /// Keeps the conntrack entry in the state that it would have for a connection of the host itself.
+    /// Updates the connection's conntrack entry to the established state. Conntrack does not see offloaded packets, so it cannot
+    /// keep the entry up to date itself.
     fn update_entry(&mut self, translator: &mut Translator, now: Instant) {
         let connection = *self.translation.connection();
         let Connection { host, remote, .. } = connection;
@@ -270,7 +272,8 @@ impl TranslatedFlow {
         }
     }
 
-    /// Records that the host's firewall accepted a packet other than the initial SYN.
+    /// Records that the host's firewall accepted one of the connection's packets, other than the initial SYN. Offloads the
+    /// connection if nothing else prevents that.
     pub(super) fn note_passed(&mut self, direction: Direction, translator: &mut Translator, now: Instant) {
         let may_be_outdated = matches!(direction, Direction::Inbound)
             && translator.drained_generation < self.offload.counts_from_generation;

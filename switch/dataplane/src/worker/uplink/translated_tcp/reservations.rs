@@ -23,7 +23,8 @@ use vswitch_sys::tcp::{self, ReservingSocket};
 
 use super::super::FlowTuple;
 
-/// Number of sockets of each kind that are opened in advance, once that kind has been used.
+/// Number of reservation sockets that are opened in advance for each combination of IP version and direction (inbound or
+/// outbound). A combination gets them only after its first use.
 const READY: usize = 64;
 
 /// Capacity of each of the pool's two queues: closed connections that await cleanup, and spare sockets that await reuse.
@@ -156,7 +157,8 @@ impl Stock {
         self.ended.remove(index)
     }
 
-    /// Takes the most recently used matching spare socket, whose memory is most likely still in the CPU cache.
+    /// Takes a spare socket of this kind whose local address is `bound`. The most recently used socket is chosen, because its
+    /// memory is most likely still in the CPU cache.
     fn take_spare(&mut self, kind: Kind, bound: Option<SocketAddr>) -> Option<Reservation> {
         let fits =
             |spare: &Spare| spare.reservation.kind == kind && spare.reservation.socket.bound() == bound;
@@ -170,7 +172,7 @@ impl Stock {
         self.spare.pop_front()
     }
 
-    /// Returns a kind of socket for which the pool needs refilling.
+    /// Returns a kind of socket (IP version and direction) of which the pool has fewer than `READY` opened in advance.
     fn lacking(&self) -> Option<Kind> {
         self.ready.iter().find(|(_, sockets)| sockets.len() < READY).map(|(kind, _)| *kind)
     }
@@ -289,7 +291,8 @@ impl Reservations {
         left
     }
 
-    /// Returns a spare socket that is bound to `bound`, or a new socket if there is none.
+    /// Returns a reservation socket of this kind. It is a spare socket with the local address `bound` if there is one, and an
+    /// unused socket otherwise.
     fn take(&self, kind: Kind, bound: Option<SocketAddr>) -> io::Result<Reservation> {
         let spare = self.stock.try_lock().ok().and_then(|mut stock| stock.take_spare(kind, bound));
         if let Some(spare) = spare {

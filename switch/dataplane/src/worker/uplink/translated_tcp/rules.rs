@@ -8,7 +8,8 @@ use vswitch_datapath::gateway::egress::Outside;
 use vswitch_fastpath::nat::Nat;
 use vswitch_proto::id::{PortId, Vni};
 
-/// The rules against which a port's flows were last checked.
+/// A snapshot of the table entries that decide which kernel NAT flows a container may have, taken when its flows were last
+/// checked.
 #[derive(Debug)]
 pub(in super::super) struct CheckedRules {
     port: Port,
@@ -20,7 +21,7 @@ pub(in super::super) struct CheckedRules {
 }
 
 impl CheckedRules {
-    /// Captures the current rules for a port. Returns `None` if the port does not exist.
+    /// Takes a snapshot of the table entries that apply to a switch port's flows. Returns `None` if the port does not exist.
     pub(in super::super) fn of(id: PortId, tables: &Tables, nat: Option<&Nat>) -> Option<CheckedRules> {
         let port = *tables.ports.get(&id)?;
         Some(CheckedRules {

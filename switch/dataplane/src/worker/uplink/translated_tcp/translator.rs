@@ -56,7 +56,7 @@ pub(in super::super) struct Translator {
     policy: Arc<HostPolicy>,
     /// The version ([epoch](Nat::epoch)) of the host's routes and firewall for which `routes` and `policy` are valid.
     epoch: u64,
-    /// The firewall generation at the time when the `first_packets` queue was last empty.
+    /// The version (*generation*) of the host's firewall rules that was current when the `first_packets` queue was last empty.
     pub(super) drained_generation: u64,
     /// Destinations whose connections must be proxied, with the reason.
     pub(super) unfit: DestinationNotes<SocketReason>,

@@ -25,7 +25,7 @@ pub(super) struct PublishedUdpPort {
 }
 
 impl PublishedUdpPort {
-    /// Returns the client that the container sees at this address.
+    /// Looks up a client of the published UDP port by the address that the container sees for it.
     pub(super) fn find(&mut self, seen: SocketAddr) -> Option<Client> {
         self.clients.find(seen)
     }
@@ -84,7 +84,8 @@ fn tuple(port: PortId, container_port: u16) -> FlowTuple {
     FlowTuple { port, protocol: PROTOCOL_UDP, container, remote: None }
 }
 
-/// Returns the mapping of the published port that a container sends from, if that mapping can reach `remote`.
+/// Returns the NAT mapping through which a container sends from its published UDP port `container_port`. Returns `None` if that
+/// port is not published, or if its host sockets cannot reach `remote`.
 pub(super) fn find(
     uplink: &mut Uplink,
     port: PortId,

@@ -113,7 +113,8 @@ struct BySocket {
 }
 
 impl BySocket {
-    /// Whether the expected sample datagram has gone through the socket, so the next sample can be scheduled.
+    /// Whether the datagram that the eBPF programs left to the host socket as a sample has got through the firewall. If so, the
+    /// next sample can be scheduled.
     fn has_passed(&mut self, has_taken_turn: bool, now: Instant) -> bool {
         let have_passed = std::mem::take(&mut self.have_passed);
         let is_missing = has_taken_turn && !have_passed;
@@ -150,7 +151,8 @@ impl Candidate {
         self.count += count;
     }
 
-    /// Whether the container's datagrams are sent from `local`, the host address that the peer sent to.
+    /// Whether the container's replies to this peer can leave from `local`, the host address that the peer sent its datagram to.
+    /// This is true unless the cached route specifies a different source address.
     fn answers_from(&self, local: Option<IpAddr>) -> bool {
         self.route.from.is_none() || self.route.from == local
     }
@@ -458,8 +460,8 @@ impl UdpMapping {
     }
 }
 
-/// Reopens the host sockets for the UDP flows of a port that a previous daemon process had offloaded. Remote peers keep seeing
-/// the same host port.
+/// Reopens the host sockets for a container's UDP flows that a previous daemon process had offloaded. The sockets use the same
+/// UDP ports as before, so remote peers see no change.
 pub(in super::super) fn take_over(uplink: &mut Uplink, tx: &TxContext<'_>, port: PortId) {
     for translation in uplink.io.nat().map(|nat| nat.take_over_datagrams(port)).unwrap_or_default() {
         let Connection { container, remote, host, container_mac, is_published, .. } =
