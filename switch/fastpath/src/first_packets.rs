@@ -27,15 +27,16 @@ pub(crate) const RECORD_BYTES: usize = (PACKET_AT + PACKET_BYTES_MAX).next_multi
 /// Value that replaces the interface index for a SYN whose connection cannot use kernel NAT.
 pub const UNSEALED: u32 = u32::MAX;
 
-/// TTL or hop limit that a worker sets when it reinjects a SYN, so that the socket filter does not queue the SYN again. If a
-/// client's own SYN happens to have this value, the client is simply accepted before the container is contacted.
+/// TTL or hop limit that marks a SYN as reinjected by a worker, so that the socket filter does not queue it again. If a client's
+/// original SYN happens to have this value, the listening socket accepts the connection before the container is contacted.
 pub const RELEASED_HOPS: u8 = 199;
 
 /// Size in bytes of the queue of SYNs that wait for a worker, enough for a few thousand. When the queue is full, the listening
 /// sockets reply to clients directly.
 const SYN_QUEUE_BYTES: u32 = 1 << 18;
 
-/// Size of the packet queue, enough for 16 segments of the maximum size. TCP retransmits any segments that do not fit.
+/// Size in bytes of the queue from the socket filters to a worker, enough for 16 TCP segments of the maximum size. TCP
+/// retransmits any segments that do not fit.
 const QUEUE_BYTES: u32 = 1 << 20;
 
 /// One worker's packet queue, and the socket filters that fill it.
@@ -94,7 +95,8 @@ impl FirstPackets {
         Ok(FirstPackets { queue, of_listeners, of_clients, of_containers })
     }
 
-    /// Returns the filter for listening sockets. The socket still accepts any client that the filter does not queue for a worker.
+    /// Returns the socket filter for the listening sockets of published ports. If the filter does not queue a SYN for a worker,
+    /// the socket handles that SYN as usual.
     pub fn of_listeners(&self) -> &Program {
         &self.of_listeners
     }

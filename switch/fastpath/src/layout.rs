@@ -138,7 +138,7 @@ pub(crate) struct PortValue {
     pub vni: u32,
     /// Registered IPv6 address, or `::` if there is none.
     pub ipv6: [u8; 16],
-    /// The peer's port number plus 1 if this port is an end of a wire, otherwise 0.
+    /// If this switch port is part of a wire, the ID of the port at the other end plus 1. Otherwise 0.
     pub wire: u32,
 }
 
@@ -237,8 +237,8 @@ impl TcpEnds {
     }
 }
 
-/// Returns the `network` value in the [`TcpEnds`] of inbound NAT packets. It includes the EtherType to distinguish IPv4 from
-/// IPv6, and never equals a port number.
+/// Returns the value of the `network` field in the flow key ([`TcpEnds`]) of inbound NAT packets. It includes the EtherType to
+/// distinguish IPv4 from IPv6, and never equals a switch port ID.
 pub(crate) const fn from_outside(ethertype: u16) -> u32 {
     0xffff_0000 | ethertype as u32
 }

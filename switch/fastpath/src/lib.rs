@@ -102,15 +102,15 @@ pub struct PortEntry {
     pub port: Port,
     /// Whether all frames from and to the port take the slow path.
     pub is_slow: bool,
-    /// Restriction on the frames that the port receives by the fast path. For the port that connects the host itself, this is the
-    /// result of [`host_guard`]. For a container's port, it is 0 (no restriction) or [`ONLY_ANSWERS`].
+    /// Restricts which frames this switch port receives over the fast path. For the switch port that connects the host to a
+    /// network, the value is the result of [`host_guard`]. For a container's port, it is 0 (no restriction) or [`ONLY_ANSWERS`].
     pub host_guard: u16,
-    /// The peer port if this port is an end of a wire, or [`FAR_END`] if the peer is on another host. This port receives all
-    /// frames from its peer, and no other frames.
+    /// The switch port at the other end if this port is part of a wire, or [`FAR_END`] if the other end is on another host. This
+    /// port then receives all frames from the other end, and no other frames.
     pub other_end: Option<PortId>,
 }
 
-/// Placeholder port number for the end of a wire that is on another host. No real port has this number.
+/// Placeholder switch port ID for the end of a wire that is on another host. No real port has this ID.
 pub const FAR_END: PortId = PortId(u32::MAX - 1);
 
 /// Value of `host_guard` for a port that uses the slow path but keeps its kernel NAT connections. Replies from external hosts are
@@ -447,8 +447,8 @@ impl FastPath {
         attached.is_ok_and(|attached| matches!(attached, Ok(Some(_))))
     }
 
-    /// Sets the addresses that each port may send from and receive on. If any port loses a permission, this blocks for one RCU
-    /// grace period. Idempotent.
+    /// Updates the fast path configuration of the given switch ports, including their registered addresses. If any port loses a
+    /// permission, this blocks for one RCU grace period. Idempotent.
     pub fn set_ports(&mut self, entries: &[(PortId, PortEntry)]) -> Result<(), FastPathError> {
         if let Some((id, _)) = entries.iter().find(|(id, _)| !self.ports.contains_key(id)) {
             return Err(FastPathError::NotAttached(*id));
@@ -557,7 +557,8 @@ impl FastPath {
         self.nat.recycle()
     }
 
-    /// Removes the NAT connections left by the previous daemon, except those of ports for which `is_known` returns true.
+    /// Removes the kernel NAT connections that the previous daemon left behind. A connection is kept if `is_known` returns true
+    /// for its switch port.
     pub fn remove_left(&self, is_known: impl Fn(PortId) -> bool) -> io::Result<()> {
         self.nat.remove_left(is_known)
     }
@@ -738,8 +739,8 @@ impl FastPath {
     }
 }
 
-/// Returns the list of postponed programs if a new program must not be attached to this interface yet. This applies during a
-/// takeover, while the previous daemon's program still forwards the interface's frames.
+/// Returns the list of programs to attach later, if attaching to `interface` must be postponed. That is the case during a
+/// takeover from the previous daemon, while its eBPF program still forwards the interface's frames.
 fn to_postpone(
     postponed: &mut Option<BTreeMap<u32, Postponed>>,
     interface: u32,

@@ -121,7 +121,7 @@ struct Shared {
     datagrams: Mutex<Datagrams>,
     /// Number of times that all UDP offloads were canceled. It changes only while `datagrams` is locked.
     epoch: AtomicU64,
-    /// Interface index of the host end of each port that may use kernel NAT.
+    /// For each switch port that may use kernel NAT, the interface index of the host end of its veth pair.
     host_ends: Mutex<HashMap<PortId, u32>>,
     /// Ports that keep their existing NAT connections while they use the slow path.
     kept: Mutex<HashSet<PortId>>,
@@ -400,7 +400,8 @@ impl Nat {
         Ok(self.translation(slot, connection))
     }
 
-    /// Claims the TCP connections that the previous daemon left for a port.
+    /// Takes over the kernel NAT entries of the TCP connections that the previous daemon left for a switch port, and returns a
+    /// handle to each.
     pub fn take_over(&self, port: PortId) -> Vec<Translation> {
         self.take_left(port, false)
     }
@@ -475,8 +476,8 @@ impl Translation {
         maps.write_nat_part(self.slot, NatValue { uplink, mtu, ..value }, SETTINGS)
     }
 
-    /// Returns whether the programs are translating the connection's packets. A connection left by the previous daemon can be in
-    /// either state.
+    /// Returns whether the eBPF programs are translating the connection's packets. A connection left by the previous daemon may
+    /// or may not be offloaded.
     pub fn is_offloaded(&self) -> io::Result<bool> {
         Ok(self.nat.0.maps.read_nat(self.slot)?.kind & NOT_OFFLOADED == 0)
     }

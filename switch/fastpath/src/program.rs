@@ -167,11 +167,11 @@ enum Label {
     Counted {
         is_wire: bool,
     },
-    /// The IPv6 branch of the lookup for diverted replies.
+    /// Jump target for IPv6 packets in the check for replies that are diverted to a worker.
     ReplyIpv6,
-    /// The flow key for the lookup of diverted replies is on the stack.
+    /// The flow key is on the stack, ready to check whether the packet is a reply that is diverted to a worker.
     Reply,
-    /// The packet is not a diverted reply.
+    /// The packet is not one of the replies that are diverted to a worker.
     NotDiverted,
     /// The IPv6 branch of the checks for a frame to the host itself.
     HostIpv6,
@@ -495,7 +495,8 @@ impl Program {
         self.code.jump(Fast);
     }
 
-    /// Sends a frame to the slow path if it is too long for a port.
+    /// Emits code that sends a frame to the slow path if it exceeds the MTU of the switch port that the register `port` points
+    /// to.
     fn check_length(&mut self, port: Register) {
         self.code.load(U32, R1, CONTEXT, context::GSO_SIZE);
         self.code.jump_if(R1, NotEqual, 0, Segments);
@@ -511,7 +512,8 @@ impl Program {
         self.code.label(Fast);
     }
 
-    /// Sends a frame to the slow path if one of its segments is too long for a port.
+    /// Emits code that sends a GSO frame to the slow path if one of its segments exceeds the MTU of the switch port that the
+    /// register `port` points to.
     fn compare_with_mtu(&mut self, port: Register) {
         // The helper compares each segment with the MTU of the port's host end. It accounts for the headers that each segment
         // repeats, including those of a tunnel inside the container.
@@ -633,7 +635,7 @@ impl Program {
         self.slow_if(Check::Mtu, R1, Greater, R2);
     }
 
-    /// Counts the frame for `SENDER` and `RECEIVER`.
+    /// Emits code that adds the frame to the counters of the sending port (`SENDER`) and the receiving port (`RECEIVER`).
     fn count_passage(&mut self) {
         self.count(SENDER, offset_of!(Counts, sent_frames));
         self.count(RECEIVER, offset_of!(Counts, received_frames));

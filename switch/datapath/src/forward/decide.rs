@@ -29,7 +29,7 @@ pub struct Decision<'t> {
     /// Whether the frame belongs to a flow between a local container and a client that connected to a published port on another
     /// node.
     pub is_carried: bool,
-    /// How to rewrite the client's port before delivery, if `is_carried` is true. `Forwarder::record` sets this field.
+    /// How to rewrite the client's TCP or UDP port in the frame, if `is_carried` is true. `Forwarder::record` sets this field.
     pub rewrite: Option<flow::PortRewrite>,
 }
 
@@ -104,8 +104,8 @@ pub fn decide<'t>(
     Decision { entry: Some(entry), verdict, learn, charge, is_carried, rewrite: None }
 }
 
-/// Returns the decision for a client's packet that another node's gateway relays to a local container, or `None` for any other
-/// frame.
+/// Decides how to deliver a packet that another node's gateway relays from a client of a published port to a local container.
+/// Returns `None` for any other frame.
 #[cold]
 fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Option<Decision<'t>> {
     let Side::Tunnel(vtep) = entry.side else { return None };
@@ -242,8 +242,9 @@ fn give(tables: &Tables, network: &Network, frame: &Frame<'_>, to: PortId) -> Ve
     Verdict::Port(to)
 }
 
-/// Returns the verdict for a packet that leaves an overlay network. A reply to a client that connected through another node goes
-/// back to that node. Other packets from local containers go to this host's NAT gateway.
+/// Returns the verdict for a packet that is routed out of an overlay network. If the packet is a reply to a client that connected
+/// to a published port on another node, it is tunneled to that node. Other packets from local containers go to this host's NAT
+/// gateway.
 fn leave(
     tables: &Tables,
     overlay: &Overlay,

@@ -116,9 +116,9 @@ pub struct Fdb {
     origin: OnceLock<Instant>,
     entries: Slots<Counts>,
     vteps: Vteps,
-    /// Flags that mark the ports and tunnel endpoints whose last new address was refused. While a flag is set, learning there
-    /// does not wait for the lock. Several locations share each flag, so a location that is not full may occasionally skip
-    /// learning.
+    /// Flags that mark the switch ports and tunnel endpoints on which the last new MAC address was refused because of a limit.
+    /// While a flag is set, learning on that port or tunnel endpoint is skipped if another thread holds the lock. Several of them
+    /// share each flag, so one that is not full may occasionally skip learning too.
     full: [AtomicBool; FULL],
     /// Number of addresses that were not learned because their location was marked as full and another thread held the lock.
     turned_away: AtomicU64,

@@ -50,10 +50,11 @@ const OTHERS_TIME: Duration = Duration::from_secs(300);
 /// Interval between sweeps for idle connections.
 const SWEEP_PAUSE: Duration = Duration::from_secs(600);
 
-/// How long a connection keeps its client port reserved after both FINs, in case its last segments are retransmitted.
+/// How long the client's TCP port stays reserved after both sides have sent a FIN, in case the last segments are retransmitted.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Maximum number of candidates to try when choosing a free client port for a flow. The client's original port is one of them.
+/// Maximum number of TCP or UDP source ports to try when looking for a free one for a new flow. The client's original source port
+/// counts as one attempt.
 const PORTS_TRIED: u32 = 8;
 
 /// Offset of the checksum in an ICMP message.
@@ -147,7 +148,8 @@ fn field(frame: &mut [u8], at: u16) -> Option<&mut [u8; 2]> {
     frame.get_mut(usize::from(at)..)?.first_chunk_mut()
 }
 
-/// Reserves a connection's addresses and ports, so that clients of other nodes cannot use them. Dropping the claim releases them.
+/// A reservation of the IP addresses and ports of a TCP connection that this node has accepted for a local container. While it
+/// exists, connections relayed by other nodes cannot use the same addresses and ports.
 #[derive(Debug)]
 pub struct ClientClaim {
     fdb: Arc<Fdb>,
@@ -184,8 +186,8 @@ impl Fdb {
         Some(ClientClaim { fdb: Arc::clone(self), key })
     }
 
-    /// Records a UDP packet that this node has received for a local container, and returns the client port that the container
-    /// must see. Returns `None` if no port is free.
+    /// Records a UDP packet that this node has received for a local container. Returns the UDP source port to use toward the
+    /// container, or `None` if no source port is free.
     pub fn place_udp_client(
         &self,
         vni: Vni,
@@ -276,7 +278,7 @@ impl FlowPacket {
         Some(FlowPacket { key, flags, client_port: Some(client_port), fragment, is_error })
     }
 
-    /// Returns the rewrite that changes the client's port to `port`, or `None` if no change is needed.
+    /// Returns the rewrite that changes the client's TCP or UDP port in this packet to `port`, or `None` if no change is needed.
     fn rewrite_to(&self, port: u16) -> Option<PortRewrite> {
         self.client_port.filter(|present| present.port != port).map(|present| PortRewrite { port, ..present })
     }
@@ -287,18 +289,18 @@ impl Flows {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the tunnel endpoint of the node that accepted the client to which a container is replying. Returns `None` if the
-    /// frame is not a reply to such a client.
+    /// Looks up the node that a container's reply must be tunneled to, and returns its tunnel endpoint. Returns `None` unless the
+    /// frame is a reply to a client that connected to a published port on another node.
     pub(super) fn find(&self, vni: Vni, frame: &Frame<'_>, now: Instant) -> Option<IpAddr> {
         let packet = FlowPacket::parse(vni, frame, true)?;
         self.lock().get(&packet.key, now)?.origin.vtep
     }
 
-    /// Updates the flow table for a client's packet from a tunnel, or for a container's reply. Returns how to rewrite the
-    /// client's port, if that is needed.
+    /// Tracks a packet between a local container and a client that connected to a published port on another node, in either
+    /// direction. Returns how to rewrite the client's TCP or UDP port in the packet, if that is needed.
     ///
     /// # Errors
-    /// Fails if no port is free for a new flow.
+    /// Fails if no source port is free for a new flow.
     pub(super) fn follow(
         &self,
         entry: &EntryPoint<'_>,
@@ -341,15 +343,16 @@ impl FlowEntry {
         self.is_reset || self.has_fin.contains(&true)
     }
 
-    /// Returns whether the connection has finished, so that another flow may reuse its port.
+    /// Returns whether the TCP connection has finished, so that another flow may reuse its source port.
     fn is_over(&self, now: Instant) -> bool {
         self.is_reset || self.has_fin == [true; 2] && now.saturating_duration_since(self.used_at) >= LINGER
     }
 }
 
 impl Origin {
-    /// Returns the source ports that this client's flow may use toward the container, in order of preference. The client's own
-    /// port comes first. The alternatives are in the dynamic range (RFC 6335) and differ between nodes.
+    /// Returns the TCP or UDP source ports that a flow may use toward the container, in order of preference. The client's
+    /// original source port comes first. The alternatives are in the dynamic range (RFC 6335), and depend on the node that
+    /// accepted the client.
     fn ports(self) -> impl Iterator<Item = u16> + Clone {
         /// Multiplier for Fibonacci hashing.
         const FACTOR: u32 = 0x9e37_79b9;
@@ -374,7 +377,8 @@ impl FlowTable {
         open.into_iter().chain(recent.filter(|flow| is_used(flow, OTHERS_TIME))).next()
     }
 
-    /// Finds or creates the flow for a client's packet. Returns the client port that the container sees, and the flow.
+    /// Finds or creates the flow for a packet from a client of a published port. Returns the TCP or UDP source port that the
+    /// container sees, and the flow. Returns `None` if no source port is free.
     fn place(&self, key: FlowKey, origin: Origin, is_syn: bool, now: Instant) -> Option<(u16, FlowEntry)> {
         let mut places = origin.ports().map(|port| (port, self.get(&key.with_client_port(port), now)));
         let known =

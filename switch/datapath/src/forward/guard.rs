@@ -232,7 +232,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Checks a duplicate address probe. Probes from tunnels are forwarded, so that the owner itself replies.
+    /// Checks a duplicate address probe (ARP or neighbor discovery) for the IP address `target`. Probes from tunnels are
+    /// forwarded, so that the endpoint that has the address replies itself.
     fn check_probe(&self, target: IpAddr, frame: &Ethernet<'_>, reason: DropReason) -> Result<(), Refusal> {
         let owner = self.network.neighbors.get(&target).copied();
         match owner.filter(|owner| self.is_port && !self.is_here(*owner)) {

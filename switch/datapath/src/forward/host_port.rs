@@ -102,7 +102,8 @@ impl Own<'_> {
     }
 }
 
-/// Returns whether the host would send its reply to `ip` into this network. `ip` is the source address of a packet from `sender`.
+/// Returns whether the host's reply to a packet would stay inside this network. `sender` and `ip` are the packet's source MAC
+/// address and source IP address.
 fn is_inside(own: &Own<'_>, sender: MacAddr, ip: IpAddr) -> bool {
     let network = own.network;
     if network.is_isolated {

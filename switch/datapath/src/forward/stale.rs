@@ -25,8 +25,9 @@ pub struct Stale {
     /// Tunnel endpoints that have left a network. Either the network stopped accepting their packets, or their host has no
     /// endpoints left in the network.
     vteps: HashSet<(Vni, IpAddr)>,
-    /// MAC addresses that were registered or deregistered, each with the location where a learned entry for it is stale. That is
-    /// the former location for a deregistered address, and `None` (any location) for a newly registered address.
+    /// MAC addresses that were registered or deregistered. For a deregistered address, the value is its former port or tunnel
+    /// endpoint, and only an entry learned there is stale. For a newly registered address, the value is `None`, and any learned
+    /// entry is stale.
     addresses: HashMap<(Vni, MacAddr), Option<Location>>,
     /// Whether a node has left the cluster, so that the flows of its clients must be removed.
     has_lost_node: bool,

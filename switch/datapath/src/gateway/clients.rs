@@ -9,16 +9,16 @@ use crate::forward::tables::{FIRST_REMOTE_PORT, Network, Tables};
 /// The addresses used in packets between a container and a client of its published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientAddresses {
-    /// The source address that the container sees. It is the client's own address, or the gateway's address if the container's
-    /// replies would not reach the client's address.
+    /// The client's IP address as the container sees it. This is the client's real address if the container's replies can reach
+    /// it, and the gateway's address otherwise.
     pub client: IpAddr,
     pub container: IpAddr,
 }
 
 impl ClientAddresses {
-    /// Chooses the addresses for packets between `client` and the container on port `to`. If the container's replies would not
-    /// reach the client's address, the gateway's address is used instead. Returns `None` if the container or the gateway has no
-    /// suitable address.
+    /// Chooses the IP addresses for packets between `client` and the container on the switch port `to`. The gateway's address
+    /// replaces the client's if the container's replies would not reach the client's real address. Returns `None` if the
+    /// container or the gateway has no suitable address.
     pub fn new(client: IpAddr, to: PortId, tables: &Tables) -> Option<ClientAddresses> {
         let (port, network) = tables.port(to)?;
         let ipv4 = port.ipv4.map(IpAddr::V4);
@@ -41,7 +41,8 @@ pub struct LocalClient {
     pub address: SocketAddr,
 }
 
-/// The path of a container's replies to a [`LocalClient`] whose source address is preserved.
+/// How a server container's replies reach a client container on the same host ([`LocalClient`]), when the server sees the
+/// client's real address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyPath {
     /// Replies are routed through the gateway, like replies to external clients.
@@ -52,9 +53,9 @@ pub enum ReplyPath {
 }
 
 impl LocalClient {
-    /// Chooses the addresses for this client's packets to the container on port `to`. Returns `None` if that container cannot
-    /// reply to the client's own address. In that case the client connects through a host socket, and the container sees it as
-    /// the host.
+    /// Chooses the IP addresses for packets from this client container to the server container on the switch port `to`. Returns
+    /// `None` if the server cannot reply to the client's real address. The client then connects through a host socket, so the
+    /// connection appears to come from the host.
     pub fn addresses_for(&self, to: PortId, tables: &Tables) -> Option<(ClientAddresses, ReplyPath)> {
         let (port, network) = tables.port(to)?;
         let client = self.address.ip();
@@ -70,8 +71,8 @@ impl LocalClient {
     }
 }
 
-/// Returns whether the container on port `to` sends packets for `client` through the gateway. It does so unless one of its
-/// interfaces is in the client's subnet.
+/// Returns whether the container on the switch port `to` routes packets for the address `client` through the gateway. It does so
+/// unless that address is in the subnet of one of the container's networks.
 fn is_routed(client: IpAddr, to: PortId, tables: &Tables) -> bool {
     if to.0 >= FIRST_REMOTE_PORT {
         // The container is on another host and its networks are unknown, so check the subnets of all networks.

@@ -149,16 +149,17 @@ const GENERATION_MAX: usize = 2048;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Client {
     pub address: SocketAddr,
-    /// The host address that the client sends to, or `None` if the kernel does not report it.
+    /// The IP address of this host that the client sends its datagrams to, or `None` if the kernel does not report it.
     pub local: Option<IpAddr>,
     pub socket: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VisibleAs {
-    /// The container sees the client under this address, which is usually the client's own.
+    /// The client's datagrams reach the container with this source address, which is usually the client's real address.
     Address(SocketAddr),
-    /// The container sees the client under this gateway address, with an assigned port.
+    /// The client's datagrams reach the container with this gateway IP address as their source, and with an assigned UDP source
+    /// port.
     Gateway(IpAddr),
 }
 
@@ -166,11 +167,12 @@ pub enum VisibleAs {
 #[derive(Debug, Default)]
 pub struct Clients {
     clients: Recent<SocketAddr, Client, GENERATION_MAX>,
-    /// The gateway port assigned to each client that appears under the gateway's address.
+    /// The UDP source port assigned to each client whose address is replaced by the gateway's address.
     ports: Recent<SocketAddr, u16, GENERATION_MAX>,
 }
 
-/// Number of gateway ports to try for a new client. If all are in use, another client loses its port.
+/// Number of UDP source ports to try for a new client whose address is replaced by the gateway's address. If all are in use, the
+/// new client takes over another client's source port.
 const PORTS_TRIED: u16 = 32;
 
 impl Clients {
@@ -186,12 +188,13 @@ impl Clients {
         seen
     }
 
-    /// Returns the client that the container sees under this address.
+    /// Looks up a UDP client by `seen`, the source address that its datagrams have when they reach the container.
     pub fn find(&mut self, seen: SocketAddr) -> Option<Client> {
         self.clients.get(seen)
     }
 
-    /// Assigns a gateway port to a client. It prefers the client's previous gateway port, and then the client's own port number.
+    /// Assigns a UDP source port to a client whose address is replaced by the gateway's address. The previously assigned port is
+    /// preferred, followed by the client's original source port.
     fn port(&mut self, address: SocketAddr, gateway: IpAddr) -> u16 {
         let mut holder = |port| self.clients.get(SocketAddr::new(gateway, port)).map(|client| client.address);
         if let Some(port) = self.ports.get(address)

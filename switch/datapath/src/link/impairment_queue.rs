@@ -24,10 +24,11 @@ use vswitch_proto::wire::vnet_hdr;
 use crate::forward::DropReason;
 use crate::frame;
 
-/// Maximum time that a frame waits for the rate limit, unless the backlog is smaller than [`LINE_BYTES_MIN`].
+/// Capacity of the rate limiter's queue, as the time needed to transmit the queued frames. At low rates, [`LINE_BYTES_MIN`]
+/// applies instead.
 const LINE_WAIT_MAX: Duration = Duration::from_millis(50);
 
-/// Number of bytes that may always wait for the rate limit, regardless of how long they take to send.
+/// Minimum capacity of the rate limiter's queue, in bytes.
 const LINE_BYTES_MIN: u64 = 64 << 10;
 
 /// Size of a memory chunk, which holds at least three frames of the maximum size.

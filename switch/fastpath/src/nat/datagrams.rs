@@ -20,8 +20,9 @@ use vswitch_proto::id::PortId;
 use super::{Connection, Nat, Translation, lock};
 use crate::layout::{DatagramTimes, DirectionValue, NatValue, TcpEnds};
 
-/// Maximum interval at which a packet of an offloaded UDP flow takes the slow path, in each direction. The interval is as long as
-/// possible, because later packets may overtake that packet, and some applications treat reordering as loss.
+/// Maximum interval between the packets that an offloaded UDP flow sends through the slow path to keep its conntrack entry alive.
+/// The interval is as long as possible, because fast path packets may overtake such a packet, and some applications treat
+/// reordering as loss.
 const TURN_MAX: Duration = Duration::from_secs(15);
 
 /// Files that contain the host's conntrack timeouts for UDP, in seconds. They do not exist if conntrack is not loaded.
@@ -153,8 +154,9 @@ impl Translation {
         !lock(&self.nat.0.datagrams).ends.contains_key(&self.slot)
     }
 
-    /// Extends the offload of a UDP flow by `LEASE`. For each direction (outbound, inbound) that is true in `next_turns`, this
-    /// also schedules the next packet that must take the slow path. Concurrent counter updates by the eBPF programs may be lost.
+    /// Extends the offload of a UDP flow by `LEASE`. `next_turns` selects the directions (outbound, inbound) in which to schedule
+    /// the next slow path packet, which keeps the conntrack entry alive. Concurrent counter updates by the eBPF programs may be
+    /// lost.
     pub fn renew(&self, next_turns: [bool; 2]) -> io::Result<()> {
         let maps = &self.nat.0.maps;
         let value = maps.read_nat(self.slot)?;

@@ -17,7 +17,7 @@ use crate::layout::{PortValue, RELAY_FLAG};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeliveryLabel {
     Start,
-    /// `MAY_SKIP` has its final value.
+    /// The code has decided whether the frame may skip the veth driver, and the result is in the `MAY_SKIP` register.
     Chosen,
     Direct,
     /// The frame goes through the veth driver, unless the relay is unavailable.
@@ -126,7 +126,7 @@ impl Program {
         self.code.label(label(Direct));
     }
 
-    /// Loads the flag whose index is in `R1` into the register `to`.
+    /// Emits code that reads an entry of the map of delivery flags into the register `to`. `R1` must hold the entry's index.
     fn read_flag(&mut self, to: Register, otherwise: Label) {
         self.code.store(U32, R10, KEY, R1);
         self.look_up(map::FLAGS, KEY, otherwise);

@@ -76,7 +76,8 @@ pub(crate) fn listener_filter() -> Vec<Instruction> {
     filter_of_listener(None)
 }
 
-/// Builds a filter like `listener_filter` that also queues SYNs without a valid seal if `hold` selects their client.
+/// Builds a socket filter like `listener_filter` that also queues SYNs whose connections cannot use kernel NAT (they have no
+/// valid seal). `hold` selects the clients that this applies to.
 pub(crate) fn holding_filter(hold: Hold) -> Vec<Instruction> {
     filter_of_listener(Some(hold))
 }
@@ -90,8 +91,8 @@ fn filter_of_listener(hold: Option<Hold>) -> Vec<Instruction> {
     code.finish()
 }
 
-/// Builds the filter for a socket that only reserves a connection's addresses and ports. No packet reaches the socket.
-/// `has_client` is true if the remote peer is a client, which may reconnect with a new SYN.
+/// Builds the filter for a socket that only reserves a NAT connection's addresses and ports. No packet reaches the socket.
+/// `has_client` is true if the remote peer is a client of a published port, which may reconnect with a new SYN.
 pub(crate) fn reservation_filter(has_client: bool) -> Vec<Instruction> {
     let mut code = Assembler::new();
     code.set(CONTEXT, R1);

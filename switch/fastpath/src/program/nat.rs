@@ -82,8 +82,8 @@ impl Transport {
     }
 }
 
-/// How long a UDP flow waits for a non-GSO packet to use as its periodic slow path packet, in nanoseconds. After this time, a GSO
-/// packet is used. Conntrack timeouts are longer than this.
+/// An offloaded UDP flow periodically sends one packet through the slow path, preferably a non-GSO packet. This is how long it
+/// waits for one before it uses a GSO packet, in nanoseconds. Conntrack timeouts are longer than this.
 const SINGLE_WITHIN: i32 = 1_000_000_000;
 
 /// Field offsets and sizes for one IP version. Offsets are relative to an IP header without options.
@@ -645,7 +645,8 @@ impl Program {
         self.enter_fabric(host_end);
     }
 
-    /// Falls through if an inbound segment's connection is offloaded. Otherwise sets [`SEEN`] and leaves the segment to the host.
+    /// Emits a check of whether an inbound TCP segment's connection is offloaded. If it is not, the code sets the [`SEEN`] flag
+    /// in the NAT entry and passes the segment to the host's network stack.
     fn check_offloaded(&mut self, version: Version) {
         let offloaded = Label::Nat(NatLabel::Offloaded, version);
         self.code.load(U32, R1, RECEIVER, nat!(kind));

@@ -175,7 +175,8 @@ impl Program {
         self.hand_over(RECEIVER);
     }
 
-    /// Counts a frame for `RECEIVER`.
+    /// Emits code that adds a frame from a tunnel to the counters of the receiving port (`RECEIVER`) and to this host's VXLAN
+    /// counters.
     fn receive(&mut self, is_wire: bool) {
         self.count(RECEIVER, offset_of!(Counts, received_frames));
         self.count_datagrams(offset_of!(Counts, received_frames), is_wire);

@@ -199,15 +199,15 @@ impl Lookup {
         self.servers.iter_mut().for_each(|server| server.asked_at = None);
     }
 
-    /// Switches the lookup to a TCP connection to the server whose response was selected, and restarts the timeout.
+    /// Records that the query is being repeated over TCP to the DNS server `server`, and restarts the lookup's timeout.
     pub fn transfer(&mut self, server: SocketAddr, now: Instant) {
         (self.transfer, self.began) = (Some(server), now);
         let asked = self.servers.iter_mut().filter(|asked| asked.address == server);
         asked.for_each(|asked| asked.state = State::Open);
     }
 
-    /// Restarts a lookup whose clients have already been sent a failure. The clients will retry, and a slow server may respond by
-    /// then. Returns false if no server can still respond or the lookup was already restarted.
+    /// Restarts a DNS lookup after its failure was reported to the querying containers. They will retry, and a slow upstream
+    /// server may have responded by then. Returns false if no server can still respond or the lookup was already restarted.
     pub fn repeat(&mut self, now: Instant) -> bool {
         let may_repeat = !self.is_repeated && self.is_open();
         if may_repeat {
@@ -228,8 +228,8 @@ impl Lookup {
         first.is_some_and(|first| first.address == server)
     }
 
-    /// Returns the deadline for late responses from the servers that come before `answered` in the list. Returns `None` if no
-    /// such response is pending or the deadline has passed.
+    /// Returns the time until which to wait for late responses from DNS servers that have a higher priority than the server
+    /// `answered`. Returns `None` if no such response is pending or that time has passed.
     pub fn listens_until(&self, answered: SocketAddr, now: Instant) -> Option<Instant> {
         let mut earlier = self.servers.iter().take_while(|asked| asked.address != answered);
         let until = self.began + TIME_MAX;

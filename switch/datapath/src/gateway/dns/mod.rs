@@ -139,7 +139,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Returns whether the gateway answers queries for dotted aliases itself, instead of leaving them to the queried server.
+    /// Returns whether the gateway itself answers queries for container aliases that contain a dot. If not, such a query is left
+    /// to the DNS server that it is addressed to.
     fn means_aliases(&self) -> bool {
         self.server == Server::Gateway || self.is_relayed || !self.has_way_out
     }

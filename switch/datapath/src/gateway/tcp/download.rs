@@ -14,8 +14,8 @@ const MSS_MIN: u16 = 48;
 /// Default MSS for a container that does not advertise one (RFC 9293 section 3.7.1).
 const MSS_DEFAULT: u16 = 536;
 
-/// Number of acknowledged bytes that triggers their removal from the socket's receive queue. Removals are batched, because each
-/// removal also runs the sender's TCP code if the sender is on this host.
+/// Batch size, in bytes, for removing data that the container has acknowledged from the host socket's receive queue. Removals are
+/// batched, because each one also runs the peer's TCP code if the peer is on this host.
 const DISCARD_BYTES: u32 = 128 << 10;
 
 /// Maximum and initial congestion window. There is no real network between the switch and a local container, so only the

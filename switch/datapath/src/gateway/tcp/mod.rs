@@ -129,8 +129,8 @@ pub enum Taken {
     /// Write this range of the payload to the socket, and then call [`Machine::accept`]. The range may be empty.
     Payload(Range<usize>),
     Refused(Segment),
-    /// The segment opens a new connection from the same port. The caller must replace this flow with a new flow that starts with
-    /// this segment.
+    /// The segment opens a new connection from the same TCP source port. The caller must replace this flow with a new flow that
+    /// starts with this segment.
     Renewed,
 }
 

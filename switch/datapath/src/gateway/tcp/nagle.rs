@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Number of consecutive requests that must each consist of a single write before the next request is assumed to do so too. A TLS
+/// Number of consecutive single-write requests after which the container is assumed to send each request in one write. A TLS
 /// handshake has fewer requests than this.
 const REQUESTS: u8 = 4;
 
