@@ -48,8 +48,9 @@ pub struct LogPosition {
 }
 
 impl LogPosition {
-    /// Returns whether a node's log can move from this position to `later` without losing acknowledged entries. Within one term,
-    /// the log must not shrink. In a later term, any length is valid, because a new leader may have replaced entries.
+    /// Returns whether a node's log can have advanced from this position to `later` without losing acknowledged entries. Within
+    /// one Raft term, the log must not shrink. In a later term, any length is valid, because a new leader may have replaced
+    /// entries.
     pub fn may_precede(&self, later: LogPosition) -> bool {
         later.term > self.term || (later.term == self.term && later.last >= self.last)
     }
@@ -57,13 +58,13 @@ impl LogPosition {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recognition {
-    /// The incarnation is the node's current one.
+    /// The peer is the same run (incarnation) of the node that was already accepted.
     Known,
-    /// The incarnation is new. It is accepted unless a previous incarnation still responds.
+    /// The peer is a run (incarnation) of the node that was not seen before. It is accepted unless an earlier run still responds.
     New,
 }
 
-/// Reason why an incarnation is rejected for running from an outdated data directory.
+/// Evidence that a peer runs from an outdated copy of its data directory and must be rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaleDirectory {
     /// The data directory was copied before the node's last known start.
@@ -80,7 +81,9 @@ pub struct Incarnations {
 }
 
 impl Incarnations {
-    /// Checks an incarnation against the node's current incarnation and its acknowledged log position.
+    /// Checks whether `incarnation` is the already known run of `node` or a valid new run. Fails if the run uses an outdated data
+    /// directory: its start count is not higher than the known run's, or its log ends before the position that the node has
+    /// `acknowledged`.
     pub fn judge(
         &self,
         node: NodeId,
@@ -106,9 +109,9 @@ impl Incarnations {
         self.present.insert(node, incarnation);
     }
 
-    /// Records the start count and nonce that the cluster state lists for a node. A quorum has agreed on them, so they replace a
-    /// known incarnation with the same or a lower start count. An incarnation with a higher count is kept, because the cluster
-    /// state lags behind.
+    /// Records the latest run (incarnation) of `node` as listed in the cluster state. A quorum has agreed on `start`, so it
+    /// replaces a known run with the same or a lower start count. A known run with a higher start count is kept, because the
+    /// cluster state has not recorded that run yet.
     pub fn learn(&mut self, node: NodeId, start: NodeStart) {
         let NodeStart { count: starts, nonce } = start;
         let is_later = |present: &Incarnation| present.nonce == nonce || present.starts > starts;
@@ -117,7 +120,8 @@ impl Incarnations {
         }
     }
 
-    /// Returns whether `nonce` belongs to the node's current incarnation. Also returns true if no incarnation is known.
+    /// Returns whether `nonce` identifies the current run (incarnation) of `node`. Also returns true if no run of the node is
+    /// known.
     pub fn is_current(&self, node: NodeId, nonce: [u8; 16]) -> bool {
         self.present.get(&node).is_none_or(|present| present.nonce == nonce)
     }

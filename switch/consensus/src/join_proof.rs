@@ -35,13 +35,15 @@ pub enum Side {
 pub struct JoinProof([u8; 32]);
 
 impl TokenSecret {
-    /// Creates a proof, valid only on this connection, that `side` knows the secret and sent `statement`.
+    /// Creates a proof that `side` knows the join token's secret and sent `statement`. The proof is valid only on the TLS
+    /// connection that `channel` identifies.
     pub fn prove(&self, side: Side, channel: &Channel, statement: &impl Serialize) -> JoinProof {
         let tag = hmac::sign(&self.key(), &message(side, channel, statement));
         JoinProof(*tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
     }
 
-    /// Verifies that the peer on this connection knows the secret and sent `statement`.
+    /// Returns whether `proof` shows that the peer knows the join token's secret and sent `statement` on the TLS connection that
+    /// `channel` identifies.
     pub fn is_proved(
         &self,
         side: Side,

@@ -70,7 +70,8 @@ const HEADERS: [u64; 2] = [0, 4096];
 const SECTOR: usize = 512;
 /// File offset at which the space for records begins.
 const ROOM: u64 = 8192;
-/// Number of bytes to preallocate when the active region grows. The region's end is rounded up to a sector boundary.
+/// Number of bytes to preallocate when the file region that holds the records is full. The region's new end is rounded up to a
+/// sector boundary.
 const GROWTH: u64 = 256 << 10;
 const LENGTH_BYTES: usize = 8;
 const SUM_BYTES: usize = 8;
@@ -158,8 +159,8 @@ impl Journal {
         Ok((Journal { storage: Box::new(storage), header, next }, records))
     }
 
-    /// Makes the records that `open` read durable, and zeroes the remains of a torn record. `last` is the content of the last
-    /// complete record.
+    /// Rewrites and syncs the last record and the header, because `open` may have read data that never reached the disk. Also
+    /// overwrites any partially written record with zeros. `last` is the content of the last complete record.
     pub(super) fn settle(&mut self, last: &[u8]) -> Result<()> {
         let record = encode_record(last);
         let start = self.next - record.len() as u64;
@@ -318,8 +319,8 @@ fn is_unfinished(rest: &[u8], at: usize, size: Option<usize>) -> bool {
     used <= size && (has_missing_sector(record, at) || is_zero(end))
 }
 
-/// Returns whether any sector's part of `bytes` is all zeros, which suggests that the sector was never written. `bytes` starts at
-/// offset `at` in the active region.
+/// Splits `bytes` at disk sector boundaries and returns whether any piece is all zeros, which suggests that its sector was never
+/// written. `at` is the offset of `bytes` in the file region that holds the records.
 fn has_missing_sector(bytes: &[u8], at: usize) -> bool {
     let (first, others) = bytes.split_at((SECTOR - at % SECTOR).min(bytes.len()));
     is_zero(first) || others.chunks(SECTOR).any(is_zero)

@@ -63,7 +63,7 @@ fn by(writer: Option<&str>) -> String {
 
 type Opener = Box<dyn Fn(&Path) -> Result<(Log, Recovered), OpenError> + Send>;
 
-/// Location of a member's write-ahead log. The log must first be created with `create`, and can then be opened repeatedly.
+/// Location of a Raft member's write-ahead log. The log must first be created with `create`, and can then be opened repeatedly.
 pub struct Store {
     path: PathBuf,
     open: Opener,
@@ -74,7 +74,8 @@ impl Store {
         Store { path: path.into(), open: Box::new(Log::open) }
     }
 
-    /// Returns a store backed by storage that [`initialise`] has prepared. `handle` is called each time the store is opened.
+    /// Returns a store that keeps the log in a custom `Storage` instead of a file. The storage must have been prepared with
+    /// [`initialise`]. `handle` is called to obtain the storage each time the store is opened.
     pub fn on<S: Storage>(handle: impl Fn() -> S + Send + 'static) -> Store {
         Store { path: "storage".into(), open: Box::new(move |path| Log::open_in(handle(), path)) }
     }

@@ -16,7 +16,8 @@ use crate::lock;
 pub struct Problems(Mutex<BTreeMap<ProblemArea, Problem>>);
 
 impl Problems {
-    /// Sets the problem of an area, or clears it if `problem` is `None`. Returns whether anything changed.
+    /// Sets the current problem for one area of this node, such as its tunnels, or clears it if `problem` is `None`. Returns
+    /// whether anything changed.
     pub fn set(&self, area: ProblemArea, problem: Option<(Severity, String)>) -> bool {
         let mut problems = lock(&self.0);
         let now = problem.map(|(severity, message)| Problem { area, severity, message });

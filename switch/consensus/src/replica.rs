@@ -84,8 +84,8 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Returns the state as of the last proposal. To detect changes, compare the `Arc` after every proposal, even a failed one.
-    /// An earlier proposal whose result was uncertain may take effect during a later proposal.
+    /// Returns the node's local state as of the last proposal. To detect changes, compare the `Arc` after every proposal, even a
+    /// failed one, because an earlier proposal whose result was uncertain may have taken effect during it.
     pub fn state(&self) -> &Arc<State> {
         self.group.machine()
     }
@@ -95,8 +95,9 @@ impl Replica {
         &self.group
     }
 
-    /// Sets the maximum [protocol level](vswitch_proto::stored) of commands. The daemon passes its cluster's level, so that local
-    /// state never prevents a downgrade that the cluster allows. By default, all levels are allowed.
+    /// Sets the maximum [protocol level](vswitch_proto::stored) that commands may use. By default, all levels are allowed. The
+    /// daemon passes the cluster's level, so that any older vswitchd that can run in the cluster can also read this node's local
+    /// state.
     pub fn set_level(&mut self, level: u8) {
         self.level = level;
     }
@@ -139,7 +140,8 @@ impl Replica {
         StateMachine::outcome(self.state().as_ref(), &envelope.request_id)
     }
 
-    /// Determines whether an entry reached the disk even though its append failed.
+    /// Determines the result of a proposal after a failed write, by reopening the log and checking whether the entry reached the
+    /// disk.
     fn settle(&mut self, envelope: &Envelope, failure: Failure) -> Result<Applied, ProposeError> {
         if self.reopen().is_err() {
             return Err(ProposeError::Uncertain(failure));

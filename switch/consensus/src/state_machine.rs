@@ -24,7 +24,8 @@ pub trait StateMachine: Clone + Default {
     /// Returns the result of a request, if it is still remembered.
     fn outcome(&self, request: &RequestId) -> Option<Self::Outcome>;
 
-    /// Returns the lowest [protocol level](vswitch_proto::stored) that a build must support to decode [`StateMachine::to_bytes`].
+    /// Returns the lowest [protocol level](vswitch_proto::stored) that a vswitchd must support to decode the output of
+    /// [`StateMachine::to_bytes`].
     fn level(&self) -> u8;
 
     /// Returns the highest protocol level that a command may use in this state. A command of a higher level is allowed only after

@@ -293,8 +293,9 @@ impl Map {
         self.write(key, value, 0)
     }
 
-    /// Updates the byte range `part` of a value. The range must consist of whole 8-byte words. In a shared array, the other words
-    /// are not written, so eBPF programs may modify them concurrently. In other maps, the entire value is replaced.
+    /// Writes the byte range `part` of `value` to the entry for `key`. The range must consist of whole 8-byte words. In a
+    /// memory-mapped array, the rest of the entry is left untouched, so eBPF programs may modify it concurrently. In other maps,
+    /// the entire entry is replaced with `value`.
     ///
     /// # Errors
     /// Returns the same errors as [`Map::update`].

@@ -58,8 +58,9 @@ impl Tracking {
         Tracking(socket_with(family, SocketType::RAW, flags, Some(netlink::NETFILTER)).ok())
     }
 
-    /// Returns whether packets from `remote` to `host` belong to a connection that this host translates with NAT. The host may do
-    /// so on behalf of a machine behind it or of another container engine.
+    /// Returns whether packets from the address `remote` to the local address `host` belong to a connection that the kernel
+    /// translates with NAT. Such a connection may belong to another container engine, or to a machine that uses this host as its
+    /// router.
     pub fn is_translated(&mut self, protocol: u8, [host, remote]: [SocketAddr; 2]) -> bool {
         let question = tuple(ORIGINAL, protocol, [remote, host]);
         // The kernel returns an error if there is no entry.

@@ -9,10 +9,11 @@ use std::sync::OnceLock;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Maximum soft limit to set, because file descriptor tables consume kernel memory.
+/// Highest value to which the soft limit on open file descriptors is raised, because file descriptor tables consume kernel
+/// memory.
 const DESCRIPTORS_MAX: u64 = 1 << 20;
 
-/// Soft limit to pass on to the programs that this process executes.
+/// Original soft limit on open file descriptors, which is passed on to the programs that this process executes.
 static INHERITED: OnceLock<u64> = OnceLock::new();
 
 /// Raises the soft limit on open file descriptors to the hard limit. Returns the new soft limit, or 0 if it is unknown.

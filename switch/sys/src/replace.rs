@@ -33,10 +33,11 @@ pub const LEASE_WAIT_MAX: Duration = Duration::from_millis(100);
 /// file, an attempt can succeed only while the file is briefly closed.
 const ATTEMPTS_MIN: usize = 20;
 
-/// Maximum size, in bytes, to which new content is padded in order to overwrite the old content.
+/// Maximum size, in bytes, to which new file content is padded with newlines. The padding lets a single write cover all of the
+/// old content.
 const PADDING_BYTES_MAX: u64 = 1 << 20;
 
-/// Delay between attempts to take a lease.
+/// Delay between attempts to take a write lease on a file (fcntl(2)).
 const LEASE_RETRY: Duration = Duration::from_micros(100);
 
 /// Result of an in-place replacement, which indicates whether readers may have seen mixed content.

@@ -56,10 +56,11 @@ mod setup;
 /// File descriptor with shared ownership. It is closed when the last owner drops it.
 pub type SharedFd = Arc<OwnedFd>;
 
-/// ID of the ring's only group of provided buffers.
+/// Buffer group ID under which the ring provides its read buffers to the kernel. There is only one group.
 const GROUP: u16 = 0;
 
-/// Maximum number of writes in flight. Further writes bypass the ring, which leaves space in the completion queue for reads.
+/// Maximum number of io_uring writes in flight. Further writes use write(2) directly, which leaves space in the completion queue
+/// for reads.
 const UNFINISHED_WRITES_MAX: usize = COMPLETIONS as usize / 2;
 
 /// IORING_ENTER_GETEVENTS (include/uapi/linux/io_uring.h).
@@ -72,7 +73,8 @@ const NO_IOWAIT: u32 = 1 << 7;
 /// executing.
 const CANCELLATIONS_MAX: usize = 16;
 
-/// Minimum number of provided buffers, unless the ring has fewer buffers in total. This is enough for a stream of large frames.
+/// Minimum number of read buffers that the ring provides to the kernel, unless it has fewer buffers in total. This is enough for
+/// a stream of large frames.
 const TARGET_MIN: usize = 4;
 
 /// Tag that marks a read request, in the top byte of `user_data`. The lower bits hold a 16-bit buffer index and a 32-bit key.
@@ -243,7 +245,7 @@ impl Ring {
         }
     }
 
-    /// Provides spare buffers to the kernel until the target is reached.
+    /// Provides spare read buffers to the kernel until it has `target` buffers or no spares remain.
     fn provide_target(&self) {
         let mut spare = self.spare.borrow_mut();
         while self.provided.get() < self.target.get()
@@ -264,7 +266,8 @@ impl Ring {
         target < all
     }
 
-    /// Raises the number of provided buffers to `count`, or to the total number of buffers if that is smaller.
+    /// Raises the number of read buffers that are provided to the kernel to `count`, or to the total number of buffers if that is
+    /// smaller.
     pub fn provide_at_least(&self, count: usize) {
         if count > self.target.get() {
             self.target.set(count.min(self.uses.len()));
@@ -287,8 +290,8 @@ impl Ring {
         self.demand.set(demand.next_window());
     }
 
-    /// Counts the last read as `bytes` bytes larger than it was. The ring may then provide fewer buffers to the kernel, which
-    /// limits read-ahead for frames that are expensive to forward.
+    /// Adds `bytes` to the size that is recorded for the last read, to account for a frame that is expensive to forward. When
+    /// reads appear larger, the ring provides fewer buffers to the kernel, and therefore reads fewer frames ahead.
     pub fn add_read_cost(&self, bytes: usize) {
         self.demand.set(self.demand.get().with_cost(bytes));
     }
@@ -354,8 +357,8 @@ impl Ring {
         result
     }
 
-    /// Performs a queued write directly with write(2) if no other write is queued or in flight. For a single write, this is
-    /// cheaper than an io_uring request. Returns the write's key and result, or `None` if no write was performed.
+    /// If exactly one write is queued and none is in flight, performs that write directly with write(2), which is cheaper than an
+    /// io_uring request. Returns the key that the write was queued with and its result, or `None` if no write was performed.
     pub fn write_single(&self) -> Option<(u32, io::Result<usize>)> {
         if self.unfinished_writes.get() != 1 {
             return None;

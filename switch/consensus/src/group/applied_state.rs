@@ -25,7 +25,8 @@ pub(super) struct AppliedState<M> {
 }
 
 impl<M: StateMachine> AppliedState<M> {
-    /// Restores the state from the snapshot of a newly opened store.
+    /// Restores the state machine and the membership from the snapshot in a newly opened write-ahead log. Fails if the snapshot
+    /// or a logged command cannot be decoded.
     pub(super) fn recover(recovered: &Recovered, store: &Store) -> Result<AppliedState<M>, OpenError> {
         let unreadable = |error| match error {
             Unreadable::Newer(found) => store.newer(found),

@@ -48,7 +48,8 @@ impl LogCache {
         between.any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
     }
 
-    /// Returns the entries after `index`. `index` must be at least the base index.
+    /// Returns the cached log entries after `index`. `index` must be at least `base.0`, the index just before the first cached
+    /// entry.
     pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         self.entries.range((index - self.base.0) as usize..)
     }
@@ -74,7 +75,7 @@ impl LogCache {
         self.offer = None;
     }
 
-    /// Returns whether a snapshot was requested since the last call.
+    /// Returns whether the `raft` crate has requested a snapshot for a follower since the last call.
     pub(super) fn take_wanted(&self) -> bool {
         self.wanted.take()
     }

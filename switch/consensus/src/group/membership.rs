@@ -61,8 +61,9 @@ pub enum NotChanged {
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Proposes `changes` as a single membership change. The change has taken effect once [`Group::members`] reflects it and is
-    /// not a joint configuration. A new leader may drop the proposal, so the caller must check and retry.
+    /// Proposes `changes` as a single membership change. The change has taken effect once [`Group::members`] shows the new
+    /// members and is no longer a joint configuration of old and new voters. A new leader may drop the proposal, so the caller
+    /// must check the membership and retry.
     pub fn change_members(&mut self, changes: &[MemberChange]) -> Result<(), NotChanged> {
         if !self.raft.as_ref().is_some_and(RaftNode::is_leader) {
             return Err(NotChanged::NotLeader { leader: self.leader() });
@@ -116,15 +117,17 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Leaves a joint configuration as soon as a membership change is allowed.
+    /// Completes a two-step membership change by proposing to leave the joint configuration of old and new voters. Does nothing
+    /// until `may_change` allows the proposal.
     pub(super) fn leave_joint_membership(&mut self) {
         if self.state.members().is_joint() && self.may_change() {
             self.propose_change(MembershipChange(Vec::new()));
         }
     }
 
-    /// Returns whether a vote request must be denied because the candidate's commit index is too old (rule 1 of this module). A
-    /// denied pre-vote is answered here, bypassing the `raft` crate.
+    /// Returns whether a vote request must be denied because the candidate's commit index is below the last membership change
+    /// that this node applied (rule 1 in the module documentation). For a pre-vote, this function also queues the rejection,
+    /// bypassing the `raft` crate.
     pub(super) fn refuses_vote(&mut self, message: &Message) -> bool {
         let Body::Vote { pre, commit, .. } = message.body else { return false };
         let Some(raft) = &self.raft else { return false };

@@ -75,7 +75,8 @@ use timers::Timers;
 const READ_TIMEOUTS: u64 = 4;
 /// Number of election timeouts after which an unacknowledged snapshot is resent.
 const SNAPSHOT_TIMEOUTS: u64 = 4;
-/// Minimum interval between two term increases caused by learners, in election timeouts. All learners share this limit.
+/// Minimum interval, in election timeouts, between two occasions on which a learner's message raises this node's Raft term. All
+/// learners share this limit.
 const RAISE_TIMEOUTS: u64 = 64;
 
 #[derive(Debug, Clone, Copy)]
@@ -98,14 +99,16 @@ impl Settings {
 /// Policy that determines when the log is compacted into a snapshot and how many entries are kept.
 #[derive(Debug, Clone, Copy)]
 pub struct SnapshotPolicy {
-    /// Number of new log entries that triggers a snapshot, provided that their total size also reaches `worth_percent`.
+    /// Number of log entries since the last snapshot that triggers a new snapshot. The entries must also reach the minimum total
+    /// size that `worth_percent` sets.
     pub entries: u64,
-    /// Minimum total size of the new log entries, as a percentage of the last snapshot's size. Below this size, the `entries`
-    /// threshold triggers no snapshot, so a large state is written less often.
+    /// Minimum total size of the log entries since the last snapshot, as a percentage of that snapshot's size. Until the entries
+    /// reach this size, their number alone triggers no new snapshot. A large state is therefore written less often.
     pub worth_percent: u64,
     /// Total size of new log entries, in bytes, that triggers a snapshot regardless of the other thresholds.
     pub bytes: u64,
-    /// Number of entries to keep before the snapshot, so that slightly lagging followers can catch up from the log.
+    /// Number of log entries to keep even though the snapshot covers them, so that slightly lagging followers can catch up from
+    /// the log.
     pub trailing: u64,
 }
 

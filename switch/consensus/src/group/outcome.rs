@@ -108,8 +108,9 @@ pub enum Dropped {
         if *.role == SenderRole::Learner { "a learner" } else { "not a member" }
     )]
     NotAllowed { node: NodeId, role: SenderRole, message: &'static str },
-    /// A learner sent a higher term, which would force the leader to step down, but it exceeded the limit on such term increases.
-    /// The learner's messages are accepted again once the leader reaches that term.
+    /// The message comes from a learner and has a higher Raft term, which would force the leader to step down. Learners may raise
+    /// the term only rarely and by a small amount, and this message exceeds that limit. The learner's messages are accepted again
+    /// once the leader reaches the learner's term.
     #[error("the Raft term of learner node {} is {terms} higher than this node's term", .node.0)]
     Ahead { node: NodeId, terms: u64 },
     /// This node does not participate in Raft, because a voter has rejected it.

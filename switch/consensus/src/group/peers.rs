@@ -7,7 +7,7 @@ use vswitch_proto::peer::{Body, Members, Message};
 
 use crate::incarnations::LogPosition;
 
-/// Maximum number of terms by which a learner may raise the current term.
+/// Maximum amount by which one message from a learner may increase this node's Raft term.
 const RAISE_TERMS_MAX: u64 = 16;
 
 #[derive(Default)]
@@ -15,7 +15,7 @@ pub(super) struct Peers {
     /// Tick at which the last message from each member was received.
     heard_at: BTreeMap<NodeId, u64>,
     acknowledged: BTreeMap<NodeId, LogPosition>,
-    /// Tick at which a learner last raised the term.
+    /// Tick at which a message from a learner last increased this node's Raft term.
     raised_at: Option<u64>,
 }
 
@@ -33,7 +33,8 @@ impl Peers {
         self.acknowledged.get(&node).copied()
     }
 
-    /// Records the log position that a member acknowledged. After a restart, the member's log must still reach this position.
+    /// Records how much of the log the sender of `message` has acknowledged. If the sender later restarts with a shorter log,
+    /// this reveals that it has lost entries.
     pub(super) fn note_acknowledged(&mut self, message: &Message) {
         let last = match message.body {
             Body::AppendAnswer { index, rejected: None, .. } => index,
@@ -51,8 +52,8 @@ impl Peers {
         self.acknowledged.retain(|node, _| members.all().any(|member| member == *node));
     }
 
-    /// Returns whether a learner may raise the term by `terms`, which is allowed at most once every `interval` ticks. Records the
-    /// increase if it is allowed.
+    /// Returns whether a learner's message may increase this node's Raft term by `terms`, and records the time if so. An increase
+    /// is limited to `RAISE_TERMS_MAX` and is allowed at most once every `interval` ticks.
     pub(super) fn raise_term(&mut self, terms: u64, now: u64, interval: u64) -> bool {
         let is_allowed = terms <= RAISE_TERMS_MAX && self.raised_at.is_none_or(|at| now - at >= interval);
         if is_allowed {

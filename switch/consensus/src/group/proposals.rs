@@ -13,7 +13,8 @@ pub(super) struct Proposals {
     /// Raft term in which this node accepted the pending proposals. It is 0 if this node is not the leader.
     term: u64,
     open: BTreeSet<RequestId>,
-    /// Encoded commands that the next ready cycle appends as one batch. Their requests are also in `open`.
+    /// Encoded commands that are waiting to be appended to the log as one batch. Their request IDs are also in `open`, the set of
+    /// all pending proposals.
     queue: Vec<(RequestId, Vec<u8>)>,
     queue_bytes: usize,
 }
@@ -53,7 +54,7 @@ impl Proposals {
         self.open.remove(request)
     }
 
-    /// Switches to `term`. If the term changed, abandons all pending proposals and returns their IDs.
+    /// Records the current Raft term. If the term changed, abandons all pending proposals and returns their request IDs.
     pub(super) fn enter_term(&mut self, term: u64) -> BTreeSet<RequestId> {
         if std::mem::replace(&mut self.term, term) == term { BTreeSet::new() } else { self.give_up() }
     }

@@ -258,9 +258,10 @@ impl RaftNode {
         self.raw.advance_apply();
     }
 
-    /// Writes a snapshot or entries in one record, together with the term, vote and commit index. If there is no snapshot and no
-    /// entry, writes only when `must_persist` requires it. `level` is the protocol level of the state machine. Returns the size
-    /// of the appended record, or 0 if none was appended.
+    /// Writes new log entries and an optional snapshot to disk as one record, together with the term, vote and commit index. If
+    /// there is neither a snapshot nor an entry, it writes only if `must_persist` returns true. `level` is the protocol level of
+    /// the state machine. Returns the number of bytes appended to the log, which is 0 if nothing was written or a snapshot
+    /// replaced the log.
     pub(super) fn persist(
         &mut self,
         snapshot: Option<&Snapshot>,
@@ -293,21 +294,23 @@ impl RaftNode {
         Ok(written)
     }
 
-    /// Returns whether a new term, a new vote or the commit of a membership change still has to be persisted.
+    /// Returns whether the Raft state must be written to disk even without new log entries. This is the case if the term or the
+    /// vote has changed, or if a membership change was committed since the last write.
     fn must_persist(&self) -> bool {
         let RaftNode { raw, persisted, current, .. } = self;
         (current.term, current.vote) != (persisted.term, persisted.vote)
             || raw.store().has_change_between(persisted.commit, current.commit)
     }
 
-    /// Schedules a write of the commit index. No write is needed if the index was persisted together with log entries since the
-    /// last tick.
+    /// Called on each tick to schedule a write of the commit index if the value on disk is outdated. No write is scheduled if the
+    /// value on disk has advanced since the last tick, which happens when log entries are written.
     pub(super) fn tick_commit(&mut self) {
         self.commit_is_due = self.current != self.persisted && self.persisted.commit == self.commit_at_tick;
         self.commit_at_tick = self.persisted.commit;
     }
 
-    /// Persists the commit index if a write is scheduled or `now` is true. Returns the size of the record.
+    /// Writes the commit index to disk if `tick_commit` has scheduled a write or `now` is true. Returns the number of bytes
+    /// appended to the log.
     pub(super) fn persist_commit(&mut self, now: bool, level: u8) -> std::io::Result<u64> {
         let is_due = std::mem::take(&mut self.commit_is_due) || now;
         if !is_due || self.current == self.persisted {

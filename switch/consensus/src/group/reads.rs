@@ -20,7 +20,8 @@ type Outcomes = Vec<(u64, Result<(), ReadLost>)>;
 #[derive(Debug)]
 pub(super) struct Reads {
     node: NodeId,
-    /// Random seed that is chosen at each start of the node.
+    /// Random number that is chosen at each start of the node. It distinguishes new ReadIndex requests from requests that were
+    /// sent before a restart.
     seed: u64,
     next: u64,
     /// Tokens that identify the reads for which no ReadIndex request was sent yet.
@@ -83,7 +84,8 @@ impl Reads {
         Some(context)
     }
 
-    /// Retries the ReadIndex requests that were sent at least `interval` ticks ago, and returns their new contexts.
+    /// Creates a new ReadIndex request for each batch of reads that has had no response for at least `interval` ticks. Returns
+    /// the context bytes that identify each new request.
     pub(super) fn repeat(&mut self, now: u64, interval: u64) -> Vec<Vec<u8>> {
         let due: Vec<usize> =
             (0..self.asked.len()).filter(|at| now - self.asked[*at].asked_tick >= interval).collect();

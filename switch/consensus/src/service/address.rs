@@ -38,8 +38,8 @@ impl OwnAddress {
 /// Content of the address file.
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// ID of the cluster that the address belongs to. It identifies a stale file, because older versions do not delete the file
-    /// when the node leaves a cluster.
+    /// ID of the cluster that the address belongs to. Older versions do not delete the file when the node leaves a cluster, so
+    /// the file is ignored if the node is in a different cluster.
     cluster: ClusterId,
     address: OwnAddress,
 }

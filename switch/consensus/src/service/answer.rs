@@ -24,7 +24,7 @@ use crate::transport::wire::{
 use crate::transport::{Caller, Handler, LinkError};
 use vswitch_state::shared::{Membership, SharedApplied};
 
-/// Maximum time to wait for entries to be applied before computing a state digest.
+/// Maximum time that a request for a digest of the cluster state waits for this node to apply the required log entries.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Handler for Member {
@@ -32,8 +32,8 @@ impl Handler for Member {
         self.state().level()
     }
 
-    /// Rejects removed nodes. An unknown node is accepted: the CA signs certificates only for members, so the node must have
-    /// joined recently.
+    /// Rejects a peer that was removed from the cluster. A peer that this node's cluster state does not list yet is accepted: the
+    /// CA signs certificates only for cluster members, so the peer must have joined recently.
     fn check_node(&self, node: NodeId) -> Result<(), Refusal> {
         match self.state().membership(node) {
             Membership::Removed => Err(Refusal::Removed(node)),

@@ -50,7 +50,8 @@ pub(super) enum Input {
     Stop,
 }
 
-/// State of the Raft group, published after each ready cycle and tick.
+/// Read-only copy of the cluster state and the Raft group's status. The Raft thread publishes it for other tasks after each ready
+/// cycle and tick.
 #[derive(Clone)]
 pub(super) struct View {
     pub(super) state: Arc<Shared>,
@@ -294,8 +295,8 @@ impl ClusterThread {
         true
     }
 
-    /// Counts forbidden messages from a learner and logs the first one. Messages from non-members are not counted, because the
-    /// sender may have just been removed or may be about to be added.
+    /// Counts the messages that a learner sent although only voters may send them, and logs the first one. Messages from nodes
+    /// outside the Raft group are not counted, because the sender may have just been removed or may be about to be added.
     fn note_violation(&mut self, dropped: &Dropped) {
         let Dropped::NotAllowed { node, role: SenderRole::Learner, message } = *dropped else { return };
         let violations = Arc::make_mut(&mut self.violations);

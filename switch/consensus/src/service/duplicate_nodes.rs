@@ -19,7 +19,8 @@ use crate::lock;
 use crate::transport::wire::Refusal;
 
 pub(super) const STARTS: &str = "starts";
-/// How long a rejection is reported as a problem. A rejected node retries every second.
+/// How long this node reports a problem after it has rejected a peer as a duplicate or an outdated copy. A rejected peer retries
+/// every second.
 const SHOWN: Duration = Duration::from_secs(30);
 
 #[derive(Serialize, Deserialize)]
@@ -32,7 +33,8 @@ pub(super) fn next_start(dir: &Path) -> Result<u64, ClusterError> {
     Ok(before + 1)
 }
 
-/// Rejected incarnations of other nodes, each with its address, the reason and the time of the last rejection.
+/// Peers that this node rejected as duplicates or outdated copies. Each entry holds the peer's address, the reason and the time
+/// of the last rejection.
 #[derive(Default)]
 pub(super) struct DuplicateNodes(Mutex<BTreeMap<NodeId, (SocketAddr, Refusal, Instant)>>);
 

@@ -99,7 +99,7 @@ pub enum Effect {
     None,
     /// The change will not take effect, or will be undone automatically.
     NotDone,
-    /// The change may be in a node's log, and may take effect when the quorum is restored.
+    /// The change may be in a node's Raft log, and may take effect when the quorum is restored.
     Open,
 }
 
@@ -120,8 +120,8 @@ fn list(names: &[Name]) -> String {
 }
 
 impl ClusterError {
-    /// Marks a `NoQuorum` error to say that nothing was changed. Use this only if a late commit of the change is undone
-    /// automatically.
+    /// Changes a `NoQuorum` error so that it tells the user that nothing was changed. The change may in fact still be committed
+    /// later, so use this only for changes that are then undone automatically.
     pub fn without_effect(self) -> ClusterError {
         match self {
             ClusterError::NoQuorum { voters, needed, leader, .. } => {

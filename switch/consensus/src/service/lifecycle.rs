@@ -49,7 +49,8 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait at startup for the last log entries to be applied. No traffic is forwarded during this wait.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Loopback address that a node listens on if it has no cluster address. Other hosts cannot reach it.
+/// Loopback address on which the cluster listener is opened if no listen address is configured or stored. Other hosts cannot
+/// reach it.
 const UNREACHED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A join request, stored on disk in case the response is lost. Retrying the same request yields the same node ID.
@@ -195,7 +196,8 @@ impl ClusterHandle {
         }
     }
 
-    /// Waits briefly for a leader to commit the last entries in the log, because the commit index on disk may be outdated.
+    /// Waits briefly until this node has applied all entries in its log. After a restart, the commit index on disk may be
+    /// outdated, so the last entries are applied only when a leader confirms that they are committed.
     async fn catch_up(&self) -> Result<(), ClusterError> {
         let member = self.member()?;
         let last = member.view().status.last;
@@ -479,7 +481,8 @@ impl ClusterHandle {
         Ok(join_attempt)
     }
 
-    /// Waits for the leader to send the cluster state. On timeout, removes this node from the cluster again.
+    /// Waits for the leader to send the cluster state after this node has joined. On timeout, undoes the join by removing this
+    /// node from the cluster.
     async fn wait_for_state(&self, nodes: &[(NodeId, SocketAddr)]) -> Result<(), ClusterError> {
         let member = self.member()?;
         if let Some(transport) = member.transport() {
@@ -624,9 +627,11 @@ fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> 
     }
 }
 
-/// Returns the address of `node` according to the cluster state on disk, or `None` if the cluster has no other nodes.
+/// Returns the address at which the other nodes expect `node`, according to the cluster state on disk. Returns `None` if the
+/// cluster has no other nodes.
 ///
-/// A node that joined with `--listen` has no address file. This address keeps the node reachable if that option is later removed.
+/// A node that joined with `--listen` has not stored its address in a separate file. If that option is later removed, the node
+/// stays reachable by using the returned address.
 fn known_to_peers(config: &Config, node: NodeId) -> Option<OwnAddress> {
     // Errors are reported when the member opens the log.
     let log = config.dir.join(LOG);

@@ -17,9 +17,10 @@ use super::member::Member;
 use crate::group::{NotChanged, PeerStatus, Status};
 use crate::transport::wire::{Denied, ManagementRequest, RequestStamp, Response};
 
-/// Maximum number of entries by which a node may lag and still count as caught up.
+/// Maximum number of log entries by which a node may lag behind the leader and still count as caught up.
 const LAG_MAX: u64 = 128;
-/// Maximum number of ticks that a new leader needs to receive a message from every reachable node.
+/// Number of ticks to wait before concluding that a node is unreachable. A new leader needs up to this long to receive a message
+/// from every node.
 const HEARING_TICKS: u32 = 16;
 
 impl Member {
@@ -219,7 +220,7 @@ impl Member {
         }
     }
 
-    /// Checks that a quorum of the voters other than `node` is reachable.
+    /// Checks that the cluster would still have a quorum without `node`: a majority of the remaining voters must be reachable.
     async fn check_quorum_without(&self, node: NodeId) -> Result<(), Response> {
         let count = |view: &View| {
             let voters = view.status.members.voters.iter().filter(|voter| **voter != node);

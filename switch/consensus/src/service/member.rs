@@ -57,8 +57,8 @@ pub(super) struct Member {
     open_requests: OpenRequests,
 }
 
-/// Recent requests from this node that have no response yet. Each request ID is stored with the number of requests that the
-/// cluster had processed before the first attempt. Retries must send the same number; see [`Shared::requests`].
+/// Recent requests from this node that have no response yet. Each request ID is stored with the cluster's request counter
+/// ([`Shared::requests`]) as of the first attempt, because retries must send the same counter value.
 #[derive(Default)]
 struct OpenRequests(Mutex<VecDeque<(RequestId, u64)>>);
 
@@ -85,9 +85,9 @@ impl OpenRequests {
 
 enum Attempt {
     Settled(Result<Result<SharedApplied, Rejected>, ClusterError>),
-    /// The change was not appended to any log.
+    /// The attempt did not append the change to any node's Raft log, so it has no effect.
     NotDone,
-    /// The change may have been appended to a log.
+    /// The attempt may have appended the change to a node's Raft log, so the change may still take effect.
     Open,
 }
 
@@ -149,8 +149,8 @@ impl Member {
 
     /// Returns whether this node may still use the IP addresses that the cluster state allocates to it.
     ///
-    /// Returns false if the node was removed, or if a peer has rejected it and it knows no leader. In both cases, the addresses
-    /// may have been reassigned. A rejection because of this node's version does not count.
+    /// Returns false if this node was removed from the cluster, or if it has no leader and a peer has rejected it. In both cases,
+    /// the addresses may have been reassigned. A rejection because of this node's vswitchd version is ignored.
     pub(super) fn is_in_effect(&self) -> bool {
         let view = self.view();
         let is_removed = view.state.membership(self.node) == Membership::Removed

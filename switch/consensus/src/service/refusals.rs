@@ -19,7 +19,8 @@ use super::member::Member;
 use crate::lock;
 use crate::transport::wire::Refusal;
 
-/// Time after which a rejection expires unless it is repeated. A peer that rejects this node does so every second.
+/// Time after which a voter's rejection of this node as a duplicate expires, unless the voter repeats it. Voters repeat a
+/// rejection every second.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -126,8 +127,9 @@ impl Member {
         self.unmute(|voter, _, _| voter == by);
     }
 
-    /// Expires each duplicate-node rejection that its voter has stopped repeating, because that voter may be permanently offline.
-    /// A rejection for missing log entries never expires, so it continues to exclude this node from Raft.
+    /// Lets this node participate in Raft again if the voters that rejected it as a duplicate have stopped repeating their
+    /// rejections. Such voters may be permanently offline. A rejection because of an outdated data directory never expires, and
+    /// continues to exclude this node from Raft.
     pub(super) fn expire_refusals(&self) {
         self.unmute(|_, refusal, at| {
             !matches!(refusal, Refusal::Restored(_)) && at.elapsed() >= REFUSAL_TIMEOUT

@@ -113,7 +113,8 @@ impl ClusterHandle {
         })
     }
 
-    /// Collects a digest of each node's state. Every node first catches up to at least the same log entry.
+    /// Collects a digest of the cluster state from each node, so that the copies can be compared. Each node first applies at
+    /// least the log entries that this node has applied.
     pub async fn hash(&self) -> Result<ClusterHash, ClusterError> {
         let member = self.member()?;
         let begin = Instant::now();
@@ -248,8 +249,8 @@ impl Member {
     }
 }
 
-/// Nodes that are unreachable because one side's clock is outside the validity period of a certificate. Each entry holds the
-/// reason and the time of the last connection attempt.
+/// Nodes that are unreachable because a certificate appears expired or not yet valid according to their clock or this node's
+/// clock. Each entry holds the reason and the time of the last connection attempt.
 #[derive(Default)]
 pub(super) struct ClockProblems(Mutex<BTreeMap<NodeId, (Arc<str>, Instant)>>);
 

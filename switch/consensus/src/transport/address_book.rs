@@ -9,7 +9,8 @@ use vswitch_proto::id::NodeId;
 #[derive(Default)]
 pub(crate) struct AddressBook {
     replicated: HashMap<NodeId, SocketAddr>,
-    /// Addresses that nodes announced for themselves, where they differ from the cluster state.
+    /// Listen addresses that peers announced when they connected. An address is kept only if it differs from the peer's address
+    /// in the cluster state.
     announced: HashMap<NodeId, SocketAddr>,
     /// Node addresses that were learned indirectly, from a third node.
     reported: HashMap<NodeId, SocketAddr>,
@@ -18,8 +19,8 @@ pub(crate) struct AddressBook {
 }
 
 impl AddressBook {
-    /// Updates the node addresses that come from the cluster state. If a node's address has changed there, it overrides any
-    /// address that the node announced earlier.
+    /// Replaces the node addresses that come from the cluster state. If the cluster state has a new address for a node, any
+    /// address that the node announced earlier is discarded.
     pub(crate) fn set_replicated(&mut self, replicated: HashMap<NodeId, SocketAddr>) {
         self.announced.retain(|node, _| replicated.get(node) == self.replicated.get(node));
         self.replicated = replicated;

@@ -92,8 +92,8 @@ pub enum LinkError {
     Credentials(#[from] CredentialsError),
 }
 
-/// Reason why a certificate is expired or not yet valid. If known, each variant holds the current time and the violated start or
-/// end of the validity period, in seconds since the Unix epoch.
+/// Indicates whether a certificate is expired or not yet valid. If they are known, each variant holds two times in seconds since
+/// the Unix epoch: the current time, and the start (`NotYet`) or end (`Expired`) of the validity period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutOfTime {
     NotYet(Option<(u64, u64)>),

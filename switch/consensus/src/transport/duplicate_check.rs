@@ -35,7 +35,7 @@ impl<S: Handler> OpenConnection<S> {
         OpenConnection { transport: transport.clone(), node, nonce: incarnation.nonce }
     }
 
-    /// Returns whether the peer is still the node's current incarnation.
+    /// Returns whether the process at the other end of this connection is still the accepted instance (incarnation) of its node.
     pub(super) fn is_current(&self) -> bool {
         lock(&self.transport.incarnations).is_current(self.node, self.nonce)
     }

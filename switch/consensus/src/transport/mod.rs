@@ -73,9 +73,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time after which an unused connection is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of queued messages and calls per peer.
+/// Maximum number of Raft messages and requests that can be queued for one peer.
 const QUEUE_MAX: usize = 1024;
-/// Maximum number of calls that are handled concurrently per connection.
+/// Maximum number of requests that are handled concurrently on one connection.
 const CALLS_MAX: usize = 1024;
 
 /// Handler for the messages, requests and connection events that the transport receives.
@@ -83,8 +83,8 @@ pub trait Handler: Send + Sync + 'static {
     /// Returns the cluster's protocol level, as known to this node. Peers that do not support this level are rejected.
     fn level(&self) -> u8;
 
-    /// Checks whether a node may communicate with this node. It is called when the node connects and for each frame that it
-    /// sends.
+    /// Checks whether the peer `node` is allowed to communicate with this node. It is called when the peer connects and for each
+    /// frame that the peer sends.
     fn check_node(&self, node: NodeId) -> Result<(), Refusal>;
 
     fn receive(&self, from: Sender, message: Message);
@@ -110,7 +110,8 @@ pub trait Handler: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
     Node(NodeId),
-    /// A joining host without a certificate, identified by the channel binding of its connection.
+    /// A host that wants to join and has no certificate yet. The value is the TLS channel binding, which identifies the host's
+    /// connection.
     Joiner(Channel),
     /// A node that connected only to find out which instance (incarnation) of this node is running.
     Prober,
@@ -167,7 +168,7 @@ pub(super) struct TransportState<S> {
     /// Proof that this node is a voter, or empty on a learner; see [`voter_proof`](crate::voter_proof).
     proof: Mutex<Vec<u8>>,
     credentials: Mutex<Credentials>,
-    /// Channel that signals when all connections must be reestablished.
+    /// Channel that signals when all connections must be reestablished, for example because a CA is no longer trusted.
     renewals: watch::Sender<()>,
     book: Mutex<AddressBook>,
     peers: Mutex<HashMap<NodeId, PeerQueues>>,
@@ -175,11 +176,12 @@ pub(super) struct TransportState<S> {
     log_throttle: LogThrottle,
     /// Channel that is closed when all tasks must stop.
     stop: watch::Receiver<()>,
-    /// Sender that each task holds while it runs, so that shutdown can wait for all tasks.
+    /// Sender that each transport task holds while it runs. Shutdown waits for the tasks by waiting until all senders are
+    /// dropped.
     alive: mpsc::WeakSender<()>,
 }
 
-/// Handle to the task that owns the listener.
+/// Handle to the task that accepts incoming connections from other nodes.
 struct Accepting {
     /// Dropping this sender stops the task.
     stop: oneshot::Sender<()>,
@@ -314,8 +316,8 @@ impl<S: Handler> Transport<S> {
         lock(&self.0.incarnations).forget(is_gone);
     }
 
-    /// Sets the proof that this node is a voter. If there was no proof before, reestablishes all connections so that every peer
-    /// receives it.
+    /// Sets the signature with which this node proves to its peers that it is a voter. If the node had no proof before, all
+    /// connections are reestablished so that every peer receives it.
     pub fn set_proof(&self, proof: Vec<u8>) {
         let shown = !proof.is_empty();
         let before = std::mem::replace(&mut *lock(&self.0.proof), proof);

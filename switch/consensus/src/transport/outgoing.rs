@@ -144,7 +144,8 @@ async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -
     Err(last.unwrap_or_else(|| LinkError::Connect { address: transport.advertised(), source: nowhere }))
 }
 
-/// Checks that the peer is neither a duplicate of `node` nor restored from a backup.
+/// Checks that a newly opened connection reached the real `node`, and not a duplicate or an instance that was restored from a
+/// backup.
 fn take<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId, link: Link) -> Result<Link, LinkError> {
     match check_answering(transport, node, link.incarnation, link.address) {
         Ok(()) => Ok(link),

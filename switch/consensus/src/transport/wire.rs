@@ -93,7 +93,8 @@ vswitch_proto::record!(unleveled NodeIntroduction { cluster, recoveries, address
 pub enum Verdict {
     Welcome,
     Refused(Refusal),
-    /// Accepts a `Node` or `Probe` introduction, and carries the server's incarnation.
+    /// The server accepts a connection from a cluster node (a `Node` or `Probe` introduction). The value identifies the server's
+    /// current run (incarnation).
     WelcomeBy(Incarnation),
 }
 
@@ -188,14 +189,14 @@ pub enum Request {
     /// Administrative request to the leader. Only voters may send it, except that any node may request its own removal.
     Manage(ManagementRequest),
     NodeReport,
-    /// Requests the addresses that the receiver knows for other nodes.
+    /// Requests the addresses of other nodes, as known to the node that receives this request.
     NodeAddresses,
     /// Join request from a host without a certificate, with a proof that the host has a join token.
     ProveJoin {
         applicant: Box<Applicant>,
         proof: JoinProof,
     },
-    /// Diagnostic query for the receiver's daemon; see [`observer`](crate::observer).
+    /// Diagnostic query for the daemon on the receiving node; see [`observer`](crate::observer).
     Observe(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
@@ -261,7 +262,7 @@ vswitch_proto::record!(unleveled Join { request, role, secret, public_key, info 
 /// Host that requests to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applicant {
-    /// ID of the join request. Retrying with the same ID yields the same node.
+    /// ID of the join request. A retry with the same request ID is assigned the same node ID.
     pub request: RequestId,
     pub role: Role,
     pub public_key: PublicKey,
@@ -271,8 +272,9 @@ pub struct Applicant {
 vswitch_proto::record!(unleveled Applicant { request, role, public_key, info });
 
 impl Applicant {
-    /// Returns the ID of the proposal that adds this host as a node. The ID is derived from the request ID, the public key and
-    /// the role. With the request ID alone, a host could replay another host's ID and obtain a certificate for that host's node.
+    /// Returns the request ID for the Raft proposal that adds this host as a node. It is a hash of the host's request ID, public
+    /// key and role. If the host's request ID were used directly, another host could replay it and obtain a certificate for this
+    /// host's node.
     pub fn proposal(&self) -> RequestId {
         let Applicant { request, role, public_key, info: _ } = self;
         let digest = identity::digest(&encode(&("vswitch join", request, role, public_key)));

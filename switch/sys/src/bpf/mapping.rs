@@ -32,7 +32,7 @@ impl Mapping {
         Ok(Mapping { start, bytes })
     }
 
-    /// Returns the ring buffer position that is stored in the first word of the mapping.
+    /// Returns the first word of the mapping. For an eBPF ring buffer, this word holds the producer or consumer position.
     pub(super) fn position(&self) -> &AtomicUsize {
         // SAFETY: the first word of a page is aligned, and it lives as long as `self`. Both this process and the kernel access it
         // atomically.

@@ -58,8 +58,8 @@ impl RecordQueue {
         &self.map
     }
 
-    /// Removes the next record and returns a copy of it. The file descriptor signals new records only after this function has
-    /// returned `None`.
+    /// Removes the next record and returns a copy of it. Call this until it returns `None`, because only then do new records wake
+    /// a reader that polls the file descriptor.
     pub fn take(&mut self) -> Option<Vec<u8>> {
         loop {
             let at = self.next;

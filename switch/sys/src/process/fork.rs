@@ -42,12 +42,12 @@ pub fn exit_now(code: i32) -> ! {
     unsafe { libc::_exit(code) }
 }
 
-/// Releases every file that was inherited from the parent, except `stdio` and `channel`. `stdio` becomes descriptors 0 to 2, and
-/// `channel` is marked close-on-exec.
+/// Drops this process's access to every file that it inherited from its parent, except `stdio` and `channel`. `stdio` becomes
+/// descriptors 0 to 2, and `channel` is marked close-on-exec.
 ///
 /// The other descriptors are not closed. Each is replaced with the close-on-exec write end of a pipe that has no reader, so reads
-/// fail with EBADF and writes with EPIPE. If a descriptor were closed, its number could be reused for another file, which the
-/// original owner would then use and close by mistake.
+/// fail with EBADF and writes with EPIPE. If a descriptor were closed, its number could be reused for another file. The Rust
+/// value that still owns the number would then use and close that file by mistake.
 ///
 /// # Errors
 /// Fails if the process has more than one thread or /proc is not mounted.

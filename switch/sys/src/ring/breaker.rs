@@ -12,7 +12,7 @@ impl Breaker {
         Breaker::default()
     }
 
-    /// Makes every later check fail.
+    /// Makes every later call of `check` fail, which simulates a broken io_uring.
     pub(super) fn trip(&self) {
         self.0.store(true, std::sync::atomic::Ordering::Relaxed);
     }

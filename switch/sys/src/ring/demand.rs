@@ -1,11 +1,11 @@
 //! Estimation of how many read buffers an io_uring should provide to the kernel. The estimate depends on how many reads complete
 //! at once, and on the size or forwarding cost of recent reads.
 
-/// Maximum amount of CPU cache that provided buffers should occupy, in bytes. A ring always provides its minimum number of
-/// buffers, even if they exceed this limit.
+/// Maximum amount of CPU cache, in bytes, that the read buffers provided to the kernel should occupy. A ring always provides its
+/// minimum number of buffers, even if they exceed this limit.
 const CACHE_BYTES: usize = 256 << 10;
 
-/// Number of reads after which the number of provided buffers is reevaluated.
+/// Number of reads after which the ring reevaluates how many read buffers to provide to the kernel.
 pub(super) const WINDOW_READS: usize = 256;
 
 /// Statistics of the io_uring reads in the current measurement window.
@@ -28,7 +28,7 @@ impl Demand {
         Demand { reads: self.reads + 1, bytes: self.bytes + bytes, at_once, peak }
     }
 
-    /// Counts the last read as `bytes` bytes larger than it was, to reflect the cost of forwarding it.
+    /// Adds `bytes` to the total size of the recorded reads, to account for a frame that is expensive to forward.
     pub(super) fn with_cost(self, bytes: usize) -> Demand {
         Demand { bytes: self.bytes + bytes, ..self }
     }

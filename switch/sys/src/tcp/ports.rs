@@ -21,21 +21,22 @@ use super::connect_from;
 /// Default ephemeral port range, used if the kernel's setting cannot be read (`ip_local_port_range` in ip-sysctl.rst).
 const RANGE: RangeInclusive<u16> = 32_768..=60_999;
 
-/// Maximum number of ports to try per connection. A port may be in use by a service or by another connection to the same
-/// destination.
+/// Maximum number of source ports to try for one outbound connection. A port may be in use by a service or by another connection
+/// to the same destination.
 const TRIES: usize = 32;
 
-/// Number of ports above the ephemeral range that a TCP connection tries first. When most of these ports are in use, more
-/// attempts would dominate the cost of setting up the connection.
+/// Number of source ports above the ephemeral range that a TCP connection tries before it falls back to ephemeral ports. The
+/// number is small because, when most of these ports are in use, failed attempts would dominate the cost of setting up the
+/// connection.
 const TRIES_UPPER: usize = 2;
-/// Number of ports above the ephemeral range that a UDP flow tries first.
+/// Number of source ports above the ephemeral range that are tried first for a UDP flow.
 const TRIES_FOR_DATAGRAMS: usize = 3;
 
 /// Minimum time before a port above the ephemeral range is reused for another connection.
 const ROUND: Duration = Duration::from_secs(2);
 
-/// Minimum number of ports that must exist above the ephemeral range. If there are fewer, they are not used, because the chosen
-/// port would be easy to guess.
+/// Minimum number of ports that must exist above the ephemeral range for them to be used as source ports. With fewer ports, the
+/// chosen port would be easy to guess.
 const UPPER_MIN: u16 = 1024;
 
 /// Source port allocator for the calling thread's network namespace.
@@ -49,13 +50,14 @@ pub struct LocalPorts {
     round: (Instant, u16),
     /// Ports that are reserved for services (`ip_local_reserved_ports` in ip-sysctl.rst).
     reserved: Vec<RangeInclusive<u16>>,
-    /// Hash key that makes the first port for each destination hard to guess (RFC 6056 section 3.3.3).
+    /// Random hash key that makes the source port for each destination hard to guess (RFC 6056 section 3.3.3).
     key: RandomState,
     next: u32,
 }
 
 impl LocalPorts {
-    /// Reads the port settings of the calling thread's network namespace. Ports at or above `end` are not used.
+    /// Creates an allocator from the ephemeral range and the reserved ports of the calling thread's network namespace. Ports
+    /// above the ephemeral range are used only if they are below `end`.
     pub fn read(end: u16) -> LocalPorts {
         let read = |name: &str| fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap_or_default();
         let range = read("ip_local_port_range");

@@ -17,7 +17,8 @@ const SENT: i32 = 2;
 /// IP_LOCAL_PORT_RANGE, available since Linux 6.3. It restricts the ports from which connect(2) chooses.
 const LOCAL_PORT_RANGE: i32 = 51;
 
-/// Socket that reserves the 4-tuple of one connection at a time, and can be reused for later connections.
+/// TCP socket that reserves a connection's 4-tuple, so that no other socket on this host can use it. It holds one reservation at
+/// a time and can be reused for later connections.
 #[derive(Debug)]
 pub struct ReservingSocket {
     socket: TcpStream,
@@ -28,8 +29,8 @@ pub struct ReservingSocket {
 }
 
 impl ReservingSocket {
-    /// Opens a socket in repair mode and attaches `filter`, which must drop all packets; see [`set_filter`]. If `is_of_service`
-    /// is true, the socket can reserve a connection on a port on which a service is listening.
+    /// Opens a socket in TCP repair mode and attaches `filter`, which must drop all packets; see [`set_filter`]. If
+    /// `is_of_service` is true, the socket can reserve a 4-tuple even if a service is listening on its local port.
     ///
     /// # Errors
     /// Returns the errors of socket(2), and EPERM without CAP_NET_ADMIN.
@@ -53,7 +54,8 @@ impl ReservingSocket {
         self.cookie
     }
 
-    /// Returns the local address that all future reservations must use, or `None` if the socket is not bound.
+    /// Returns the local address that the socket is bound to, if any. A bound socket can reserve only 4-tuples with this local
+    /// address.
     pub fn bound(&self) -> Option<SocketAddr> {
         self.bound
     }
@@ -105,8 +107,8 @@ impl ReservingSocket {
         Ok(rustix::net::connect_unspec(&self.socket)?)
     }
 
-    /// Clears the pending errors of a released connection. Otherwise, the kernel would report an old ICMP error on the next
-    /// connection.
+    /// Clears the socket errors that remain after a 4-tuple was released. Otherwise, the kernel would report an old ICMP error on
+    /// the next connection that this socket reserves.
     ///
     /// # Errors
     /// Returns the errors of getsockopt(2).
@@ -116,7 +118,8 @@ impl ReservingSocket {
     }
 }
 
-/// Returns the number of packets that a reserving socket has dropped. No packets should reach such a socket.
+/// Returns the number of packets that a `ReservingSocket` has dropped. Its connection is meant to bypass the host's sockets, so
+/// the number should be 0.
 ///
 /// # Errors
 /// Returns the errors of getsockopt(2).

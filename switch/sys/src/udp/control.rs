@@ -3,10 +3,11 @@
 use std::mem;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Size of a control buffer that can hold a segment size message and a local address message, in bytes.
+/// Size in bytes of a control message (cmsg) buffer that can hold both a datagram's segment size and its local address.
 pub(super) const FOR_DATAGRAM: usize = 64;
 
-/// Size of a control buffer that can hold a local address message and an extended error message, in bytes.
+/// Size in bytes of a control message (cmsg) buffer that can hold both a local address and an error from the socket's error
+/// queue.
 pub(super) const FOR_FAILURE: usize = 128;
 
 /// Buffer of control messages, in the kernel's layout.
