@@ -197,8 +197,8 @@ pub struct CreateNetwork {
     pub ipv6: bool,
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
-    /// Prefixes that the proposing host already has routes to. Subnets that overlap with them are never allocated, and are
-    /// rejected if requested.
+    /// Prefixes in the routing table of the host that submits this command. A subnet that overlaps with them is never allocated
+    /// automatically, and is rejected if requested.
     pub occupied: Vec<IpNet>,
     /// Whether this is one of the three default networks, which cannot be removed.
     pub builtin: bool,
@@ -250,8 +250,8 @@ pub enum ContainerKind {
     Lab(LabSpec),
     /// Network namespace created by another program.
     Adopted(AdoptSpec),
-    /// Endpoint that a container runtime owns, stored under the runtime's endpoint ID. A container with several endpoints has one
-    /// such entry for each.
+    /// A single endpoint that a container runtime manages. It is stored as if it were a container, with the runtime's endpoint ID
+    /// as the container ID. A real container with several endpoints therefore has several such entries.
     Owned(Owner),
 }
 
@@ -396,7 +396,8 @@ impl Attachment {
         }
     }
 
-    /// Returns a copy with only the fields that other nodes need.
+    /// Returns this attachment with only the fields that other cluster nodes need: the network, its scope, the addresses and the
+    /// aliases. All other fields are reset to their defaults.
     #[must_use]
     pub fn shared(self) -> Attachment {
         let Attachment { network, scope, ipv4, ipv6, mac, aliases, .. } = self;
@@ -417,14 +418,14 @@ pub enum Scope {
 /// Endpoint to be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewEndpoint {
-    /// ID of the endpoint. If the endpoint has a lease, the lease has the same ID.
+    /// ID of the endpoint. In a cluster network, it is also the ID of the lease on the endpoint's addresses.
     pub id: EndpointId,
-    /// Leased addresses in a cluster network; `None` in other networks.
+    /// Addresses that the cluster has leased to the endpoint. `None` if the network is local to this node.
     pub lease: Option<Addresses>,
 }
 
 impl From<EndpointId> for NewEndpoint {
-    /// Creates an endpoint for a local network, which needs no lease.
+    /// Creates an endpoint for a network that is local to this node, and so needs no address lease from the cluster.
     fn from(id: EndpointId) -> NewEndpoint {
         NewEndpoint { id, lease: None }
     }

@@ -61,8 +61,8 @@ pub enum Body {
         commit_term: u64,
         transfer: bool,
     },
-    /// Response to a vote request. `commit` and `commit_term` hold the voter's commit index and its term in a rejection, and are
-    /// 0 otherwise.
+    /// Response to a vote request. If the vote is rejected, `commit` is the voter's commit index and `commit_term` is the term of
+    /// the entry at that index. Otherwise, both are 0.
     VoteAnswer {
         pre: bool,
         rejected: bool,
@@ -92,7 +92,8 @@ pub enum Body {
     },
 }
 
-/// Hint for the leader to find the last entry that both logs have in common.
+/// Details that a follower sends when it rejects an append request. They help the leader find the last entry that its log has in
+/// common with the follower's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppendRejected {
     pub hint: u64,

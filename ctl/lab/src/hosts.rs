@@ -75,7 +75,8 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// Returns the local path of a bind mount source, or `None` if that source is not copied.
+    /// Returns the path of this host's copy of a bind-mounted file or directory. `source` is its path on the host where `lab up`
+    /// runs. Returns `None` if `source` is not one of the paths that are copied between hosts.
     pub fn place(&self, source: &str) -> Option<String> {
         is_beside(&self.from, source).then(|| format!("{}{}", self.to, straight(source)))
     }

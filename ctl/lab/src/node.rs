@@ -47,7 +47,7 @@ impl FromStr for Kind {
     }
 }
 
-/// The network that a node has in addition to its links.
+/// A lab node's `network-mode` setting: how the node is connected, apart from its links to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NetworkMode {

@@ -207,7 +207,8 @@ pub fn undo(steps: &[Step]) -> Plan {
     ]
 }
 
-/// Computes the plan that removes a lab from one host. Networks that span hosts are removed only if `is_first` is true.
+/// Computes the plan that removes a lab from one host. Networks that span hosts are removed only if `is_first` is true, which
+/// means that this is the host where the user runs the command.
 pub fn down(found: &Found, is_first: bool) -> Plan {
     let nodes = found.nodes.keys().cloned().map(Step::RemoveNode).collect();
     let own = found.networks.keys().filter(|name| is_first || !found.is_overlay(name));

@@ -53,7 +53,7 @@ struct PodmanNetwork {
     /// Routes to add to the network's containers.
     #[serde(default)]
     routes: Option<Vec<PodmanRoute>>,
-    /// Name of an interface on the host.
+    /// Host interface name given with Podman's `--interface-name` flag. The plugin rejects networks that set it.
     #[serde(default)]
     network_interface: Option<String>,
     #[serde(default)]

@@ -140,7 +140,7 @@ impl<'a> Eval<'a> {
         Ok(())
     }
 
-    /// Renders a named template; `value` becomes its root.
+    /// Renders a named template. Inside that template, both `.` and `$` start out as `value`.
     fn template(&mut self, at: usize, name: &str, value: Value) -> Result<(), Located> {
         let Some(nodes) = self.tree.named.get(name) else {
             return fail(at, Problem::NoTemplate(name.into()));

@@ -8,7 +8,7 @@ use crate::value::Value;
 
 pub(crate) type Tokens = [(usize, Token)];
 
-/// Parser of expressions, with the variables in scope.
+/// Parser for template expressions. It tracks which variables are in scope.
 #[derive(Default)]
 pub(crate) struct Expressions {
     pub variables: Vec<String>,
@@ -17,7 +17,7 @@ pub(crate) struct Expressions {
 /// The first element of a command in a template pipeline.
 enum Head {
     Function(usize, Function),
-    /// A path, which is a method call if arguments follow: `.Label "key"`.
+    /// A field path such as `.A.B`. If arguments follow, it is a method call, as in `.Label "key"`.
     Path(usize, Base, Vec<String>),
     Other,
 }

@@ -26,7 +26,7 @@ pub enum Value {
     Struct(Entries),
     /// A map's entries, sorted by key.
     Map(Entries),
-    /// A [`Lookup`]; omitted from the JSON.
+    /// The entries of a [`Lookup`], which templates call as a method, as in `.Label "key"`. JSON output omits it.
     Lookup(Entries),
 }
 

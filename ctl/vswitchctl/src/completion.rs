@@ -37,11 +37,11 @@ pub enum Source {
     /// Local files, which the shell completes by itself.
     Files,
     Words(&'static [&'static str]),
-    /// The keys of `--filter`, each with the source of its values.
+    /// The keys that `--filter` accepts, each with the kind of value to complete after that key.
     Keys(&'static [(&'static str, Option<Source>)]),
 }
 
-/// The container states that a command applies to.
+/// Selects which containers shell completion offers for a command: all, running or stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     Any,
@@ -124,7 +124,7 @@ const EVENT_KEYS: &[(&str, Option<Source>)] = &[
 
 const PRUNE_KEYS: &[(&str, Option<Source>)] = &[("label", None), ("label!", None), ("until", None)];
 
-/// Returns the source of candidates for an argument, based on its value name in the help.
+/// Returns the kind of value to complete for an argument, based on its placeholder in the help, such as `NETWORK`.
 fn by_name(name: &str, phase: Phase) -> Option<Source> {
     Some(match name {
         "CONTAINER" | "SOURCE" | "DESTINATION" => Source::Containers(phase),

@@ -201,7 +201,8 @@ fn json_line(value: &Value) -> String {
     serde_json::to_string(value).expect("a value is JSON") + "\n"
 }
 
-/// Formats a single object. If no format is given, uses `for_people`.
+/// Formats a single object as JSON or with a template. If `format` is `None`, calls `for_people` to produce the default
+/// human-readable text.
 ///
 /// # Errors
 /// When the template fails.

@@ -73,15 +73,15 @@ pub enum SocketReason {
     NetworkOption,
     /// The network has `vswitch.big-tcp=on`.
     BigTcp,
-    /// The port uses the slow path: workers forward all of its frames.
+    /// The container's switch port uses the slow path, so worker threads forward all of its frames instead of the kernel.
     SlowPath,
     /// The container is on another node.
     OtherNode,
     /// The remote end is the host itself, or another container that connects through a published port.
     Host,
-    /// The container sent from a MAC address that is not assigned to its port.
+    /// The container used a source MAC address that is not assigned to its switch port.
     Mac,
-    /// The container sent from an IP address that is not assigned to its port.
+    /// The container used a source IP address that is not assigned to its switch port.
     Ip,
     Ipsec,
     /// Packets leave through the host interface with this index, which is unsuitable for the eBPF programs.
@@ -104,11 +104,12 @@ pub enum SocketReason {
     /// The first packet of this connection, or of a recent one to the same destination, got no reply through kernel NAT. A
     /// connection from a host socket might get one.
     Unanswered,
-    /// The container cannot reply to the client's address, so the gateway's address is substituted for it.
+    /// The container must see the gateway's address in place of the address of the external client that connects to a published
+    /// port, for example because the container could not reply to that client directly.
     StandIn,
-    /// The egress rules do not allow the container to connect to the client's address.
+    /// An external client connects to a published port from an address that the egress rules forbid the container to reach.
     Forbidden,
-    /// The client's packets arrive on one host interface, but replies would leave through another.
+    /// Packets from an external client of a published port arrive on one host interface, but replies would leave through another.
     ClientInterface,
     FewDatagrams,
     Ping,

@@ -16,7 +16,8 @@ pub struct Owner {
     pub orchestrator: Orchestrator,
     /// The runtime's ID for the container, once it is known.
     pub workload: Option<ContainerId>,
-    /// Path of the network namespace that contains the interface. It is set on join and cleared on leave.
+    /// Path of the network namespace that contains the interface. `OwnedChange::Join` sets it, and `OwnedChange::Leave` clears
+    /// it.
     pub sandbox: Option<String>,
     /// Initial name of the interface. If `sandbox` is not set, the interface is created in the host's namespace; the runtime then
     /// moves it and may rename it.
@@ -75,7 +76,7 @@ impl Runtime {
 pub enum OwnedChange {
     /// Adds a container of kind [`Owned`](super::ContainerKind::Owned) with one attachment.
     Add(CreateContainer),
-    /// Removes the endpoint, regardless of its phase.
+    /// Removes the endpoint, whether or not its interface has joined a container's network namespace.
     Remove { endpoint: ContainerId },
     /// Records that the endpoint's interface moves into a network namespace.
     Join { endpoint: ContainerId, sandbox: String },

@@ -17,9 +17,9 @@ pub struct SharedCommand {
     /// Node that requests the change. When a command is forwarded, this field is set from the sending peer's certificate. Only
     /// cluster members may request changes, except that any node may add the first member.
     pub from: NodeId,
-    /// Number of requests that the cluster state had processed when this request was first sent (a lower bound). It is used to
-    /// detect duplicates: an earlier copy of this request can only have been applied after that point. If the results since that
-    /// point have been partly discarded, duplicates cannot be detected and the request is rejected.
+    /// Lower bound on the number of requests that the cluster had processed when this request was first sent. To detect a
+    /// duplicate, the cluster only needs the results of the requests processed after that point. If it has already discarded some
+    /// of those results, it rejects this request.
     pub asked_at: u64,
     pub change: SharedChange,
 }
@@ -51,7 +51,7 @@ pub enum SharedChange {
     },
     /// Leases addresses to a container of the requesting node.
     Reserve(Reserve),
-    /// Releases leases of the requesting node. Leases that no longer exist are ignored.
+    /// Releases the addresses that are leased to these endpoints of the requesting node. Endpoints without a lease are ignored.
     Release {
         endpoints: Vec<EndpointId>,
     },
@@ -59,8 +59,8 @@ pub enum SharedChange {
     RotateToken {
         role: Role,
     },
-    /// Updates the container ID, name and aliases in one of the requesting node's leases. They may have been unknown when the
-    /// lease was created.
+    /// Updates the container ID, name and aliases that are stored with an address lease of the requesting node. These details may
+    /// have been unknown when the addresses were leased.
     Describe {
         endpoint: EndpointId,
         container: ContainerId,
@@ -91,7 +91,8 @@ pub enum SharedChange {
         /// Docker's name for the network, if known.
         name: Option<Name>,
     },
-    /// Records that Docker networks on the requesting node no longer exist. Networks that are not bound are ignored.
+    /// Deletes the records that `Bind` created for these Docker networks, which no longer exist on the requesting node. IDs
+    /// without such a record are ignored.
     Unbind {
         docker: Vec<NetworkId>,
     },
@@ -99,7 +100,7 @@ pub enum SharedChange {
     RaiseLevel {
         level: u8,
     },
-    /// Replaces the cluster-wide published ports of one of the requesting node's leases.
+    /// Replaces the cluster-wide published ports that forward to an endpoint on the requesting node.
     Publish {
         endpoint: EndpointId,
         ports: Vec<PublishedPort>,
@@ -157,7 +158,8 @@ pub enum Role {
     Learner,
 }
 
-/// Request for a lease; `attachment` specifies the network and, optionally, the addresses.
+/// Request to lease addresses in a cluster network to an endpoint. `attachment` specifies the network and, optionally, the
+/// addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reserve {
     pub endpoint: EndpointId,

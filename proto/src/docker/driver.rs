@@ -110,7 +110,7 @@ pub struct EndpointCreated {
     pub interface: Interface,
 }
 
-/// Endpoint of a network.
+/// Request body that identifies an endpoint by Docker's network ID and endpoint ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     #[serde(rename = "NetworkID")]

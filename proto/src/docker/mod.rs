@@ -66,7 +66,7 @@ pub struct Manifest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Nothing {}
 
-/// Plugin call that changes state or depends on earlier changes.
+/// A call from Docker Engine to the plugin that changes or reads the state of networks, endpoints or address pools.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Call {
     CreateNetwork(CreateNetwork),

@@ -35,7 +35,8 @@ pub(super) struct Config {
     pub(super) may_create: bool,
     /// Whether to connect the host itself to the network. Always false when this plugin only does IPAM for another plugin.
     pub(super) has_host: bool,
-    /// Settings that the configuration explicitly disables. An existing network is rejected if it has any of them.
+    /// Names of the network features (`internal`, `ipv6`) that the CNI configuration sets to false. An existing network is
+    /// rejected if it has any of them enabled.
     pub(super) absent: Vec<&'static str>,
     pub(super) addresses: Addresses,
     pub(super) runtime: RuntimeConfig,
@@ -209,8 +210,8 @@ fn check_others(addresses: &Addresses, mut keys: Keys, ipam: Keys) -> Result<(),
     keys.end()
 }
 
-/// Parses the network settings. Returns the request that creates the network, whether creating it is allowed, and the settings
-/// that the network must not have.
+/// Parses the network settings of a CNI configuration. Returns the request that creates the network, whether the plugin may
+/// create it, and the names of the features that the configuration explicitly disables.
 fn network(keys: &mut Keys, name: &str) -> Result<(NetworkCreate, bool, Vec<&'static str>), Failure> {
     let network: Option<Name> = keys.take("network")?;
     let from_name = || {

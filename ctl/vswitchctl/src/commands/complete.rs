@@ -16,7 +16,8 @@ use crate::failure::{Failure, print};
 /// Maximum time to wait for the daemon to return names.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The `owner` of the host's own interfaces. Commands also use this name to refer to the host.
+/// Value of a switch port's `owner` field if the port connects the host itself rather than a container. Commands also accept this
+/// word in place of a container name.
 const HOST: &str = "host";
 
 pub async fn complete(client: Client, words: &[OsString]) -> Result<u8, Failure> {
@@ -112,7 +113,7 @@ async fn named<T: DeserializeOwned>(
         .collect()
 }
 
-/// Whether a word from the daemon is safe to pass to the shell. Only valid names are.
+/// Whether a completion candidate from the daemon is safe to pass to the shell, which requires it to be a valid `Name`.
 fn is_safe(word: &str) -> bool {
     word.parse::<Name>().is_ok()
 }

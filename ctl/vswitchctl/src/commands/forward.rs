@@ -45,8 +45,8 @@ pub async fn execute(client: &Client, args: ForwardArgs) -> Result<u8, Failure> 
     pending().await
 }
 
-/// Listens on the addresses of one `--address` value. `localhost` stands for both loopback addresses, and only one of them has to
-/// exist on this host.
+/// Opens the TCP listeners for one `--address` value. For `localhost`, it listens on both 127.0.0.1 and ::1, but also succeeds if
+/// the host has only one of these addresses.
 async fn listen(local: Local, forwarded: Forwarded) -> Result<Vec<TcpListener>, Failure> {
     let mut listeners: Vec<TcpListener> = Vec::new();
     let mut failed = None;

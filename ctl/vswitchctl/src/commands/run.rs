@@ -327,7 +327,8 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
     }
 }
 
-/// Detaches from a command once it is running. The shim signals that by closing the connection.
+/// Detaches from a command in a container and leaves it running. Waits until the container's shim closes the connection, which
+/// indicates that the command has started.
 ///
 /// # Errors
 /// When the command cannot be started.

@@ -138,13 +138,15 @@ impl Row<'_> {
     }
 }
 
-/// Returns the height of a node, which needs one line per connection and one line per port, side by side.
+/// Returns the height of a node in the diagram, in pixels. Its network connections and its published ports are listed side by
+/// side, one per line, so the longer list determines the height.
 fn node_height(node: &Node) -> i32 {
     let lines = node.edges.len().max(node.ports.len().min(PORTS_MAX)).max(1);
     lines as i32 * LINE + 2
 }
 
-/// A vertical stack of nodes, with wires to their left. Vertical positions are relative to the top of the column.
+/// A vertical stack of nodes in the diagram. The lines that represent networks run to the left of the nodes. Vertical positions
+/// are relative to the top of the column.
 #[derive(Debug, Default)]
 struct Column<'a> {
     rows: Vec<(i32, Row<'a>)>,
@@ -155,10 +157,10 @@ struct Column<'a> {
 /// The part of a network's vertical line (its wire) that lies within one column of the diagram.
 #[derive(Debug)]
 struct Strand {
-    /// The top of the segment, or `None` if the wire comes from above the column.
+    /// The y position of the top of this line segment, or `None` if the line enters the column from above.
     top: Option<i32>,
     bottom: i32,
-    /// The segment's lane. Lane 0 is closest to the nodes.
+    /// Horizontal position of this line segment among the column's parallel vertical lines. Lane 0 is closest to the nodes.
     lane: i32,
 }
 

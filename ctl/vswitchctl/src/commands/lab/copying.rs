@@ -23,7 +23,7 @@ use vswitch_proto::text::{from_bytes, to_bytes};
 use crate::failure::{FAILED, Failure, warn};
 use crate::private_file;
 
-/// A file to copy, identified by its path on the first host.
+/// A file to copy to another host of a lab, identified by its path on the host where `lab up` runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     path: String,

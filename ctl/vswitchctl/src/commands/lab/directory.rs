@@ -55,7 +55,7 @@ pub fn labs(info: &Info) -> Result<PathBuf, Failure> {
     Ok(own.join("vswitch-labs"))
 }
 
-/// Returns each multi-host lab with its other hosts.
+/// Returns the name of each multi-host lab, together with the remote hosts that are recorded for that lab.
 pub fn hosts_of_all(labs: &Path) -> Vec<(Name, BTreeSet<HostName>)> {
     let entries = fs::read_dir(labs).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<Name>().ok());

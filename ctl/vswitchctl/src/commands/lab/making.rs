@@ -37,7 +37,7 @@ pub struct Making {
     file: String,
     /// Value of the `lab.file` label on networks that span hosts.
     shared_file: String,
-    /// The lab's lock, which engine commands inherit.
+    /// The lock that prevents concurrent changes to the lab. `docker` and `podman` child processes inherit it.
     lock: File,
     /// The container engine for nodes that do not specify one.
     pub runtime: Runtime,

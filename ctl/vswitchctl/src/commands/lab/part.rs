@@ -281,7 +281,8 @@ fn listen(mut input: File, silence_max: Duration) -> DuplexStream {
     reader
 }
 
-/// Serves the first host's requests from standard input. Stops working when standard input is closed.
+/// Runs on a remote host of a lab, and serves the requests that the coordinating host sends to standard input. Any work in
+/// progress is aborted when standard input is closed.
 pub async fn serve(client: Client) -> Result<u8, Failure> {
     let info: Info = client.fetch(Call::get(&["info"])).await?;
     print(line(&Answer::Hello(Hello::of(&info))))?;

@@ -33,12 +33,14 @@ impl Here {
         Ok(Here { hello: Hello::of(&info), labs: labs(&info)?, info })
     }
 
-    /// Returns the value of the topology file label for nodes on `host`.
+    /// Returns the value of the `lab.file` label for lab nodes on `host`: the topology file's path, prefixed with the local
+    /// host's name if `host` is remote.
     pub fn label(&self, host: Option<&HostName>, file: &str) -> String {
         if host.is_some() { self.shared_label(file) } else { file.into() }
     }
 
-    /// Returns the value of the topology file label for objects that other hosts see: `HOST:PATH`.
+    /// Returns the value of the `lab.file` label for nodes and networks that other hosts can see. It has the form `HOST:PATH`,
+    /// with the local host's name and the topology file's path.
     pub fn shared_label(&self, file: &str) -> String {
         format!("{}:{file}", self.hello.name)
     }
@@ -57,7 +59,8 @@ pub struct Sites {
     named: BTreeSet<HostName>,
     /// Hosts that are unreachable or have failed, with the error for each.
     pub silent: BTreeMap<HostName, Failure>,
-    /// Maps each alias of a host to the host's preferred name. `None` is the local host.
+    /// Host names that turned out to reach an already connected host, each mapped to the name in use for that host. The value
+    /// `None` means the local host.
     doubles: BTreeMap<HostName, Option<HostName>>,
 }
 

@@ -8,10 +8,10 @@ use vswitch_lab::plan::Step;
 use crate::failure::{FAILED, Failure};
 use crate::interrupt::{Stop, interrupted};
 
-/// Maximum number of concurrent steps. Additional steps would only wait for each other.
+/// Maximum number of steps of a lab's plan that run concurrently. A higher limit would not be faster.
 const AT_ONCE: usize = 8;
 
-/// Runs the steps of one stage.
+/// Runs the steps in one stage of a lab's plan concurrently.
 pub async fn carry_out<F>(stage: Vec<Step>, stop: &Stop, step: impl Fn(Step) -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<(), Failure>> + Send + 'static,

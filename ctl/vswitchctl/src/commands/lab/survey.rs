@@ -52,7 +52,7 @@ pub struct Member {
     /// ID of the container whose network namespace this node shares, if any.
     #[serde(skip)]
     pub owner_of_network: Option<String>,
-    /// Whether the container belongs to the lab. If not, only its links do.
+    /// Whether the container belongs to the lab. False for an external container that is only connected to the lab's links.
     #[serde(skip)]
     pub is_own: bool,
 }
@@ -195,8 +195,8 @@ impl Member {
         }
     }
 
-    /// Builds a lab member from a `vswitchd` container. For a Docker or Podman node, that container is the adopted network
-    /// namespace.
+    /// Builds the description of a lab node from its container in `vswitchd`. For a Docker or Podman node, that container
+    /// represents the network namespace that `vswitchd` adopted.
     fn here(container: ContainerSummary, ports: &[&Port], networks: &BTreeMap<Name, String>) -> Member {
         let own = || ports.iter().copied();
         let link = |port: &Port| Some((port.network.clone(), port.interface.parse().ok()?));
