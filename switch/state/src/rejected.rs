@@ -41,7 +41,7 @@ pub enum Rejected {
     #[error("the id {0} already exists: use a different id")]
     IdTaken(String),
     #[error(
-        "{given} endpoint ids for {needed} attachments of container {container}: give one id per attachment"
+        "{given} endpoint ids for {needed} attachments were given, but container {container} needs one id per attachment"
     )]
     EndpointIds { container: Name, needed: usize, given: usize },
 
@@ -233,11 +233,11 @@ pub enum Rejected {
     TooLate,
 
     #[error(
-        "network {0} belongs to Docker: use docker network rm, or rm -f if the Docker Engine that created it no longer exists"
+        "network {0} belongs to Docker: use docker network rm, or vswitchctl network rm -f if the Docker Engine that created it no longer exists"
     )]
     NetworkOfDocker(Name),
     #[error(
-        "container {container} belongs to {by}: use {} to manage it, or rm -f if the engine that created it no \
+        "container {container} belongs to {by}: use {} to manage it, or vswitchctl rm -f if the engine that created it no \
          longer exists", .by.command()
     )]
     Owned { container: Name, by: Orchestrator },
