@@ -161,7 +161,7 @@ pub async fn warn_if_stale(client: &Client) -> Result<(), Failure> {
     if let Some(reason) = status.reason {
         let prefix = match status.membership {
             Membership::Fenced => {
-                "this node is excluded from the cluster, so its information may be outdated: "
+                "this node is fenced (excluded from the cluster), so its information may be outdated: "
             }
             Membership::Member | Membership::Alone => "",
         };
