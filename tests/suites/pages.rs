@@ -1,5 +1,6 @@
 //! Tests the documentation. Runs the commands on each page and compares their output with the output that the page shows.
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -116,14 +117,17 @@ fn every_command_is_run() {
 
 #[test]
 fn links_lead_somewhere() {
-    let mut wrong = Vec::new();
+    let (mut wrong, mut anchors) = (Vec::new(), HashMap::new());
     for path in paths() {
         let directory = Path::new(&path).parent().expect("a file has a directory");
         for link in read(&path).links.iter().filter(|link| !link.text.contains("://")) {
             let (file, anchor) = link.text.split_once('#').unwrap_or((&link.text, ""));
             let file = if file.is_empty() { PathBuf::from(&path) } else { directory.join(file) };
-            let has_anchor =
-                || read(file.to_str().expect("it was text")).anchors.iter().any(|other| other == anchor);
+            let mut has_anchor = || {
+                let of_file = anchors.entry(file.clone());
+                let of_file = of_file.or_insert_with(|| read(file.to_str().expect("it was text")).anchors);
+                of_file.iter().any(|other| other == anchor)
+            };
             if !root().join(&file).exists() || !(anchor.is_empty() || has_anchor()) {
                 wrong.push(format!("{path}:{}: {}", link.line, link.text));
             }
