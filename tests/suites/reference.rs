@@ -10,6 +10,7 @@ use vswitch_datapath::forward::DropReason;
 use vswitch_proto::api::{Counter, GatewayStats, ImpairmentStats, PortCounters, TrafficStats, TunnelStats};
 use vswitch_proto::command::{Driver, NetworkKind};
 use vswitch_state::options::{NetworkOption, OPTIONS};
+use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab, binary};
 
 use crate::pages::root;
@@ -99,7 +100,16 @@ fn drop_reasons_and_counters_are_those_of_the_code() {
 
 #[test]
 fn metrics_are_those_of_a_running_daemon() {
-    let exposition = lab_with_cluster().http("GET", "/metrics", "").body;
+    let lab = lab_with_cluster();
+    // The Raft timings are exported only once there are enough samples.
+    let after_changes = || {
+        lab.ok(&["network", "create", "-d", "overlay", "sample"]);
+        lab.ok(&["network", "rm", "sample"]);
+        lab.http("GET", "/metrics", "").body
+    };
+    let timings = ["vswitch_raft_sync_seconds", "vswitch_raft_commit_seconds"];
+    let has_timings = |text: &String| timings.iter().all(|name| text.contains(name));
+    let exposition = wait_until("the Raft timings are exported", after_changes, has_timings);
     let row = |family: &str| {
         let mut lines = family.lines();
         let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("a family has help");
