@@ -16,6 +16,8 @@ use crate::control::CHANGES_OF_CLIENT_MAX;
 use vswitch_sys::lock;
 use vswitch_sys::process;
 
+pub mod containers;
+
 /// Size in bytes above which a request body counts as large.
 pub const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
 

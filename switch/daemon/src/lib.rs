@@ -8,12 +8,15 @@
 //! | [`program`] | parses the arguments and selects what to run |
 //! | [`serve`], `events`, `recover`, `journal` | startup, shutdown, logging and the control loop |
 //! | `http`, [`orchestrators`] | external requests, each mapped to a call into the layers below |
-//! | `read` | read-only API queries |
+//! | `admission` | which clients may connect, and how many |
+//! | `diagnostics` | `doctor`, `verify`, `trace`, `capture` and the topology, which send probes or ask other nodes |
+//! | `read` | read-only API queries, answered from this node's state and counters |
 //! | `containers`, `endpoints`, `networks`, [`cluster`] | the use cases, one per file |
 //! | `control` | the pipeline of every change: request, ordering, commit, and application to the host |
-//! | `host` | interfaces, routes, hosts files and tunnels on this host |
+//! | `host` | namespaces, interfaces, published ports, third-party drivers and tunnels on this host |
 //! | `shared` | the daemon's shared in-memory data |
-//! | [`config`], [`rootless`] | settings, and startup as an unprivileged user |
+//! | `fabric` | the fast path's network namespace: veth pairs, the VXLAN device and kernel NAT |
+//! | [`config`], `socket`, [`rootless`] | settings, Unix sockets, and startup as an unprivileged user |
 //!
 //! `docs/architecture.md` describes where each feature is implemented.
 #![forbid(unsafe_code)]
@@ -23,8 +26,10 @@ pub mod cluster;
 pub mod config;
 mod containers;
 mod control;
+mod diagnostics;
 mod endpoints;
 mod events;
+mod fabric;
 mod host;
 mod http;
 mod journal;

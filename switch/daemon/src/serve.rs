@@ -18,15 +18,14 @@ use tracing_subscriber::prelude::*;
 use crate::config::{Config, Engine, Gateway, LogFormat, LogLevel, NO_OFFLOADS, Ports};
 use crate::containers::restart::restart_all;
 use crate::containers::stop::stop_containers_without_scope;
-use crate::control::{Control, ControlEvent, leases, surroundings};
-use crate::host::{name_servers, paths};
+use crate::control::{Control, ControlEvent, host_addresses, leases};
+use crate::diagnostics::query;
+use crate::fabric::{self, Fabric};
+use crate::host::{name_servers, nat_policy};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
-use crate::read::observe;
 use crate::recover::{open_namespaces, recover};
-use crate::shared::Daemon;
-use crate::shared::fabric::{self, Fabric};
-use crate::shared::waits;
+use crate::shared::{Daemon, waits};
 use crate::socket::{self, remove_socket};
 use crate::{cluster, events, http, journal};
 use vswitch_consensus::Replica;
@@ -139,8 +138,8 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let listener = socket::listen(&config.socket, group).await?;
 
     let metrics = http::metrics::listen(&daemon).await?;
-    surroundings::look(&daemon).await;
-    surroundings::await_address(&daemon);
+    host_addresses::look(&daemon).await;
+    host_addresses::await_address(&daemon);
     let mut keepers = start_early_keepers(&daemon, &vitals);
     let control = Control::new(replica, Arc::clone(&daemon), events);
     tokio::select! {
@@ -152,7 +151,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     }
     control.open();
     // Start answering other nodes' queries only after recovery, because all ports are down until then.
-    observe::answer_nodes(&control);
+    query::answer_nodes(&control);
     restart_all(&control);
     let serving = http::serve(listener, control.clone());
     let server = tokio::spawn(vitals.clone().watch("the API server", serving));
@@ -210,7 +209,7 @@ fn start_early_keepers(daemon: &Arc<Daemon>, vitals: &Vitals) -> JoinSet<()> {
     let name_servers = name_servers::follow(Arc::clone(daemon));
     keepers.spawn(vitals.clone().watch("the task that tracks the host's DNS servers", name_servers));
     if let Ok(fabric) = &daemon.fabric {
-        let paths = paths::follow(Arc::clone(daemon), fabric.nat());
+        let paths = nat_policy::follow(Arc::clone(daemon), fabric.nat());
         keepers.spawn(vitals.clone().watch("the task that tracks this host's egress paths", paths));
     }
     let waits = waits::keep(Arc::clone(daemon));
@@ -229,9 +228,9 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
     }
     let leases = leases::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that maintains address leases", leases));
-    let surroundings = surroundings::keep(control.clone());
+    let surroundings = host_addresses::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that tracks this host's addresses", surroundings));
-    let nat = crate::read::doctor::nat::keep(control.clone());
+    let nat = crate::diagnostics::doctor::nat::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that checks tunnels behind a NAT", nat));
     let overlaps = overlaps::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that tracks this host's routes", overlaps));

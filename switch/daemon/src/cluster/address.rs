@@ -12,7 +12,7 @@ use vswitch_proto::address::{HostPort, NODE_PORT};
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_sys::netns::NetNs;
 
-use crate::control::surroundings::{self, require_address};
+use crate::control::host_addresses::{self, require_address};
 use crate::host::blocking;
 use crate::shared::{Daemon, error};
 
@@ -50,7 +50,7 @@ pub async fn specified(daemon: &Arc<Daemon>, requested: Option<&str>) -> Result<
         }
         return require_address(daemon).await.map(|()| None);
     }
-    surroundings::look(daemon).await;
+    host_addresses::look(daemon).await;
     if daemon.surroundings().host.iter().any(|prefix| prefix.contains(&address.ip())) {
         return Ok(Some(local(address)));
     }

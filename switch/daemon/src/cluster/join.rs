@@ -16,7 +16,7 @@ use vswitch_proto::api::{ClusterJoin, JoinToken};
 use vswitch_proto::text::decode;
 
 use crate::config::ClusterStore;
-use crate::control::surroundings::missing_address;
+use crate::control::host_addresses::missing_address;
 use crate::shared::Daemon;
 use crate::shared::waits::{Pauses, Wanted};
 use vswitch_consensus::LinkError;

@@ -9,9 +9,9 @@ use vswitch_proto::command::{
 use vswitch_proto::id::{ContainerId, Name};
 
 use super::exit::GONE;
-use super::host_port;
+use super::host_endpoint;
+use super::lifecycle::started_in;
 use super::remove::remove_files;
-use super::start::started_in;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, propose, record};
 use crate::control::order::Subject;
@@ -110,7 +110,7 @@ pub async fn adopt_again(turn: &Turn, container: &Container) -> Result<(), Error
     let control = &turn.control;
     let id = container.id;
     if container.kind.is_host() {
-        host_port::check_again(control, container).await?;
+        host_endpoint::check_again(control, container).await?;
     }
     let reopened = control.host.reopen(container).await;
     let (namespace, identity) = reopened.map_err(|e| error(ErrorKind::Conflict, e.to_string()))?;

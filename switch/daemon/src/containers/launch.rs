@@ -13,7 +13,7 @@ use vswitch_proto::command::ContainerKind;
 use vswitch_proto::id::ContainerId;
 
 use super::exit::exited;
-use super::needs::network_owner;
+use super::prerequisites::network_owner;
 use crate::control::Control;
 use crate::host::blocking;
 use crate::host::name_servers::{read_hosts, read_resolv_conf, read_resolv_conf_for_namespace};

@@ -5,24 +5,23 @@
 
 mod adopt;
 pub mod exit;
-mod host_port;
-pub mod inside;
+mod host_endpoint;
 pub mod launch;
+pub mod lifecycle;
 mod names;
-mod needs;
+mod prerequisites;
 pub mod remove;
 pub mod restart;
 mod run;
 mod settings;
 pub mod shims;
-pub mod start;
 pub mod stop;
 mod update;
 
 pub use adopt::adopt;
-pub use host_port::connect_host;
+pub use host_endpoint::connect_host;
+pub use lifecycle::{Reason, start};
 pub use remove::remove;
 pub use restart::restart;
 pub use run::run;
-pub use start::{Reason, start};
 pub use update::{rename, update};

@@ -9,8 +9,8 @@ use std::time::Duration;
 use vswitch_proto::api::{Error, Warned};
 use vswitch_proto::id::ContainerId;
 
+use super::lifecycle::{Reason, start};
 use super::remove::remove;
-use super::start::{Reason, start};
 use super::stop::stop;
 use crate::control::Control;
 use crate::control::change::Change;

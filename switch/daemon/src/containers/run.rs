@@ -7,10 +7,10 @@ use vswitch_proto::command::{Attachment, Command, ContainerKind, CreateContainer
 use vswitch_proto::id::{ContainerId, Name};
 
 use super::launch::{forget_shim, launch};
+use super::lifecycle::begin;
 use super::names::random_name;
 use super::remove::remove_files;
 use super::settings;
-use super::start::begin;
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{propose, record};

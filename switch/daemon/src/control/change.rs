@@ -22,8 +22,8 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId, Reque
 use super::Control;
 use super::leases::{self, Held, settle_soon};
 use super::order::{Ordered, Subject};
-use crate::host::allocator::Allocator;
 use crate::host::drivers::DriverError;
+use crate::host::drivers::ipam::Allocator;
 use crate::shared::{cluster_failed, error, find_network, random_bytes, random_request_id, rejected};
 use vswitch_state::{Applied, LookupError};
 

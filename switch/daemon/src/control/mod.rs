@@ -25,12 +25,12 @@ use vswitch_state::{Phase, Snapshot, State};
 
 pub mod change;
 pub mod commit;
+pub mod host_addresses;
 pub mod host_jobs;
 pub mod jobs;
 pub mod leases;
 pub mod order;
 pub mod reconcile;
-pub mod surroundings;
 
 use host_jobs::{HostJob, HostWorker};
 use jobs::Jobs;

@@ -8,9 +8,9 @@ use vswitch_proto::id::ContainerId;
 
 use super::Control;
 use super::host_jobs::{Begun, container_of, wanted};
+use crate::fabric::Fabric;
 use crate::host::health::HostHealth;
 use crate::host::tunnels::Tunnels;
-use crate::shared::fabric::Fabric;
 use crate::shared::{feed, now_ms};
 use vswitch_datapath::forward::stale::Stale;
 use vswitch_datapath::forward::tables::Tables;

@@ -12,16 +12,17 @@ use vswitch_proto::api::{self, EndpointConfig, Error, ErrorKind, Route, RunNetwo
 use vswitch_proto::command::{Attachment, Command, Scope};
 use vswitch_proto::id::{ContainerId, InterfaceName, MacAddr, Name, NetworkId};
 
+use super::claims::check_disconnection;
+use super::ports::follow_networks;
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::commit;
 use crate::control::leases::settle_soon;
 use crate::control::order::Subject;
-use crate::endpoints::claims::check_disconnection;
-use crate::endpoints::ports::follow_networks;
-use crate::host::allocator::Allocator;
+use crate::host::blocking;
 use crate::host::drivers::DriverError;
-use crate::host::{blocking, routes};
+use crate::host::drivers::ipam::Allocator;
+use crate::host::interface::routes;
 use crate::shared::{error, find_container, lookup_failed, random_bytes, random_request_id, rejected};
 use vswitch_runtime::files;
 use vswitch_state::default_pools::overlapping;

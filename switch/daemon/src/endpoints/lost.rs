@@ -20,7 +20,7 @@ use vswitch_proto::id::{ContainerId, PortId};
 use crate::control::Control;
 use crate::control::host_jobs::HostJob;
 use crate::control::jobs::Part;
-use crate::shared::fabric::Fabric;
+use crate::fabric::Fabric;
 use crate::shared::port_problems::{self, Problem};
 use vswitch_state::plan;
 use vswitch_state::{Container, Phase};

@@ -21,6 +21,10 @@ use tokio::net::UnixStream;
 use vswitch_state::{Network, Pool};
 use vswitch_sys::text;
 
+pub mod endpoint;
+pub mod ipam;
+pub mod passthrough;
+
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 const ANSWER_BYTES_MAX: usize = 1 << 20;

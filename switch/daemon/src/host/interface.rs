@@ -1,12 +1,11 @@
 //! The single code path that creates interfaces. It serves containers that vswitchd runs, adopted namespaces (including the host
-//! itself, Podman and CNI), and [Docker's containers](super::orchestrator_interface).
+//! itself, Podman and CNI), and [Docker's containers](docker).
 
 use std::io;
 use std::time::Duration;
 
-use super::{own, routes};
+use crate::fabric::{Fabric, FabricError, NewInterface};
 use crate::shared::Daemon;
-use crate::shared::fabric::{Fabric, FabricError, NewInterface};
 use vswitch_datapath::forward::gso;
 use vswitch_datapath::link::LinkSettings;
 use vswitch_dataplane::netlink::{self, Link, LinkConfig, NetlinkError};
@@ -15,6 +14,13 @@ use vswitch_dataplane::worker::{AttachError, DetachError, SetLinkError};
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_state::plan::Attach;
 use vswitch_sys::netns::{NetNs, NetNsError};
+
+pub mod docker;
+pub mod host_endpoint;
+pub mod inspect;
+pub mod orphans;
+pub mod routes;
+pub mod wire_ends;
 
 /// An error in creating or removing an interface.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +52,7 @@ pub enum InterfaceError {
 
 /// Creates an interface, or takes over the existing one, and configures it with `set_up`. If that fails, the interface is
 /// removed.
-pub(super) fn create(
+pub fn create(
     daemon: &Daemon,
     new: &NewInterface<'_>,
     set_up: impl FnOnce() -> Result<(), NetlinkError>,
@@ -78,7 +84,7 @@ pub(super) fn create(
 }
 
 /// Creates a container's interface in its network namespace, or takes over the existing one.
-pub(super) fn create_inside(
+pub fn create_inside(
     daemon: &Daemon,
     namespace: &NetNs,
     attach: &Attach,
@@ -115,7 +121,7 @@ fn is_of_host(daemon: &Daemon, attach: &Attach) -> bool {
 
 /// Returns whether this vswitchd created an interface, as opposed to another vswitchd on the same host.
 fn is_from_here(daemon: &Daemon, link: &Link) -> bool {
-    link.is_ours && (link.owner.is_empty() || link.owner == own::signature(&daemon.config))
+    link.is_ours && (link.owner.is_empty() || link.owner == host_endpoint::signature(&daemon.config))
 }
 
 /// Returns whether an existing TAP on the host belongs to another program, although it has the name that vswitchd needs. A TAP
@@ -135,7 +141,7 @@ fn has_own_settings(daemon: &Daemon, attach: &Attach, present: &Link) -> bool {
 
 /// Applies new link settings, such as an impairment, to an attached switch port. The interface's carrier is turned on or off
 /// last, once the other settings are in effect.
-pub(super) fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -> Result<(), InterfaceError> {
+pub fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -> Result<(), InterfaceError> {
     daemon.dataplane.set_link(port, settings)?;
     match daemon.fabric_of(port) {
         Some(fabric) => {
@@ -157,9 +163,9 @@ fn fabric_for<'a>(daemon: &'a Daemon, present: Option<&Link>) -> Option<&'a Fabr
 }
 
 /// Configures an interface, including its network's routes and the routes that a container runtime requested.
-pub(super) fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Result<(), NetlinkError> {
+pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Result<(), NetlinkError> {
     if is_of_host(daemon, attach) {
-        netlink::sign(ns, name, &own::signature(&daemon.config))?;
+        netlink::sign(ns, name, &host_endpoint::signature(&daemon.config))?;
         netlink::ignore_routers(ns, name)?;
     }
     // Workers fill in the checksums of the frames that they forward. On the fast path, the sender must do so.
@@ -171,7 +177,7 @@ pub(super) fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -
     netlink::add_routes(ns, name, &[routes::of_network(attach), kept].concat())
 }
 
-pub(super) fn link_config(daemon: &Daemon, attach: &Attach) -> LinkConfig {
+pub fn link_config(daemon: &Daemon, attach: &Attach) -> LinkConfig {
     LinkConfig {
         mac: attach.mac,
         mtu: attach.mtu,
@@ -194,7 +200,7 @@ fn gso_bytes(daemon: &Daemon, attach: &Attach) -> u32 {
 }
 
 /// Returns the current name of an interface, which may have been renamed inside its namespace.
-pub(super) fn present_name(links: &[Link], name: &str, mac: MacAddr) -> String {
+pub fn present_name(links: &[Link], name: &str, mac: MacAddr) -> String {
     let is_there = links.iter().any(|link| link.name == name);
     let renamed = links.iter().find(|link| link.is_port() && link.mac == Some(mac) && !is_there);
     renamed.map_or(name, |link| &link.name).to_owned()
@@ -202,7 +208,7 @@ pub(super) fn present_name(links: &[Link], name: &str, mac: MacAddr) -> String {
 
 /// Removes an interface if a crash has orphaned it. Returns `false` if the interface is not orphaned, or if a process is still
 /// attached to it.
-pub(super) fn remove_left(daemon: &Daemon, ns: &NetNs, link: &Link) -> bool {
+pub fn remove_left(daemon: &Daemon, ns: &NetNs, link: &Link) -> bool {
     if link.is_tap {
         return remove_tap(ns, &link.name, TapConfig::TIMEOUT);
     }

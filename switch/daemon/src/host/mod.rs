@@ -12,6 +12,12 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, PortId};
 
 use crate::config::Config;
 use crate::shared::Daemon;
+use drivers::ipam::Allocator;
+use interface::docker::OwnedInterface;
+use interface::wire_ends::WireEnds;
+use interface::{InterfaceError, create_inside, present_name, set_up};
+use namespaces::sandbox::{FirstProcesses, Sandbox};
+use underlay_probe::Trials;
 use vswitch_dataplane::netlink;
 use vswitch_dataplane::tap::{Offloads, Tap, TapConfig};
 use vswitch_dataplane::worker::{DetachError, PortConfig};
@@ -22,39 +28,19 @@ use vswitch_state::{Container, State};
 use vswitch_sys::lock;
 use vswitch_sys::netns::{self, Identity, NetNs, NetNsError};
 
-mod adoptable;
-pub mod allocator;
-mod capture;
 pub mod drivers;
-pub mod examine;
-mod external;
 pub mod health;
-mod holder;
-mod interface;
-mod leftovers;
-mod lent;
+pub mod interface;
 pub mod name_servers;
-mod occupants;
-pub mod orchestrator_interface;
-pub mod own;
-pub mod paths;
-pub mod podman;
+pub mod namespaces;
+pub mod nat_policy;
 pub mod ports;
-pub mod routes;
-pub mod sandbox;
+pub mod sockets;
 pub mod systemd;
 pub mod tunnels;
-pub mod underlay_trial;
-mod underlay_watch;
-mod wire_ends;
+pub mod underlay_probe;
 
-pub use adoptable::Adoptable;
-use allocator::Allocator;
-use interface::{InterfaceError, create_inside, present_name, set_up};
-use orchestrator_interface::OwnedInterface;
-use sandbox::{FirstProcesses, Sandbox};
-use underlay_trial::Trials;
-use wire_ends::WireEnds;
+pub use namespaces::adoption::Adoptable;
 
 /// Timeout for opening a namespace, whose path may be on an unresponsive file system.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -397,7 +383,7 @@ impl Host {
         let source = self.namespace_of(container);
         let daemon = Arc::clone(&self.daemon);
         blocking(move || {
-            let outside = is_owned.then(|| orchestrator_interface::namespace(&daemon.config).ok()).flatten();
+            let outside = is_owned.then(|| interface::docker::namespace(&daemon.config).ok()).flatten();
             // Without the container's namespace, there is nothing to compare with.
             let Ok(inside) = source.open() else { return Vec::new() };
             let places: Vec<&NetNs> = outside.as_deref().into_iter().chain([&inside]).collect();
@@ -414,7 +400,7 @@ impl Host {
             // A veth interface has no qdisc.
             return;
         }
-        let Ok(outside) = orchestrator_interface::namespace(&self.daemon.config) else { return };
+        let Ok(outside) = interface::docker::namespace(&self.daemon.config) else { return };
         let begun = Instant::now();
         while begun.elapsed() < MOVE_TIMEOUT {
             let daemon = Arc::clone(&self.daemon);
@@ -424,7 +410,7 @@ impl Host {
                 }
                 Some(container) => {
                     if let Err(error) =
-                        blocking(move || orchestrator_interface::take_queue(&container, mac)).await
+                        blocking(move || interface::docker::take_queue(&container, mac)).await
                     {
                         tracing::debug!(%port, %error, "cannot remove the qdisc of an interface");
                     }

@@ -5,7 +5,7 @@
 //! binds them again after the daemon restarts. If another program has taken a port in the meantime, the container keeps running
 //! without it, the problem is reported, and the job is retried until the port is free.
 //!
-//! For Podman containers, Podman binds the ports and the daemon [takes them over](super::podman).
+//! For Podman containers, Podman binds the ports and the daemon [takes them over](podman).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,12 +21,15 @@ use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, PublishMode, PublishedPort, Runtime};
 use vswitch_proto::id::{ContainerId, Name, PortId};
 
-use super::holder::holder;
-use super::podman::PodmanSockets;
 use super::{Host, HostError, blocking};
 use crate::shared::published::{BoundPort, Open, Reserved};
 use crate::shared::{Daemon, error};
+use podman::PodmanSockets;
+use process::holder;
 use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State};
+
+pub mod podman;
+pub mod process;
 
 /// Maximum number of attempts to find a port that is free for both IPv4 and IPv6.
 const ATTEMPTS: usize = 64;
@@ -285,7 +288,7 @@ fn address_of(socket: &Listener) -> io::Result<SocketAddr> {
     }
 }
 
-pub(super) fn duplicate(socket: &Listener) -> io::Result<Listener> {
+pub fn duplicate(socket: &Listener) -> io::Result<Listener> {
     Ok(match socket {
         Listener::Tcp(listener) => Listener::Tcp(listener.try_clone()?),
         Listener::Udp(socket) => Listener::Udp(socket.try_clone()?),
@@ -313,7 +316,7 @@ impl Host {
     ///
     /// # Errors
     /// Fails if a port cannot be opened. The other ports are still opened.
-    pub(super) async fn publish(
+    pub async fn publish(
         &self,
         container: ContainerId,
         to: PortId,
@@ -333,7 +336,7 @@ impl Host {
         }
     }
 
-    pub(super) async fn unpublish(&self, container: ContainerId) {
+    pub async fn unpublish(&self, container: ContainerId) {
         let daemon = Arc::clone(&self.daemon);
         blocking(move || {
             if let Some(Open { to, .. }) = daemon.published.open(&container) {
@@ -412,7 +415,7 @@ fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&s
 
 /// Restores the published TCP and UDP ports that forward to the switch port `to`. This is needed because the data plane discards
 /// their sockets when the switch port's interface is detached.
-pub(super) fn publish_again(daemon: &Daemon, to: PortId) {
+pub fn publish_again(daemon: &Daemon, to: PortId) {
     let Some(open) = daemon.published.leading_to(to) else { return };
     if let Err(error) = hand_over(&daemon.dataplane, to, &open.sockets) {
         tracing::warn!(error, port = %to, "cannot restore published ports; restart the container that publishes them");

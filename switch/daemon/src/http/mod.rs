@@ -24,8 +24,8 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{UnixListener, UnixStream};
 use vswitch_proto::api::BODY_BYTES_MAX;
 
+use crate::admission::containers::refuse_inside;
 use crate::admission::{Bounds, Class, Connection, Gate, SMALL_BODY_BYTES_MAX};
-use crate::containers::inside::refuse_inside;
 use crate::control::Control;
 use failure::Failure;
 use vswitch_sys::process;

@@ -21,10 +21,12 @@ use vswitch_proto::api::{
 use super::failure::{Done, Failure, Json, Told, invalid, query};
 use crate::admission::Connection;
 use crate::control::Control;
+use crate::diagnostics::trace::{self, Question};
+use crate::diagnostics::{capture, doctor, topology, verify};
 use crate::endpoints::migrate;
 use crate::host::blocking;
-use crate::read::trace::{self, Question};
-use crate::read::{self, capture, doctor, drops, flows, info, switch, topology, verify};
+use crate::read;
+use crate::read::{drops, flows, info, switch};
 use vswitch_datapath::gateway::egress::Service;
 
 pub async fn version(State(control): State<Control>) -> Answer<Version> {

@@ -8,7 +8,8 @@ use vswitch_proto::command::{CreateNetwork, Driver, OVERLAY_PREFIX_LEN, PoolRequ
 use vswitch_proto::id::Name;
 
 use crate::config::Config;
-use crate::host::{blocking, own};
+use crate::host::blocking;
+use crate::host::interface::host_endpoint;
 use crate::shared::{error, rejected};
 use vswitch_dataplane::netlink;
 use vswitch_state::default_pools::{self, Choice, DefaultPool};
@@ -29,7 +30,7 @@ pub async fn routes() -> Vec<IpNet> {
 pub async fn read_routes() -> Result<Vec<IpNet>, String> {
     blocking(|| {
         let here = NetNs::current().map_err(|e| e.to_string())?;
-        netlink::routes_beside(&here, own::is_own).map_err(|e| e.to_string())
+        netlink::routes_beside(&here, host_endpoint::is_own).map_err(|e| e.to_string())
     })
     .await
 }

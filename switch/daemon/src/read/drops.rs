@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use vswitch_proto::api::{DropList, DropTotal, DroppedFrame};
 
-use super::places::Places;
+use super::locations::Places;
 use super::switch::read_interfaces;
 use crate::shared::Daemon;
 use vswitch_datapath::forward::DropReason;

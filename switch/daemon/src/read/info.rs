@@ -10,9 +10,8 @@ use vswitch_proto::api::{
 };
 use vswitch_proto::command::{Driver, Role};
 
-use super::rights;
 use super::switch::{ports, stats};
-use super::{socket_reasons, version, waits};
+use super::{privileges, socket_reasons, version, waits};
 use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
 use crate::host::blocking;
@@ -165,7 +164,7 @@ fn kernel_features(daemon: &Daemon) -> BTreeMap<String, bool> {
 fn warnings(daemon: &Daemon, info: &Info, ports: &[Port]) -> Vec<String> {
     let mut warnings: Vec<String> = faults(daemon, ports).into_iter().map(|(_, message)| message).collect();
     if daemon.config.is_of_user {
-        warnings.extend(rights::reserved_ports().map(String::from));
+        warnings.extend(privileges::reserved_ports().map(String::from));
     }
     if info.cluster.state == "fenced" || (info.cluster.state == "member" && !info.cluster.has_quorum) {
         warnings.push(info.cluster.reason.clone());
@@ -180,7 +179,7 @@ pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
     let mut warn = |message| faults.push((Severity::Warning, message));
     subnets::unmet_bip(&daemon.config, &daemon.snapshot()).into_iter().for_each(&mut warn);
     if daemon.config.is_of_user {
-        rights::missing().into_iter().for_each(&mut warn);
+        privileges::missing().into_iter().for_each(&mut warn);
     }
     let descriptors = process::descriptors();
     let descriptors_max = process::descriptors_max();

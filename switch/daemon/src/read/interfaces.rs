@@ -9,7 +9,7 @@ use vswitch_proto::api::{Interface, InterfaceAddress, Interfaces};
 use vswitch_proto::command::ContainerKind;
 
 use super::view::{netns_path, sandbox};
-use crate::host::orchestrator_interface::has_default_route;
+use crate::host::interface::docker::has_default_route;
 use vswitch_state::names::{name_server, name_server_of};
 use vswitch_state::plan::{self, Settings};
 use vswitch_state::{Container, Endpoint, Network, Phase, View};

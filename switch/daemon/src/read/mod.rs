@@ -5,25 +5,18 @@ use vswitch_proto::stored::Levels;
 
 use crate::shared::Daemon;
 
-pub mod capture;
-pub mod doctor;
 pub mod drops;
 pub mod flows;
 pub mod impairments;
 pub mod info;
 pub mod interfaces;
+pub mod locations;
 pub mod metrics;
-mod name_servers;
-pub mod observe;
-mod places;
 pub mod ports;
-pub mod rights;
+pub mod privileges;
 pub mod settings;
 mod socket_reasons;
 pub mod switch;
-pub mod topology;
-pub mod trace;
-pub mod verify;
 pub mod view;
 pub mod waits;
 

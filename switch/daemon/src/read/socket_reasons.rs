@@ -6,8 +6,8 @@ use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::PortId;
 
 use crate::config::Gateway;
+use crate::fabric::PortPath;
 use crate::shared::Daemon;
-use crate::shared::fabric::PortPath;
 use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_state::Network;
 

@@ -8,7 +8,7 @@ use vswitch_proto::id::{Name, PortId, Vni};
 use vswitch_proto::text::natural_key;
 
 use super::{drops, socket_reasons};
-use crate::shared::fabric::Fabric;
+use crate::fabric::Fabric;
 use crate::shared::port_problems::Problem;
 use crate::shared::{Daemon, error, find_container, find_network};
 use vswitch_datapath::forward::fdb::{Location, StaticError};

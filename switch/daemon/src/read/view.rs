@@ -197,7 +197,7 @@ pub fn is_shown(state: &State, container: &Container) -> bool {
 
 /// Returns a container's network attachments, each with the record that holds it. An external runtime's container has one record
 /// per attachment.
-pub(super) fn attachments<'a>(
+pub fn attachments<'a>(
     state: &'a State,
     container: &'a Container,
 ) -> impl Iterator<Item = (&'a Container, &'a Attachment)> {
@@ -362,7 +362,7 @@ fn host_config(view: View<'_>, container: &Container) -> api::HostConfig {
     }
 }
 
-pub(super) fn netns_path(source: &NetnsSource) -> String {
+pub fn netns_path(source: &NetnsSource) -> String {
     match source {
         NetnsSource::Pid { pid, .. } => format!("/proc/{pid}/ns/net"),
         NetnsSource::Path(path) => path.clone(),
@@ -404,7 +404,7 @@ fn network_settings(view: View<'_>, container: &Container, pid: u32) -> api::Net
 }
 
 /// Returns the path of a running container's network namespace, or an empty string.
-pub(super) fn sandbox(container: &Container, pid: u32) -> String {
+pub fn sandbox(container: &Container, pid: u32) -> String {
     match &container.kind {
         _ if container.phase != Phase::Running => String::new(),
         ContainerKind::Lab(_) if pid > 0 => format!("/proc/{pid}/ns/net"),

@@ -12,6 +12,15 @@ use tokio::sync::{Notify, watch};
 use vswitch_proto::id::{ContainerId, EndpointId, PortId};
 
 use crate::config::Config;
+use crate::fabric::Fabric;
+use engine_lists::EngineLists;
+use feed::Feed;
+use launches::Launches;
+use port_problems::PortProblems;
+use port_readings::PortReadings;
+use published::Published;
+use restarts::Restarts;
+use unanswered::Unanswered;
 use vswitch_consensus::problems::Problems;
 use vswitch_consensus::service::ClusterHandle;
 use vswitch_datapath::forward::Fdb;
@@ -22,9 +31,9 @@ use vswitch_state::plan::{Settings, Surroundings};
 use vswitch_state::{Snapshot, State};
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
+use waits::Waits;
 
 pub mod engine_lists;
-pub mod fabric;
 mod failure;
 pub mod feed;
 mod ids;
@@ -36,18 +45,8 @@ pub mod restarts;
 pub mod unanswered;
 pub mod waits;
 
-use engine_lists::EngineLists;
-use fabric::Fabric;
 pub use failure::{cluster_failed, error, find_container, find_network, lookup_failed, rejected};
-use feed::Feed;
 pub use ids::{random_bytes, random_request_id};
-use launches::Launches;
-use port_problems::PortProblems;
-use port_readings::PortReadings;
-use published::Published;
-use restarts::Restarts;
-use unanswered::Unanswered;
-use waits::Waits;
 
 /// Default MTU of the network between hosts, in bytes. It applies until the actual MTU is known.
 pub const UNDERLAY_MTU: u32 = 1500;
@@ -64,7 +63,7 @@ pub struct Daemon {
     pub started_at: Instant,
     pub problems: Arc<Problems>,
     /// The reason why this node's tunnels carry no traffic, if the node is behind a NAT and its probes fail. See
-    /// [`nat`](crate::read::doctor::nat).
+    /// [`nat`](crate::diagnostics::doctor::nat).
     pub nat_problem: Mutex<Option<String>>,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,

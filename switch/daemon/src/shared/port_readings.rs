@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::Daemon;
-use super::fabric::Fabric;
+use crate::fabric::{Fabric, PortReading};
 use vswitch_dataplane::netlink;
 use vswitch_proto::id::{MacAddr, PortId};
 
@@ -15,15 +15,6 @@ const READ_AT_ONCE: usize = 256;
 
 /// How long the counters and link state read from an interface are cached.
 const SHARED: Duration = Duration::from_millis(200);
-
-/// The most recently read state of a port's interface.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PortReading {
-    /// Number of frames that overflowed the queue to the worker since the interface was created.
-    pub lost_frames: u64,
-    /// Whether the interface is down inside the container, in which case it receives no frames.
-    pub is_down: bool,
-}
 
 #[derive(Debug, Default)]
 pub struct PortReadings(Mutex<LastReadings>);

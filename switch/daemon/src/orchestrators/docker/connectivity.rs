@@ -22,7 +22,7 @@ use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::owned::reclaim;
 use crate::host::blocking;
-use crate::host::orchestrator_interface;
+use crate::host::interface;
 use crate::host::ports::{Publisher, has_ipv6, reserve};
 use crate::shared::port_problems::Problem;
 use crate::shared::published::Reserved;
@@ -259,7 +259,7 @@ async fn has_ended(control: &Control, holder: &Container, until: Instant) -> boo
             // If the interface was recreated in Docker's own namespace and never moved from there, its container has exited.
             let daemon = Arc::clone(&control.daemon);
             let is_waiting = move || {
-                let outside = orchestrator_interface::namespace(&daemon.config);
+                let outside = interface::docker::namespace(&daemon.config);
                 outside.is_ok_and(|outside| daemon.is_in(port, &[&outside]).unwrap_or(true))
             };
             return blocking(is_waiting).await;

@@ -33,7 +33,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 
-use crate::host::sandbox::FirstProcess;
+use crate::host::namespaces::sandbox::FirstProcess;
 use vswitch_sys::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(30);

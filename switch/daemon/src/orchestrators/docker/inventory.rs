@@ -11,10 +11,10 @@ use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 use super::Docker;
 use super::aliases::AliasRetries;
 use super::engine::{EngineClient, EngineEndpoint, EngineError, EngineInventory, Signal};
-use super::leftovers::{self, Leftover, Missing};
+use super::orphans::{self, Leftover, Missing};
 use crate::endpoints::owned::report_reclaimed;
 use crate::host::blocking;
-use crate::host::sandbox::Sandbox;
+use crate::host::namespaces::sandbox::Sandbox;
 use crate::networks::reclaim::adjust;
 use crate::shared::engine_lists::Listed;
 use crate::shared::random_request_id;
@@ -118,7 +118,7 @@ async fn take_census_once(docker: &Docker) {
             let mut missing = Missing::default();
             // Treat unlisted objects as missing since daemon startup. Docker needs the plugin to create objects, so none is
             // newer.
-            missing.due(&leftovers::missing(&state, &inventory), Duration::MAX, daemon.started_at);
+            missing.due(&orphans::missing(&state, &inventory), Duration::MAX, daemon.started_at);
             lists.set(missing.unlisted());
         }
         Err(error) => {
@@ -143,7 +143,7 @@ async fn follow(
     // Read the state first, so that a network created in the meantime is not considered missing.
     let state = docker.control.state();
     let inventory = engine.inventory(nameless).await?;
-    let due = known.missing.due(&leftovers::missing(&state, &inventory), grace, Instant::now());
+    let due = known.missing.due(&orphans::missing(&state, &inventory), grace, Instant::now());
     docker.control.daemon.engine_lists.set(known.missing.unlisted());
     for endpoint in known.unanswered.follow(&inventory) {
         tracing::warn!(endpoint = endpoint.short(), "cannot fetch a container's aliases from Docker Engine");

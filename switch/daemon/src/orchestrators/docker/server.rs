@@ -38,8 +38,8 @@ use vswitch_proto::docker::{
 use super::Docker;
 use super::calls::call;
 use super::plugin::wait_for_leader;
+use crate::admission::containers::refuse_inside;
 use crate::admission::{Bounds, Class, Connection, Gate, SMALL_BODY_BYTES_MAX};
-use crate::containers::inside::refuse_inside;
 use vswitch_sys::process;
 
 /// Timeout for receiving a request's body after its headers.

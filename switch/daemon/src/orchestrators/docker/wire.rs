@@ -14,7 +14,7 @@ use vswitch_proto::id::NetworkId;
 
 use super::Docker;
 use super::inventory::{ask_engine, take_away};
-use super::leftovers::Leftover;
+use super::orphans::Leftover;
 use crate::control::Control;
 use crate::host::blocking;
 use crate::shared::engine_lists::Listed;

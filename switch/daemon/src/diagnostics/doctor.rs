@@ -1,0 +1,271 @@
+//! The `doctor` command, which looks for faults that keep containers from reaching each other: on the hosts, in the network
+//! between them, and in the cluster. It changes nothing.
+//!
+//! Each node reports its own known faults, as in `info`, and the results of an [underlay probe](crate::host::underlay_probe)
+//! (`trial` in the code). [`judge`] turns the probe results into findings. The problems that
+//! [`health`](vswitch_consensus::service::ClusterHandle::health) reports about the cluster are added to them.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use vswitch_proto::api::{Diagnosis, Error, ErrorKind, Finding, Severity};
+use vswitch_proto::id::NodeId;
+
+use super::query::{self, Observation};
+use super::verify::{FINDINGS_MAX, add_answer, add_known, finish};
+use crate::config::Ports;
+use crate::control::Control;
+use crate::host::underlay_probe::Underlay;
+use crate::host::{Host, blocking};
+use crate::read::locations::Places;
+use crate::read::{info, switch};
+use crate::shared::{Daemon, error, random_bytes};
+use findings::{Tried, judge};
+use vswitch_consensus::service::ClusterError;
+use vswitch_datapath::forward::DropReason;
+use vswitch_dataplane::drop_notes::{DropNote, DropPlace};
+use vswitch_sys::process;
+
+mod findings;
+pub mod name_servers;
+pub mod nat;
+
+/// Timeout for other nodes to start the underlay probe. A node handles one query at a time, so the timeout allows for a
+/// [`verify`](super::verify) query that is already running.
+const BEGIN_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Timeout for collecting the probe results of all nodes.
+const RESULTS_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Timeout for one node's response to a request for its probe results.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Interval between requests for the probe results.
+const PAUSE: Duration = Duration::from_millis(150);
+
+// Every node that has started the probe must be queried at least once.
+const _: () = assert!(BEGIN_TIMEOUT.as_millis() + ANSWER_TIMEOUT.as_millis() <= RESULTS_TIMEOUT.as_millis());
+
+/// Error message of a node that is already running the maximum number of probes.
+const BUSY: &str = "too many diagnostic checks are running: try again in a few seconds";
+
+/// Maximum age of the dropped frames that `doctor` reports.
+const RECENT: Duration = Duration::from_secs(60);
+
+/// Drop reasons that `doctor` reports, because healthy containers and hosts never cause them.
+const TOLD: [DropReason; 12] = [
+    DropReason::StormControl,
+    DropReason::BadSource,
+    DropReason::BadVxlan,
+    DropReason::UnknownVtep,
+    DropReason::TunnelTooBig,
+    DropReason::UnderlayRefused,
+    DropReason::GuardMac,
+    DropReason::GuardIp,
+    DropReason::GuardArp,
+    DropReason::GuardNd,
+    DropReason::GuardRouter,
+    DropReason::GuardDhcp,
+];
+
+/// Minimum file descriptor limit that is enough for hundreds of containers with published ports.
+const DESCRIPTORS_MIN: u64 = 4096;
+
+/// The results that a node reports after an underlay probe.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Facts {
+    /// Faults that the node found on its own host. Empty until the probe has finished.
+    pub own: Diagnosis,
+    pub underlay: Underlay,
+}
+
+/// Diagnoses this node and all other nodes of its cluster.
+///
+/// # Errors
+/// Fails if too many diagnoses are already running.
+pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
+    let daemon = &control.daemon;
+    let trial = u64::from_be_bytes(random_bytes());
+    if !begin(daemon, &control.host, trial).await {
+        return Err(error(ErrorKind::Conflict, BUSY));
+    }
+    let (health, (mut all, tried)) = tokio::join!(of_cluster(daemon), examine(control, trial));
+    all.findings.extend(judge(&tried));
+    let is_told = |message: &String| {
+        all.findings.iter().any(|finding| match &finding.node {
+            Some(node) => *message == format!("node {node}: {}", finding.message),
+            None => *message == finding.message,
+        })
+    };
+    let known = health.into_iter().filter(|finding| !is_told(&finding.message)).collect();
+    add_known(&mut all, known);
+    finish(&mut all);
+    Ok(all)
+}
+
+/// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
+pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> bool {
+    let reading = Arc::clone(daemon);
+    let looking = Arc::clone(host);
+    let read = blocking(move || {
+        let servers = name_servers::to_be_asked(&reading, &looking, &reading.snapshot());
+        (switch::ports(&reading), servers)
+    });
+    let (ports, servers) = read.await;
+    let down = ports.iter().filter(|port| !port.up).map(|port| port.id).collect();
+    host.begin_trial(trial, down, servers)
+}
+
+/// Returns the problems and warnings that concern the cluster as a whole.
+pub async fn of_cluster(daemon: &Daemon) -> Vec<Finding> {
+    let finding = |severity| move |message| Finding { node: None, severity, message };
+    match daemon.cluster.health().await {
+        Ok(health) => {
+            let problems = health.problems.into_iter().map(finding(Severity::Error));
+            problems.chain(health.warnings.into_iter().map(finding(Severity::Warning))).collect()
+        }
+        Err(ClusterError::NotInACluster) => Vec::new(),
+        Err(error) => vec![finding(Severity::Error)(error.to_string())],
+    }
+}
+
+/// Starts the probe on all other nodes, and collects the results once it has finished everywhere.
+async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
+    let daemon = &control.daemon;
+    let own = (control.daemon.cluster.node(), control.daemon.cluster.name());
+    let deadline = Instant::now() + RESULTS_TIMEOUT;
+    let begin = Observation::BeginTrial { trial };
+    let begun = query::ask_all::<bool>(daemon, query::others(daemon), &begin, BEGIN_TIMEOUT).await;
+    let mut all = Diagnosis::default();
+    let mut tried = Vec::new();
+    let mut others = Vec::new();
+    for (node, name, begun) in begun {
+        match begun {
+            Ok(true) => others.push((node, name)),
+            Ok(false) => all.unseen.push(format!("node {name} was not checked: {BUSY}")),
+            Err(reason) => add_answer(&mut all, &name, Err(reason)),
+        }
+    }
+    let question = Observation::Facts { trial };
+    let answers = loop {
+        let others = query::ask_all::<Facts>(daemon, others.clone(), &question, ANSWER_TIMEOUT);
+        let (here, mut answers) = tokio::join!(facts(daemon, &control.host, trial), others);
+        let node = own.0.unwrap_or(NodeId(0));
+        answers.push((node, own.1.clone(), Ok(here.unwrap_or_default())));
+        let is_over = answers.iter().all(|(.., told)| told.as_ref().is_ok_and(|told| told.underlay.is_over));
+        // Poll again only if the next response would arrive before the deadline.
+        if is_over || Instant::now() + PAUSE + ANSWER_TIMEOUT > deadline {
+            break answers;
+        }
+        sleep(PAUSE).await;
+    };
+    for (node, name, answer) in answers {
+        match answer {
+            Ok(Facts { own, underlay }) if underlay.is_over => {
+                add_answer(&mut all, &name, Ok(own));
+                tried.push(Tried { node, name, underlay });
+            }
+            Ok(_) => all.unseen.push(format!("node {name} was not checked: it took too long")),
+            Err(reason) => add_answer(&mut all, &name, Err(reason)),
+        }
+    }
+    (all, tried)
+}
+
+/// Returns this node's results for the underlay probe with the ID `trial`, and the faults found on this host. Returns `None` if
+/// this node does not know that probe.
+pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option<Facts> {
+    let underlay = host.trial(trial)?;
+    if !underlay.is_over {
+        return Some(Facts { underlay, ..Facts::default() });
+    }
+    let has_hidden_containers = !host.first_processes.is_empty();
+    let reading = Arc::clone(daemon);
+    let down = underlay.down.clone();
+    let mut faults = blocking(move || {
+        let mut ports = switch::ports(&reading);
+        for port in &mut ports {
+            // A port appears in the state before its interface is created. Do not report such a port as down.
+            port.up |= !down.contains(&port.id) || reading.launches.is_under_way(&port.container_id);
+        }
+        let mut faults = info::faults(&reading, &ports);
+        faults.extend(recent_drops(&reading));
+        faults
+    })
+    .await;
+    faults.extend(has_hidden_containers.then(|| (Severity::Warning, OWN_MOUNTS.into())));
+    faults.extend(
+        [slow_path(daemon), few_descriptors()].into_iter().flatten().map(|line| (Severity::Warning, line)),
+    );
+    // Containers can cause many DNS warnings. They come last, so that truncation does not hide other faults.
+    let useless = underlay.useless_name_servers.iter().map(|(server, fault)| {
+        format!(
+            "DNS server {} {fault}, so containers cannot resolve external names through it: fix /etc/resolv.conf or that server",
+            server.ip()
+        )
+    });
+    let servers = useless.chain(name_servers::faulty(&underlay.faulty_for_containers));
+    faults.extend(servers.map(|line| (Severity::Warning, line)));
+    faults.truncate(FINDINGS_MAX);
+    let name = daemon.cluster.name();
+    let finding = |(severity, message)| Finding { node: Some(name.clone()), severity, message };
+    let findings = faults.into_iter().map(finding).collect();
+    let own = Diagnosis { findings, nodes: vec![name.clone()], unseen: Vec::new() };
+    Some(Facts { own, underlay })
+}
+
+const OWN_MOUNTS: &str = "Docker Engine runs in its own mount namespace (snap, PrivateMounts=), so vswitchd can find the \
+    network namespaces of its containers only while Docker responds: run Docker in the host's mount namespace, for example by \
+    setting PrivateMounts=no with `systemctl edit docker`";
+
+fn few_descriptors() -> Option<String> {
+    let most = process::descriptors_max();
+    (most < DESCRIPTORS_MIN).then(|| {
+        format!(
+            "vswitchd is limited to {most} file descriptors, which a few hundred connections can exhaust: raise \
+             LimitNOFILE= in its systemd unit"
+        )
+    })
+}
+
+/// Returns a warning if the fast path is unavailable only because this host lacks a required feature.
+fn slow_path(daemon: &Daemon) -> Option<String> {
+    let reason = daemon.fabric.as_ref().err()?;
+    let is_lack = daemon.config.ports == Ports::Auto && !daemon.config.is_of_user;
+    is_lack.then(|| format!("all frames are forwarded in userspace, which is slower: {reason}"))
+}
+
+/// Reports recent drops that indicate a fault, with one line for each reason and location.
+fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
+    let seen = daemon.snapshot();
+    let places = Places(seen.view());
+    let tables = daemon.dataplane.tables();
+    let now = SystemTime::now();
+    let is_told = |note: &DropNote| {
+        let is_recent = now.duration_since(note.at).unwrap_or_default() < RECENT;
+        // A node that has just joined may send frames before this node learns about it.
+        let is_known = matches!(note.place, DropPlace::FromHost(vtep) if tables.vteps.contains(&vtep));
+        is_recent && TOLD.contains(&note.reason) && !(is_known && note.reason == DropReason::UnknownVtep)
+    };
+    let line = |note: DropNote| {
+        let reason = note.reason;
+        let line =
+            format!("{} {}: {} {}", reason.name(), places.drop(note.place), reason.cause(), reason.remedy());
+        (severity(reason), line)
+    };
+    let mut lines: Vec<(Severity, String)> =
+        daemon.dataplane.drops_after(0).into_iter().filter(is_told).map(line).collect();
+    lines.sort();
+    lines.dedup();
+    lines
+}
+
+/// Returns the severity of a drop reason. Drops that any remote host can trigger are only warnings, because they do not prove a
+/// fault on this node.
+fn severity(reason: DropReason) -> Severity {
+    match reason {
+        DropReason::BadVxlan | DropReason::UnknownVtep => Severity::Warning,
+        _ => Severity::Error,
+    }
+}

@@ -1,0 +1,345 @@
+//! Turns the nodes' underlay probe results into findings about the network between the hosts.
+#![forbid(unsafe_code)]
+#![deny(clippy::disallowed_methods)]
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use nix::errno::Errno;
+use vswitch_proto::api::{Finding, Severity};
+use vswitch_proto::id::{Name, NodeId};
+
+use crate::host::underlay_probe::{Arrived, Sent, Underlay};
+
+/// Minimum value that `--underlay-mtu` accepts, which is the minimum MTU of IPv6.
+const UNDERLAY_MTU_MIN: u32 = 1280;
+
+/// Maximum number of node-to-node paths that one finding lists.
+const NAMED_MAX: usize = 6;
+
+/// A node and its probe results.
+#[derive(Debug, Clone)]
+pub struct Tried {
+    pub node: NodeId,
+    pub name: Name,
+    pub underlay: Underlay,
+}
+
+/// The path from one node to another, with the probes that were sent and received on it.
+struct Way<'a> {
+    from: &'a Tried,
+    to: &'a Tried,
+    sent: &'a Sent,
+    arrived: Option<&'a Arrived>,
+    /// Probes that arrived from the sender's kernel VXLAN device, which the fast path uses.
+    arrived_by_device: Option<&'a Arrived>,
+}
+
+/// Derives findings from the probe results. Paths with the same fault are combined into one finding.
+pub fn judge(nodes: &[Tried]) -> Vec<Finding> {
+    let ways: Vec<Way<'_>> = nodes.iter().flat_map(|from| ways_from(from, nodes)).collect();
+    let mut findings = Vec::new();
+    for node in nodes {
+        let message = |message| Finding { node: Some(node.name.clone()), severity: Severity::Error, message };
+        findings.extend(own_faults(node, &ways).into_iter().map(message));
+        findings.extend(node.underlay.silent_name_servers.iter().map(|server| Finding {
+            node: Some(node.name.clone()),
+            severity: Severity::Warning,
+            message: format!(
+                "DNS server {} does not answer, so containers cannot resolve external names through it: fix /etc/resolv.conf, \
+                 or start that server",
+                server.ip()
+            ),
+        }));
+    }
+    let message = |message| Finding { node: None, severity: Severity::Error, message };
+    findings.extend([lost(&ways), lost_by_device(&ways), cut(&ways)].into_iter().flatten().map(message));
+    findings
+}
+
+fn ways_from<'a>(from: &'a Tried, nodes: &'a [Tried]) -> impl Iterator<Item = Way<'a>> {
+    let sent = from.underlay.sent.iter();
+    sent.filter_map(move |sent| {
+        // Skip a receiver that has no tunnel endpoint. That node reports this fault itself.
+        let to = nodes.iter().find(|node| node.node == sent.to && node.underlay.vtep.is_some())?;
+        // An unspecified source means that the probe was not delivered to the tunnel endpoint.
+        let is_from = |arrived: &&Arrived| arrived.from == from.node && !arrived.source.is_unspecified();
+        let arrived = |is_by_device| {
+            let arrived = to.underlay.arrived.iter().filter(is_from);
+            let arrived = arrived.filter(move |arrived| arrived.is_by_device == is_by_device);
+            arrived.max_by_key(|arrived| arrived.packet_bytes)
+        };
+        Some(Way { from, to, sent, arrived: arrived(false), arrived_by_device: arrived(true) })
+    })
+}
+
+/// Returns the faults that must be fixed on the host of `node`, such as a firewall that blocks the VXLAN port.
+fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
+    let Some(vtep) = node.underlay.vtep else { return Vec::new() };
+    let port = vtep.port();
+    let mut faults = Vec::new();
+    if let Some(mac) = node.underlay.rival {
+        faults.push(format!(
+            "another machine (MAC address {mac}) also uses this host's tunnel endpoint address {}: change the address of one \
+             of the two machines",
+            vtep.ip()
+        ));
+    }
+    let is_refused = |way: &Way<'_>| {
+        way.sent.error.is_some_and(|error| [Errno::EPERM, Errno::EACCES].contains(&Errno::from_raw(error)))
+    };
+    let from_here: Vec<&Way<'_>> = ways.iter().filter(|way| way.from.node == node.node).collect();
+    let is_shut_out = |way: &Way<'_>| {
+        way.to.node == node.node && way.arrived.is_none() && node.underlay.seen.contains(&way.from.node)
+    };
+    if from_here.iter().any(|way| is_refused(way)) || ways.iter().any(is_shut_out) {
+        faults.push(format!(
+            "this host's firewall blocks UDP port {port}, which carries container traffic between hosts: open the port, for \
+             example with `firewall-cmd --add-port={port}/udp` or `ufw allow {port}/udp`; \
+             `nft list ruleset` shows the rules"
+        ));
+    }
+    for way in from_here.iter().filter(|way| way.sent.error.is_some() && !is_refused(way)) {
+        faults.push(format!(
+            "cannot send to {}, the tunnel endpoint of node {}: fix the route (see `ip route get {0}`), or start vswitchd on \
+             that node with `--vtep` set to an address that this host can reach",
+            way.sent.vtep, way.to.name
+        ));
+    }
+    let sources: BTreeSet<IpAddr> = from_here.iter().filter_map(|way| other_source(way, vtep.ip())).collect();
+    faults.extend(sources.into_iter().map(|source| {
+        format!(
+            "this host's VXLAN packets have source address {source} instead of its tunnel endpoint {}, so other nodes drop \
+             them: exempt UDP port {port} from NAT, or start vswitchd on this host with `--vtep {source}`",
+            vtep.ip()
+        )
+    }));
+    faults
+}
+
+/// Returns the unexpected source address of the probes from one node to another, or `None` if they come from the sender's tunnel
+/// endpoint `vtep`. The received probes are checked first. If no probe from the kernel's VXLAN device arrived, the source address
+/// that the sender's kernel would choose is checked too.
+fn other_source(way: &Way<'_>, vtep: IpAddr) -> Option<IpAddr> {
+    let arrived = [way.arrived, way.arrived_by_device].into_iter().flatten();
+    let other = arrived.map(|arrived| arrived.source).find(|source| *source != vtep);
+    other.or(way.sent.other_source.filter(|_| way.arrived_by_device.is_none()))
+}
+
+/// Reports probes that left one host and never reached the other.
+fn lost(ways: &[Way<'_>]) -> Option<String> {
+    let is_lost = |way: &&Way<'_>| {
+        way.arrived.is_none() && way.sent.error.is_none() && !way.to.underlay.seen.contains(&way.from.node)
+    };
+    let lost: Vec<&Way<'_>> = ways.iter().filter(is_lost).collect();
+    let port = lost.first()?.to.underlay.vtep?.port();
+    Some(format!(
+        "packets to UDP port {port} are lost {}: open the port in the firewalls between the hosts; if the other nodes reach a \
+         host at a different address, start vswitchd on that host with `--vtep`",
+        named(&lost)
+    ))
+}
+
+/// Reports paths on which probes from vswitchd's sockets arrived, but probes from the kernel's VXLAN device did not.
+fn lost_by_device(ways: &[Way<'_>]) -> Option<String> {
+    let is_lost = |way: &&Way<'_>| {
+        let is_told = way.sent.is_by_device && way.to.underlay.tells_devices;
+        let has_own_reason = way.arrived.is_none() || way.sent.other_source.is_some();
+        is_told && way.arrived_by_device.is_none() && !has_own_reason
+    };
+    let lost: Vec<&Way<'_>> = ways.iter().filter(is_lost).collect();
+    let port = lost.first()?.to.underlay.vtep?.port();
+    Some(format!(
+        "packets sent by the kernel's VXLAN device are lost {}, although packets sent by vswitchd arrive: allow UDP port \
+         {port} from all source ports in the firewalls between the hosts, or start vswitchd with `--ports tap`, which does \
+         not use that device",
+        named(&lost)
+    ))
+}
+
+/// Reports paths whose MTU is smaller than the packets that vswitchd sends.
+fn cut(ways: &[Way<'_>]) -> Option<String> {
+    let longest = |way: &Way<'_>| Some(way.arrived?.packet_bytes);
+    let is_cut = |way: &&Way<'_>| longest(way).is_some_and(|bytes| bytes < way.from.underlay.mtu);
+    let cut: Vec<&Way<'_>> = ways.iter().filter(is_cut).collect();
+    let bytes = cut.iter().filter_map(|way| longest(way)).min()?;
+    let mtu = cut.iter().map(|way| way.from.underlay.mtu).max()?;
+    let shorter = if bytes < UNDERLAY_MTU_MIN {
+        String::new()
+    } else {
+        // Docker's containers need a restart, because Docker sets the MTU of their interfaces and vswitchd does not change it.
+        format!(
+            "start vswitchd on all nodes with `--underlay-mtu {bytes}` and then restart the Docker containers, or "
+        )
+    };
+    Some(format!(
+        "packets of {mtu} bytes are lost {}, but packets of {bytes} bytes arrive: {shorter}raise the MTU between the hosts",
+        named(&cut)
+    ))
+}
+
+fn named(ways: &[&Way<'_>]) -> String {
+    let named = ways.iter().take(NAMED_MAX).map(|way| format!("from {} to {}", way.from.name, way.to.name));
+    let named = named.collect::<Vec<String>>().join(", ");
+    match ways.len().saturating_sub(NAMED_MAX) {
+        0 => named,
+        more => format!("{named}, and on {more} more paths"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MTU: u32 = 1500;
+
+    fn vtep(node: u64) -> IpAddr {
+        IpAddr::from([10, 8, 0, node as u8])
+    }
+
+    fn arrived(from: u64) -> Arrived {
+        Arrived { from: NodeId(from), source: vtep(from), packet_bytes: MTU, is_by_device: false }
+    }
+
+    /// Returns three nodes between which all probes arrive.
+    fn healthy() -> [Tried; 3] {
+        [1, 2, 3].map(|node| {
+            let others = || (1..=3).filter(move |other| *other != node);
+            let sent = |to| Sent {
+                to: NodeId(to),
+                vtep: vtep(to),
+                error: None,
+                other_source: None,
+                is_by_device: false,
+            };
+            let underlay = Underlay {
+                is_over: true,
+                vtep: Some((vtep(node), 4789).into()),
+                mtu: MTU,
+                sent: others().map(sent).collect(),
+                arrived: others().map(arrived).collect(),
+                tells_devices: true,
+                ..Underlay::default()
+            };
+            Tried { node: NodeId(node), name: format!("host{node}").parse().unwrap(), underlay }
+        })
+    }
+
+    /// Applies `change` to healthy nodes, and returns the single resulting finding with the number of its node.
+    fn only(change: impl FnOnce(&mut [Tried; 3])) -> (Option<u64>, String) {
+        let mut nodes = healthy();
+        change(&mut nodes);
+        let mut found = judge(&nodes);
+        assert_eq!(found.len(), 1, "{found:?}");
+        let Finding { node, message, .. } = found.remove(0);
+        let number =
+            node.and_then(|name| nodes.iter().find(|node| node.name == name)).map(|node| node.node.0);
+        (number, message)
+    }
+
+    #[test]
+    fn a_healthy_network_has_no_finding() {
+        assert_eq!(judge(&healthy()), []);
+        assert_eq!(judge(&healthy()[..1]), [], "others do not answer");
+        let mut without = healthy();
+        without[0].underlay = Underlay { is_over: true, ..Underlay::default() };
+        assert_eq!(judge(&without), [], "a node without tunnels says so itself");
+    }
+
+    #[test]
+    fn datagrams_that_do_not_arrive_are_told_with_their_direction() {
+        let (node, one_way) = only(|nodes| nodes[1].underlay.arrived.retain(|a| a.from != NodeId(1)));
+        assert_eq!(node, None);
+        assert!(
+            one_way.starts_with("packets to UDP port 4789 are lost from host1 to host2: open "),
+            "{one_way}"
+        );
+        let (_, none) = only(|nodes| nodes.iter_mut().for_each(|node| node.underlay.arrived.clear()));
+        assert_eq!(none.matches("from host").count(), 6, "{none}");
+    }
+
+    #[test]
+    fn a_vxlan_device_whose_datagrams_are_lost_is_told() {
+        let by_device = |nodes: &mut [Tried; 3]| nodes[0].underlay.sent[0].is_by_device = true;
+        let (node, lost) = only(by_device);
+        assert_eq!(node, None);
+        assert!(
+            lost.contains("VXLAN device are lost from host1 to host2, although packets sent by vswitchd"),
+            "{lost}"
+        );
+        let mut nodes = healthy();
+        by_device(&mut nodes);
+        nodes[1].underlay.arrived.push(Arrived { is_by_device: true, packet_bytes: 128, ..arrived(1) });
+        assert_eq!(judge(&nodes), [], "they are short");
+        nodes[1].underlay.arrived.pop();
+        nodes[1].underlay.tells_devices = false;
+        assert_eq!(judge(&nodes), [], "it is of an earlier version");
+    }
+
+    #[test]
+    fn the_longest_packet_of_the_path_is_advised() {
+        let (_, cut) = only(|nodes| {
+            nodes[0].underlay.arrived[1].packet_bytes = 1450;
+            nodes[2].underlay.arrived[0].packet_bytes = 1400;
+        });
+        assert!(
+            cut.contains("from host1 to host3, from host3 to host1, but packets of 1400 bytes arrive"),
+            "{cut}"
+        );
+        assert!(cut.contains("`--underlay-mtu 1400` and then restart the Docker containers"), "{cut}");
+        let (_, short) = only(|nodes| nodes[0].underlay.arrived[1].packet_bytes = 576);
+        assert!(
+            short.ends_with("but packets of 576 bytes arrive: raise the MTU between the hosts"),
+            "{short}"
+        );
+    }
+
+    #[test]
+    fn a_firewall_of_the_host_itself_is_told_from_others() {
+        let incoming = only(|nodes| {
+            let underlay = &mut nodes[1].underlay;
+            (underlay.arrived, underlay.seen) = (Vec::new(), vec![NodeId(1), NodeId(3)]);
+        });
+        let outgoing = only(|nodes| {
+            nodes[1].underlay.sent.iter_mut().for_each(|sent| sent.error = Some(Errno::EPERM as i32));
+            nodes.iter_mut().for_each(|node| node.underlay.arrived.retain(|a| a.from != NodeId(2)));
+        });
+        assert_eq!(incoming, outgoing);
+        assert_eq!(incoming.0, Some(2));
+        assert!(incoming.1.contains("`ufw allow 4789/udp`; `nft list ruleset`"), "{}", incoming.1);
+    }
+
+    #[test]
+    fn addresses_that_are_wrong_are_told() {
+        let (node, unreachable) = only(|nodes| {
+            nodes[0].underlay.sent[0].error = Some(Errno::ENETUNREACH as i32);
+            nodes[1].underlay.arrived.retain(|a| a.from != NodeId(1));
+        });
+        assert!(node == Some(1) && unreachable.contains("`ip route get 10.8.0.2`"), "{unreachable}");
+        let (node, rewritten) = only(|nodes| nodes[1].underlay.arrived[0].source = vtep(99));
+        assert!(node == Some(1) && rewritten.contains("`--vtep 10.8.0.99`"), "{rewritten}");
+        let (_, by_kernel) = only(|nodes| nodes[0].underlay.sent[0].other_source = Some(vtep(99)));
+        assert_eq!(by_kernel, rewritten);
+        let mut mended = healthy();
+        mended[0].underlay.sent[0].other_source = Some(vtep(99));
+        mended[1].underlay.arrived.push(Arrived { is_by_device: true, ..arrived(1) });
+        assert_eq!(judge(&mended), [], "a translation on the way gives it the right address");
+        let mac = vswitch_proto::id::MacAddr([2, 0, 0, 0, 0, 9]);
+        let (node, double) = only(|nodes| nodes[2].underlay.rival = Some(mac));
+        assert!(
+            node == Some(3)
+                && double
+                    .contains("02:00:00:00:00:09) also uses this host's tunnel endpoint address 10.8.0.3: "),
+            "{double}"
+        );
+    }
+
+    #[test]
+    fn a_silent_name_server_is_a_warning() {
+        let mut nodes = healthy();
+        nodes[0].underlay.silent_name_servers = vec!["192.0.2.1:53".parse().unwrap()];
+        let found = judge(&nodes);
+        assert_eq!((found.len(), found[0].severity), (1, Severity::Warning));
+        assert!(found[0].message.contains("192.0.2.1 does not answer"), "{found:?}");
+    }
+}

@@ -1,0 +1,91 @@
+//! Checks the tunnels of a node behind a NAT whose `--vtep` differs from its `--advertise`.
+//!
+//! Such a setup is correct if the nodes share a private network for VXLAN. Otherwise it is a common mistake: the node joins and
+//! its sockets open, but no packet gets through. Only probes can distinguish the two cases. The node therefore runs the underlay
+//! probe of `doctor` whenever the cluster's membership changes, and reports a problem until a probe succeeds.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use vswitch_proto::id::{Name, NodeId};
+use vswitch_sys::lock;
+
+use super::findings::Tried;
+use super::{begin, examine};
+use crate::control::Control;
+use crate::control::reconcile::follow_cluster;
+use crate::host::tunnels::nat_address;
+use crate::shared::random_bytes;
+
+/// Initial interval between underlay probes. The interval doubles after each failure, up to `PAUSE_MAX`.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Probes the tunnels whenever needed, for as long as the daemon runs.
+pub async fn keep(control: Control) {
+    let daemon = &control.daemon;
+    let Some(vtep) = daemon.config.vtep else { return std::future::pending().await };
+    let mut verified = Vec::new();
+    let mut pause = PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        let members: Vec<_> =
+            daemon.snapshot().shared.nodes().map(|node| (node.id, node.info.vtep)).collect();
+        let advertised = nat_address(daemon).filter(|advertised| *advertised != vtep);
+        let Some(advertised) = advertised.filter(|_| members != verified && daemon.dataplane.has_underlay())
+        else {
+            report(&control, None).await;
+            pause = PAUSE_MIN;
+            continue;
+        };
+        let is_repeated = pause > PAUSE_MIN;
+        pause = (pause * 2).min(PAUSE_MAX);
+        let trial = u64::from_be_bytes(random_bytes());
+        if !begin(daemon, &control.host, trial).await {
+            continue;
+        }
+        let (_, mut tried) = examine(&control, trial).await;
+        tried.retain(|node| node.underlay.vtep.is_some());
+        match unreachable_peer(daemon.cluster.node(), &tried) {
+            // Ignore the first failure, because another node may still have been opening its tunnels.
+            Some(peer) if is_repeated => report(&control, Some(message(peer, vtep, advertised))).await,
+            Some(_) => {}
+            None if tried.len() > 1 => {
+                report(&control, None).await;
+                if tried.len() == members.len() {
+                    (verified, pause) = (members, PAUSE_MIN);
+                }
+            }
+            None => {}
+        }
+    }
+}
+
+/// Returns a node with which this node could not exchange probes in both directions.
+fn unreachable_peer(me: Option<NodeId>, tried: &[Tried]) -> Option<&Name> {
+    let here = tried.iter().find(|node| Some(node.node) == me)?;
+    let passes = |from: &Tried, to: &Tried| {
+        let source = from.underlay.vtep.map(|vtep| vtep.ip());
+        to.underlay.arrived.iter().any(|probe| probe.from == from.node && Some(probe.source) == source)
+    };
+    let mut peers = tried.iter().filter(|peer| peer.node != here.node);
+    peers.find(|peer| !passes(here, peer) || !passes(peer, here)).map(|peer| &peer.name)
+}
+
+fn message(peer: &Name, vtep: IpAddr, advertised: IpAddr) -> String {
+    format!(
+        "VXLAN packets are lost between node {peer} and this host's --vtep {vtep}, which is behind a NAT: if other nodes can \
+         reach this host only at {advertised}, restart vswitchd without --vtep; otherwise run `vswitchctl doctor`"
+    )
+}
+
+async fn report(control: &Control, problem: Option<String>) {
+    let before = std::mem::replace(&mut *lock(&control.daemon.nat_problem), problem.clone());
+    if before != problem {
+        if let Some(problem) = problem {
+            tracing::error!("{problem}");
+        }
+        follow_cluster(control).await;
+    }
+}

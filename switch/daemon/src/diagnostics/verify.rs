@@ -1,0 +1,550 @@
+//! The `verify` command, which compares each node's actual configuration with the recorded state. It checks the containers'
+//! interfaces and hosts files, the workers' tables, the eBPF maps, and the nodes' copies of the cluster state. It changes
+//! nothing.
+
+use std::collections::{HashMap, HashSet};
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+use vswitch_proto::api::{ClusterHash, Diagnosis, Finding, Interface, NodeHash, Severity};
+use vswitch_proto::id::{MacAddr, Name, PortId};
+
+use super::doctor::of_cluster;
+use super::query::{self, Observation};
+use crate::containers::shims;
+use crate::control::Control;
+use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word};
+use crate::host::{Host, blocking};
+use crate::read::interfaces::interfaces;
+use crate::read::locations::Places;
+use crate::shared::Daemon;
+use vswitch_consensus::observer::Unobserved;
+use vswitch_consensus::service::{CLOCK_IS_WRONG, ClusterError, IS_SILENT, OBSERVE_TIMEOUT};
+use vswitch_datapath::forward::tables::{Network, Tables};
+use vswitch_dataplane::netlink::Present;
+use vswitch_state::names::HostsFiles;
+use vswitch_state::{Container, Phase, Snapshot, View, plan};
+
+/// Delay before a difference is checked again, in case it was caused by a change in progress.
+const PAUSE: Duration = Duration::from_millis(400);
+
+/// Timeout for one verification pass that another node has requested. A request runs up to two passes, and other queries to this
+/// node wait meanwhile.
+pub const LOOK_TIMEOUT: Duration = Duration::from_millis(1000);
+
+/// Timeout for one verification pass that a local client has requested.
+const OWN_LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of attempts to compare the nodes' copies of the cluster state.
+const HASHES_MAX: u32 = 3;
+/// Time limit for starting new attempts to compare the nodes' copies of the cluster state. Each attempt may wait several seconds
+/// for unresponsive nodes.
+const HASHES_TIME: Duration = Duration::from_secs(1);
+
+/// Maximum number of containers inspected concurrently.
+const AT_ONCE: usize = 32;
+
+/// Maximum number of missing hosts file lines that one suggested fix appends. The next `verify` reports the rest.
+const LINES_MAX: usize = 20;
+
+/// Maximum number of findings reported per node.
+pub const FINDINGS_MAX: usize = 100;
+
+/// A container and its expected configuration.
+struct ExpectedContainer {
+    container: Container,
+    /// Command prefix that runs a program in the container's network namespace. `None` if the namespace's path would need shell
+    /// quoting.
+    enter: Option<String>,
+    /// The expected interfaces, each with its network.
+    wanted: Vec<(Interface, Option<Arc<Network>>)>,
+}
+
+/// Verifies this node and all other nodes of its cluster.
+pub async fn verify(control: &Control) -> Diagnosis {
+    let daemon = &control.daemon;
+    let others = query::ask_all(daemon, query::others(daemon), &Observation::Verify, OBSERVE_TIMEOUT);
+    let (mut all, answers, unequal, mut known) = tokio::join!(
+        node(daemon, &control.host, OWN_LOOK_TIMEOUT),
+        others,
+        compare_states(daemon),
+        of_cluster(daemon)
+    );
+    for (_, name, answer) in answers {
+        add_answer(&mut all, &name, answer);
+    }
+    known.retain(|known| all.unseen.iter().any(|line| explains(known, line)));
+    add_known(&mut all, known);
+    all.findings.extend(unequal.map(|message| Finding { node: None, severity: Severity::Error, message }));
+    finish(&mut all);
+    all
+}
+
+/// Adds another node's findings, or the reason why that node was not checked.
+pub fn add_answer(all: &mut Diagnosis, name: &Name, answer: Result<Diagnosis, Unobserved>) {
+    match answer {
+        Ok(told) => {
+            all.nodes.push(name.clone());
+            let own = |finding| Finding { node: Some(name.clone()), ..finding };
+            all.findings.extend(told.findings.into_iter().take(FINDINGS_MAX).map(own));
+            all.unseen.extend(told.unseen.into_iter().take(FINDINGS_MAX));
+        }
+        Err(Unobserved::Older(_)) => all.unseen.push(older(name)),
+        Err(Unobserved::Silent(_)) => all.unseen.push(format!("node {name}{NO_ANSWER}")),
+    }
+}
+
+/// Suffix of the message about a node that did not reply. The message does not say that the node is down, since other nodes may
+/// still reach it.
+const NO_ANSWER: &str = " was not checked: it is busy or unreachable; try again in a few seconds";
+
+/// Returns whether the cluster health finding `known` explains `line`, a message that a node did not reply. It does if it says
+/// that the same node is unresponsive or has a wrong clock.
+fn explains(known: &Finding, line: &str) -> bool {
+    let node = line.strip_suffix(NO_ANSWER);
+    let reason = node.and_then(|node| known.message.strip_prefix(node));
+    reason.is_some_and(|reason| reason.starts_with(IS_SILENT) || reason.starts_with(CLOCK_IS_WRONG))
+}
+
+/// Adds cluster health findings, and removes the "not checked" lines that they explain.
+pub fn add_known(all: &mut Diagnosis, known: Vec<Finding>) {
+    all.unseen.retain(|line| !known.iter().any(|known| explains(known, line)));
+    all.findings.extend(known);
+}
+
+fn older(name: &Name) -> String {
+    format!("node {name} was not checked: it runs an older version, or has only just started")
+}
+
+/// Sorts the diagnosis by node name and replaces control characters, so that text from other nodes cannot control the user's
+/// terminal.
+pub fn finish(all: &mut Diagnosis) {
+    all.nodes.sort();
+    all.findings.sort_by(|one, other| one.node.cmp(&other.node));
+    let messages = all.findings.iter_mut().map(|finding| &mut finding.message);
+    messages.chain(&mut all.unseen).for_each(|line| *line = line.replace(char::is_control, " "));
+}
+
+/// Compares the cluster state on all nodes that reply. Returns a message if the states differ or cannot be compared.
+async fn compare_states(daemon: &Daemon) -> Option<String> {
+    let begin = Instant::now();
+    for _ in 0..HASHES_MAX {
+        match daemon.cluster.hash().await {
+            Ok(ClusterHash { nodes, .. }) => {
+                if are_unequal(&nodes) {
+                    return Some(ClusterHash::UNEQUAL.into());
+                }
+                let positions: HashSet<u64> = nodes.iter().filter_map(|node| node.applied).collect();
+                if positions.len() < 2 || begin.elapsed() > HASHES_TIME {
+                    return None;
+                }
+            }
+            Err(ClusterError::NotInACluster) => return None,
+            Err(error) => return Some(error.to_string()),
+        }
+        // Some nodes have already applied later changes. Compare again once the others have caught up.
+        sleep(PAUSE).await;
+    }
+    None
+}
+
+/// Returns whether any two nodes have different states at the same log index.
+fn are_unequal(nodes: &[NodeHash]) -> bool {
+    let mut digests = HashMap::new();
+    let mut told = nodes.iter().filter_map(|node| Some((node.applied?, node.digest.as_deref()?)));
+    told.any(|(applied, digest)| *digests.entry(applied).or_insert(digest) != digest)
+}
+
+/// Verifies this node, allowing `limit` for each check. Only differences that persist in a second check are reported, since a
+/// change in progress causes temporary ones.
+pub async fn node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
+    let before = daemon.snapshot();
+    let mut found = look(daemon, host, limit).await;
+    if !found.findings.is_empty() {
+        sleep(PAUSE).await;
+        let again = look(daemon, host, limit).await;
+        found.findings.retain(|finding| again.findings.contains(finding));
+        let is_of_tables = |finding: &Finding| finding.message.ends_with(RESTART);
+        // If the state changed meanwhile, both passes may have seen tables that were not updated yet. Do not report that as a
+        // fault.
+        if found.findings.iter().any(is_of_tables) && !is_unchanged(&before, &daemon.snapshot()) {
+            found.findings.retain(|finding| !is_of_tables(finding));
+            let name = &found.nodes[0];
+            found.unseen.push(format!(
+                "the tables of node {name} were not checked because changes are in progress: try again later"
+            ));
+        }
+    }
+    if found.findings.len() > FINDINGS_MAX {
+        let name = &found.nodes[0];
+        let more = found.findings.len() - FINDINGS_MAX;
+        found.unseen.push(format!("node {name} has {more} more findings"));
+        found.findings.truncate(FINDINGS_MAX);
+    }
+    found
+}
+
+/// Returns whether nothing changed between two snapshots. Outside a cluster, each snapshot has its own empty cluster state, so
+/// that part is not compared.
+fn is_unchanged(before: &Snapshot, after: &Snapshot) -> bool {
+    let is_in_none = before.node.is_none() && after.node.is_none();
+    let is_same_cluster = before.node == after.node && Arc::ptr_eq(&before.shared, &after.shared);
+    Arc::ptr_eq(&before.local, &after.local) && (is_in_none || is_same_cluster)
+}
+
+async fn look(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
+    let deadline = Instant::now() + limit;
+    let seen = daemon.snapshot();
+    let daemon_of_tables = Arc::clone(daemon);
+    let seen_by_tables = seen.clone();
+    let (mut messages, tables) = blocking(move || {
+        let tables = wanted_tables(&daemon_of_tables, &seen_by_tables);
+        let found = daemon_of_tables.dataplane.tables();
+        let mut messages = outdated_tables(seen_by_tables.view(), &found, &tables);
+        messages.extend(outdated_programs(&daemon_of_tables, &seen_by_tables, &tables));
+        (messages, tables)
+    })
+    .await;
+    let (inside, unseen) = look_inside(host, expected_containers(daemon, &seen, &tables), deadline).await;
+    messages.extend(inside);
+    let reading = Arc::clone(daemon);
+    let (missing, unread) = blocking(move || missing_names(&reading, &seen, deadline)).await;
+    messages.extend(missing);
+    let unseen = unseen.max(unread);
+    let name = daemon.cluster.name();
+    let finding = |message| Finding { node: Some(name.clone()), severity: Severity::Error, message };
+    let findings = messages.into_iter().map(finding).collect();
+    let unseen = (unseen > 0).then(|| {
+        format!("node {name} ran out of time and left {unseen} containers unchecked: run this command on that node")
+    });
+    Diagnosis { findings, unseen: unseen.into_iter().collect(), nodes: vec![name] }
+}
+
+/// Builds the expected tables from scratch, without incremental updates.
+fn wanted_tables(daemon: &Daemon, seen: &Snapshot) -> Tables {
+    let view = seen.view();
+    let mut tables = plan::tables(view, &daemon.settings());
+    tables.outside = plan::outside(view, view, None, &daemon.surroundings());
+    tables
+}
+
+/// Compares the workers' tables with the expected tables.
+fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<String> {
+    if found == wanted {
+        return Vec::new();
+    }
+    let vnis: HashSet<_> = found.networks.keys().chain(wanted.networks.keys()).collect();
+    let differs = |vni: &&_| found.networks.get(*vni) != wanted.networks.get(*vni);
+    let networks = vnis.into_iter().filter(differs).map(|vni| {
+        let network = view.networks().find(|network| network.vni == *vni);
+        network.map_or_else(
+            || format!("the network with VNI {vni}"),
+            |network| format!("network {}", network.name),
+        )
+    });
+    let mut parts: Vec<String> = networks.collect();
+    parts.sort();
+    for (name, differs) in [
+        ("ports", found.ports != wanted.ports),
+        ("DNS servers", found.resolvers != wanted.resolvers),
+        ("tunnel endpoints", (&found.vteps, &found.marked_vteps) != (&wanted.vteps, &wanted.marked_vteps)),
+        ("the MTU between hosts", found.tunnel_mtu != wanted.tunnel_mtu),
+        ("addresses of this host", found.outside != wanted.outside),
+    ] {
+        parts.extend(differs.then(|| name.into()));
+    }
+    let outdated = |part| format!("the workers have outdated tables for {part}: {RESTART}");
+    parts.into_iter().map(outdated).collect()
+}
+
+const RESTART: &str = "restart vswitchd (containers keep running), and report a bug if this happens again";
+
+/// Compares the eBPF maps of the fast path with the expected tables.
+fn outdated_programs(daemon: &Daemon, seen: &Snapshot, wanted: &Tables) -> Vec<String> {
+    let Ok(fabric) = &daemon.fabric else { return Vec::new() };
+    let compare = || {
+        let ports: Vec<PortId> = fabric.find_outdated(wanted)?;
+        Ok::<_, std::io::Error>((ports, fabric.knows_far_endpoints(wanted)?))
+    };
+    let (ports, knows_far) = match compare() {
+        Ok(compared) => compared,
+        Err(error) => return vec![format!("cannot read the fast path's tables: {error}: {RESTART}")],
+    };
+    let places = Places(seen.view());
+    let ports = ports.into_iter().map(|port| places.interface(port));
+    let far = (!knows_far).then(|| "endpoints on other hosts".into());
+    let outdated = |part| format!("the fast path has outdated tables for {part}: {RESTART}");
+    ports.chain(far).map(outdated).collect()
+}
+
+/// Checks the containers' hosts files for missing lines until the deadline. Extra lines are allowed. Returns the findings and the
+/// number of files left unchecked.
+fn missing_names(daemon: &Daemon, seen: &Snapshot, deadline: Instant) -> (Vec<String>, usize) {
+    let view = seen.view();
+    let mut files = HostsFiles::new(view);
+    let running = seen.local.containers().filter(|c| c.is_lab() && c.phase == Phase::Running);
+    // Containers on the host network have a copy of the host's file.
+    let running = running.filter(|container| !seen.local.is_on_host_network(container));
+    let mut unread = 0;
+    let missing = running.filter_map(|container| {
+        if Instant::now() >= deadline {
+            unread += 1;
+            return None;
+        }
+        let path = daemon.container_dir(&container.id).join("hosts");
+        let written = fs::read(&path).ok()?;
+        let (told, remedy) =
+            missing_lines(&files.file(&container.id), &String::from_utf8_lossy(&written), &path)?;
+        let remedy = remedy.unwrap_or_else(|| restart(container));
+        Some(format!("{}: its /etc/hosts lacks {told}: {remedy}", container.name))
+    });
+    (missing.collect(), unread)
+}
+
+/// Describes the lines missing from a hosts file, and returns a command that appends them. The command runs on the host, since
+/// the container sees the same file.
+fn missing_lines(wanted: &str, written: &str, path: &Path) -> Option<(String, Option<String>)> {
+    // Fields may be separated by any amount of whitespace (hosts(5)).
+    let words = |line: &str| line.split_whitespace().collect::<Vec<&str>>().join(" ");
+    let present: HashSet<String> = written.lines().map(words).collect();
+    let missing: Vec<String> = wanted.lines().map(words).filter(|line| !present.contains(line)).collect();
+    let first = missing.first()?;
+    let told = match missing.len() - 1 {
+        0 => format!("`{first}`"),
+        more => format!("`{first}` and {more} more"),
+    };
+    let path = path.display().to_string();
+    let lines = &missing[..missing.len().min(LINES_MAX)];
+    let is_safe = is_word(&path) && lines.iter().all(|line| is_plain(line));
+    // An editor may have left the last line without a newline.
+    let end = if written.is_empty() || written.ends_with('\n') { "" } else { "'' " };
+    let lines: String = lines.iter().map(|line| format!("'{line}' ")).collect();
+    Some((told, is_safe.then(|| format!("`printf '%s\\n' {end}{lines}>>{path}`"))))
+}
+
+/// Returns the running containers that have active interfaces, with their expected configuration.
+fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec<ExpectedContainer> {
+    let view = seen.view();
+    let settings = daemon.settings();
+    let enter = if daemon.config.is_of_user {
+        // In rootless mode, nsenter must first enter the daemon's user namespace, which owns the containers' namespaces.
+        format!("nsenter -t {} -U --preserve-credentials", std::process::id())
+    } else {
+        "nsenter".into()
+    };
+    let expected = |container: &Container| {
+        let pid = shims::pid(daemon, &container.id);
+        let described = interfaces(view, container, pid, &settings);
+        let is_in_effect = |wanted: &Interface| {
+            view.interfaces_of(&container.id).any(|(endpoint, _)| endpoint.id == wanted.endpoint_id)
+        };
+        let with_network = |wanted: Interface| {
+            let network = view.network(&wanted.network_id);
+            let table = network.and_then(|network| tables.networks.get(&network.vni)).cloned();
+            (wanted, table)
+        };
+        let wanted: Vec<_> =
+            described.interfaces.into_iter().filter(is_in_effect).map(with_network).collect();
+        let is_there = !wanted.is_empty() && !described.sandbox.is_empty();
+        let enter = is_word(&described.sandbox).then(|| format!("{enter} --net={}", described.sandbox));
+        is_there.then(|| ExpectedContainer { container: container.clone(), enter, wanted })
+    };
+    // Skip containers that are still starting: their interfaces appear in the state before they are created.
+    let is_started = |container: &&Container| {
+        container.phase == Phase::Running && !daemon.launches.is_under_way(&container.id)
+    };
+    seen.local.containers().filter(is_started).filter_map(expected).collect()
+}
+
+/// Inspects the containers' interfaces. Returns the differences found, and the number of containers left unchecked at the
+/// deadline.
+async fn look_inside(
+    host: &Arc<Host>,
+    containers: Vec<ExpectedContainer>,
+    deadline: Instant,
+) -> (Vec<String>, usize) {
+    let mut left = containers.into_iter();
+    let mut running = JoinSet::new();
+    let mut found = Vec::new();
+    loop {
+        for expected in left.by_ref().take(AT_ONCE - running.len()) {
+            let host = Arc::clone(host);
+            running.spawn(async move {
+                let present = host.look_inside(&expected.container).await;
+                compare(&expected, present)
+            });
+        }
+        match timeout_at(deadline, running.join_next()).await {
+            Ok(Some(differences)) => found.extend(differences.into_iter().flatten()),
+            Ok(None) => break,
+            Err(_) => return (sorted(found), running.len() + left.len()),
+        }
+    }
+    (sorted(found), 0)
+}
+
+fn sorted(mut lines: Vec<String>) -> Vec<String> {
+    lines.sort();
+    lines
+}
+
+/// Describes each difference in a container, together with its fix.
+fn compare(expected: &ExpectedContainer, present: Result<Vec<Present>, String>) -> Vec<String> {
+    let name = &expected.container.name;
+    let present = match present {
+        Ok(present) => present,
+        Err(reason) => return vec![format!("{reason}: {}", restart(&expected.container))],
+    };
+    let mut found = Vec::new();
+    for (wanted, network) in &expected.wanted {
+        let wanted = adapted(&expected.container, wanted, &present);
+        found.extend(differences(&wanted, &present));
+        let here = present.iter().find(|present| present.link.name == wanted.name);
+        let neighbors = here.into_iter().flat_map(|here| &here.neighbors);
+        let network = network.as_deref();
+        found.extend(neighbors.filter_map(|known| outdated_neighbor(&wanted.name, known, network?)));
+    }
+    let told = |difference: &Difference| {
+        // Backticks mark commands in the output, so a name chosen by the container must not contain any.
+        let shown = difference.to_string().replace('`', "'");
+        match expected.enter.as_ref().zip(difference.remedy()) {
+            Some((enter, remedy)) => format!("{name}: {shown}: `{enter} ip {remedy}`"),
+            None => format!("{name}: {shown}: {}", restart(&expected.container)),
+        }
+    };
+    found.iter().map(told).collect()
+}
+
+/// Returns the advice to restart a container.
+fn restart(container: &Container) -> String {
+    if container.is_lab() {
+        format!("`vswitchctl restart {}`", container.name)
+    } else {
+        "restart the container".into()
+    }
+}
+
+/// Returns a difference if a neighbor table entry does not match the MAC address registered for its IP address.
+fn outdated_neighbor(
+    interface: &str,
+    (address, found): &(IpAddr, MacAddr),
+    network: &Network,
+) -> Option<Difference> {
+    let gateway = network.gateway.filter(|gateway| gateway.has(*address)).map(|gateway| gateway.mac);
+    let wanted = gateway.or_else(|| network.neighbors.get(address).copied())?;
+    (wanted != *found).then(|| Difference::Neighbor {
+        name: interface.into(),
+        address: *address,
+        found: *found,
+        wanted,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use vswitch_proto::id::NodeId;
+    use vswitch_state::plan::Settings;
+    use vswitch_state::testing::{Lab, to};
+
+    use super::*;
+
+    #[test]
+    fn outdated_tables_of_workers_are_told_by_their_parts() {
+        let mut lab = Lab::new();
+        let bridge = lab.named("bridge");
+        lab.run("c", vec![to(bridge)]).unwrap();
+        let view = View::alone(&lab.state);
+        let wanted = plan::tables(view, &Settings { mtu: 1400, underlay_mtu: 1500 });
+        assert_eq!(outdated_tables(view, &wanted.clone(), &wanted), [""; 0]);
+
+        let vni = view.network(&bridge).unwrap().vni;
+        let mut found = wanted.clone();
+        found.networks.remove(&vni).unwrap();
+        found.ports.clear();
+        found.tunnel_mtu += 1;
+        let outdated = ["network bridge", "ports", "the MTU between hosts"]
+            .map(|part| format!("the workers have outdated tables for {part}: {RESTART}"));
+        assert_eq!(outdated_tables(view, &found, &wanted), outdated);
+        assert_eq!(outdated_tables(view, &wanted, &found), outdated, "those of a network that is gone, too");
+    }
+
+    #[test]
+    fn a_node_speaks_for_itself_and_controls_no_terminal() {
+        let name = |name: &str| name.parse::<Name>().unwrap();
+        let finding =
+            |node| Finding { node: Some(node), severity: Severity::Error, message: "\u{1b}[2J".into() };
+        let told =
+            Diagnosis { findings: vec![finding(name("other")); FINDINGS_MAX + 1], ..Diagnosis::default() };
+        let mut all = Diagnosis::default();
+        add_answer(&mut all, &name("one"), Ok(told));
+        finish(&mut all);
+        assert_eq!((all.nodes, all.findings.len()), (vec![name("one")], FINDINGS_MAX));
+        assert_eq!((&all.findings[0].node, all.findings[0].message.as_str()), (&Some(name("one")), " [2J"));
+    }
+
+    #[test]
+    fn a_node_of_an_earlier_version_is_no_fault() {
+        let (mut all, name) = (Diagnosis::default(), "one".parse().unwrap());
+        add_answer(&mut all, &name, Err(Unobserved::Older(NodeId(1))));
+        assert!(all.findings.is_empty() && all.unseen[0].contains("node one was not checked"), "{all:?}");
+    }
+
+    #[test]
+    fn only_the_cluster_says_that_a_node_is_down() {
+        let mut all = Diagnosis::default();
+        for name in ["one", "one2"] {
+            add_answer(&mut all, &name.parse().unwrap(), Err(Unobserved::Silent("it is late".into())));
+        }
+        assert!(all.findings.is_empty() && all.unseen[0].starts_with("node one was not checked"), "{all:?}");
+        let down = "node one does not answer: start it again".to_owned();
+        add_known(&mut all, vec![Finding { node: None, severity: Severity::Error, message: down }]);
+        assert_eq!((all.findings.len(), all.unseen.len()), (1, 1), "{all:?}");
+        assert!(all.unseen[0].starts_with("node one2 was not checked"), "{all:?}");
+    }
+
+    #[test]
+    fn states_are_compared_after_the_same_change() {
+        let node = |applied, digest: &str| NodeHash {
+            node: NodeId(1),
+            name: "one".parse().unwrap(),
+            applied: Some(applied),
+            digest: Some(digest.into()),
+            error: None,
+        };
+        assert!(!are_unequal(&[node(7, "a"), node(8, "b"), node(7, "a")]));
+        assert!(are_unequal(&[node(7, "a"), node(8, "b"), node(7, "b")]));
+    }
+
+    #[test]
+    fn missing_lines_of_a_names_file_are_told_with_the_command_that_adds_them() {
+        let lacks = |written: &str, path: &str| {
+            missing_lines("10.0.0.2\ta\n10.0.0.3\tb\n10.0.0.4\tc\n", written, Path::new(path))
+        };
+        assert_eq!(lacks("10.0.0.4 c\n# mine\n10.0.0.3  b\n10.0.0.2\ta", "/d/hosts"), None);
+        let (told, remedy) = lacks("10.0.0.3\tb\n", "/d/hosts").unwrap();
+        assert_eq!(told, "`10.0.0.2 a` and 1 more");
+        assert_eq!(remedy.unwrap(), "`printf '%s\\n' '10.0.0.2 a' '10.0.0.4 c' >>/d/hosts`");
+        for path in ["/$(id)/hosts", "/my files/hosts"] {
+            let unsafe_path = lacks("10.0.0.2 a\n10.0.0.3 b\n", path).unwrap();
+            assert_eq!(unsafe_path, ("`10.0.0.4 c`".into(), None));
+        }
+        let (_, remedy) = lacks("10.0.0.2 a\n10.0.0.3 b", "/d/hosts").unwrap();
+        assert_eq!(remedy.unwrap(), "`printf '%s\\n' '' '10.0.0.4 c' >>/d/hosts`");
+    }
+
+    #[test]
+    fn a_change_between_two_snapshots_is_noticed() {
+        let before = Snapshot::default();
+        let alone = Snapshot { shared: Arc::default(), ..before.clone() };
+        assert!(is_unchanged(&before, &alone));
+        let member = Snapshot { node: Some(NodeId(1)), ..before.clone() };
+        assert!(is_unchanged(&member, &member.clone()) && !is_unchanged(&before, &member));
+        assert!(!is_unchanged(&member, &Snapshot { shared: Arc::default(), ..member.clone() }));
+        assert!(!is_unchanged(&before, &Snapshot { local: Arc::default(), ..before.clone() }));
+    }
+}

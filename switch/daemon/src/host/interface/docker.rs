@@ -1,0 +1,248 @@
+//! Creates the interfaces of endpoints that a container engine (Docker) owns. They are created in the engine's network namespace,
+//! usually the host's, and the engine moves them into containers and back.
+//!
+//! An interface remains the same device with the same file descriptor throughout. Inside a container it may have any name, so it
+//! is found by its MAC address. If it disappears from a container, vswitchd recreates and configures it there, because the engine
+//! configures an interface only once.
+
+use std::sync::Arc;
+
+use vswitch_proto::command::Owner;
+use vswitch_proto::id::{ContainerId, MacAddr};
+
+use super::{InterfaceError, create, host_endpoint, link_config, remove_left, set_up};
+use crate::config::Config;
+use crate::fabric::NewInterface;
+use crate::host::namespaces::sandbox::Sandbox;
+use crate::shared::Daemon;
+use vswitch_dataplane::netlink::{self, Link, NetlinkError};
+use vswitch_dataplane::tap::{Tap, TapConfig};
+use vswitch_state::plan::Attach;
+use vswitch_state::{Container, Snapshot, View};
+use vswitch_sys::netns::{NetNs, NetNsError};
+
+const PREFIX: &str = "vs";
+
+/// Returns the name that an endpoint's interface has while it is outside a container.
+pub fn name(endpoint: &ContainerId) -> String {
+    format!("{PREFIX}{}", endpoint.short())
+}
+
+/// Returns whether a host interface is named like an endpoint's interface.
+fn is_ours(interface: &str) -> bool {
+    let digits = interface.strip_prefix(PREFIX);
+    digits.is_some_and(|digits| digits.len() == 12 && digits.bytes().all(|b| b.is_ascii_hexdigit()))
+}
+
+pub fn namespace(config: &Config) -> Result<Arc<NetNs>, NetNsError> {
+    match &config.docker_of_user {
+        Some(engine) => Ok(Arc::clone(&engine.network)),
+        None => NetNs::current().map(Arc::new),
+    }
+}
+
+/// Returns all endpoints in the same container as the given endpoint, including itself.
+fn together<'a>(view: View<'a>, owner: &'a Owner) -> impl Iterator<Item = &'a Container> {
+    let is_together = move |other: &Owner| other.sandbox.is_some() && other.sandbox == owner.sandbox;
+    view.local.owned_endpoints().filter(move |(_, other)| is_together(other)).map(|(endpoint, _)| endpoint)
+}
+
+/// Returns whether an endpoint carries its container's default route for the given IP version. As in Docker, the route uses the
+/// network whose name sorts first, unless the user chose another.
+pub fn has_default_route(view: View<'_>, endpoint: &Container, owner: &Owner, is_ipv6: bool) -> bool {
+    let way_out = |endpoint: &Container| {
+        let network = view.network(&endpoint.attachments.first()?.network)?;
+        let docker = endpoint.docker_network().and_then(|id| view.local.docker_network(id));
+        let is_internal = network.internal || docker.is_some_and(|docker| docker.internal);
+        (!is_internal).then_some(network)
+    };
+    let Some(own) = way_out(endpoint) else { return false };
+    let mut others = together(view, owner).filter_map(way_out);
+    !others.any(|other| other.name < own.name && other.pool(is_ipv6).is_some())
+}
+
+/// The interface of an endpoint that a container engine owns, wherever the engine has moved it.
+pub struct OwnedInterface {
+    /// The interface's name while it is outside a container.
+    name: String,
+    /// The interface's settings inside the container. In the engine's namespace it has no addresses or routes.
+    attach: Attach,
+    sandbox: Option<Sandbox>,
+    /// MAC addresses of all endpoints in the container, in the order in which the engine added them.
+    joined: Vec<MacAddr>,
+}
+
+impl OwnedInterface {
+    /// Describes the interface of an endpoint that a container engine owns.
+    pub fn new(
+        seen: &Snapshot,
+        endpoint: &Container,
+        owner: &Owner,
+        sandbox: Option<Sandbox>,
+        mut attach: Attach,
+    ) -> OwnedInterface {
+        let view = seen.view();
+        attach.gateways.retain(|gateway| has_default_route(view, endpoint, owner, gateway.is_ipv6()));
+        let mut joined: Vec<&Container> = together(view, owner).collect();
+        joined.sort_by_key(|endpoint| (endpoint.started_at_ms, endpoint.id));
+        let interfaces = joined.iter().flat_map(|endpoint| view.interfaces_of(&endpoint.id));
+        let joined = interfaces.map(|(_, interface)| interface.mac).collect();
+        OwnedInterface { name: owner.interface.clone(), attach, sandbox, joined }
+    }
+
+    /// Creates the interface in the container engine's network namespace, or takes over the interface if it already exists. It
+    /// may remain from a previous run of the daemon, or from before the cluster's lease of its address was interrupted.
+    pub fn create(&self, daemon: &Daemon, config: TapConfig) -> Result<Tap, InterfaceError> {
+        let host = namespace(&daemon.config)?;
+        let link = link_config(daemon, &self.attach);
+        let port = self.attach.port;
+        let settings = self.attach.link;
+        let new = NewInterface { port, namespace: &host, name: &self.name, link: &link, settings, config };
+        let is_outside = || -> Result<bool, NetlinkError> {
+            Ok(netlink::link(&host, &self.name)?.is_some_and(|link| link.is_port()))
+        };
+        // After `Leave`, the engine moves the interface back out of the container, but may not have done so yet.
+        if let Some(sandbox) = &self.sandbox
+            && !is_outside()?
+        {
+            match sandbox.open() {
+                Some(container) => {
+                    let links = netlink::links(&container)?;
+                    let is_it = |link: &&Link| link.is_port() && link.mac == Some(self.attach.mac);
+                    if let Some(Link { name, .. }) = links.iter().find(is_it) {
+                        let config = TapConfig { must_be_new: false, ..config };
+                        let kept = NewInterface { namespace: &container, name, config, ..new };
+                        // The engine has already configured the interface.
+                        return create(daemon, &kept, || Ok(()));
+                    }
+                    // Check again, since the engine may have moved the interface back in the meantime.
+                    if !is_outside()? {
+                        return self.create_again(daemon, &container, &links, new);
+                    }
+                }
+                None if config.must_be_new => {}
+                None => return Err(InterfaceError::NoSandbox(sandbox.path.clone())),
+            }
+        }
+        create(daemon, &new, || {
+            netlink::prepare(&host, &self.name, &link)?;
+            match daemon.fabric_of(port) {
+                // A veth interface does not need this daemon's signature, since its peer in the fabric shows which daemon created
+                // it.
+                Some(_) => Ok(()),
+                None => netlink::sign(&host, &self.name, &host_endpoint::signature(&daemon.config)),
+            }
+        })
+    }
+
+    /// Recreates the interface inside its container. The name that the engine gave it is inferred from the order of the
+    /// endpoints, since the engine numbers them sequentially. `links` lists the container's existing interfaces.
+    fn create_again(
+        &self,
+        daemon: &Daemon,
+        container: &NetNs,
+        links: &[Link],
+        new: NewInterface<'_>,
+    ) -> Result<Tap, InterfaceError> {
+        let is_missing = |mac: &&MacAddr| !links.iter().any(|link| link.mac == Some(**mac));
+        let missing = self.joined.iter().filter(is_missing).position(|mac| *mac == self.attach.mac);
+        let is_free = |name: &String| !links.iter().any(|link| link.name == *name);
+        let mut names = (0_u32..).map(|number| format!("eth{number}")).filter(is_free);
+        let name = names.nth(missing.unwrap_or_default()).unwrap_or_default();
+        let config = TapConfig { must_be_new: true, ..new.config };
+        let again = NewInterface { namespace: container, name: &name, config, ..new };
+        let tap = create(daemon, &again, || set_up(daemon, container, &name, &self.attach))?;
+        tracing::info!(interface = name, mac = %self.attach.mac, "recreated an interface that was missing from its container");
+        Ok(tap)
+    }
+}
+
+/// Removes the default qdisc from an interface that the engine has moved into a container. An explicitly configured qdisc is
+/// kept.
+pub fn take_queue(container: &NetNs, mac: MacAddr) -> Result<(), NetlinkError> {
+    let links = netlink::links(container)?;
+    let found = links.iter().find(|link| link.is_tap && link.mac == Some(mac));
+    found.map_or(Ok(()), |link| netlink::take_qdisc(container, link))
+}
+
+/// Deletes a Docker endpoint's interface that stayed in its container after it was detached from the switch. Call this after the
+/// container has exited and Docker has moved the interface back to its own network namespace.
+pub fn remove(daemon: &Daemon, name: &str) -> Result<(), InterfaceError> {
+    let host = namespace(&daemon.config)?;
+    match netlink::link(&host, name)? {
+        Some(link) if link.is_port() && !remove_left(daemon, &host, &link) => {
+            Err(InterfaceError::InUse(name.into()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Removes interfaces orphaned by a crash from the engine's namespace. An interface is orphaned if this vswitchd created it,
+/// `is_known` returns `false` for it, and no process is attached to it.
+pub fn remove_unknown(daemon: &Daemon, is_known: impl Fn(&Link) -> bool) {
+    let Ok(host) = namespace(&daemon.config) else { return };
+    let signature = host_endpoint::signature(&daemon.config);
+    for link in netlink::links(&host).unwrap_or_default() {
+        if !may_be_left(&link, &signature) || is_known(&link) {
+            continue;
+        }
+        if remove_left(daemon, &host, &link) {
+            tracing::info!(interface = link.name, "removed an interface orphaned by a crash");
+        }
+    }
+}
+
+/// Returns whether the vswitchd identified by `signature` may have created an interface. For a veth pair, [`remove_left`]
+/// confirms this by checking the peer.
+fn may_be_left(link: &Link, signature: &str) -> bool {
+    // The daemon may have crashed before it marked the interface with its signature.
+    let is_unsigned = link.owner.is_empty() && is_ours(&link.name);
+    is_unsigned || if link.is_tap { link.owner == signature } else { link.is_ours }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn taps_of_another_vswitchd_are_not_taken_for_leftovers() {
+        let link = |name: &str, owner: &str, is_tap| Link {
+            index: 2,
+            name: name.into(),
+            mac: None,
+            mtu: 1500,
+            tx_queue_frames: 0,
+            gso_bytes: 0,
+            gro_bytes: 0,
+            up: true,
+            is_tap,
+            is_bridge: false,
+            peer: (!is_tap).then_some(3),
+            peer_namespace: None,
+            is_ours: true,
+            owner: owner.into(),
+        };
+        for (name, owner, is_tap, expected) in [
+            ("up0", "1.2", true, true),
+            ("up0", "1.3", true, false),
+            ("up0", "", true, false),
+            ("vsabababababab", "", true, true),
+            ("vsabababababab", "1.2", true, true),
+            ("vsabababababab", "1.3", true, false),
+            ("up0", "1.3", false, true),
+        ] {
+            let is_left = may_be_left(&link(name, owner, is_tap), "1.2");
+            assert_eq!(is_left, expected, "{name} of {owner:?}, a TAP: {is_tap}");
+        }
+    }
+
+    #[test]
+    fn names_are_short_enough_and_recognised() {
+        let name = name(&ContainerId([0xab; 32]));
+        assert_eq!(name, "vsabababababab");
+        assert!(name.len() < 16 && is_ours(&name));
+        for other in ["vs", "vsx", "vsabababababag", "veth12345678901", "eth0"] {
+            assert!(!is_ours(other), "{other}");
+        }
+    }
+}

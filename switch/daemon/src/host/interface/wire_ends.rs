@@ -1,0 +1,155 @@
+//! Detects when a container sets its end of a wire down, so that the other end loses its carrier, as with a veth pair.
+//!
+//! Each end has a task with a netlink socket in its container's namespace. The result is part of every
+//! [snapshot](vswitch_state::Snapshot::down_inside) but is not persisted: the next daemon reads it from the interfaces again.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use vswitch_proto::command::{ContainerKind, NetworkKind};
+use vswitch_proto::id::{EndpointId, PortId};
+
+use super::present_name;
+use crate::host::{Host, blocking};
+use vswitch_dataplane::netlink::{self, Link, LinkWatch};
+use vswitch_state::{Endpoint, View};
+use vswitch_sys::lock;
+use vswitch_sys::netns::{NetNs, NetNsId};
+
+/// Minimum time between two up/down changes of a wire end, which limits the work that a flapping interface causes.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Interval between searches for an interface that is not in its container yet. Docker moves an interface there after it is
+/// created.
+const SEARCH_PAUSE: Duration = Duration::from_millis(500);
+
+/// Limits the number of threads that enter container namespaces. In a large lab, all wire ends start and stop at once.
+static VISITORS: Semaphore = Semaphore::const_new(4);
+
+/// The tasks that watch the ends of wires.
+pub type WireEnds = Mutex<HashMap<PortId, (EndpointId, JoinHandle<()>)>>;
+
+impl Host {
+    /// Starts watching an endpoint's interface if the endpoint is one end of a wire.
+    pub fn watch_wire_end(self: &Arc<Host>, id: EndpointId, port: PortId) {
+        let seen = self.daemon.snapshot();
+        if !seen.local.endpoint(&id).is_some_and(|endpoint| is_wire_end(seen.view(), endpoint)) {
+            return;
+        }
+        let task = tokio::spawn(Arc::clone(self).follow_wire_end(id));
+        if let Some((_, earlier)) = lock(&self.wire_ends).insert(port, (id, task)) {
+            earlier.abort();
+        }
+    }
+
+    /// Stops watching the up/down state of the wire end that is connected to this switch port.
+    pub async fn forget_wire_end(&self, port: PortId) {
+        let Some((id, task)) = lock(&self.wire_ends).remove(&port) else { return };
+        task.abort();
+        // Wait for the cancellation, after which the task cannot report any more changes.
+        let _ = task.await;
+        self.daemon.set_down_inside(id, false);
+    }
+
+    /// Reads whether each wire end's interface is up or down, once at daemon startup. Without this, an interface whose peer is
+    /// down would briefly regain its carrier, until the task that watches the peer has started.
+    pub async fn read_wire_ends(&self) {
+        let seen = self.daemon.snapshot();
+        for endpoint in seen.local.endpoints().filter(|endpoint| is_wire_end(seen.view(), endpoint)) {
+            let is_down = self.with_interface(endpoint.id, |_, link| Some(!link.up)).await;
+            self.daemon.set_down_inside(endpoint.id, is_down == Some(true));
+        }
+    }
+
+    async fn follow_wire_end(self: Arc<Host>, id: EndpointId) {
+        loop {
+            let open = |ns: &NetNs, link: &Link| Some((LinkWatch::open(ns, link.index).ok()?, ns.id()));
+            if let Some((mut watch, namespace)) = self.with_interface(id, open).await {
+                let report = async {
+                    while let Ok(is_up) = watch.next().await {
+                        self.daemon.set_down_inside(id, !is_up);
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                };
+                tokio::select! {
+                    () = report => {}
+                    () = self.wait_until_abandoned(id, namespace) => {}
+                }
+            }
+            // Do not treat a missing interface as down: it may have been moved to another namespace and be in use there.
+            self.daemon.set_down_inside(id, false);
+            tokio::time::sleep(SEARCH_PAUSE).await;
+        }
+    }
+
+    /// Waits until an endpoint's container no longer uses this network namespace. For a container that vswitchd runs itself, it
+    /// waits forever.
+    ///
+    /// The caller must then close its netlink socket. An open socket keeps the namespace and its interfaces alive, and would
+    /// prevent the daemon from detecting that the container has exited.
+    async fn wait_until_abandoned(&self, id: EndpointId, namespace: NetNsId) {
+        loop {
+            tokio::time::sleep(SEARCH_PAUSE).await;
+            let state = self.daemon.state();
+            let Some(container) = state.endpoint(&id).and_then(|end| state.container(&end.container)) else {
+                return;
+            };
+            if matches!(container.kind, ContainerKind::Lab(_)) {
+                break;
+            }
+            let source = self.namespace_of(container);
+            if !visit_in_turn(move || source.open().is_ok_and(|ns| ns.id() == namespace)).await {
+                return;
+            }
+        }
+        // The daemon detaches its own containers when they exit.
+        std::future::pending::<()>().await;
+    }
+
+    /// Calls `visit` with an endpoint's interface and its namespace. Returns `None` if the interface is not in its container.
+    async fn with_interface<T: Send + 'static>(
+        &self,
+        id: EndpointId,
+        visit: impl FnOnce(&NetNs, &Link) -> Option<T> + Send + 'static,
+    ) -> Option<T> {
+        let state = self.daemon.state();
+        let endpoint = state.endpoint(&id)?;
+        let interface = endpoint.interface.as_ref()?;
+        let container = state.container(&endpoint.container)?;
+        let source = self.namespace_of(container);
+        let mac = interface.mac;
+        // A container engine chooses the interface name itself.
+        let name = container.owner().is_none().then(|| interface.name());
+        let host_end = self.daemon.fabric.as_ref().ok().and_then(|fabric| fabric.host_end(interface.port));
+        visit_in_turn(move || {
+            let ns = source.open().ok()?;
+            let links = netlink::links(&ns).ok()?;
+            let name = name.map(|name| present_name(&links, &name, mac));
+            let is_it = |link: &&Link| match (host_end, &name) {
+                (Some(_), _) => link.peer == host_end,
+                (None, Some(name)) => link.is_port() && link.name == *name,
+                (None, None) => link.is_port() && link.mac == Some(mac),
+            };
+            visit(&ns, links.iter().find(is_it)?)
+        })
+        .await
+    }
+}
+
+async fn visit_in_turn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let permit = VISITORS.acquire().await;
+    // The thread keeps the permit even if its task is cancelled.
+    blocking(move || {
+        let _permit = permit;
+        work()
+    })
+    .await
+}
+
+fn is_wire_end(view: View<'_>, endpoint: &Endpoint) -> bool {
+    let is_wire = view.network(&endpoint.network).is_some_and(|network| network.kind == NetworkKind::Wire);
+    is_wire && view.interface(endpoint).is_some()
+}
