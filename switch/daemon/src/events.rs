@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
-use crate::containers::exit::{look_for_vanished, vanished};
+use crate::containers::lifecycle::{Event, check_namespaces, notify};
 use crate::control::reconcile::{self, follow_cluster};
 use crate::control::{Control, ControlEvent};
 use crate::endpoints::lost::{self, port_died};
@@ -33,7 +33,7 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
             _ = ticks.tick() => {
                 control.daemon.fdb.sweep(Instant::now());
                 control.daemon.dataplane.renew_drop_notes();
-                look_for_vanished(&control);
+                check_namespaces(&control);
                 lost::look(&control, &mut last_looked_at);
                 reconcile::tick(&control).await;
             }
@@ -56,7 +56,7 @@ fn follow(control: &Control, docker: &Docker, event: ControlEvent) {
     match event {
         ControlEvent::Vanished(container) => {
             let control = control.clone();
-            tokio::spawn(async move { vanished(&control, container).await });
+            tokio::spawn(async move { notify(&control, container, Event::NamespaceLost).await });
         }
         ControlEvent::PortDied(port) => port_died(control, port),
         ControlEvent::AskOrchestrators(endpoints, reply) => {

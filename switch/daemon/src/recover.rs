@@ -16,15 +16,14 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use vswitch_proto::api::Exit;
-use vswitch_proto::command::{ContainerKind, Driver, NetnsSource, Runtime};
+use vswitch_proto::command::{ContainerKind, Driver, NetnsSource, Runtime, Start};
 use vswitch_proto::id::ContainerId;
 
 use crate::config::Config;
-use crate::containers::exit::{ended, look_for_vanished, remove_ended, vanished};
-use crate::containers::launch::watch;
-use crate::containers::lifecycle::started;
-use crate::containers::remove::remove_files;
-use crate::containers::restart::restart_after_boot;
+use crate::containers::lifecycle::{
+    Event, check_namespaces, clean_up, notify, record_exit, remove_exited, restart_after_boot, start_command,
+    watch,
+};
 use crate::control::Control;
 use crate::control::commit::propose;
 use crate::control::host_jobs::{Begun, HostJob, STUCK};
@@ -67,10 +66,10 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     find_shims(control).await;
     remove_unknown(control)?;
     control.host.remove_unknown_owned(&control.state()).await;
-    remove_ended(control).await;
+    remove_exited(control).await;
     if let Some(host) = control.state().host_port().map(|host| host.id) {
         // A reboot gives the host a new network namespace, so the host's own switch port must be reconnected.
-        vanished(control, host).await;
+        notify(control, host, Event::NamespaceLost).await;
     }
     // At this point, containers that exited in the last reboot are marked as exited, and none has been restarted yet.
     if let Err(error) = move_bridge(control).await
@@ -78,7 +77,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     {
         tracing::warn!(reason = %error.message, "{warning}");
     }
-    look_for_vanished(control);
+    check_namespaces(control);
     leave_to_podman(control).await;
     // Read the link state of the wire endpoints. After a timeout, the rest are read when the daemon starts monitoring them.
     let _ = tokio::time::timeout(QUIET, control.host.read_wire_ends()).await;
@@ -192,7 +191,7 @@ async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
             ));
         }
     };
-    ended(control, &id, exit).await;
+    record_exit(control, &id, exit).await;
     if vswitch_runtime::ran_before_boot(&dir) {
         restart_after_boot(control, &id);
     }
@@ -205,7 +204,8 @@ async fn record_start(control: &Control, id: ContainerId) {
         tracing::warn!(error = %error.message, "the ports of a container are not published");
     });
     let ports = reserved.as_ref().map(Reserved::ports).unwrap_or_default();
-    if let Err(error) = propose(control, random_request_id(), started(control, &id, ports)).await {
+    let start = start_command(control, None, &id, Start::Asked, ports);
+    if let Err(error) = propose(control, random_request_id(), start).await {
         tracing::warn!(error = %error.message, "cannot record that a container is running");
     }
 }
@@ -222,7 +222,7 @@ fn remove_unknown(control: &Control) -> anyhow::Result<()> {
             let control = control.clone();
             tokio::spawn(async move {
                 if end_unknown(&entry.path()).await {
-                    remove_files(&control, &id);
+                    clean_up(&control, &id);
                 }
             });
         }

@@ -16,8 +16,8 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use crate::config::{Config, Engine, Gateway, LogFormat, LogLevel, NO_OFFLOADS, Ports};
-use crate::containers::restart::restart_all;
-use crate::containers::stop::stop_containers_without_scope;
+use crate::containers::lifecycle::restart_all;
+use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::query;
 use crate::fabric::{self, Fabric};

@@ -2,25 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use vswitch_proto::api::{self, Created, Error, ErrorKind, Route, RunNetwork};
+use vswitch_proto::api::{self, Created, Error, Route, RunNetwork};
 use vswitch_proto::command::{
     self, AdoptSpec, Attachment, Command, ContainerKind, CreateContainer, PortRequest, Runtime,
 };
 use vswitch_proto::id::{ContainerId, Name};
 
-use super::exit::GONE;
-use super::host_endpoint;
-use super::lifecycle::started_in;
-use super::remove::remove_files;
+use super::lifecycle::{clean_up, purge, start_command};
 use crate::control::change::{Change, Turn, in_turn};
-use crate::control::commit::{commit, propose, record};
+use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::connect::{attachments, here_first, keep_routes, note_networks, take_routes};
-use crate::endpoints::ports::{discarded, publish_in_cluster, publish_while_run, reserve_again, reserve_for};
+use crate::endpoints::ports::{discarded, publish_in_cluster, publish_while_run, reserve_for};
 use crate::host::Adoptable;
 use crate::host::ports::Publisher;
-use crate::shared::{error, random_bytes, random_request_id, rejected};
-use vswitch_state::{Container, Rejected};
+use crate::shared::{random_bytes, random_request_id, rejected};
+use vswitch_state::Rejected;
 
 pub struct Adoption {
     pub(super) id: ContainerId,
@@ -84,18 +81,15 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     };
     let undo = Command::RemoveContainer { container };
     if let Err(failure) = commit(control, turn.id, Command::CreateContainer(create), Some(undo)).await {
-        control.host.forget_namespace(&container);
-        remove_files(control, &container);
+        clean_up(control, &container);
         return Err(failure);
     }
-    let start = started_in(turn, &container, command::Start::Asked, reserved.ports());
+    let start = start_command(control, Some(turn), &container, command::Start::Asked, reserved.ports());
     if let Err(failure) = commit(control, random_request_id(), start, None).await {
         // A commit that timed out while configuring the host has still marked the container as running, so record an exit first.
         let exited = Command::ContainerExited { container, exit_code: 0, error: failure.message.clone() };
         record(control, exited).await;
-        record(control, Command::RemoveContainer { container }).await;
-        control.host.forget_namespace(&container);
-        remove_files(control, &container);
+        purge(control, &container).await;
         return Err(failure);
     }
     if is_podmans {
@@ -103,30 +97,4 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     }
     warnings.extend(turn.warnings());
     Ok(Created { id: container.to_string(), warnings })
-}
-
-/// Restarts an adopted container whose namespace had disappeared, if a namespace exists at the same path again.
-pub async fn adopt_again(turn: &Turn, container: &Container) -> Result<(), Error> {
-    let control = &turn.control;
-    let id = container.id;
-    if container.kind.is_host() {
-        host_endpoint::check_again(control, container).await?;
-    }
-    let reopened = control.host.reopen(container).await;
-    let (namespace, identity) = reopened.map_err(|e| error(ErrorKind::Conflict, e.to_string()))?;
-    let reserved = reserve_again(control, &id).await?;
-    let note = Command::NoteNamespace { container: id, namespace: identity };
-    commit(control, random_request_id(), note, None).await?;
-    control.host.remember_namespace(id, namespace);
-    let start = started_in(turn, &id, command::Start::Asked, reserved.ports());
-    if container.kind.is_host() {
-        // Do not roll back on failure. If one interface's name is in use, only that interface is retried, and the host keeps the
-        // others.
-        let (_, begun) = propose(control, turn.id, start).await?;
-        return begun.done().await.inspect_err(|failure| {
-            tracing::warn!(error = %failure.message, "cannot create one of the host's interfaces; will retry");
-        });
-    }
-    let undo = Command::ContainerExited { container: id, exit_code: 0, error: GONE.into() };
-    commit(control, turn.id, start, Some(undo)).await.map(|_| ())
 }

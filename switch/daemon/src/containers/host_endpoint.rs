@@ -13,7 +13,7 @@ use crate::control::order::Subject;
 use crate::endpoints::connect::{attach, attachments};
 use crate::networks::overlaps;
 use crate::shared::{error, find_network};
-use vswitch_state::{Container, Network, State};
+use vswitch_state::{Network, State};
 
 pub async fn connect_host(
     mut change: Change<'_>,
@@ -123,18 +123,4 @@ fn exposure(control: &Control, container: &ContainerId, network: &NetworkId) -> 
         network.name,
         addresses.join(" and ")
     ))
-}
-
-/// Checks that the host's networks are still usable, before the host is reconnected after a reboot.
-///
-/// # Errors
-/// Fails if the host has acquired a route that overlaps with one of them.
-pub async fn check_again(control: &Control, host: &Container) -> Result<(), Error> {
-    let seen = control.snapshot();
-    for attachment in &host.attachments {
-        if let Some(network) = seen.view().network(&attachment.network) {
-            overlaps::check_host_routes(network).await?;
-        }
-    }
-    Ok(())
 }

@@ -12,7 +12,6 @@ use vswitch_proto::api::{Error, ErrorKind, Exit};
 use vswitch_proto::command::ContainerKind;
 use vswitch_proto::id::ContainerId;
 
-use super::exit::exited;
 use super::prerequisites::network_owner;
 use crate::control::Control;
 use crate::host::blocking;
@@ -45,8 +44,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// Exit code of a killed process: 128 + `SIGKILL`.
 const KILLED: i32 = 137;
 
-/// Creates a container's namespaces and its init process, which waits until the command is started.
-pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
+/// Creates a container's namespaces and its init process, which waits until the command is started. `watch` receives the shim.
+pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim)) -> Result<(), Error> {
     let seen = control.snapshot();
     let container = seen.local.container(id).expect("the command that creates it was applied");
     let ContainerKind::Lab(spec) = &container.kind else { return Ok(()) };
@@ -91,7 +90,7 @@ pub async fn launch(control: &Control, id: &ContainerId) -> Result<(), Error> {
     let shim = launched.await.map_err(|_| no_answer("the container was not created", LAUNCH_TIMEOUT))?;
     let shim = shim.map_err(|e| not_launched(&e))?;
     let scope = scope_of(container, &launch, &shim);
-    watch(control, *id, shim);
+    watch(shim);
     systemd::start_scope(&control.daemon.config, &scope).await;
     drop(maker);
     Ok(())
@@ -120,19 +119,6 @@ fn share_network(control: &Control, launch: &mut Launch, owner: &ContainerId) ->
     let domain = owner.lab().and_then(|spec| spec.settings.domainname.clone());
     launch.spec.settings.domainname = domain;
     Ok(())
-}
-
-/// Registers a container's shim, and spawns a task that handles the container's exit.
-pub fn watch(control: &Control, container: ContainerId, shim: Shim) {
-    let shim = Arc::new(shim);
-    control.daemon.shims().insert(container, Arc::clone(&shim));
-    control.daemon.wake();
-    let control = control.clone();
-    tokio::spawn(async move {
-        let exit = shim.wait().await;
-        // If the container exits after the daemon has stopped, the next daemon detects that.
-        exited(&control, container, &shim, exit).await;
-    });
 }
 
 /// Unregisters a container's shim, if it has one, and kills the container's process.

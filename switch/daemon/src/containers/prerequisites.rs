@@ -13,7 +13,6 @@ use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{ContainerKind, LabSpec};
 use vswitch_proto::id::ContainerId;
 
-use super::lifecycle::Reason;
 use crate::control::Control;
 use crate::host::blocking;
 use crate::shared::error;
@@ -24,12 +23,12 @@ use vswitch_sys::mount::awaited_mount;
 /// Timeout for checking the directories, whose file systems may be unresponsive.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub async fn check(control: &Control, container: &Container, reason: Reason) -> Result<(), Error> {
+pub async fn check(control: &Control, container: &Container, is_automatic: bool) -> Result<(), Error> {
     let ContainerKind::Lab(spec) = &container.kind else { return Ok(()) };
     if let Some(owner) = spec.network_of {
         network_owner(control, &owner)?;
     }
-    if reason == Reason::ByHand {
+    if !is_automatic {
         return Ok(());
     }
     let spec = spec.clone();

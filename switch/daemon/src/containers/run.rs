@@ -6,14 +6,13 @@ use vswitch_proto::api::{self, Created, Error, ErrorKind, RunNetwork};
 use vswitch_proto::command::{Attachment, Command, ContainerKind, CreateContainer, Driver, LabSpec};
 use vswitch_proto::id::{ContainerId, Name};
 
-use super::launch::{forget_shim, launch};
-use super::lifecycle::begin;
+use super::launch::forget_shim;
+use super::lifecycle::{purge, set_up, start_created};
 use super::names::random_name;
-use super::remove::remove_files;
 use super::settings;
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
-use crate::control::commit::{propose, record};
+use crate::control::commit::propose;
 use crate::control::host_jobs::Begun;
 use crate::control::order::Subject;
 use crate::endpoints::connect::{attachments, note_networks};
@@ -70,18 +69,17 @@ pub async fn run(
     let spec = lab_spec(request, network_of);
     let new = NewContainer { id: container, name, is_random, spec, attachments, start, size };
     let subject = Some(Subject::Container(container));
-    in_turn(change, subject, move |turn| async move { make(&turn, new).await }).await
+    in_turn(change, subject, move |turn| async move { create(&turn, new).await }).await
 }
 
 /// Creates a container with its namespaces and interfaces. If that fails, the container is removed again.
-async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
+async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let control = &turn.control;
     let container = new.id;
     let start = new.start;
     let size = new.size;
     note_networks(control, &new.attachments).await?;
     let launching = Launching::new(&control.daemon, container);
-    // Delay the jobs that create the container's interfaces until its namespaces exist.
     let hold = control.jobs.hold(container);
     let wanted = new.spec.settings.port_requests();
     let mut warnings = discarded(control, &wanted, &new.attachments);
@@ -95,14 +93,8 @@ async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     if let Some(reserved) = &reserved {
         publish_in_cluster(turn, &container, &new.attachments, &reserved.ports()).await?;
     }
-    let begun = create(turn, new).await?;
-    let launched = launching.unless_ended(launch(control, &container)).await;
-    drop(hold);
-    let followed = match launched {
-        Ok(()) => launching.unless_ended(begun.done()).await,
-        Err(failure) => Err(failure),
-    };
-    if let Err(failure) = followed {
+    let jobs = add_to_state(turn, new).await?;
+    if let Err(failure) = set_up(control, &container, &launching, hold, jobs).await {
         discard(control, &container).await;
         return Err(failure);
     }
@@ -111,7 +103,7 @@ async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
         let _ = shim.resize(rows, columns).await;
     }
     if let Some(reserved) = reserved
-        && let Err(failure) = begin(control, &container, random_request_id(), reserved).await
+        && let Err(failure) = start_created(control, &container, random_request_id(), reserved).await
     {
         if failure.exit_code == Some(NO_PROGRAM) {
             discard(control, &container).await;
@@ -125,12 +117,11 @@ async fn make(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
 /// Removes a container that failed to start, which frees its name.
 async fn discard(control: &Control, container: &ContainerId) {
     forget_shim(control, container).await;
-    record(control, Command::RemoveContainer { container: *container }).await;
-    remove_files(control, container);
+    purge(control, container).await;
 }
 
 /// Adds the container to the state. If its random name was taken in the meantime, a new one is generated.
-async fn create(turn: &Turn, new: NewContainer) -> Result<Begun, Error> {
+async fn add_to_state(turn: &Turn, new: NewContainer) -> Result<Begun, Error> {
     let control = &turn.control;
     let endpoint = |attachment: Attachment| {
         let endpoint = turn.endpoint(&attachment.network);

@@ -1,22 +1,25 @@
-//! Sends signals to containers, and waits for them to exit.
+//! The requests that end a container's process or wait for it to end: `stop`, `kill`, `restart`, `rm` and `wait`.
 
 use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
-use vswitch_proto::api::{Error, ErrorKind, Exit};
+use vswitch_proto::api::{Error, ErrorKind, Exit, Warned};
 use vswitch_proto::command::{Command, RestartPolicy};
 use vswitch_proto::id::ContainerId;
 
+use super::lifecycle::{Event, Reason, cancel_restart, handle, is_restarting, start};
 use super::shims;
 use crate::config::Config;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::leases::settle_soon;
+use crate::control::order::Subject;
+use crate::endpoints::claims::check_removal;
 use crate::host::systemd;
-use crate::shared::waits::Wanted;
+use crate::shared::restarts::Kept;
 use crate::shared::{error, find_container};
 use vswitch_runtime::{Found, Shim, files, reconnect, stop_settings};
 use vswitch_state::{Container, Phase, View};
@@ -30,12 +33,12 @@ async fn stop_by_hand(control: &Control, id: &ContainerId) -> Result<(), Error> 
         let container = *id;
         // Pass `None` as the subject, so that this change does not wait behind a hung start of the same container.
         in_turn(Change::new(control), None, move |turn| async move {
-            turn.control.daemon.waits.remove(&Wanted::Start(container));
+            cancel_restart(&turn.control, &container);
             commit(&turn.control, turn.id, Command::StopByHand { container }, None).await
         })
         .await?;
     }
-    control.daemon.waits.remove(&Wanted::Start(*id));
+    cancel_restart(control, id);
     Ok(())
 }
 
@@ -46,7 +49,7 @@ pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(),
     if signal == nix::libc::SIGKILL && control.daemon.launches.end(&id) {
         return kill_and_wait(control, &id).await;
     }
-    launched(control, &id).await;
+    wait_for_launch(control, &id).await;
     let shim = shims::started(&control.daemon, &id.to_string())?;
     let state = control.state();
     let stop_signal =
@@ -71,14 +74,14 @@ pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>)
     let id = container.id;
     // If the container is still starting, wait until its command runs. Cancel a start that takes too long.
     let began = Instant::now();
-    if tokio::time::timeout(timeout, launched(control, &id)).await.is_err() {
+    if tokio::time::timeout(timeout, wait_for_launch(control, &id)).await.is_err() {
         control.daemon.launches.end(&id);
-        launched(control, &id).await;
+        wait_for_launch(control, &id).await;
     }
     let timeout = timeout.saturating_sub(began.elapsed());
     let Some(shim) = control.daemon.shim(&id) else { return Ok(()) };
     stop_process(&shim, signal, timeout).await;
-    ended(control, &id, &shim).await;
+    wait_for_exit(control, &id, &shim).await;
     settle_soon(control).await;
     Ok(())
 }
@@ -114,12 +117,12 @@ pub async fn stop_containers_without_scope(config: &Config) {
 }
 
 /// Kills a container's process or cancels its start, and waits until the exit is recorded in the state.
-pub async fn kill_and_wait(control: &Control, id: &ContainerId) -> Result<(), Error> {
+async fn kill_and_wait(control: &Control, id: &ContainerId) -> Result<(), Error> {
     stop_by_hand(control, id).await?;
     control.daemon.launches.end(id);
     if let Some(shim) = control.daemon.shim(id) {
         let _ = shim.signal(nix::libc::SIGKILL).await;
-        ended(control, id, &shim).await;
+        wait_for_exit(control, id, &shim).await;
     }
     Ok(())
 }
@@ -142,16 +145,16 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
         id = container.id;
         let restarts = container.restarts;
         let exit = match (&container.phase, shims::of_lab(daemon, container)?) {
-            (_, Some(shim)) => ended(control, &id, &shim).await,
+            (_, Some(shim)) => wait_for_exit(control, &id, &shim).await,
             (Phase::Exited { code, error }, None) => Exit { exit_code: *code, error: error.clone() },
             // The container is still starting.
             (Phase::Running, None) if revision.changed().await.is_ok() => continue,
             (_, None) => return Err(shims::not_running(container)),
         };
-        let waits = daemon.waits.has(&Wanted::Start(id));
+        let waits = is_restarting(daemon, &id);
         // Read the restart count after `waits`. A restart that has just stopped being pending is then included in the count.
-        let is_again = control.state().container(&id).is_some_and(|c| c.restarts > restarts);
-        if !waits && !is_again {
+        let has_restarted = control.state().container(&id).is_some_and(|c| c.restarts > restarts);
+        if !waits && !has_restarted {
             return Ok(exit);
         }
         last = Some(exit);
@@ -162,13 +165,13 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
 }
 
 /// Waits until a container's launch has succeeded or failed.
-async fn launched(control: &Control, id: &ContainerId) {
+async fn wait_for_launch(control: &Control, id: &ContainerId) {
     let mut revision = control.daemon.revisions();
     while control.daemon.launches.is_under_way(id) && revision.changed().await.is_ok() {}
 }
 
 /// Waits until the state records the exit of the container process that `shim` supervises.
-async fn ended(control: &Control, id: &ContainerId, shim: &Arc<Shim>) -> Exit {
+async fn wait_for_exit(control: &Control, id: &ContainerId, shim: &Arc<Shim>) -> Exit {
     let exit = shim.wait().await;
     let mut revision = control.daemon.revisions();
     while control.daemon.shim(id).is_some_and(|current| Arc::ptr_eq(&current, shim)) {
@@ -177,4 +180,43 @@ async fn ended(control: &Control, id: &ContainerId, shim: &Arc<Shim>) -> Exit {
         }
     }
     exit
+}
+
+/// Stops a container and starts it again.
+pub async fn restart(control: &Control, reference: &str, timeout: Option<Duration>) -> Result<Warned, Error> {
+    let (id, is_auto_removed) = {
+        let seen = control.snapshot();
+        let container = find_container(seen.view(), reference)?;
+        (container.id, container.lab().is_some_and(|spec| spec.auto_remove))
+    };
+    let kept = Kept::new(&control.daemon.restarts, id);
+    let reference = id.to_string();
+    stop(control, &reference, timeout).await?;
+    let started = start(Change::new(control), &reference, Reason::ByHand).await;
+    drop(kept);
+    if started.is_err() && is_auto_removed {
+        // Report why the start failed, not a cleanup failure.
+        let _ = remove(Change::new(control), &reference, false, false).await;
+    }
+    started
+}
+
+/// Removes a container. `force` also allows removing a running container, or one that Docker Engine no longer lists. If
+/// `unclaimed` is set, the removal fails for a container that Podman or a CNI runtime still runs.
+pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed: bool) -> Result<(), Error> {
+    let control = change.control;
+    let seen = control.snapshot();
+    let found = find_container(seen.view(), reference)?;
+    let container = found.id;
+    if force {
+        check_removal(control, found, unclaimed).await?;
+        // A process may take a long time to exit. Wait before `in_turn`, so that other changes to the container are not blocked.
+        kill_and_wait(control, &container).await?;
+    }
+    let removed = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
+        handle(&turn.control, container, Event::Remove { request: turn.id, force }).await
+    })
+    .await;
+    settle_soon(control).await;
+    removed
 }

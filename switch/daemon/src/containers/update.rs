@@ -4,7 +4,7 @@ use vswitch_proto::api::{self, Error, ErrorKind};
 use vswitch_proto::command::{Command, ContainerKind, LabSpec, Limits};
 use vswitch_proto::id::{ContainerId, Name, RequestId};
 
-use super::restart::restart_if_wanted;
+use super::lifecycle::{cancel_restart, restart_if_wanted};
 use super::settings::check_limits;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
@@ -12,7 +12,6 @@ use crate::control::commit::commit;
 use crate::control::leases::settle_soon;
 use crate::control::order::Subject;
 use crate::host::blocking;
-use crate::shared::waits::Wanted;
 use crate::shared::{error, find_container, random_request_id, rejected};
 use vswitch_runtime::{cgroup, processes};
 use vswitch_state::View;
@@ -78,7 +77,7 @@ async fn update_process(
         limited.map_err(refused)?;
     }
     if request.restart.is_some() {
-        control.daemon.waits.remove(&Wanted::Start(container));
+        cancel_restart(control, &container);
     }
     commit(control, id, Command::UpdateContainer { container, restart, limits }, None).await?;
     restart_if_wanted(control, &container);

@@ -13,7 +13,7 @@ use super::failure::{
     At, Caller, Done, Failure, Forced, Json, Made, Told, Unclaimed, invalid, query, request_id,
 };
 use super::networks::warned;
-use crate::containers::restart::is_restarting;
+use crate::containers::lifecycle::is_restarting;
 use crate::containers::{self, Reason, shims};
 use crate::control::Control;
 use crate::read::waits::Reasons;
@@ -154,7 +154,7 @@ impl Stop {
 }
 
 pub async fn stop(At(control, reference): At, uri: Uri) -> Done {
-    containers::stop::stop(&control, &reference, query::<Stop>(&uri)?.timeout()).await?;
+    containers::stop(&control, &reference, query::<Stop>(&uri)?.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -176,7 +176,7 @@ fn kill_signal() -> String {
 
 pub async fn kill(At(control, reference): At, uri: Uri) -> Done {
     let number = signal(&query(&uri)?)?;
-    containers::stop::kill(&control, &reference, number).await?;
+    containers::kill(&control, &reference, number).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -191,7 +191,7 @@ fn signal_number(text: &str) -> Option<i32> {
 }
 
 pub async fn wait(At(control, reference): At) -> Told<Exit> {
-    Ok(Answer(containers::stop::wait(&control, &reference).await?))
+    Ok(Answer(containers::wait(&control, &reference).await?))
 }
 
 #[cfg(test)]
