@@ -31,12 +31,12 @@ use crate::control::jobs::Part;
 use crate::control::reconcile::follow_from_nothing;
 use crate::endpoints::ports::{leave_to_podman, publish_soon, publish_while_run, reserve_again};
 use crate::fabric::Fabric;
-use crate::host::blocking;
+use crate::host::interface::orphans;
 use crate::networks::create::{create_builtin, move_bridge};
 use crate::networks::subnets;
 use crate::shared::published::Reserved;
-use crate::shared::random_request_id;
 use crate::shared::waits::{Pauses, Wanted};
+use crate::shared::{blocking, random_request_id};
 use vswitch_runtime::Found;
 use vswitch_state::plan::ends;
 use vswitch_state::{Phase, State};
@@ -65,7 +65,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     let before = control.snapshot();
     find_shims(control).await;
     remove_unknown(control)?;
-    control.host.remove_unknown_owned(&control.state()).await;
+    orphans::remove_from_host(&control.daemon, &control.state()).await;
     remove_exited(control).await;
     if let Some(host) = control.state().host_port().map(|host| host.id) {
         // A reboot gives the host a new network namespace, so the host's own switch port must be reconnected.
@@ -80,7 +80,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     check_namespaces(control);
     leave_to_podman(control).await;
     // Read the link state of the wire endpoints. After a timeout, the rest are read when the daemon starts monitoring them.
-    let _ = tokio::time::timeout(QUIET, control.host.read_wire_ends()).await;
+    let _ = tokio::time::timeout(QUIET, control.host.wire_ends.read_all()).await;
     follow_from_nothing(control).await;
     // Notify third-party network drivers of the containers that exited while the daemon was down.
     for action in ends(before.view(), control.snapshot().view()) {

@@ -13,8 +13,7 @@ use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_sys::netns::NetNs;
 
 use crate::control::host_addresses::{self, require_address};
-use crate::host::blocking;
-use crate::shared::{Daemon, error};
+use crate::shared::{Daemon, blocking, error};
 
 /// Name prefixes of the interfaces that Docker, Podman, CNI plugins and libvirt create for their own guests.
 const GUEST_INTERFACES: [&str; 4] = ["docker", "podman", "cni", "virbr"];

@@ -14,7 +14,7 @@ use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::connect::{attachments, here_first, keep_routes, note_networks, take_routes};
 use crate::endpoints::ports::{discarded, publish_in_cluster, publish_while_run, reserve_for};
-use crate::host::Adoptable;
+use crate::host::namespaces::adoption::{self, Adoptable};
 use crate::host::ports::Publisher;
 use crate::shared::{random_bytes, random_request_id, rejected};
 use vswitch_state::Rejected;
@@ -33,7 +33,7 @@ pub struct Adoption {
 pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Created, Error> {
     let control = change.control;
     let api::Adopt { name, pid, netns, mut networks, labels, publish, id: container, runtime } = request;
-    let found = control.host.netns_source(pid, netns).await?;
+    let found = adoption::open(pid, netns).await?;
     if networks.is_empty() {
         networks.push(RunNetwork { network: "bridge".into(), ..RunNetwork::default() });
     }
@@ -66,7 +66,7 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     for (attachment, routes) in attachments.iter().zip(routes) {
         keep_routes(control, container, attachment.interface.as_ref(), routes).await?;
     }
-    control.host.remember_namespace(container, found.namespace);
+    control.host.namespaces.remember(container, found.namespace);
     let endpoint = |attachment: Attachment| {
         let endpoint = turn.endpoint(&attachment.network);
         (attachment, endpoint)

@@ -11,6 +11,7 @@ use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::order::Subject;
 use crate::endpoints::connect::{attach, attachments};
+use crate::host::interface::host_endpoint::choose_name;
 use crate::networks::overlaps;
 use crate::shared::{error, find_network};
 use vswitch_state::{Network, State};
@@ -44,7 +45,7 @@ pub async fn connect_host(
         return Err(error(ErrorKind::Conflict, message));
     }
     let asked = endpoint.interface.clone();
-    let (namespace, interface) = control.host.own_place(found.name.to_string(), asked).await?;
+    let (namespace, interface) = choose_name(found.name.to_string(), asked).await?;
     overlaps::check_host_routes(found).await?;
     let (container, name) = match known {
         Some(host) => (host.id, host.name.clone()),

@@ -14,10 +14,9 @@ use vswitch_proto::id::ContainerId;
 
 use super::prerequisites::network_owner;
 use crate::control::Control;
-use crate::host::blocking;
 use crate::host::name_servers::{read_hosts, read_resolv_conf, read_resolv_conf_for_namespace};
 use crate::host::systemd::{self, Scope};
-use crate::shared::error;
+use crate::shared::{blocking, error};
 use vswitch_runtime::files::{self, ResolverWay};
 use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup, stop_settings};
 use vswitch_state::Container;

@@ -90,7 +90,7 @@ pub async fn handle(control: &Control, id: ContainerId, event: Event<'_>) -> Res
         (ProcessExited(_, exit), _) => record_exit(control, &id, exit).await,
         // Check again, since the namespace may have been adopted anew in the meantime.
         (NamespaceLost, Ok((container, ..)))
-            if container.is_live() && control.host.is_gone(container).await =>
+            if container.is_live() && control.host.namespaces.is_gone(container).await =>
         {
             record_exit(control, &id, Exit { exit_code: 0, error: GONE.into() }).await;
         }
@@ -241,12 +241,12 @@ async fn readopt(turn: &Turn, container: &Container) -> Result<(), Error> {
             overlaps::check_host_routes(network).await?;
         }
     }
-    let reopened = control.host.reopen(container).await;
+    let reopened = control.host.namespaces.reopen(container).await;
     let (namespace, identity) = reopened.map_err(|e| error(ErrorKind::Conflict, e.to_string()))?;
     let reserved = reserve_again(control, &id).await?;
     let note = Command::NoteNamespace { container: id, namespace: identity };
     commit(control, random_request_id(), note, None).await?;
-    control.host.remember_namespace(id, namespace);
+    control.host.namespaces.remember(id, namespace);
     let start = start_command(control, Some(turn), &id, Start::Asked, reserved.ports());
     if container.kind.is_host() {
         // Do not roll back on failure. If one interface's name is in use, only that interface is retried, and the host keeps the

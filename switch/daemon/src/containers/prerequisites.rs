@@ -14,8 +14,7 @@ use vswitch_proto::command::{ContainerKind, LabSpec};
 use vswitch_proto::id::ContainerId;
 
 use crate::control::Control;
-use crate::host::blocking;
-use crate::shared::error;
+use crate::shared::{blocking, error};
 use vswitch_runtime::{Shim, path_in};
 use vswitch_state::{Container, Phase};
 use vswitch_sys::mount::awaited_mount;

@@ -8,8 +8,7 @@ use vswitch_proto::api::{Error, ErrorKind, Top};
 use vswitch_proto::command::{AdoptSpec, ContainerKind, Runtime};
 use vswitch_proto::id::ContainerId;
 
-use crate::host::blocking;
-use crate::shared::{Daemon, error, find_container};
+use crate::shared::{Daemon, blocking, error, find_container};
 use vswitch_runtime::{LogOptions, Shim, processes};
 use vswitch_state::{Container, Phase};
 

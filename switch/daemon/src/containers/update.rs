@@ -11,8 +11,7 @@ use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::leases::settle_soon;
 use crate::control::order::Subject;
-use crate::host::blocking;
-use crate::shared::{error, find_container, random_request_id, rejected};
+use crate::shared::{blocking, error, find_container, random_request_id, rejected};
 use vswitch_runtime::{cgroup, processes};
 use vswitch_state::View;
 

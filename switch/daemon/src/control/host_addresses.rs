@@ -11,9 +11,8 @@ use vswitch_proto::api::{Error, ErrorKind};
 
 use super::Control;
 use super::reconcile::follow_cluster;
-use crate::host::blocking;
 use crate::shared::waits::{Pauses, Wanted};
-use crate::shared::{Daemon, error};
+use crate::shared::{Daemon, blocking, error};
 use vswitch_dataplane::netlink::{self, Addresses, NetlinkError};
 use vswitch_state::plan::Surroundings;
 use vswitch_sys::netns::NetNs;

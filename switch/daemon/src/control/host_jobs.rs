@@ -11,6 +11,7 @@ use vswitch_proto::id::ContainerId;
 use super::jobs::{Job, Jobs, LaneId, Part};
 use super::{ControlEvent, Core};
 use crate::host::Host;
+use crate::host::interface::orphans;
 use crate::shared::port_problems::{self, Problem};
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{Daemon, error};
@@ -212,7 +213,9 @@ impl HostWorker {
                     let _ = waiter.reply.send(reason.filter(|_| waiter.is_own));
                 }
             }
-            HostJob::Clean => self.host.remove_unknown_interfaces(&container).await,
+            HostJob::Clean => {
+                orphans::remove_from_container(&self.daemon, &self.host.namespaces, &container).await
+            }
             HostJob::FindNamespace => self.find_namespace(&container).await,
             HostJob::FindInterfaces => self.find_interfaces(&container).await,
             HostJob::Renew { attach, waiter } => self.renew(jobs, attach, waiter).await,
@@ -222,7 +225,7 @@ impl HostWorker {
     async fn find_namespace(&self, id: &ContainerId) {
         let state = self.daemon.state();
         let Some(container) = state.container(id) else { return };
-        if self.host.is_gone(container).await {
+        if self.host.namespaces.is_gone(container).await {
             // This fails only if the control loop has already stopped.
             let _ = self.events.send(ControlEvent::Vanished(*id)).await;
         }
@@ -233,7 +236,7 @@ impl HostWorker {
         let Some(container) = seen.local.container(id) else { return };
         let interfaces: Vec<_> = seen.view().interfaces_of(id).collect();
         let ports = interfaces.iter().map(|(_, interface)| interface.port).collect();
-        for (port, is_moved) in self.host.find_moved(container, ports).await {
+        for (port, is_moved) in self.host.namespaces.find_moved(container, ports).await {
             let Some((endpoint, interface)) = interfaces.iter().find(|(_, interface)| interface.port == port)
             else {
                 continue;
@@ -256,7 +259,7 @@ impl HostWorker {
     async fn renew(&self, jobs: &Jobs<HostJob>, attach: Attach, waiter: Option<Waiter>) {
         let state = self.daemon.state();
         let Some(container) = state.container(&attach.container) else { return };
-        if !self.host.can_make_again(container).await {
+        if !self.host.namespaces.can_recreate_interface(container).await {
             // Report the failure to the waiting change, but do not retry. If the container has exited, it is removed soon anyway.
             let reason = format!("{}: its network namespace cannot be opened", container.name);
             drop(waiter.map(|waiter| waiter.reply.send(Some(reason))));

@@ -26,6 +26,7 @@ use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::pcapng::{self, Captured, Direction};
 
 use crate::control::Control;
+use crate::host::sockets::open_packet_socket;
 use crate::read::locations::Places;
 use crate::shared::{error, find_container, find_network, lookup_failed, random_bytes};
 use vswitch_datapath::frame::UDP_CHECKSUM_AT;
@@ -242,7 +243,7 @@ impl Interfaces {
                 result = Err(error(ErrorKind::Busy, message));
                 break;
             };
-            let socket = match self.control.host.open_packet_socket(container, interface).await {
+            let socket = match open_packet_socket(&self.control.host.namespaces, container, interface).await {
                 Ok(socket) => socket,
                 // Continue with the other interfaces.
                 Err(reason) => {

@@ -17,11 +17,11 @@ use super::query::{self, Observation};
 use super::verify::{FINDINGS_MAX, add_answer, add_known, finish};
 use crate::config::Ports;
 use crate::control::Control;
+use crate::host::Host;
 use crate::host::underlay_probe::Underlay;
-use crate::host::{Host, blocking};
 use crate::read::locations::Places;
 use crate::read::{info, switch};
-use crate::shared::{Daemon, error, random_bytes};
+use crate::shared::{Daemon, blocking, error, random_bytes};
 use findings::{Tried, judge};
 use vswitch_consensus::service::ClusterError;
 use vswitch_datapath::forward::DropReason;
@@ -114,7 +114,7 @@ pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> bool {
     });
     let (ports, servers) = read.await;
     let down = ports.iter().filter(|port| !port.up).map(|port| port.id).collect();
-    host.begin_trial(trial, down, servers)
+    host.probes.start(daemon, trial, down, servers)
 }
 
 /// Returns the problems and warnings that concern the cluster as a whole.
@@ -176,11 +176,11 @@ async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
 /// Returns this node's results for the underlay probe with the ID `trial`, and the faults found on this host. Returns `None` if
 /// this node does not know that probe.
 pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option<Facts> {
-    let underlay = host.trial(trial)?;
+    let underlay = host.probes.result(daemon, trial)?;
     if !underlay.is_over {
         return Some(Facts { underlay, ..Facts::default() });
     }
-    let has_hidden_containers = !host.first_processes.is_empty();
+    let has_hidden_containers = !host.namespaces.first_processes.is_empty();
     let reading = Arc::clone(daemon);
     let down = underlay.down.clone();
     let mut faults = blocking(move || {

@@ -13,6 +13,7 @@ use vswitch_proto::wire::vnet_hdr;
 use super::query::{self, Observation};
 use crate::control::Control;
 use crate::host::Host;
+use crate::host::interface::inspect;
 use crate::read::interfaces::interfaces;
 use crate::shared::{Daemon, error, find_container, lookup_failed};
 use steps::{Onward, Steps};
@@ -187,7 +188,7 @@ async fn examine(control: &Control, view: View<'_>, places: &[Place<'_>], steps:
     for (holder, interface) in places {
         let mut wanted = interfaces(view, holder, 0, &settings).interfaces;
         wanted.retain(|wanted| wanted.name == interface.name());
-        let found = control.host.examine(holder, wanted).await;
+        let found = inspect::check(&control.host.namespaces, holder, wanted).await;
         problems.extend(found.into_iter().flat_map(|interface| interface.problems));
     }
     if !problems.is_empty() {
@@ -204,8 +205,13 @@ async fn send(
     service: Service,
 ) -> Result<Option<TraceDrop>, Error> {
     let (holder, _) = places[0];
-    let route =
-        control.host.resolve_route(holder, to).await.map_err(|reason| error(ErrorKind::Failed, reason))?;
+    let route = control
+        .host
+        .namespaces
+        .of(holder)
+        .resolve_route(to)
+        .await
+        .map_err(|reason| error(ErrorKind::Failed, reason))?;
     let Some(ResolvedRoute { link, next_hop, source, neighbor }) = route else {
         steps.note("route", format!("{} has no route to {to}", holder.name));
         return Ok(Some(no_route(to)));

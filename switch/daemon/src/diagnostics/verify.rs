@@ -18,11 +18,11 @@ use super::doctor::of_cluster;
 use super::query::{self, Observation};
 use crate::containers::shims;
 use crate::control::Control;
+use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word};
-use crate::host::{Host, blocking};
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Places;
-use crate::shared::Daemon;
+use crate::shared::{Daemon, blocking};
 use vswitch_consensus::observer::Unobserved;
 use vswitch_consensus::service::{CLOCK_IS_WRONG, ClusterError, IS_SILENT, OBSERVE_TIMEOUT};
 use vswitch_datapath::forward::tables::{Network, Tables};
@@ -375,7 +375,7 @@ async fn look_inside(
         for expected in left.by_ref().take(AT_ONCE - running.len()) {
             let host = Arc::clone(host);
             running.spawn(async move {
-                let present = host.look_inside(&expected.container).await;
+                let present = host.namespaces.of(&expected.container).interfaces().await;
                 compare(&expected, present)
             });
         }

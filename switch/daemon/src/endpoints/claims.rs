@@ -71,7 +71,9 @@ async fn check_engine(control: &Control, container: &Container) -> Result<(), Er
 }
 
 async fn is_run(control: &Control, container: &Container, spec: &AdoptSpec) -> bool {
-    spec.runtime.is_some() && container.phase == Phase::Running && control.host.is_occupied(container).await
+    spec.runtime.is_some()
+        && container.phase == Phase::Running
+        && control.host.namespaces.of(container).has_process().await
 }
 
 /// Checks that a user may disconnect a container from a network.

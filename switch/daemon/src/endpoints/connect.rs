@@ -19,11 +19,12 @@ use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::commit;
 use crate::control::leases::settle_soon;
 use crate::control::order::Subject;
-use crate::host::blocking;
 use crate::host::drivers::DriverError;
 use crate::host::drivers::ipam::Allocator;
 use crate::host::interface::routes;
-use crate::shared::{error, find_container, lookup_failed, random_bytes, random_request_id, rejected};
+use crate::shared::{
+    blocking, error, find_container, lookup_failed, random_bytes, random_request_id, rejected,
+};
 use vswitch_runtime::files;
 use vswitch_state::default_pools::overlapping;
 use vswitch_state::{Endpoint, LookupError, Network, State, View};

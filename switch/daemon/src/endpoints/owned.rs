@@ -7,6 +7,7 @@ use vswitch_proto::id::{ContainerId, RequestId};
 use crate::control::Control;
 use crate::control::commit::commit;
 use crate::control::reconcile::is_attached;
+use crate::host::interface::orphans;
 use crate::shared::feed::{self, Feed};
 use crate::shared::{now_ms, random_request_id};
 use vswitch_state::Container;
@@ -22,7 +23,7 @@ pub async fn remove(control: &Control, endpoint: ContainerId, id: RequestId) -> 
     if let Some(interface) = interface.filter(|_| !was_attached)
         && control.state().container(&endpoint).is_none()
     {
-        control.host.remove_kept(interface).await;
+        orphans::remove_kept(&control.daemon, interface).await;
     }
     removed.map(|_| ())
 }

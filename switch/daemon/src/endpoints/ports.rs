@@ -18,6 +18,7 @@ use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
 use crate::control::leases::settle_soon;
 use crate::control::order::Subject;
+use crate::host::ports::podman;
 use crate::host::ports::{Publisher, reserve};
 use crate::shared::published::Reserved;
 use crate::shared::waits::{Pauses, Wanted};
@@ -146,7 +147,7 @@ pub fn publish_while_run(control: &Control, id: ContainerId) {
     let made_at = move |control: &Control| control.state().container(&id).map(|found| found.created_at_ms);
     let made = made_at(&control);
     tokio::spawn(async move {
-        while let Some(process) = control.host.wait_for_podman(&id).await {
+        while let Some(process) = podman::wait_for_start(&control.daemon, &id).await {
             let Ok(process) = watch(process).map(Arc::new) else { return };
             let is_over = {
                 let process = Arc::clone(&process);
@@ -228,7 +229,7 @@ pub async fn leave_to_podman(control: &Control) {
     let state = control.state();
     let with_ports = state.containers().filter(|container| !container.ports.is_empty());
     for container in with_ports.filter(|container| container.kind.runtime() == Some(Runtime::Podman)) {
-        if !control.host.runs_under_podman(&container.id).await {
+        if !podman::is_running(&container.id).await {
             record(control, Command::Publish { container: container.id, ports: Vec::new() }).await;
         }
     }

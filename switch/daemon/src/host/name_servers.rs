@@ -17,9 +17,9 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use vswitch_proto::id::Name;
 
-use super::{NamespaceSource, blocking};
+use super::namespaces::NamespaceSource;
 use crate::config::Config;
-use crate::shared::{Daemon, random_bytes};
+use crate::shared::{Daemon, blocking, random_bytes};
 use vswitch_datapath::gateway::dns::{self, Servers};
 use vswitch_dataplane::netlink;
 use vswitch_state::Container;

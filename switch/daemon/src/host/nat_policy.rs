@@ -12,8 +12,7 @@ use tokio_stream::StreamExt;
 use vswitch_dataplane::netlink::{self, NetlinkError, RuleChanges};
 use vswitch_fastpath::nat::Nat;
 
-use super::blocking;
-use crate::shared::Daemon;
+use crate::shared::{Daemon, blocking};
 
 /// Polling interval for the settings that have no change notifications: iptables-legacy, IPsec policies and tc filters.
 const POLL: Duration = Duration::from_millis(500);

@@ -1,7 +1,7 @@
 //! Publishes the ports of this host's containers.
 //!
 //! A port is bound before the change that publishes it is committed ([`reserve`]), so it cannot be given to two containers, or to
-//! a container and another program. The job that applies the change ([`Host::publish`]) hands the sockets to the data plane, and
+//! a container and another program. The job that applies the change ([`publish`]) hands the sockets to the data plane, and
 //! binds them again after the daemon restarts. If another program has taken a port in the meantime, the container keeps running
 //! without it, the problem is reported, and the job is retried until the port is free.
 //!
@@ -21,7 +21,7 @@ use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, PublishMode, PublishedPort, Runtime};
 use vswitch_proto::id::{ContainerId, Name, PortId};
 
-use super::{Host, HostError, blocking};
+use super::error::HostError;
 use crate::shared::published::{BoundPort, Open, Reserved};
 use crate::shared::{Daemon, error};
 use podman::PodmanSockets;
@@ -29,7 +29,7 @@ use process::holder;
 use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State};
 
 pub mod podman;
-pub mod process;
+mod process;
 
 /// Maximum number of attempts to find a port that is free for both IPv4 and IPv6.
 const ATTEMPTS: usize = 64;
@@ -133,34 +133,34 @@ pub async fn reserve(
     Publisher { container, name, runtime }: Publisher,
     requests: Vec<PortRequest>,
 ) -> Result<Reserved, Error> {
-    let daemon = Arc::clone(daemon);
-    blocking(move || {
-        let state = daemon.state();
-        let kept = kept(&container, runtime).filter(|_| !requests.is_empty());
-        let claim = Claim { daemon: &daemon, state: &state, container, kept: kept.as_ref() };
-        let mut sockets: Vec<BoundPort> = Vec::new();
-        for request in &requests {
-            let is_own = |port: u16| {
-                let known = state.container(&container).map_or(&[][..], |container| &container.ports);
-                let mut own = sockets.iter().map(|bound| &bound.port).chain(known);
-                own.any(|own| (own.protocol, own.host_port) == (request.protocol, port))
-            };
-            let host_ip = request.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-            let found = find(request, &claim).map_err(|error| match error {
-                BindError::InUse { port, .. } if is_own(port) => BindError::Twice(port),
-                error => error.named(request.protocol, host_ip),
-            });
-            sockets.extend(found.map_err(|e| error(e.kind(), e.to_string()))?);
-            if sockets.len() > PUBLISHED_MAX {
-                return Err(error(ErrorKind::Invalid, Rejected::TooManyPorts(name).to_string()));
+    daemon
+        .blocking(move |daemon| {
+            let state = daemon.state();
+            let kept = kept(&container, runtime).filter(|_| !requests.is_empty());
+            let claim = Claim { daemon, state: &state, container, kept: kept.as_ref() };
+            let mut sockets: Vec<BoundPort> = Vec::new();
+            for request in &requests {
+                let is_own = |port: u16| {
+                    let known = state.container(&container).map_or(&[][..], |container| &container.ports);
+                    let mut own = sockets.iter().map(|bound| &bound.port).chain(known);
+                    own.any(|own| (own.protocol, own.host_port) == (request.protocol, port))
+                };
+                let host_ip = request.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+                let found = find(request, &claim).map_err(|error| match error {
+                    BindError::InUse { port, .. } if is_own(port) => BindError::Twice(port),
+                    error => error.named(request.protocol, host_ip),
+                });
+                sockets.extend(found.map_err(|e| error(e.kind(), e.to_string()))?);
+                if sockets.len() > PUBLISHED_MAX {
+                    return Err(error(ErrorKind::Invalid, Rejected::TooManyPorts(name).to_string()));
+                }
             }
-        }
-        if kept.is_some_and(|kept| kept.process.is_none()) {
-            sockets.clear();
-        }
-        Ok(daemon.published.reserve(container, name, sockets))
-    })
-    .await
+            if kept.is_some_and(|kept| kept.process.is_none()) {
+                sockets.clear();
+            }
+            Ok(daemon.published.reserve(container, name, sockets))
+        })
+        .await
 }
 
 fn kept(container: &ContainerId, runtime: Option<Runtime>) -> Option<PodmanSockets> {
@@ -311,48 +311,42 @@ fn hand_over(dataplane: &Dataplane, to: PortId, sockets: &[BoundPort]) -> Result
     dataplane.publish_ports(to, publications).map_err(|error| error.to_string())
 }
 
-impl Host {
-    /// Opens a container's published ports, and closes those that it no longer publishes.
-    ///
-    /// # Errors
-    /// Fails if a port cannot be opened. The other ports are still opened.
-    pub async fn publish(
-        &self,
-        container: ContainerId,
-        to: PortId,
-        ports: Vec<PublishedPort>,
-    ) -> Result<(), HostError> {
-        let daemon = Arc::clone(&self.daemon);
-        let problem = blocking(move || {
-            let open = publish(&daemon, container, to, &ports);
-            let problem = open.problem.clone();
-            daemon.published.set_open(container, Some(open));
-            report(&daemon);
-            problem
-        });
-        match problem.await {
-            Some(reason) => Err(HostError::Publish { reason }),
-            None => Ok(()),
-        }
-    }
+/// Opens a container's published ports, and closes those that it no longer publishes.
+///
+/// # Errors
+/// Fails if a port cannot be opened. The other ports are still opened.
+pub async fn publish(
+    daemon: &Arc<Daemon>,
+    container: ContainerId,
+    to: PortId,
+    ports: Vec<PublishedPort>,
+) -> Result<(), HostError> {
+    let problem = daemon.blocking(move |daemon| {
+        let open = open_all(daemon, container, to, &ports);
+        let problem = open.problem.clone();
+        daemon.published.set_open(container, Some(open));
+        report(daemon);
+        problem
+    });
+    problem.await.map_or(Ok(()), |reason| Err(HostError::Publish { reason }))
+}
 
-    pub async fn unpublish(&self, container: ContainerId) {
-        let daemon = Arc::clone(&self.daemon);
-        blocking(move || {
+pub async fn unpublish(daemon: &Arc<Daemon>, container: ContainerId) {
+    daemon
+        .blocking(move |daemon| {
             if let Some(Open { to, .. }) = daemon.published.open(&container) {
                 // Ignore errors here: an unresponsive worker is reported on its next use.
                 let _ = daemon.dataplane.publish_ports(to, Vec::new());
                 daemon.published.set_open(container, None);
-                report(&daemon);
+                report(daemon);
             }
         })
         .await;
-    }
 }
 
 /// Opens a socket for each of a container's published ports that has none yet, and passes all the sockets to the data plane. `to`
 /// is the switch port that receives their traffic.
-fn publish(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[PublishedPort]) -> Open {
+fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[PublishedPort]) -> Open {
     let before = daemon.published.open(&container);
     let seen = daemon.snapshot();
     let far = || seen.shared.services().find(|(lease, _)| lease.container == container);

@@ -12,9 +12,8 @@ use std::sync::Arc;
 
 use vswitch_proto::api::{ProblemArea, Severity};
 
-use super::blocking;
 use crate::config::Config;
-use crate::shared::{Daemon, UNDERLAY_MTU, interface_settings};
+use crate::shared::{Daemon, UNDERLAY_MTU, blocking, interface_settings};
 use vswitch_dataplane::netlink;
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_state::Snapshot;

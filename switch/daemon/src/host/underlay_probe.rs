@@ -19,15 +19,14 @@ use vswitch_proto::wire::ethernet;
 use vswitch_proto::wire::vxlan::overhead_bytes;
 
 use super::name_servers::{self, ContainerServer, ContainerServers, Fault};
-use super::{Host, blocking};
 use crate::fabric::Fabric;
-use crate::shared::Daemon;
+use crate::shared::{Daemon, blocking};
 use vswitch_datapath::frame::probe::Probe;
 use vswitch_dataplane::netlink;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
-pub mod capture;
+mod capture;
 
 /// Maximum number of probe runs in progress at once.
 const TRIALS_MAX: usize = 8;
@@ -115,17 +114,18 @@ pub struct Arrived {
 #[derive(Debug, Default)]
 pub struct Trials(Mutex<BTreeMap<u64, Underlay>>);
 
-impl Host {
+impl Trials {
     /// Starts a probe run. `down` lists the ports that are currently down, and `name_servers` the containers' DNS servers to
     /// test. Returns `false` if too many runs are in progress.
-    pub fn begin_trial(
-        self: &Arc<Host>,
+    pub fn start(
+        self: &Arc<Self>,
+        daemon: &Arc<Daemon>,
         trial: u64,
         down: Vec<PortId>,
         name_servers: ContainerServers,
     ) -> bool {
         {
-            let mut trials = lock(&self.trials.0);
+            let mut trials = lock(&self.0);
             // Another node repeats its request if the reply was lost.
             if trials.contains_key(&trial) {
                 return true;
@@ -136,11 +136,11 @@ impl Host {
             }
             trials.insert(trial, Underlay::default());
         }
-        let host = Arc::clone(self);
+        let (runs, daemon) = (Arc::clone(self), Arc::clone(daemon));
         tokio::spawn(async move {
             let (mut found, faulty, faulty_for_containers) = tokio::join!(
-                try_underlay(&host.daemon, trial),
-                name_servers::faulty(&host.daemon),
+                try_underlay(&daemon, trial),
+                name_servers::faulty(&daemon),
                 name_servers::faulty_for_containers(name_servers)
             );
             let (silent, useless): (Vec<_>, Vec<_>) =
@@ -148,17 +148,17 @@ impl Host {
             found.silent_name_servers = silent.into_iter().map(|(server, _)| server).collect();
             (found.useless_name_servers, found.faulty_for_containers) = (useless, faulty_for_containers);
             (found.is_over, found.down) = (true, down);
-            lock(&host.trials.0).insert(trial, found);
+            lock(&runs.0).insert(trial, found);
             sleep(KEPT).await;
-            lock(&host.trials.0).remove(&trial);
+            lock(&runs.0).remove(&trial);
         });
         true
     }
 
     /// Returns the current result of a probe run, or `None` if the run was not started here or has expired.
-    pub fn trial(&self, trial: u64) -> Option<Underlay> {
-        let found = lock(&self.trials.0).get(&trial).cloned()?;
-        Some(Underlay { arrived: arrived(&self.daemon, trial), ..found })
+    pub fn result(&self, daemon: &Daemon, trial: u64) -> Option<Underlay> {
+        let found = lock(&self.0).get(&trial).cloned()?;
+        Some(Underlay { arrived: arrived(daemon, trial), ..found })
     }
 }
 

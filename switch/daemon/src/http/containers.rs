@@ -16,6 +16,7 @@ use super::networks::warned;
 use crate::containers::lifecycle::is_restarting;
 use crate::containers::{self, Reason, shims};
 use crate::control::Control;
+use crate::host::interface::inspect;
 use crate::read::waits::Reasons;
 use crate::read::{self, view};
 use crate::shared::{find_container, lookup_failed};
@@ -83,7 +84,7 @@ pub async fn interfaces(At(control, reference): At, uri: Uri) -> Told<Interfaces
     if !check {
         return Ok(Answer(found));
     }
-    let interfaces = control.host.examine(container, found.interfaces).await;
+    let interfaces = inspect::check(&control.host.namespaces, container, found.interfaces).await;
     Ok(Answer(Interfaces { interfaces, ..found }))
 }
 

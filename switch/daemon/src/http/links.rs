@@ -10,8 +10,8 @@ use vswitch_proto::command::Impairment;
 use super::failure::{Caller, Failure, Json, query, request_id};
 use crate::control::Control;
 use crate::endpoints::link;
-use crate::host::blocking;
 use crate::read::impairments::impairments;
+use crate::shared::blocking;
 
 pub async fn list(State(control): State<Control>) -> Answer<Vec<Impaired>> {
     // This may block while a port is being changed.

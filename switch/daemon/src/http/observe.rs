@@ -24,9 +24,9 @@ use crate::control::Control;
 use crate::diagnostics::trace::{self, Question};
 use crate::diagnostics::{capture, doctor, topology, verify};
 use crate::endpoints::migrate;
-use crate::host::blocking;
 use crate::read;
 use crate::read::{drops, flows, info, switch};
+use crate::shared::blocking;
 use vswitch_datapath::gateway::egress::Service;
 
 pub async fn version(State(control): State<Control>) -> Answer<Version> {

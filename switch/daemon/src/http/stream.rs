@@ -22,6 +22,7 @@ use super::relay::{pass_connection, relay};
 use crate::admission::Connection;
 use crate::containers::shims;
 use crate::control::Control;
+use crate::host::sockets;
 use crate::shared::find_container;
 use vswitch_runtime::{LogOptions, Shim, ShimError};
 use vswitch_state::Phase;
@@ -93,7 +94,7 @@ pub async fn forward(
     }
     let addresses =
         seen.view().interfaces_of(&container.id).flat_map(|(_, interface)| interface.addresses()).collect();
-    let connected = control.host.connect_inside(container, addresses, port).await?;
+    let connected = sockets::connect(&control.host.namespaces, container, addresses, port).await?;
     Ok(upgraded(connection, request, |client| pass_connection(client, connected)))
 }
 

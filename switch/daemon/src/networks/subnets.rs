@@ -8,9 +8,8 @@ use vswitch_proto::command::{CreateNetwork, Driver, OVERLAY_PREFIX_LEN, PoolRequ
 use vswitch_proto::id::Name;
 
 use crate::config::Config;
-use crate::host::blocking;
 use crate::host::interface::host_endpoint;
-use crate::shared::{error, rejected};
+use crate::shared::{blocking, error, rejected};
 use vswitch_dataplane::netlink;
 use vswitch_state::default_pools::{self, Choice, DefaultPool};
 use vswitch_state::{Network, Pool, Rejected, Snapshot, State};

@@ -12,7 +12,7 @@ use vswitch_proto::api::{
 
 use super::switch;
 use crate::control::Control;
-use crate::host::blocking;
+use crate::shared::blocking;
 use vswitch_consensus::service::CommitTimes;
 use vswitch_datapath::forward::DropReason;
 use vswitch_sys::process;

@@ -216,6 +216,15 @@ impl Daemon {
         shim
     }
 
+    /// Runs work that needs the daemon and may block; see [`blocking`].
+    pub async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Daemon) -> T + Send + 'static,
+    ) -> T {
+        let daemon = Arc::clone(self);
+        blocking(move || work(&daemon)).await
+    }
+
     pub fn wake(&self) {
         self.revision.send_modify(|revision| *revision += 1);
     }
@@ -234,4 +243,9 @@ pub fn interface_settings(config: &Config, measured: Option<u32>) -> Settings {
 /// Returns the current time in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+/// Runs work that may block on Tokio's blocking thread pool.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.expect("the work does not panic")
 }

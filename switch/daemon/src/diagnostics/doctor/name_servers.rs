@@ -79,7 +79,7 @@ pub fn to_be_asked(daemon: &Daemon, host: &Host, seen: &Snapshot) -> ContainerSe
             is_given: given.contains(&address),
             is_inside: subnets.iter().any(|subnet| subnet.contains(&address)),
         };
-        let inside = || Some(host.namespace_of(container));
+        let inside = || Some(host.namespaces.of(container));
         all.extend(servers.by_itself.into_iter().map(|ip| (server(ip), inside())));
         all.extend(servers.by_gateway.into_iter().map(|ip| (server(ip), None)));
     }

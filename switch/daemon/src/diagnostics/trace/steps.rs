@@ -176,7 +176,7 @@ impl<'a> Steps<'a> {
         // Skip bare interfaces, which another program configures.
         let is_wanted = |wanted: &&Interface| wanted.endpoint_id == endpoint.id && !wanted.is_bare;
         let Some(wanted) = described.iter().find(is_wanted) else { return true };
-        let present = match host.look_inside(container).await {
+        let present = match host.namespaces.of(container).interfaces().await {
             Ok(present) => present,
             Err(reason) => {
                 self.note("receiver", reason);

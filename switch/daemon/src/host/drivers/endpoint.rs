@@ -5,109 +5,108 @@ use serde_json::json;
 
 use super::passthrough::Lent;
 use super::{Driver, DriverError, Joined, StaticRoute};
-use crate::fabric;
-use crate::host::{Host, HostError, blocking};
+use crate::host::error::HostError;
+use crate::host::namespaces::Namespaces;
+use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::netlink::{self, LinkConfig, Route};
 use vswitch_state::State;
 use vswitch_state::plan::External;
 use vswitch_sys::netns::NetNs;
 
-impl Host {
-    pub fn lent(&self) -> Lent {
-        Lent(fabric::file_beside(&self.daemon.config.data_dir, "lent"))
+/// Requests an interface from the driver and moves it into the container. Does nothing if the interface is already there.
+pub async fn join(
+    daemon: &Daemon,
+    namespaces: &Namespaces,
+    state: &State,
+    wanted: External,
+) -> Result<(), HostError> {
+    let found = state.container(&wanted.container).filter(|_| state.endpoint(&wanted.endpoint).is_some());
+    let Some(container) = found else { return Ok(()) };
+    let network = state.network(&wanted.network).cloned();
+    let source = namespaces.of(container);
+    let sandbox = source.path();
+    let failed = |reason: String| HostError::Join {
+        name: container.name.to_string(),
+        interface: wanted.interface.clone(),
+        reason,
+    };
+    let target = wanted.clone();
+    let lent = Lent::of(&daemon.config);
+    let (namespace, is_there, before) = blocking(move || {
+        let namespace = source.open()?;
+        let is_there = is_complete(&namespace, &target, &lent);
+        let before = NetNs::current().ok().and_then(|host| netlink::links(&host).ok());
+        Ok((namespace, is_there, before.unwrap_or_default()))
+    })
+    .await?;
+    if is_there {
+        return Ok(());
     }
-
-    /// Requests an interface from the driver and moves it into the container. Does nothing if the interface is already there.
-    pub async fn join(&self, state: &State, wanted: External) -> Result<(), HostError> {
-        let found = state.container(&wanted.container).filter(|_| state.endpoint(&wanted.endpoint).is_some());
-        let Some(container) = found else { return Ok(()) };
-        let network = state.network(&wanted.network).cloned();
-        let source = self.namespace_of(container);
-        let sandbox = source.path();
-        let name = container.name.to_string();
-        let interface = wanted.interface.clone();
-        let failed = |reason: String| HostError::Join { name, interface, reason };
-        let target = wanted.clone();
-        let lent = self.lent();
-        let (namespace, is_there, before) = blocking(move || {
-            let namespace = source.open()?;
-            let is_there = is_complete(&namespace, &target, &lent);
-            let before = NetNs::current().ok().and_then(|host| netlink::links(&host).ok());
-            Ok((namespace, is_there, before.unwrap_or_default()))
-        })
-        .await?;
-        if is_there {
-            return Ok(());
-        }
-        let driver = Driver::find(&wanted.driver).map_err(|error| error.to_string());
-        let driver = match driver {
-            Ok(driver) => driver,
-            Err(reason) => return Err(failed(reason)),
-        };
-        let mut made = make(&driver, &wanted, &sandbox).await;
-        if let (Err(DriverError::Refused { .. }), Some(network)) = (&made, &network) {
-            // The driver may still have this endpoint from a daemon that was killed, or may have lost the network in a restart.
-            // Repair both cases and retry. If the cause was different, the retry fails too.
-            let _ = leave(&driver, &wanted).await;
-            let _ = driver.create_network(network).await;
-            made = make(&driver, &wanted, &sandbox).await;
-        }
-        let joined = match made {
-            Ok(joined) => joined,
-            Err(error) => return Err(failed(error.to_string())),
-        };
-        let target = wanted.clone();
-        let lent = self.lent();
-        let moved = blocking(move || {
-            let is_lent = before.iter().any(|link| link.name == joined.interface_name.src_name);
-            move_in(&namespace, &target, &joined, is_lent.then_some(&lent))
-        });
-        let moved = moved.await;
-        if let Err(reason) = moved {
-            // Report the original error, not a cleanup failure.
-            let _ = leave(&driver, &wanted).await;
-            return Err(failed(format!("the driver {}: {reason}", wanted.driver)));
-        }
-        Ok(())
+    let driver = Driver::find(&wanted.driver).map_err(|error| failed(error.to_string()))?;
+    let mut created = create(&driver, &wanted, &sandbox).await;
+    if let (Err(DriverError::Refused { .. }), Some(network)) = (&created, &network) {
+        // The driver may still have this endpoint from a daemon that was killed, or may have lost the network in a restart.
+        // Repair both cases and retry. If the cause was different, the retry fails too.
+        let _ = delete(&driver, &wanted).await;
+        let _ = driver.create_network(network).await;
+        created = create(&driver, &wanted, &sandbox).await;
     }
+    let joined = created.map_err(|error| failed(error.to_string()))?;
+    let target = wanted.clone();
+    let lent = Lent::of(&daemon.config);
+    let moved = blocking(move || {
+        let is_lent = before.iter().any(|link| link.name == joined.interface_name.src_name);
+        move_in(&namespace, &target, &joined, is_lent.then_some(&lent))
+    });
+    if let Err(reason) = moved.await {
+        // Report the original error, not a cleanup failure.
+        let _ = delete(&driver, &wanted).await;
+        return Err(failed(format!("the driver {}: {reason}", wanted.driver)));
+    }
+    Ok(())
+}
 
-    /// Removes an interface from its container, and notifies its driver.
-    pub async fn leave(&self, state: &State, left: External) -> Result<(), HostError> {
-        let lent = self.lent();
-        let endpoint = left.endpoint;
-        let given_back = blocking(move || lent.give_back(&endpoint)).await;
-        let is_lent = given_back.map_err(|reason| {
-            let reason =
-                format!("cannot return an interface of the driver {} to the host: {reason}", left.driver);
-            HostError::External { reason }
-        })?;
-        if let Some(container) = state.container(&left.container).filter(|_| !is_lent) {
-            let source = self.namespace_of(container);
-            let interface = left.interface.clone();
-            let mac = left.mac;
-            blocking(move || {
-                let Ok(namespace) = source.open() else { return };
-                let links = netlink::links(&namespace).unwrap_or_default();
-                // Check the MAC address too, since the container may have an unrelated interface with this name.
-                if links.iter().any(|link| link.name == interface && link.mac == Some(mac)) {
-                    // This may fail, since some interfaces can be removed only by their driver.
-                    let _ = netlink::delete_link(&namespace, &interface);
-                }
-            })
-            .await;
-        }
-        let told = match Driver::find(&left.driver) {
-            Ok(driver) => leave(&driver, &left).await,
-            Err(error) => Err(error),
-        };
-        match told {
-            Err(error) if error.is_absence() => Err(HostError::External { reason: error.to_string() }),
-            Err(error) => {
-                tracing::warn!(%error, "a network driver refused to remove an endpoint");
-                Ok(())
+/// Removes an interface from its container, and notifies its driver.
+pub async fn leave(
+    daemon: &Daemon,
+    namespaces: &Namespaces,
+    state: &State,
+    left: External,
+) -> Result<(), HostError> {
+    let lent = Lent::of(&daemon.config);
+    let endpoint = left.endpoint;
+    let given_back = blocking(move || lent.give_back(&endpoint)).await;
+    let is_lent = given_back.map_err(|reason| {
+        let reason =
+            format!("cannot return an interface of the driver {} to the host: {reason}", left.driver);
+        HostError::External { reason }
+    })?;
+    if let Some(container) = state.container(&left.container).filter(|_| !is_lent) {
+        let source = namespaces.of(container);
+        let interface = left.interface.clone();
+        let mac = left.mac;
+        blocking(move || {
+            let Ok(namespace) = source.open() else { return };
+            let links = netlink::links(&namespace).unwrap_or_default();
+            // Check the MAC address too, since the container may have an unrelated interface with this name.
+            if links.iter().any(|link| link.name == interface && link.mac == Some(mac)) {
+                // This may fail, since some interfaces can be removed only by their driver.
+                let _ = netlink::delete_link(&namespace, &interface);
             }
-            Ok(()) => Ok(()),
+        })
+        .await;
+    }
+    let deleted = match Driver::find(&left.driver) {
+        Ok(driver) => delete(&driver, &left).await,
+        Err(error) => Err(error),
+    };
+    match deleted {
+        Err(error) if error.is_absence() => Err(HostError::External { reason: error.to_string() }),
+        Err(error) => {
+            tracing::warn!(%error, "a network driver refused to remove an endpoint");
+            Ok(())
         }
+        Ok(()) => Ok(()),
     }
 }
 
@@ -128,7 +127,7 @@ fn is_complete(namespace: &NetNs, wanted: &External, lent: &Lent) -> bool {
 }
 
 /// Calls `CreateEndpoint` and then `Join` on a third-party network driver. If `Join` fails, the endpoint is deleted again.
-async fn make(driver: &Driver, wanted: &External, sandbox: &str) -> Result<Joined, DriverError> {
+async fn create(driver: &Driver, wanted: &External, sandbox: &str) -> Result<Joined, DriverError> {
     let address =
         |ipv6: bool| wanted.addresses.iter().find(|a| a.addr().is_ipv6() == ipv6).map(IpNet::to_string);
     let interface = json!({
@@ -158,7 +157,7 @@ async fn make(driver: &Driver, wanted: &External, sandbox: &str) -> Result<Joine
     joined
 }
 
-async fn leave(driver: &Driver, left: &External) -> Result<(), DriverError> {
+async fn delete(driver: &Driver, left: &External) -> Result<(), DriverError> {
     let gone = driver.call("NetworkDriver.Leave", &ids(left)).await;
     if let Err(DriverError::Late { .. } | DriverError::Unreachable { .. }) = gone {
         return gone.map(drop);

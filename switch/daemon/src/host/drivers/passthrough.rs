@@ -9,13 +9,16 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 
+use crate::config::Config;
+use crate::fabric;
 use vswitch_dataplane::netlink::{self, Link};
 use vswitch_proto::id::{EndpointId, MacAddr};
 use vswitch_state::plan::External;
 use vswitch_sys::netns::NetNs;
 
+/// The directory with one file for each host interface that is in a container.
 #[derive(Debug, Clone)]
-pub struct Lent(pub PathBuf);
+pub struct Lent(PathBuf);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Loan {
@@ -46,6 +49,10 @@ impl Loan {
 }
 
 impl Lent {
+    pub fn of(config: &Config) -> Lent {
+        Lent(fabric::file_beside(&config.data_dir, "lent"))
+    }
+
     /// Records that a host interface is lent to a container. Call this before moving the interface.
     pub fn record(&self, container: &NetNs, wanted: &External, link: &Link) -> io::Result<()> {
         let loan = Loan {

@@ -6,15 +6,16 @@
 //! configures an interface only once.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use vswitch_proto::command::Owner;
-use vswitch_proto::id::{ContainerId, MacAddr};
+use vswitch_proto::id::{ContainerId, MacAddr, PortId};
 
 use super::{InterfaceError, create, host_endpoint, link_config, remove_left, set_up};
 use crate::config::Config;
 use crate::fabric::NewInterface;
 use crate::host::namespaces::sandbox::Sandbox;
-use crate::shared::Daemon;
+use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::netlink::{self, Link, NetlinkError};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_state::plan::Attach;
@@ -23,8 +24,18 @@ use vswitch_sys::netns::{NetNs, NetNsError};
 
 const PREFIX: &str = "vs";
 
+/// Maximum time to wait for a container engine to move an interface into its container.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Minimum interval between checks of whether a container engine has moved an interface into its container.
+const MOVE_POLL: Duration = Duration::from_millis(1);
+
+/// Backoff divisor for polling whether an interface has been moved: the interval is the elapsed time divided by this value. The
+/// interval stays shorter than the time that the engine needs to start the container.
+const MOVE_POLL_PART: u32 = 16;
+
 /// Returns the name that an endpoint's interface has while it is outside a container.
-pub fn name(endpoint: &ContainerId) -> String {
+pub fn interface_name(endpoint: &ContainerId) -> String {
     format!("{PREFIX}{}", endpoint.short())
 }
 
@@ -34,7 +45,7 @@ fn is_ours(interface: &str) -> bool {
     digits.is_some_and(|digits| digits.len() == 12 && digits.bytes().all(|b| b.is_ascii_hexdigit()))
 }
 
-pub fn namespace(config: &Config) -> Result<Arc<NetNs>, NetNsError> {
+pub fn engine_namespace(config: &Config) -> Result<Arc<NetNs>, NetNsError> {
     match &config.docker_of_user {
         Some(engine) => Ok(Arc::clone(&engine.network)),
         None => NetNs::current().map(Arc::new),
@@ -93,7 +104,7 @@ impl OwnedInterface {
     /// Creates the interface in the container engine's network namespace, or takes over the interface if it already exists. It
     /// may remain from a previous run of the daemon, or from before the cluster's lease of its address was interrupted.
     pub fn create(&self, daemon: &Daemon, config: TapConfig) -> Result<Tap, InterfaceError> {
-        let host = namespace(&daemon.config)?;
+        let host = engine_namespace(&daemon.config)?;
         let link = link_config(daemon, &self.attach);
         let port = self.attach.port;
         let settings = self.attach.link;
@@ -157,9 +168,36 @@ impl OwnedInterface {
     }
 }
 
+/// Waits until Docker has moved an endpoint's interface into its container, and then removes the interface's qdisc. This must
+/// happen before the container runs: the kernel drops outgoing frames while it recurrents a qdisc, which could hit the first
+/// frames of a connection.
+pub async fn remove_qdisc_when_moved(daemon: Arc<Daemon>, port: PortId, mac: MacAddr) {
+    if daemon.fabric_of(port).is_some() {
+        // A veth interface has no qdisc.
+        return;
+    }
+    let Ok(outside) = engine_namespace(&daemon.config) else { return };
+    let begun = Instant::now();
+    while begun.elapsed() < MOVE_TIMEOUT {
+        match daemon.blocking(move |daemon| daemon.dataplane.locate(port)).await {
+            Some(current) if current == *outside => {
+                tokio::time::sleep(MOVE_POLL.max(begun.elapsed() / MOVE_POLL_PART)).await;
+            }
+            Some(container) => {
+                if let Err(error) = blocking(move || remove_qdisc(&container, mac)).await {
+                    tracing::debug!(%port, %error, "cannot remove the qdisc of an interface");
+                }
+                return;
+            }
+            // The interface was removed.
+            None => return,
+        }
+    }
+}
+
 /// Removes the default qdisc from an interface that the engine has moved into a container. An explicitly configured qdisc is
 /// kept.
-pub fn take_queue(container: &NetNs, mac: MacAddr) -> Result<(), NetlinkError> {
+fn remove_qdisc(container: &NetNs, mac: MacAddr) -> Result<(), NetlinkError> {
     let links = netlink::links(container)?;
     let found = links.iter().find(|link| link.is_tap && link.mac == Some(mac));
     found.map_or(Ok(()), |link| netlink::take_qdisc(container, link))
@@ -168,7 +206,7 @@ pub fn take_queue(container: &NetNs, mac: MacAddr) -> Result<(), NetlinkError> {
 /// Deletes a Docker endpoint's interface that stayed in its container after it was detached from the switch. Call this after the
 /// container has exited and Docker has moved the interface back to its own network namespace.
 pub fn remove(daemon: &Daemon, name: &str) -> Result<(), InterfaceError> {
-    let host = namespace(&daemon.config)?;
+    let host = engine_namespace(&daemon.config)?;
     match netlink::link(&host, name)? {
         Some(link) if link.is_port() && !remove_left(daemon, &host, &link) => {
             Err(InterfaceError::InUse(name.into()))
@@ -180,7 +218,7 @@ pub fn remove(daemon: &Daemon, name: &str) -> Result<(), InterfaceError> {
 /// Removes interfaces orphaned by a crash from the engine's namespace. An interface is orphaned if this vswitchd created it,
 /// `is_known` returns `false` for it, and no process is attached to it.
 pub fn remove_unknown(daemon: &Daemon, is_known: impl Fn(&Link) -> bool) {
-    let Ok(host) = namespace(&daemon.config) else { return };
+    let Ok(host) = engine_namespace(&daemon.config) else { return };
     let signature = host_endpoint::signature(&daemon.config);
     for link in netlink::links(&host).unwrap_or_default() {
         if !may_be_left(&link, &signature) || is_known(&link) {
@@ -238,7 +276,7 @@ mod tests {
 
     #[test]
     fn names_are_short_enough_and_recognised() {
-        let name = name(&ContainerId([0xab; 32]));
+        let name = interface_name(&ContainerId([0xab; 32]));
         assert_eq!(name, "vsabababababab");
         assert!(name.len() < 16 && is_ours(&name));
         for other in ["vs", "vsx", "vsabababababag", "veth12345678901", "eth0"] {

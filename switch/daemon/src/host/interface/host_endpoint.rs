@@ -2,27 +2,19 @@
 //! without IP addresses, the user can choose the name.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
-use std::time::Duration;
 
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::id::InterfaceName;
 
 use crate::config::Config;
-use crate::host::namespaces::adoption::{Adoptable, own_namespace};
-use crate::host::{Host, blocking};
-use crate::shared::error;
+use crate::host::namespaces::adoption::{Adoptable, host_namespace};
+use crate::shared::{blocking, error};
 use vswitch_dataplane::netlink::{self, Link};
-use vswitch_state::Container;
-use vswitch_sys::netns::NetNs;
 
 const PREFIX: &str = "vsw-";
 
 const NAME_BYTES_MAX: usize = 15;
-
-/// Timeout for connecting to a service in a container, per address.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn is_own(link: &Link) -> bool {
     link.is_ours && link.name.starts_with(PREFIX)
@@ -35,79 +27,38 @@ pub fn signature(config: &Config) -> String {
     format!("{device:x}.{inode:x}")
 }
 
-impl Host {
-    /// Returns the host's namespace and the name for a new interface in it. The name is `asked` if given, and is otherwise
-    /// derived from the network name.
-    pub async fn own_place(
-        &self,
-        network: String,
-        asked: Option<InterfaceName>,
-    ) -> Result<(Adoptable, InterfaceName), Error> {
-        let place = blocking(move || {
-            let found = own_namespace()?;
-            if !found.namespace.is_in_reach() {
-                let message = "connecting the host to a network requires vswitchd to run as root; to reach a container's \
-                    service without root, use: vswitchctl forward CONTAINER PORT";
+/// Returns the host's namespace and the name for a new interface in it. The name is `asked` if given, and is otherwise
+/// derived from the network name.
+pub async fn choose_name(
+    network: String,
+    asked: Option<InterfaceName>,
+) -> Result<(Adoptable, InterfaceName), Error> {
+    blocking(move || {
+        let found = host_namespace()?;
+        if !found.namespace.is_in_reach() {
+            let message = "connecting the host to a network requires vswitchd to run as root; to reach a container's \
+                service without root, use: vswitchctl forward CONTAINER PORT";
+            return Err(error(ErrorKind::Conflict, message));
+        }
+        let failed = |reason: String| error(ErrorKind::Failed, reason);
+        let links = netlink::links(&found.namespace).map_err(|reason| failed(reason.to_string()))?;
+        let is_taken = |name: &str| links.iter().any(|link| link.name == name);
+        if let Some(name) = asked {
+            if is_taken(name.as_str()) {
+                let message =
+                    format!("this host already has an interface named {name}: choose another name");
                 return Err(error(ErrorKind::Conflict, message));
             }
-            let failed = |reason: String| error(ErrorKind::Failed, reason);
-            let links = netlink::links(&found.namespace).map_err(|reason| failed(reason.to_string()))?;
-            let is_taken = |name: &str| links.iter().any(|link| link.name == name);
-            if let Some(name) = asked {
-                if is_taken(name.as_str()) {
-                    let message =
-                        format!("this host already has an interface named {name}: choose another name");
-                    return Err(error(ErrorKind::Conflict, message));
-                }
-                return Ok((found, name));
-            }
-            let name = free_name(&network, is_taken);
-            let name = name.ok_or_else(|| {
-                failed(format!(
-                    "the interface name {PREFIX}{network} and all its numbered variants are in use"
-                ))
-            })?;
-            Ok((found, name))
-        });
-        place.await
-    }
-
-    /// Connects to a TCP port from inside a container, trying the loopback addresses first and then the container's own
-    /// addresses.
-    pub async fn connect_inside(
-        &self,
-        container: &Container,
-        addresses: Vec<IpAddr>,
-        port: u16,
-    ) -> Result<tokio::net::TcpStream, Error> {
-        let source = self.namespace_of(container);
-        let name = container.name.clone();
-        let connected = blocking(move || {
-            let conflict = |reason: String| error(ErrorKind::Conflict, reason);
-            let ns: NetNs = source.open().map_err(|reason| conflict(reason.to_string()))?;
-            let local = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-            let connect = || {
-                let mut first = None;
-                for ip in local.into_iter().chain(addresses) {
-                    match TcpStream::connect_timeout(&SocketAddr::new(ip, port), CONNECT_TIMEOUT) {
-                        Ok(stream) => return Ok(stream),
-                        Err(reason) => {
-                            first.get_or_insert(reason);
-                        }
-                    }
-                }
-                Err(first)
-            };
-            let connected = ns.run(connect).map_err(|reason| conflict(reason.to_string()))?;
-            connected.map_err(|reason| {
-                let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
-                conflict(format!("container {name} has no service on TCP port {port}{reason}"))
-            })
-        });
-        let stream = connected.await?;
-        let usable = stream.set_nonblocking(true).and_then(|()| tokio::net::TcpStream::from_std(stream));
-        usable.map_err(|reason| error(ErrorKind::Failed, reason.to_string()))
-    }
+            return Ok((found, name));
+        }
+        let name = free_name(&network, is_taken);
+        let name = name.ok_or_else(|| {
+            failed(format!(
+                "the interface name {PREFIX}{network} and all its numbered variants are in use"
+            ))
+        })?;
+        Ok((found, name))
+    }).await
 }
 
 /// Returns an unused interface name for a network. The name is truncated to fit, and gets a numeric suffix if needed.
@@ -119,14 +70,6 @@ fn free_name(network: &str, is_taken: impl Fn(&str) -> bool) -> Option<Interface
         let name = format!("{}{number}", whole.get(..NAME_BYTES_MAX - number.len()).unwrap_or(&whole));
         name.parse().ok().filter(|_| !is_taken(&name))
     })
-}
-
-/// Returns the error text for an attempt to adopt the host's own namespace as a container.
-pub fn not_adopted(source: &str) -> String {
-    format!(
-        "{source} is the network namespace of vswitchd itself: to connect the host to a network, use vswitchctl network connect \
-         NETWORK host"
-    )
 }
 
 #[cfg(test)]

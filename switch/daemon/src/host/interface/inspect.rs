@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use vswitch_proto::api::{Interface, Route};
 use vswitch_proto::id::MacAddr;
 
-use crate::host::{Host, blocking};
-use vswitch_dataplane::netlink::{self, Present, ResolvedRoute};
+use crate::host::namespaces::Namespaces;
+use vswitch_dataplane::netlink::Present;
 use vswitch_state::Container;
 
 /// A setting of a container's interface that differs from the expected configuration.
@@ -115,54 +115,26 @@ impl fmt::Display for Difference {
     }
 }
 
-impl Host {
-    /// Inspects a container's namespace and records any misconfiguration in each interface's `problems`. Bare interfaces, which
-    /// another program configures, are skipped.
-    pub async fn examine(&self, container: &Container, mut interfaces: Vec<Interface>) -> Vec<Interface> {
-        let present = self.look_inside(container).await;
-        for interface in interfaces.iter_mut().filter(|interface| !interface.is_bare) {
-            interface.problems = match &present {
-                Ok(present) => {
-                    // Only a container engine chooses its own interface names and routes.
-                    let adapted = container.owner().map(|_| adapted(container, interface, present));
-                    let differences = differences(adapted.as_ref().unwrap_or(interface), present);
-                    differences.iter().map(Difference::to_string).collect()
-                }
-                Err(reason) => vec![reason.clone()],
-            };
-        }
-        interfaces
+/// Inspects a container's namespace and records any misconfiguration in each interface's `problems`. Bare interfaces, which
+/// another program configures, are skipped.
+pub async fn check(
+    namespaces: &Namespaces,
+    container: &Container,
+    mut interfaces: Vec<Interface>,
+) -> Vec<Interface> {
+    let present = namespaces.of(container).interfaces().await;
+    for interface in interfaces.iter_mut().filter(|interface| !interface.is_bare) {
+        interface.problems = match &present {
+            Ok(present) => {
+                // Only a container engine chooses its own interface names and routes.
+                let adapted = container.owner().map(|_| adapted(container, interface, present));
+                let differences = differences(adapted.as_ref().unwrap_or(interface), present);
+                differences.iter().map(Difference::to_string).collect()
+            }
+            Err(reason) => vec![reason.clone()],
+        };
     }
-
-    /// Reads the interfaces in a container's namespace.
-    ///
-    /// # Errors
-    /// Returns a one-line reason if they cannot be read.
-    pub async fn look_inside(&self, container: &Container) -> Result<Vec<Present>, String> {
-        let source = self.namespace_of(container);
-        blocking(move || {
-            let namespace = source.open().map_err(|error| error.to_string())?;
-            netlink::present(&namespace).map_err(|error| error.to_string())
-        })
-        .await
-    }
-
-    /// Looks up the route to an address in a container's routing table. Returns `None` if there is no route.
-    ///
-    /// # Errors
-    /// Returns a one-line reason if the lookup fails.
-    pub async fn resolve_route(
-        &self,
-        container: &Container,
-        to: IpAddr,
-    ) -> Result<Option<ResolvedRoute>, String> {
-        let source = self.namespace_of(container);
-        blocking(move || {
-            let namespace = source.open().map_err(|error| error.to_string())?;
-            netlink::resolve_route(&namespace, to).map_err(|error| format!("{}: {error}", source.name))
-        })
-        .await
-    }
+    interfaces
 }
 
 /// Returns the expected settings that an interface lacks. Extra addresses and routes are allowed, since the container may add its

@@ -6,77 +6,72 @@ use std::sync::Arc;
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr};
 
 use super::{docker, remove_left};
-use crate::host::{Host, blocking};
+use crate::host::drivers::passthrough::Lent;
+use crate::host::namespaces::Namespaces;
+use crate::shared::Daemon;
 use vswitch_dataplane::netlink::{self, Link};
 use vswitch_state::{Container, State};
 
-impl Host {
-    pub async fn remove_kept(&self, interface: String) {
-        let daemon = Arc::clone(&self.daemon);
-        if let Err(error) = blocking(move || docker::remove(&daemon, &interface)).await {
-            tracing::warn!(%error, "cannot remove an interface; vswitchd will remove it at its next start");
-        }
+pub async fn remove_kept(daemon: &Arc<Daemon>, interface: String) {
+    if let Err(error) = daemon.blocking(move |daemon| docker::remove(daemon, &interface)).await {
+        tracing::warn!(%error, "cannot remove an interface; vswitchd will remove it at its next start");
     }
+}
 
-    /// Removes a container's orphaned interfaces, which remain after a crash or when an address lease ended while no daemon was
-    /// running. An interface is orphaned if vswitchd appears to have created it, no endpoint of the container uses it, and no
-    /// process is attached to it.
-    pub async fn remove_unknown_interfaces(&self, container: &ContainerId) {
-        let seen = self.daemon.snapshot();
-        // The host's own interfaces are handled in `remove_unknown_owned`.
-        let is_inside = |c: &&Container| c.owner().is_none() && !c.kind.is_host();
-        let Some(container) = seen.local.container(container).filter(is_inside) else { return };
-        let interfaces = seen.local.endpoints_of(&container.id).filter_map(|e| seen.view().member(e));
-        let known: Vec<(String, MacAddr)> =
-            interfaces.map(|interface| (interface.name(), interface.mac)).collect();
-        let source = self.namespace_of(container);
-        let name = container.name.clone();
-        let daemon = Arc::clone(&self.daemon);
-        blocking(move || {
-            let Ok(ns) = source.open() else { return };
-            for link in netlink::links(&ns).unwrap_or_default() {
-                let is_ours = link.is_ours || is_ours(&link.name);
-                // The container may have renamed it.
-                let is_known = known.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
-                if !is_ours || is_known {
-                    continue;
-                }
-                if remove_left(&daemon, &ns, &link) {
-                    tracing::info!(container = %name, interface = link.name, "removed an interface orphaned by a crash");
-                }
+/// Removes a container's orphaned interfaces, which remain after a crash or when an address lease ended while no daemon was
+/// running. An interface is orphaned if vswitchd appears to have created it, no endpoint of the container uses it, and no
+/// process is attached to it.
+pub async fn remove_from_container(daemon: &Arc<Daemon>, namespaces: &Namespaces, container: &ContainerId) {
+    let seen = daemon.snapshot();
+    // The host's own interfaces are handled in `remove_from_host`.
+    let is_inside = |c: &&Container| c.owner().is_none() && !c.kind.is_host();
+    let Some(container) = seen.local.container(container).filter(is_inside) else { return };
+    let interfaces = seen.local.endpoints_of(&container.id).filter_map(|e| seen.view().member(e));
+    let known: Vec<(String, MacAddr)> =
+        interfaces.map(|interface| (interface.name(), interface.mac)).collect();
+    let name = container.name.clone();
+    let daemon = Arc::clone(daemon);
+    // A container without a namespace has no interfaces to remove.
+    let _ = namespaces.of(container).with(move |ns| {
+        for link in netlink::links(ns).unwrap_or_default() {
+            let is_ours = link.is_ours || is_ours(&link.name);
+            // The container may have renamed it.
+            let is_known = known.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
+            if !is_ours || is_known {
+                continue;
             }
-        })
-        .await;
-    }
+            if remove_left(&daemon, ns, &link) {
+                tracing::info!(container = %name, interface = link.name, "removed an interface orphaned by a crash");
+            }
+        }
+    })
+    .await;
+}
 
-    /// Removes orphaned interfaces from the host's namespace, where Docker endpoints are created, and from the fabric.
-    pub async fn remove_unknown_owned(&self, state: &State) {
-        let owned: BTreeSet<String> =
-            state.owned_endpoints().map(|(_, owner)| owner.interface.clone()).collect();
-        let of_host = state.host_port().into_iter().flat_map(|host| state.endpoints_of(&host.id));
-        let of_host = of_host.filter_map(|endpoint| endpoint.interface.as_ref());
-        let of_host: Vec<(String, MacAddr)> =
-            of_host.map(|interface| (interface.name(), interface.mac)).collect();
-        // The user may have renamed one of the host's interfaces.
-        let is_of_host =
-            move |link: &Link| of_host.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
-        let ports =
-            state.endpoints().filter_map(|endpoint| Some(endpoint.interface.as_ref()?.port)).collect();
-        let in_use = state.endpoints().filter(|endpoint| endpoint.interface.is_some());
-        let in_use: BTreeSet<EndpointId> = in_use.map(|endpoint| endpoint.id).collect();
-        let daemon = Arc::clone(&self.daemon);
-        let lent = self.lent();
-        blocking(move || {
-            lent.give_back_unused(|endpoint| in_use.contains(endpoint));
+/// Removes orphaned interfaces from the host's namespace, where Docker endpoints are created, and from the fabric.
+pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
+    let owned: BTreeSet<String> = state.owned_endpoints().map(|(_, owner)| owner.interface.clone()).collect();
+    let of_host = state.host_port().into_iter().flat_map(|host| state.endpoints_of(&host.id));
+    let of_host = of_host.filter_map(|endpoint| endpoint.interface.as_ref());
+    let of_host: Vec<(String, MacAddr)> =
+        of_host.map(|interface| (interface.name(), interface.mac)).collect();
+    // The user may have renamed one of the host's interfaces.
+    let is_of_host =
+        move |link: &Link| of_host.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
+    let ports = state.endpoints().filter_map(|endpoint| Some(endpoint.interface.as_ref()?.port)).collect();
+    let in_use = state.endpoints().filter(|endpoint| endpoint.interface.is_some());
+    let in_use: BTreeSet<EndpointId> = in_use.map(|endpoint| endpoint.id).collect();
+    daemon
+        .blocking(move |daemon| {
+            Lent::of(&daemon.config).give_back_unused(|endpoint| in_use.contains(endpoint));
             let is_known = |link: &Link| owned.contains(&link.name) || is_of_host(link);
-            docker::remove_unknown(&daemon, is_known);
+            docker::remove_unknown(daemon, is_known);
             let removed = daemon.fabric.as_ref().map(|fabric| fabric.remove_unknown(&ports));
             if let Ok(Err(error)) = removed {
                 tracing::warn!(%error, "cannot remove interfaces orphaned by a crash");
             }
         })
         .await;
-    }
 }
 
 fn is_ours(interface: &str) -> bool {

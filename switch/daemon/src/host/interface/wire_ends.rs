@@ -13,7 +13,8 @@ use vswitch_proto::command::{ContainerKind, NetworkKind};
 use vswitch_proto::id::{EndpointId, PortId};
 
 use super::present_name;
-use crate::host::{Host, blocking};
+use crate::host::namespaces::Namespaces;
+use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::netlink::{self, Link, LinkWatch};
 use vswitch_state::{Endpoint, View};
 use vswitch_sys::lock;
@@ -30,24 +31,32 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 static VISITORS: Semaphore = Semaphore::const_new(4);
 
 /// The tasks that watch the ends of wires.
-pub type WireEnds = Mutex<HashMap<PortId, (EndpointId, JoinHandle<()>)>>;
+pub struct WireEnds {
+    daemon: Arc<Daemon>,
+    namespaces: Arc<Namespaces>,
+    tasks: Mutex<HashMap<PortId, (EndpointId, JoinHandle<()>)>>,
+}
 
-impl Host {
+impl WireEnds {
+    pub fn new(daemon: Arc<Daemon>, namespaces: Arc<Namespaces>) -> WireEnds {
+        WireEnds { daemon, namespaces, tasks: Mutex::default() }
+    }
+
     /// Starts watching an endpoint's interface if the endpoint is one end of a wire.
-    pub fn watch_wire_end(self: &Arc<Host>, id: EndpointId, port: PortId) {
+    pub fn watch(self: &Arc<Self>, id: EndpointId, port: PortId) {
         let seen = self.daemon.snapshot();
         if !seen.local.endpoint(&id).is_some_and(|endpoint| is_wire_end(seen.view(), endpoint)) {
             return;
         }
-        let task = tokio::spawn(Arc::clone(self).follow_wire_end(id));
-        if let Some((_, earlier)) = lock(&self.wire_ends).insert(port, (id, task)) {
+        let task = tokio::spawn(Arc::clone(self).follow(id));
+        if let Some((_, earlier)) = lock(&self.tasks).insert(port, (id, task)) {
             earlier.abort();
         }
     }
 
     /// Stops watching the up/down state of the wire end that is connected to this switch port.
-    pub async fn forget_wire_end(&self, port: PortId) {
-        let Some((id, task)) = lock(&self.wire_ends).remove(&port) else { return };
+    pub async fn forget(&self, port: PortId) {
+        let Some((id, task)) = lock(&self.tasks).remove(&port) else { return };
         task.abort();
         // Wait for the cancellation, after which the task cannot report any more changes.
         let _ = task.await;
@@ -56,7 +65,7 @@ impl Host {
 
     /// Reads whether each wire end's interface is up or down, once at daemon startup. Without this, an interface whose peer is
     /// down would briefly regain its carrier, until the task that watches the peer has started.
-    pub async fn read_wire_ends(&self) {
+    pub async fn read_all(&self) {
         let seen = self.daemon.snapshot();
         for endpoint in seen.local.endpoints().filter(|endpoint| is_wire_end(seen.view(), endpoint)) {
             let is_down = self.with_interface(endpoint.id, |_, link| Some(!link.up)).await;
@@ -64,7 +73,7 @@ impl Host {
         }
     }
 
-    async fn follow_wire_end(self: Arc<Host>, id: EndpointId) {
+    async fn follow(self: Arc<Self>, id: EndpointId) {
         loop {
             let open = |ns: &NetNs, link: &Link| Some((LinkWatch::open(ns, link.index).ok()?, ns.id()));
             if let Some((mut watch, namespace)) = self.with_interface(id, open).await {
@@ -100,7 +109,7 @@ impl Host {
             if matches!(container.kind, ContainerKind::Lab(_)) {
                 break;
             }
-            let source = self.namespace_of(container);
+            let source = self.namespaces.of(container);
             if !visit_in_turn(move || source.open().is_ok_and(|ns| ns.id() == namespace)).await {
                 return;
             }
@@ -119,7 +128,7 @@ impl Host {
         let endpoint = state.endpoint(&id)?;
         let interface = endpoint.interface.as_ref()?;
         let container = state.container(&endpoint.container)?;
-        let source = self.namespace_of(container);
+        let source = self.namespaces.of(container);
         let mac = interface.mac;
         // A container engine chooses the interface name itself.
         let name = container.owner().is_none().then(|| interface.name());

@@ -1,15 +1,17 @@
 //! Opens existing network namespaces so that they can be adopted as containers.
 
 use std::path::Path;
+use std::time::Duration;
 
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{HOST_NAMESPACE, NetnsIdentity, NetnsSource};
 
-use crate::host::interface::host_endpoint::not_adopted;
-use crate::host::{ADOPT_TIMEOUT, Host, blocking, identify};
-use crate::shared::error;
+use crate::shared::{blocking, error};
 use vswitch_sys::features::is_in_user_namespace;
-use vswitch_sys::netns::{self, NetNs, NetNsError};
+use vswitch_sys::netns::{self, Identity, NetNs, NetNsError};
+
+/// Timeout for opening a namespace, whose path may be on an unresponsive file system.
+pub(super) const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Error message for a network namespace that a rootless daemon cannot adopt. Such a daemon has privileges only over network
 /// namespaces that belong to its own user namespace.
@@ -23,45 +25,41 @@ pub struct Adoptable {
     pub namespace: NetNs,
 }
 
-impl Host {
-    pub async fn netns_source(&self, pid: Option<u32>, path: Option<String>) -> Result<Adoptable, Error> {
-        let invalid = |message: String| error(ErrorKind::Invalid, message);
-        match (pid, &path) {
-            (Some(_), None) => {}
-            (None, Some(path)) if Path::new(path).is_absolute() => {}
-            (None, Some(path)) => {
-                return Err(invalid(format!(
-                    "the namespace path {path:?} is not absolute; it must begin with /"
-                )));
-            }
-            _ => {
-                return Err(invalid("specify either a pid or a netns to adopt, but not both".into()));
-            }
+/// Opens the namespace of a process, or the namespace at a path.
+pub async fn open(pid: Option<u32>, path: Option<String>) -> Result<Adoptable, Error> {
+    let invalid = |message: String| error(ErrorKind::Invalid, message);
+    match (pid, &path) {
+        (Some(_), None) => {}
+        (None, Some(path)) if Path::new(path).is_absolute() => {}
+        (None, Some(path)) => {
+            return Err(invalid(format!(
+                "the namespace path {path:?} is not absolute; it must begin with /"
+            )));
         }
-        let looking = blocking(move || {
-            let (source, namespace) = match pid {
-                Some(pid) => process_source(pid),
-                None => path_source(path.unwrap_or_default()),
-            }?;
-            adoptable(source, namespace)
-        });
-        let late = |_| {
-            error(
-                ErrorKind::Failed,
-                "cannot adopt: the file system that holds the namespace is not responding",
-            )
-        };
-        let found: Adoptable = tokio::time::timeout(ADOPT_TIMEOUT, looking).await.map_err(late)??;
-        let own = NetNs::current().map_err(|e| error(ErrorKind::Failed, e.to_string()))?;
-        if found.namespace.id() == own.id() {
-            return Err(invalid(not_adopted(&shown(&found.source))));
+        _ => {
+            return Err(invalid("specify either a pid or a netns to adopt, but not both".into()));
         }
-        Ok(found)
     }
+    let opening = blocking(move || {
+        let (source, namespace) = match pid {
+            Some(pid) => process_source(pid),
+            None => path_source(path.unwrap_or_default()),
+        }?;
+        adoptable(source, namespace)
+    });
+    let late = |_| {
+        error(ErrorKind::Failed, "cannot adopt: the file system that holds the namespace is not responding")
+    };
+    let found: Adoptable = tokio::time::timeout(ADOPT_TIMEOUT, opening).await.map_err(late)??;
+    let host = NetNs::current().map_err(|e| error(ErrorKind::Failed, e.to_string()))?;
+    if found.namespace.id() == host.id() {
+        return Err(invalid(not_adopted(&shown(&found.source))));
+    }
+    Ok(found)
 }
 
 /// Opens the daemon's own network namespace, which is the host's.
-pub fn own_namespace() -> Result<Adoptable, Error> {
+pub fn host_namespace() -> Result<Adoptable, Error> {
     let (source, namespace) = path_source(HOST_NAMESPACE.into())?;
     adoptable(source, namespace)
 }
@@ -120,4 +118,19 @@ fn shown(source: &NetnsSource) -> String {
         NetnsSource::Pid { pid, .. } => format!("the namespace of process {pid}"),
         NetnsSource::Path(path) => path.clone(),
     }
+}
+
+pub(super) fn identify(namespace: &NetNs, path: &str) -> Result<NetnsIdentity, NetNsError> {
+    let identity = namespace.identity();
+    let Identity { boot_id, id, cookie } =
+        identity.map_err(|source| NetNsError::Identify { path: path.into(), source })?;
+    Ok(NetnsIdentity { boot_id, device: id.device, inode: id.inode, cookie })
+}
+
+/// Returns the error text for an attempt to adopt the host's own namespace as a container.
+fn not_adopted(source: &str) -> String {
+    format!(
+        "{source} is the network namespace of vswitchd itself: to connect the host to a network, use vswitchctl network connect \
+         NETWORK host"
+    )
 }

@@ -23,7 +23,7 @@ use vswitch_proto::id::ContainerId;
 use vswitch_sys::liveness::ProcessHandle;
 use vswitch_sys::text;
 
-use crate::host::{Host, blocking};
+use crate::shared::{Daemon, blocking};
 use vswitch_state::Phase;
 
 /// Minimum interval between checks of whether Podman has started a container.
@@ -34,28 +34,26 @@ const POLL_MAX: Duration = Duration::from_secs(1);
 /// Backoff divisor for polling whether Podman has started a container: the interval is the elapsed time divided by this value.
 const POLL_PART: u32 = 16;
 
-impl Host {
-    pub async fn runs_under_podman(&self, container: &ContainerId) -> bool {
-        let id = *container;
-        blocking(move || PodmanSockets::of(&id).process.is_some()).await
-    }
+/// Returns whether Podman has started a container.
+pub async fn is_running(container: &ContainerId) -> bool {
+    let id = *container;
+    blocking(move || PodmanSockets::of(&id).process.is_some()).await
+}
 
-    /// Waits until Podman has started a container, and returns its init process. Returns `None` if the container is stopped or
-    /// removed first.
-    pub async fn wait_for_podman(&self, container: &ContainerId) -> Option<ProcessHandle> {
-        let begun = Instant::now();
-        while self.daemon.state().container(container).is_some_and(|c| c.phase == Phase::Running) {
-            let id = *container;
-            let process =
-                blocking(move || ProcessHandle::open_any(PodmanSockets::of(&id).process?).ok()?).await;
-            if process.is_some() {
-                return process;
-            }
-            let pause = begun.elapsed() / POLL_PART;
-            tokio::time::sleep(pause.clamp(POLL, POLL_MAX)).await;
+/// Waits until Podman has started a container, and returns its init process. Returns `None` if the container is stopped or
+/// removed first.
+pub async fn wait_for_start(daemon: &Daemon, container: &ContainerId) -> Option<ProcessHandle> {
+    let begun = Instant::now();
+    while daemon.state().container(container).is_some_and(|c| c.phase == Phase::Running) {
+        let id = *container;
+        let process = blocking(move || ProcessHandle::open_any(PodmanSockets::of(&id).process?).ok()?).await;
+        if process.is_some() {
+            return process;
         }
-        None
+        let pause = begun.elapsed() / POLL_PART;
+        tokio::time::sleep(pause.clamp(POLL, POLL_MAX)).await;
     }
+    None
 }
 
 /// The sockets that Podman has bound for a container's published ports.

@@ -21,12 +21,11 @@ use crate::control::change::{Change, in_turn};
 use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::owned::reclaim;
-use crate::host::blocking;
-use crate::host::interface;
+use crate::host::interface::docker::engine_namespace;
 use crate::host::ports::{Publisher, has_ipv6, reserve};
 use crate::shared::port_problems::Problem;
 use crate::shared::published::Reserved;
-use crate::shared::random_request_id;
+use crate::shared::{blocking, random_request_id};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_state::Container;
 
@@ -247,7 +246,7 @@ async fn has_ended(control: &Control, holder: &Container, until: Instant) -> boo
     let port =
         control.state().endpoints_of(&holder.id).find_map(|endpoint| Some(endpoint.interface.as_ref()?.port));
     loop {
-        let sandbox = control.host.first_processes.sandbox(&holder.id, path.clone());
+        let sandbox = control.host.namespaces.first_processes.sandbox(&holder.id, path.clone());
         if blocking(move || sandbox.open().is_some()).await {
             return false;
         }
@@ -259,7 +258,7 @@ async fn has_ended(control: &Control, holder: &Container, until: Instant) -> boo
             // If the interface was recreated in Docker's own namespace and never moved from there, its container has exited.
             let daemon = Arc::clone(&control.daemon);
             let is_waiting = move || {
-                let outside = interface::docker::namespace(&daemon.config);
+                let outside = engine_namespace(&daemon.config);
                 outside.is_ok_and(|outside| daemon.is_in(port, &[&outside]).unwrap_or(true))
             };
             return blocking(is_waiting).await;

@@ -29,7 +29,7 @@ use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::control::reconcile::is_attached;
 use crate::endpoints::owned::{self, reclaim};
-use crate::host::interface;
+use crate::host::interface::docker::{interface_name, remove_qdisc_when_moved};
 use crate::shared::error;
 use vswitch_state::{Container, Network, Snapshot, plan};
 
@@ -171,7 +171,7 @@ fn new_endpoint(turn: &Turn, request: &docker::CreateEndpoint) -> Result<CreateC
         orchestrator: Orchestrator::Docker { network: request.network },
         workload: None,
         sandbox: None,
-        interface: interface::docker::name(&id),
+        interface: interface_name(&id),
     };
     Ok(CreateContainer {
         id,
@@ -306,16 +306,13 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
             commit(control, turn.id, join, None).await?;
         }
         if let Some(interface) = interface {
-            let host = Arc::clone(&control.host);
-            let port = interface.port;
-            let mac = interface.mac;
-            tokio::spawn(async move { host.take_queue_when_moved(port, mac).await });
+            tokio::spawn(remove_qdisc_when_moved(Arc::clone(&control.daemon), interface.port, interface.mac));
         }
         let internal = docker.internal || network.internal;
         let attachment = seen.local.container(&container).and_then(|c| c.attachment(&network.id));
         let has_ipv6 = docker.scope == Scope::Local || attachment.is_some_and(|a| a.ipv6.is_some());
         Ok(Answer::Joined(Joined {
-            interface_name: InterfaceName { src_name: interface::docker::name(&container), dst_prefix: "eth" },
+            interface_name: InterfaceName { src_name: interface_name(&container), dst_prefix: "eth" },
             gateway: network.ipv4_gateway().filter(|_| !internal).map(IpAddr::V4),
             static_routes,
             gateway_ipv6: network.ipv6_gateway().filter(|_| !internal && has_ipv6).map(IpAddr::V6),

@@ -13,11 +13,10 @@ use super::aliases::AliasRetries;
 use super::engine::{EngineClient, EngineEndpoint, EngineError, EngineInventory, Signal};
 use super::orphans::{self, Leftover, Missing};
 use crate::endpoints::owned::report_reclaimed;
-use crate::host::blocking;
 use crate::host::namespaces::sandbox::Sandbox;
 use crate::networks::reclaim::adjust;
 use crate::shared::engine_lists::Listed;
-use crate::shared::random_request_id;
+use crate::shared::{blocking, random_request_id};
 use vswitch_consensus::service::ClusterError;
 use vswitch_state::{ALIASES_MAX, Container, Phase, State};
 
@@ -174,7 +173,7 @@ pub async fn take_away(docker: &Docker, leftover: Leftover) {
 /// namespace can then be opened through that process. Failed lookups are retried the next time Docker's containers are listed.
 async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &EngineInventory) {
     let state = docker.control.state();
-    let found = &docker.control.host.first_processes;
+    let found = &docker.control.host.namespaces.first_processes;
     found.retain(|endpoint| state.container(endpoint).is_some_and(|c| c.phase == Phase::Running));
     let joined = state.owned_endpoints().filter_map(|(endpoint, owner)| {
         Some((endpoint.id, found.sandbox(&endpoint.id, owner.sandbox.clone()?)))
