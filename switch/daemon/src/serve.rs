@@ -19,7 +19,7 @@ use crate::config::{Config, Engine, Gateway, LogFormat, LogLevel, NO_OFFLOADS, P
 use crate::containers::lifecycle::restart_all;
 use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
-use crate::diagnostics::query;
+use crate::diagnostics::responder;
 use crate::fabric::{self, Fabric};
 use crate::host::{name_servers, nat_policy};
 use crate::networks::overlaps;
@@ -151,7 +151,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     }
     control.open();
     // Start answering other nodes' queries only after recovery, because all ports are down until then.
-    query::answer_nodes(&control);
+    responder::answer_nodes(&control);
     restart_all(&control);
     let serving = http::serve(listener, control.clone());
     let server = tokio::spawn(vitals.clone().watch("the API server", serving));

@@ -14,7 +14,7 @@ use vswitch_proto::api::{Diagnosis, Error, ErrorKind, Finding, Severity};
 use vswitch_proto::id::NodeId;
 
 use super::query::{self, Observation};
-use super::verify::{FINDINGS_MAX, add_answer, add_known, finish};
+use super::report::{FINDINGS_MAX, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
 use crate::host::Host;
@@ -23,13 +23,12 @@ use crate::read::locations::Places;
 use crate::read::{info, switch};
 use crate::shared::{Daemon, blocking, error, random_bytes};
 use findings::{Tried, judge};
-use vswitch_consensus::service::ClusterError;
 use vswitch_datapath::forward::DropReason;
 use vswitch_dataplane::drop_notes::{DropNote, DropPlace};
 use vswitch_sys::process;
 
 mod findings;
-pub mod name_servers;
+mod name_servers;
 pub mod nat;
 
 /// Timeout for other nodes to start the underlay probe. A node handles one query at a time, so the timeout allows for a
@@ -115,19 +114,6 @@ pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> bool {
     let (ports, servers) = read.await;
     let down = ports.iter().filter(|port| !port.up).map(|port| port.id).collect();
     host.probes.start(daemon, trial, down, servers)
-}
-
-/// Returns the problems and warnings that concern the cluster as a whole.
-pub async fn of_cluster(daemon: &Daemon) -> Vec<Finding> {
-    let finding = |severity| move |message| Finding { node: None, severity, message };
-    match daemon.cluster.health().await {
-        Ok(health) => {
-            let problems = health.problems.into_iter().map(finding(Severity::Error));
-            problems.chain(health.warnings.into_iter().map(finding(Severity::Warning))).collect()
-        }
-        Err(ClusterError::NotInACluster) => Vec::new(),
-        Err(error) => vec![finding(Severity::Error)(error.to_string())],
-    }
 }
 
 /// Starts the probe on all other nodes, and collects the results once it has finished everywhere.

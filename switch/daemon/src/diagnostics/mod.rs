@@ -2,7 +2,9 @@
 
 pub mod capture;
 pub mod doctor;
-pub mod query;
+mod query;
+mod report;
+pub mod responder;
 pub mod topology;
 pub mod trace;
 pub mod verify;

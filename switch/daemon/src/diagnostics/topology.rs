@@ -9,8 +9,8 @@ use vswitch_proto::id::{ContainerId, Name};
 
 use super::query::{self, Observation};
 use crate::control::Control;
-use crate::read::ports;
-use crate::read::view::{attachments, driver_name, is_shown};
+use crate::read::ports::{self, attachments};
+use crate::read::view::{driver_name, is_shown};
 use crate::shared::Daemon;
 use vswitch_consensus::observer::OBSERVATION_BYTES_MAX;
 use vswitch_consensus::service::OBSERVE_TIMEOUT;

@@ -12,10 +12,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use vswitch_proto::api::{ClusterHash, Diagnosis, Finding, Interface, NodeHash, Severity};
-use vswitch_proto::id::{MacAddr, Name, PortId};
+use vswitch_proto::id::{MacAddr, PortId};
 
-use super::doctor::of_cluster;
 use super::query::{self, Observation};
+use super::report::{FINDINGS_MAX, add_answer, add_known, explains, finish, of_cluster};
 use crate::containers::shims;
 use crate::control::Control;
 use crate::host::Host;
@@ -23,8 +23,7 @@ use crate::host::interface::inspect::{Difference, adapted, differences, is_plain
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Places;
 use crate::shared::{Daemon, blocking};
-use vswitch_consensus::observer::Unobserved;
-use vswitch_consensus::service::{CLOCK_IS_WRONG, ClusterError, IS_SILENT, OBSERVE_TIMEOUT};
+use vswitch_consensus::service::{ClusterError, OBSERVE_TIMEOUT};
 use vswitch_datapath::forward::tables::{Network, Tables};
 use vswitch_dataplane::netlink::Present;
 use vswitch_state::names::HostsFiles;
@@ -51,9 +50,6 @@ const AT_ONCE: usize = 32;
 
 /// Maximum number of missing hosts file lines that one suggested fix appends. The next `verify` reports the rest.
 const LINES_MAX: usize = 20;
-
-/// Maximum number of findings reported per node.
-pub const FINDINGS_MAX: usize = 100;
 
 /// A container and its expected configuration.
 struct ExpectedContainer {
@@ -83,51 +79,6 @@ pub async fn verify(control: &Control) -> Diagnosis {
     all.findings.extend(unequal.map(|message| Finding { node: None, severity: Severity::Error, message }));
     finish(&mut all);
     all
-}
-
-/// Adds another node's findings, or the reason why that node was not checked.
-pub fn add_answer(all: &mut Diagnosis, name: &Name, answer: Result<Diagnosis, Unobserved>) {
-    match answer {
-        Ok(told) => {
-            all.nodes.push(name.clone());
-            let own = |finding| Finding { node: Some(name.clone()), ..finding };
-            all.findings.extend(told.findings.into_iter().take(FINDINGS_MAX).map(own));
-            all.unseen.extend(told.unseen.into_iter().take(FINDINGS_MAX));
-        }
-        Err(Unobserved::Older(_)) => all.unseen.push(older(name)),
-        Err(Unobserved::Silent(_)) => all.unseen.push(format!("node {name}{NO_ANSWER}")),
-    }
-}
-
-/// Suffix of the message about a node that did not reply. The message does not say that the node is down, since other nodes may
-/// still reach it.
-const NO_ANSWER: &str = " was not checked: it is busy or unreachable; try again in a few seconds";
-
-/// Returns whether the cluster health finding `known` explains `line`, a message that a node did not reply. It does if it says
-/// that the same node is unresponsive or has a wrong clock.
-fn explains(known: &Finding, line: &str) -> bool {
-    let node = line.strip_suffix(NO_ANSWER);
-    let reason = node.and_then(|node| known.message.strip_prefix(node));
-    reason.is_some_and(|reason| reason.starts_with(IS_SILENT) || reason.starts_with(CLOCK_IS_WRONG))
-}
-
-/// Adds cluster health findings, and removes the "not checked" lines that they explain.
-pub fn add_known(all: &mut Diagnosis, known: Vec<Finding>) {
-    all.unseen.retain(|line| !known.iter().any(|known| explains(known, line)));
-    all.findings.extend(known);
-}
-
-fn older(name: &Name) -> String {
-    format!("node {name} was not checked: it runs an older version, or has only just started")
-}
-
-/// Sorts the diagnosis by node name and replaces control characters, so that text from other nodes cannot control the user's
-/// terminal.
-pub fn finish(all: &mut Diagnosis) {
-    all.nodes.sort();
-    all.findings.sort_by(|one, other| one.node.cmp(&other.node));
-    let messages = all.findings.iter_mut().map(|finding| &mut finding.message);
-    messages.chain(&mut all.unseen).for_each(|line| *line = line.replace(char::is_control, " "));
 }
 
 /// Compares the cluster state on all nodes that reply. Returns a message if the states differ or cannot be compared.
@@ -471,40 +422,6 @@ mod tests {
             .map(|part| format!("the workers have outdated tables for {part}: {RESTART}"));
         assert_eq!(outdated_tables(view, &found, &wanted), outdated);
         assert_eq!(outdated_tables(view, &wanted, &found), outdated, "those of a network that is gone, too");
-    }
-
-    #[test]
-    fn a_node_speaks_for_itself_and_controls_no_terminal() {
-        let name = |name: &str| name.parse::<Name>().unwrap();
-        let finding =
-            |node| Finding { node: Some(node), severity: Severity::Error, message: "\u{1b}[2J".into() };
-        let told =
-            Diagnosis { findings: vec![finding(name("other")); FINDINGS_MAX + 1], ..Diagnosis::default() };
-        let mut all = Diagnosis::default();
-        add_answer(&mut all, &name("one"), Ok(told));
-        finish(&mut all);
-        assert_eq!((all.nodes, all.findings.len()), (vec![name("one")], FINDINGS_MAX));
-        assert_eq!((&all.findings[0].node, all.findings[0].message.as_str()), (&Some(name("one")), " [2J"));
-    }
-
-    #[test]
-    fn a_node_of_an_earlier_version_is_no_fault() {
-        let (mut all, name) = (Diagnosis::default(), "one".parse().unwrap());
-        add_answer(&mut all, &name, Err(Unobserved::Older(NodeId(1))));
-        assert!(all.findings.is_empty() && all.unseen[0].contains("node one was not checked"), "{all:?}");
-    }
-
-    #[test]
-    fn only_the_cluster_says_that_a_node_is_down() {
-        let mut all = Diagnosis::default();
-        for name in ["one", "one2"] {
-            add_answer(&mut all, &name.parse().unwrap(), Err(Unobserved::Silent("it is late".into())));
-        }
-        assert!(all.findings.is_empty() && all.unseen[0].starts_with("node one was not checked"), "{all:?}");
-        let down = "node one does not answer: start it again".to_owned();
-        add_known(&mut all, vec![Finding { node: None, severity: Severity::Error, message: down }]);
-        assert_eq!((all.findings.len(), all.unseen.len()), (1, 1), "{all:?}");
-        assert!(all.unseen[0].starts_with("node one2 was not checked"), "{all:?}");
     }
 
     #[test]

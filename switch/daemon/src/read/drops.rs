@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 use vswitch_proto::api::{DropList, DropTotal, DroppedFrame};
 
 use super::locations::Places;
-use super::switch::read_interfaces;
+use super::switch::{drop_totals, read_interfaces};
 use crate::shared::Daemon;
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::frame::summary::Summary;
@@ -24,18 +24,8 @@ pub fn drops(daemon: &Daemon, after: u64) -> DropList {
     };
     DropList {
         drops: daemon.dataplane.drops_after(after).iter().map(|note| describe(places, note)).collect(),
-        reasons: totals(daemon).map(total).collect(),
+        reasons: drop_totals(daemon).map(total).collect(),
     }
-}
-
-/// Returns the number of dropped frames for each reason since the daemon started.
-pub fn totals(daemon: &Daemon) -> impl Iterator<Item = (DropReason, u64)> + use<> {
-    let totals = daemon.dataplane.totals();
-    let lost = daemon.port_readings.lost_frames();
-    DropReason::ALL.iter().map(move |&reason| match reason {
-        DropReason::QueueFull => (reason, lost),
-        _ => (reason, totals.dropped(reason)),
-    })
 }
 
 fn describe(places: Places<'_>, note: &DropNote) -> DroppedFrame {

@@ -5,10 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use vswitch_proto::api::{Empty, ListedPort, PortBinding, PortMap};
-use vswitch_proto::command::{ContainerPort, Driver, PortRequest, PublishedPort, Settings};
+use vswitch_proto::command::{Attachment, ContainerPort, Driver, PortRequest, PublishedPort, Settings};
 
-use super::view::attachments;
-use vswitch_state::{Container, Phase, View};
+use vswitch_state::{Container, Phase, State, View};
 
 /// Returns the port bindings that were requested for a container.
 pub fn requested(publish: &[PortRequest]) -> BTreeMap<String, Vec<PortBinding>> {
@@ -82,6 +81,18 @@ pub fn listed(view: View<'_>, container: &Container) -> Vec<ListedPort> {
         }
     }
     listed
+}
+
+/// Returns a container's network attachments, each with the record that holds it. An external runtime's container has one record
+/// per attachment.
+pub fn attachments<'a>(
+    state: &'a State,
+    container: &'a Container,
+) -> impl Iterator<Item = (&'a Container, &'a Attachment)> {
+    let is_known = container.owner().is_some_and(|owner| owner.workload.is_some());
+    let alone = Some(container).filter(|_| !is_known);
+    let holders = alone.into_iter().chain(state.endpoints_of_workload(container));
+    holders.flat_map(|holder| holder.attachments.iter().map(move |attachment| (holder, attachment)))
 }
 
 #[cfg(test)]

@@ -7,10 +7,11 @@ use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{Name, PortId, Vni};
 use vswitch_proto::text::natural_key;
 
-use super::{drops, socket_reasons};
+use super::socket_reasons;
 use crate::fabric::Fabric;
 use crate::shared::port_problems::Problem;
 use crate::shared::{Daemon, error, find_container, find_network};
+use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::fdb::{Location, StaticError};
 use vswitch_fastpath::Counts;
 use vswitch_state::plan::{link_settings, rates};
@@ -203,7 +204,7 @@ pub fn stats(daemon: &Daemon) -> Stats {
         traffic,
         tunnel,
         gateway: totals.gateway,
-        drops: drops::totals(daemon).map(|(reason, frames)| (reason.name().into(), frames)).collect(),
+        drops: drop_totals(daemon).map(|(reason, frames)| (reason.name().into(), frames)).collect(),
         rss_kib: resident_kib(),
     }
 }
@@ -279,4 +280,14 @@ fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+}
+
+/// Returns the number of dropped frames for each reason since the daemon started.
+pub fn drop_totals(daemon: &Daemon) -> impl Iterator<Item = (DropReason, u64)> + use<> {
+    let totals = daemon.dataplane.totals();
+    let lost = daemon.port_readings.lost_frames();
+    DropReason::ALL.iter().map(move |&reason| match reason {
+        DropReason::QueueFull => (reason, lost),
+        _ => (reason, totals.dropped(reason)),
+    })
 }

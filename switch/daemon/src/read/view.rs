@@ -13,7 +13,8 @@ use vswitch_proto::command::{
 };
 use vswitch_proto::id::{EndpointId, Name};
 
-use super::{ports, settings};
+use super::ports::{self, attachments};
+use super::settings;
 use vswitch_state::plan::rates;
 use vswitch_state::shared::Lease;
 use vswitch_state::{Container, Endpoint, Interface, Network, Phase, State, View};
@@ -193,18 +194,6 @@ pub fn summary(view: View<'_>, container: &Container, now: SystemTime) -> api::C
 /// the first is listed.
 pub fn is_shown(state: &State, container: &Container) -> bool {
     attachments(state, container).next().is_none_or(|(first, _)| first.id == container.id)
-}
-
-/// Returns a container's network attachments, each with the record that holds it. An external runtime's container has one record
-/// per attachment.
-pub fn attachments<'a>(
-    state: &'a State,
-    container: &'a Container,
-) -> impl Iterator<Item = (&'a Container, &'a Attachment)> {
-    let is_known = container.owner().is_some_and(|owner| owner.workload.is_some());
-    let alone = Some(container).filter(|_| !is_known);
-    let holders = alone.into_iter().chain(state.endpoints_of_workload(container));
-    holders.flat_map(|holder| holder.attachments.iter().map(move |attachment| (holder, attachment)))
 }
 
 fn phase_name(phase: &Phase) -> &'static str {
