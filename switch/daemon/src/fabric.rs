@@ -14,7 +14,7 @@ use std::ops::Bound;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use nix::errno::Errno;
 use nix::sys::socket::setsockopt;
@@ -32,6 +32,7 @@ use vswitch_fastpath::{
 };
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::PortId;
+use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsError};
 
 mod nat;
@@ -271,12 +272,12 @@ impl Fabric {
             before,
         };
         fast.nat().set_kept(new.port, keeps_connections(&new.settings));
-        self.ports().insert(new.port, open);
+        lock(&self.ports).insert(new.port, open);
         // Read the forwarding tables only after inserting the port, so that no table update is missed.
         let tables = dataplane.tables();
         // Also update the other end of a wire, which was on the slow path while this end was missing.
         let changed = [Some(new.port), other_end(&tables, new.port)].into_iter().flatten();
-        let known = |port| Some((port, entry(&fast, port, *self.ports().get(&port)?, &tables)?));
+        let known = |port| Some((port, entry(&fast, port, *lock(&self.ports).get(&port)?, &tables)?));
         let entries: Vec<_> = changed.filter_map(known).collect();
         fast.set_ports(&entries)?;
         fast.set_translated(self.translated(&tables));
@@ -331,7 +332,7 @@ impl Fabric {
     }
 
     fn is_open(&self, host_end: &Link) -> bool {
-        self.ports().values().any(|open| open.interfaces.host_end == host_end.index)
+        lock(&self.ports).values().any(|open| open.interfaces.host_end == host_end.index)
     }
 
     /// Applies new link settings to a port, moving it to the slow path or back to the fast path as needed.
@@ -340,7 +341,7 @@ impl Fabric {
         if is_slow {
             self.nat().set_kept(port, keeps_connections(settings));
         }
-        if let Some(open) = self.ports().get_mut(&port) {
+        if let Some(open) = lock(&self.ports).get_mut(&port) {
             open.slow_because = SlowReason::of_link(settings);
             open.is_slow_one_way = settings.is_slow_one_way();
         }
@@ -357,17 +358,17 @@ impl Fabric {
 
     /// Returns whether the fabric has reached its maximum number of ports.
     pub fn is_full(&self) -> bool {
-        self.ports().len() >= PORTS_MAX as usize
+        lock(&self.ports).len() >= PORTS_MAX as usize
     }
 
     /// Returns whether a port has an interface in the fabric.
     pub fn has(&self, port: PortId) -> bool {
-        self.ports().contains_key(&port)
+        lock(&self.ports).contains_key(&port)
     }
 
     /// Returns the interface index of a port's veth end in the fast path namespace, or `None` if the port has none.
     pub fn host_end(&self, port: PortId) -> Option<u32> {
-        self.ports().get(&port).map(|open| open.interfaces.host_end)
+        lock(&self.ports).get(&port).map(|open| open.interfaces.host_end)
     }
 
     /// Returns whether the container's end of a switch port's veth pair is among the interfaces in `links`. Returns `None` if the
@@ -394,7 +395,7 @@ impl Fabric {
 
     fn withdraw(&self, port: PortId) -> Result<(), FabricError> {
         let mut fast = self.fast();
-        self.ports().remove(&port);
+        lock(&self.ports).remove(&port);
         fast.nat().set_kept(port, false);
         Ok(fast.remove_ports(&[port])?)
     }
@@ -442,10 +443,10 @@ impl Fabric {
         let changed = if is_same { Some(Vec::new()) } else { tables.changed_ports(&before) };
         let ports: BTreeMap<PortId, OpenPort> = match changed {
             Some(changed) => {
-                let open = self.ports();
+                let open = lock(&self.ports);
                 changed.into_iter().chain(also).filter_map(|port| Some((port, *open.get(&port)?))).collect()
             }
-            None => self.ports().clone(),
+            None => lock(&self.ports).clone(),
         };
         let entries =
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, &tables)?)));
@@ -455,7 +456,7 @@ impl Fabric {
             // The next call updates all ports.
             *vswitch_sys::lock(&self.followed) = Arc::default();
         }
-        let device = *self.device();
+        let device = *lock(&self.device);
         let far = device.map(|device| fast.set_remote_endpoints(&tunnel::far_endpoints(&tables), device));
         if let Some(Err(error)) = far {
             tracing::warn!(%error, "cannot update the fast path's remote endpoints");
@@ -491,7 +492,7 @@ impl Fabric {
     /// Fails if the eBPF maps cannot be read.
     pub fn find_outdated(&self, tables: &Tables) -> std::io::Result<Vec<PortId>> {
         let fast = self.fast();
-        let ports = self.ports().clone();
+        let ports = lock(&self.ports).clone();
         let entries =
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, tables)?)));
         fast.find_outdated(&entries.collect::<Vec<_>>())
@@ -503,13 +504,13 @@ impl Fabric {
     /// Fails if the eBPF maps cannot be read.
     pub fn knows_far_endpoints(&self, tables: &Tables) -> std::io::Result<bool> {
         let fast = self.fast();
-        let device = *self.device();
+        let device = *lock(&self.device);
         device.map_or(Ok(true), |device| fast.has_remote_endpoints(&tunnel::far_endpoints(tables), device))
     }
 
     /// Returns the ports whose veth pair was deleted.
     pub fn find_dead(&self) -> Vec<PortId> {
-        let ports: Vec<PortId> = self.ports().keys().copied().collect();
+        let ports: Vec<PortId> = lock(&self.ports).keys().copied().collect();
         if ports.is_empty() {
             return ports;
         }
@@ -521,14 +522,14 @@ impl Fabric {
         });
         let dead = dead.unwrap_or_default();
         // Ignore ports that were detached in the meantime.
-        let ports = self.ports();
+        let ports = lock(&self.ports);
         dead.into_iter().filter(|port| ports.contains_key(port)).collect()
     }
 
     /// Returns the path (fast or slow) that a port's frames take to other registered endpoints. Returns `None` if the port has no
     /// interface in the fast path namespace.
     pub fn path(&self, port: PortId, tables: &Tables) -> Option<PortPath> {
-        let open = *self.ports().get(&port)?;
+        let open = *lock(&self.ports).get(&port)?;
         let network = tables.port(port).map(|(_, network)| network);
         Some(match (open.slow_because, network) {
             (Some(reason), _) => PortPath::Slow(reason),
@@ -546,7 +547,7 @@ impl Fabric {
     /// Returns whether frames from one end of a wire take the fast or the slow path, which depends on the other end. The caller
     /// has already checked the link settings and network options of `port`.
     fn path_of_wire(&self, port: PortId, tables: &Tables) -> PortPath {
-        match other_end(tables, port).map(|other| (other, self.ports().get(&other).copied())) {
+        match other_end(tables, port).map(|other| (other, lock(&self.ports).get(&other).copied())) {
             None => PortPath::Slow(SlowReason::LinkDown),
             Some((FAR_END, _)) if self.has_tunnel() => PortPath::Fast,
             Some((FAR_END, _)) => PortPath::Slow(SlowReason::UserspaceTunnel),
@@ -560,7 +561,7 @@ impl Fabric {
 
     /// Returns a port's fast path counters since this process opened the port.
     pub fn counts(&self, port: PortId) -> Counts {
-        let before = self.ports().get(&port).map(|open| open.before).unwrap_or_default();
+        let before = lock(&self.ports).get(&port).map(|open| open.before).unwrap_or_default();
         since(before, self.fast().counts(port).ok().flatten().unwrap_or_default())
     }
 
@@ -583,8 +584,7 @@ impl Fabric {
             restored = pin::mount(&self.namespace, &self.pin);
         }
         let after = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let next: Vec<PortId> = self
-            .ports()
+        let next: Vec<PortId> = lock(&self.ports)
             .range((after, Bound::Unbounded))
             .take(MENDED_AT_ONCE)
             .map(|(port, _)| *port)
@@ -598,7 +598,7 @@ impl Fabric {
 
     /// Removes the namespace if it has no ports, so that nothing is left on the host.
     pub fn close(&self) {
-        *self.mended.lock().unwrap_or_else(PoisonError::into_inner) = Mended::Closed;
+        *lock(&self.mended) = Mended::Closed;
         let links = netlink::links(&self.namespace).unwrap_or_default();
         if links.iter().any(|link| port_of(&link.name).is_some()) {
             return;
@@ -610,15 +610,7 @@ impl Fabric {
     }
 
     fn fast(&self) -> MutexGuard<'_, FastPath> {
-        self.fast.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn device(&self) -> MutexGuard<'_, Option<u32>> {
-        self.device.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn ports(&self) -> MutexGuard<'_, BTreeMap<PortId, OpenPort>> {
-        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.fast)
     }
 }
 

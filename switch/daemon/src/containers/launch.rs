@@ -2,7 +2,7 @@
 //!
 //! Each step has a timeout, because a container's root file system may be unresponsive.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::prerequisites::network_owner;
 use crate::control::Control;
 use crate::host::name_servers::{read_hosts, read_resolv_conf, read_resolv_conf_for_namespace};
 use crate::host::systemd::{self, Scope};
-use crate::shared::{blocking, error};
+use crate::shared::error;
 use vswitch_runtime::files::{self, ResolverWay};
 use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup, stop_settings};
 use vswitch_state::Container;
@@ -70,9 +70,8 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
     } else {
         ResolverWay::Gateway(names::name_server(seen.view(), id))
     };
-    let daemon = Arc::clone(&control.daemon);
     let copy = container.clone();
-    let prepared = blocking(move || {
+    let prepared = control.daemon.blocking(move |daemon| {
         let config = &daemon.config;
         let (hosts, resolv_conf) = if launch.host_network {
             (names::after_host_file(&read_hosts(config), &hosts, &copy), read_resolv_conf(config))

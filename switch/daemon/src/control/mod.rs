@@ -116,10 +116,6 @@ impl Control {
         self.daemon.snapshot()
     }
 
-    pub fn waiting(&self) -> usize {
-        self.order.waiting()
-    }
-
     pub fn is_active(&self, id: &ContainerId) -> bool {
         let state = self.state();
         let phase = state.container(id).map(|container| &container.phase);

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::io::Interest;
@@ -24,6 +24,7 @@ use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::pcapng::{self, Captured, Direction};
+use vswitch_sys::lock;
 
 use crate::control::Control;
 use crate::host::sockets::open_packet_socket;
@@ -153,7 +154,7 @@ pub async fn begin(
 /// Assigns an ID to a capture, and removes finished captures from the list.
 fn register(end: &Arc<Notify>) -> u64 {
     let number = u64::from_be_bytes(random_bytes());
-    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut running = lock(&RUNNING);
     running.retain(|_, end| end.strong_count() > 0);
     running.insert(number, Arc::downgrade(end));
     number
@@ -164,7 +165,7 @@ fn register(end: &Arc<Notify>) -> u64 {
 /// # Errors
 /// Fails if no capture has this ID.
 pub fn end(number: u64) -> Result<(), Error> {
-    let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let running = lock(&RUNNING);
     let Some(end) = running.get(&number).and_then(Weak::upgrade) else {
         return Err(error(ErrorKind::NotFound, format!("no such capture: {number}")));
     };

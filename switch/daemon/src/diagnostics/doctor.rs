@@ -21,7 +21,7 @@ use crate::host::Host;
 use crate::host::underlay_probe::Underlay;
 use crate::read::locations::Places;
 use crate::read::{info, switch};
-use crate::shared::{Daemon, blocking, error, random_bytes};
+use crate::shared::{Daemon, error, random_bytes};
 use findings::{Tried, judge};
 use vswitch_datapath::forward::DropReason;
 use vswitch_dataplane::drop_notes::{DropNote, DropPlace};
@@ -105,11 +105,10 @@ pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
 
 /// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
 pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> bool {
-    let reading = Arc::clone(daemon);
-    let looking = Arc::clone(host);
-    let read = blocking(move || {
-        let servers = name_servers::to_be_asked(&reading, &looking, &reading.snapshot());
-        (switch::ports(&reading), servers)
+    let namespaces = Arc::clone(&host.namespaces);
+    let read = daemon.blocking(move |daemon| {
+        let servers = name_servers::to_be_asked(daemon, &namespaces, &daemon.snapshot());
+        (switch::ports(daemon), servers)
     });
     let (ports, servers) = read.await;
     let down = ports.iter().filter(|port| !port.up).map(|port| port.id).collect();
@@ -167,19 +166,19 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option
         return Some(Facts { underlay, ..Facts::default() });
     }
     let has_hidden_containers = !host.namespaces.first_processes.is_empty();
-    let reading = Arc::clone(daemon);
     let down = underlay.down.clone();
-    let mut faults = blocking(move || {
-        let mut ports = switch::ports(&reading);
-        for port in &mut ports {
-            // A port appears in the state before its interface is created. Do not report such a port as down.
-            port.up |= !down.contains(&port.id) || reading.launches.is_under_way(&port.container_id);
-        }
-        let mut faults = info::faults(&reading, &ports);
-        faults.extend(recent_drops(&reading));
-        faults
-    })
-    .await;
+    let mut faults = daemon
+        .blocking(move |daemon| {
+            let mut ports = switch::ports(daemon);
+            for port in &mut ports {
+                // A port appears in the state before its interface is created. Do not report such a port as down.
+                port.up |= !down.contains(&port.id) || daemon.launches.is_under_way(&port.container_id);
+            }
+            let mut faults = info::faults(daemon, &ports);
+            faults.extend(recent_drops(daemon));
+            faults
+        })
+        .await;
     faults.extend(has_hidden_containers.then(|| (Severity::Warning, OWN_MOUNTS.into())));
     faults.extend(
         [slow_path(daemon), few_descriptors()].into_iter().flatten().map(|line| (Severity::Warning, line)),

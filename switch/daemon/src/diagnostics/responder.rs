@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use serde_json::to_vec;
 use tokio::runtime::Handle;
 use vswitch_proto::id::NodeId;
 
@@ -17,30 +18,22 @@ pub fn answer_nodes(control: &Control) {
     let daemon = Arc::downgrade(&control.daemon);
     let host = Arc::downgrade(&control.host);
     control.daemon.cluster.observer().answer_by(move |node, question| {
-        let present = daemon.upgrade().zip(host.upgrade());
-        let answer = present.and_then(|(daemon, host)| answer(&daemon, &host, node, question));
-        answer.unwrap_or_default()
+        let (Some(daemon), Some(host)) = (daemon.upgrade(), host.upgrade()) else { return Vec::new() };
+        // The handler runs on a thread that may block.
+        Handle::current().block_on(answer(&daemon, &host, node, question)).unwrap_or_default()
     });
 }
 
-/// Handles a query from another node. Returns `None` for a query that this version does not know. Runs on a thread that may
-/// block.
-fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: &[u8]) -> Option<Vec<u8>> {
+/// Handles a query from another node. Returns `None` for a query that this version does not know.
+async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: &[u8]) -> Option<Vec<u8>> {
     let answer = match serde_json::from_slice(question).ok()? {
         Observation::Trace { vni, frame } => {
-            let traced = trace::from_node(daemon, host, from, vni, &frame);
-            serde_json::to_vec(&Handle::current().block_on(traced)?)
+            to_vec(&trace::from_node(daemon, host, from, vni, &frame).await?)
         }
         Observation::Topology => return topology::for_node(daemon),
-        Observation::Verify => {
-            serde_json::to_vec(&Handle::current().block_on(verify::node(daemon, host, verify::LOOK_TIMEOUT)))
-        }
-        Observation::BeginTrial { trial } => {
-            serde_json::to_vec(&Handle::current().block_on(doctor::begin(daemon, host, trial)))
-        }
-        Observation::Facts { trial } => serde_json::to_vec(
-            &Handle::current().block_on(doctor::facts(daemon, host, trial)).unwrap_or_default(),
-        ),
+        Observation::Verify => to_vec(&verify::node(daemon, host, verify::LOOK_TIMEOUT).await),
+        Observation::BeginTrial { trial } => to_vec(&doctor::begin(daemon, host, trial).await),
+        Observation::Facts { trial } => to_vec(&doctor::facts(daemon, host, trial).await.unwrap_or_default()),
     };
     answer.ok()
 }

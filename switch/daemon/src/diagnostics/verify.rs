@@ -22,7 +22,7 @@ use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word};
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Places;
-use crate::shared::{Daemon, blocking};
+use crate::shared::Daemon;
 use vswitch_consensus::service::{ClusterError, OBSERVE_TIMEOUT};
 use vswitch_datapath::forward::tables::{Network, Tables};
 use vswitch_dataplane::netlink::Present;
@@ -151,20 +151,19 @@ fn is_unchanged(before: &Snapshot, after: &Snapshot) -> bool {
 async fn look(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
     let deadline = Instant::now() + limit;
     let seen = daemon.snapshot();
-    let daemon_of_tables = Arc::clone(daemon);
     let seen_by_tables = seen.clone();
-    let (mut messages, tables) = blocking(move || {
-        let tables = wanted_tables(&daemon_of_tables, &seen_by_tables);
-        let found = daemon_of_tables.dataplane.tables();
-        let mut messages = outdated_tables(seen_by_tables.view(), &found, &tables);
-        messages.extend(outdated_programs(&daemon_of_tables, &seen_by_tables, &tables));
-        (messages, tables)
-    })
-    .await;
+    let (mut messages, tables) = daemon
+        .blocking(move |daemon| {
+            let tables = wanted_tables(daemon, &seen_by_tables);
+            let found = daemon.dataplane.tables();
+            let mut messages = outdated_tables(seen_by_tables.view(), &found, &tables);
+            messages.extend(outdated_programs(daemon, &seen_by_tables, &tables));
+            (messages, tables)
+        })
+        .await;
     let (inside, unseen) = look_inside(host, expected_containers(daemon, &seen, &tables), deadline).await;
     messages.extend(inside);
-    let reading = Arc::clone(daemon);
-    let (missing, unread) = blocking(move || missing_names(&reading, &seen, deadline)).await;
+    let (missing, unread) = daemon.blocking(move |daemon| missing_names(daemon, &seen, deadline)).await;
     messages.extend(missing);
     let unseen = unseen.max(unread);
     let name = daemon.cluster.name();

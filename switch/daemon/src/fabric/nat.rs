@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
 
 use vswitch_datapath::forward::tables::{Network, Tables};
 use vswitch_dataplane::netlink::{self, Interface};
@@ -11,6 +10,7 @@ use vswitch_dataplane::worker::Dataplane;
 use vswitch_fastpath::nat::{HostInterface, Nat};
 use vswitch_fastpath::{CROSSING, FastPath, OpenCrossingError, remove_uplink_program};
 use vswitch_proto::id::PortId;
+use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
 use super::{Fabric, FabricError};
@@ -42,7 +42,7 @@ impl Fabric {
 
     /// Returns the reason why kernel NAT is not set up and all outbound connections use host sockets.
     pub fn why_no_crossing(&self) -> String {
-        let reason = self.obstacle().as_ref().map(|obstacle| obstacle.reason.clone());
+        let reason = lock(&self.obstacle).as_ref().map(|obstacle| obstacle.reason.clone());
         reason.unwrap_or_else(|| "no network uses kernel NAT".into())
     }
 
@@ -70,7 +70,7 @@ impl Fabric {
     /// allowed.
     pub(super) fn follow_crossing(&self, dataplane: &Dataplane) {
         // Several changes may be applied concurrently. The last one to take this lock sees the newest tables.
-        let mut is_needed = self.needs_crossing();
+        let mut is_needed = lock(&self.needs_crossing);
         let is_wanted = dataplane.tables().networks.values().any(|network| self.translates(network));
         let was_needed = std::mem::replace(&mut *is_needed, is_wanted);
         if is_wanted && !self.has_crossing() {
@@ -88,21 +88,21 @@ impl Fabric {
 
     /// Restores parts of kernel NAT that other programs have removed, and attaches to additional host interfaces.
     pub(super) fn mend_crossing(&self) {
-        if *self.needs_crossing() {
+        if *lock(&self.needs_crossing) {
             self.restore_crossing();
         }
     }
 
     /// Publishes the host's current firewall and routing policy to the workers, if any network uses kernel NAT.
     pub fn inspect_host(&self, is_firewall_changed: bool) {
-        let is_needed = *self.needs_crossing();
+        let is_needed = *lock(&self.needs_crossing);
         if is_needed {
             self.publish_policy(&self.nat(), is_firewall_changed);
         }
     }
 
     fn publish_policy(&self, nat: &Nat, is_firewall_changed: bool) {
-        let mut inspector = self.inspector.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inspector = lock(&self.inspector);
         if is_firewall_changed || inspector.has_read_failed() {
             inspector.read_firewall();
         }
@@ -134,24 +134,16 @@ impl Fabric {
         Ok(netlink::add_crossing(&self.namespace, FABRIC_END, CROSSING, here, HOST_END)?)
     }
 
-    fn needs_crossing(&self) -> MutexGuard<'_, bool> {
-        self.needs_crossing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn obstacle(&self) -> MutexGuard<'_, Option<Obstacle>> {
-        self.obstacle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets up or repairs kernel NAT. A failure is only logged once, since connections fall back to host sockets.
     fn restore_crossing(&self) {
-        if self.obstacle().as_ref().is_some_and(|obstacle| obstacle.is_final) {
+        if lock(&self.obstacle).as_ref().is_some_and(|obstacle| obstacle.is_final) {
             return;
         }
         let obstacle = self.open_crossing().err().map(|error| Obstacle {
             reason: error.to_string(),
             is_final: matches!(error, FabricError::OpenCrossing(OpenCrossingError::Load(_))),
         });
-        let before = std::mem::replace(&mut *self.obstacle(), obstacle.clone());
+        let before = std::mem::replace(&mut *lock(&self.obstacle), obstacle.clone());
         if let Some(Obstacle { reason, is_final }) = obstacle.filter(|found| before.as_ref() != Some(found)) {
             tracing::info!("outbound connections cannot be offloaded to the kernel: {reason}");
             if is_final {

@@ -15,6 +15,7 @@ use vswitch_dataplane::worker::Dataplane;
 use vswitch_fastpath::{Counts, RemoteEndpoint, RemoteName};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
+use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
 use super::{Fabric, FabricError, since};
@@ -76,14 +77,14 @@ impl Fabric {
         }
         let device = self.index_of(device)?;
         self.fast().attach_tunnel(device, local, &taps)?;
-        *self.device() = Some(device);
+        *lock(&self.device) = Some(device);
         Ok(())
     }
 
     /// Closes the tunnel endpoint and releases its UDP port. Idempotent.
     pub fn close_tunnel(&self, dataplane: &Dataplane) -> Result<(), FabricError> {
         // A previous daemon may have left remote endpoints in the maps, even if this process never had a VXLAN device.
-        let device = self.device().take().unwrap_or_default();
+        let device = lock(&self.device).take().unwrap_or_default();
         self.fast().set_remote_endpoints(&[], device)?;
         self.close_taps(dataplane)?;
         Ok(self.remove_devices()?)
@@ -106,14 +107,14 @@ impl Fabric {
 
     /// Returns whether another program has removed the VXLAN device, its eBPF program or one of the tunnel TAPs.
     pub fn is_tunnel_broken(&self, dataplane: &Dataplane) -> bool {
-        let Some(device) = *self.device() else { return false };
+        let Some(device) = *lock(&self.device) else { return false };
         let is_dead = |port: PortId| port.0 >= FIRST_TUNNEL_TAP;
         !self.fast().has_tunnel(device) || dataplane.find_dead().into_iter().any(is_dead)
     }
 
     /// Returns whether the kernel's VXLAN device receives the frames from other hosts.
     pub fn has_tunnel(&self) -> bool {
-        self.device().is_some()
+        lock(&self.device).is_some()
     }
 
     /// Sends a [probe](vswitch_datapath::frame::probe) through the kernel's VXLAN device. Returns `None` if there is no such
@@ -125,7 +126,7 @@ impl Fabric {
         flow_hash: u32,
         mut frame: Vec<u8>,
     ) -> Option<std::io::Result<()>> {
-        (*self.device())?;
+        (*lock(&self.device))?;
         vswitch_fastpath::direct(&mut frame, to, flow_hash);
         dataplane.write_uncounted(PortId(FIRST_TUNNEL_TAP), &frame)
     }

@@ -58,8 +58,7 @@ async fn publish(daemon: &Arc<Daemon>, mut epochs: watch::Receiver<u64>) {
     let mut known = Servers::default();
     loop {
         let epoch = *epochs.borrow_and_update();
-        let reading = Arc::clone(daemon);
-        let servers = blocking(move || parse(&read_resolv_conf(&reading.config))).await;
+        let servers = daemon.blocking(move |daemon| parse(&read_resolv_conf(&daemon.config))).await;
         let servers = Servers { epoch, ..servers };
         if known != servers {
             if known.addresses != servers.addresses {
@@ -142,8 +141,7 @@ pub type ContainerServers = Vec<(ContainerServer, Option<NamespaceSource>)>;
 
 /// Tests this host's DNS servers and returns the faulty ones.
 pub async fn faulty(daemon: &Arc<Daemon>) -> Vec<(SocketAddr, Fault)> {
-    let reading = Arc::clone(daemon);
-    let servers = blocking(move || listed(&read_resolv_conf(&reading.config))).await;
+    let servers = daemon.blocking(move |daemon| listed(&read_resolv_conf(&daemon.config))).await;
     let mut asked = JoinSet::new();
     for server in servers.into_iter().take(ASKED_MAX) {
         asked.spawn(async move { (server, fault_of(server, None).await) });

@@ -12,7 +12,8 @@ use tokio_stream::StreamExt;
 use vswitch_dataplane::netlink::{self, NetlinkError, RuleChanges};
 use vswitch_fastpath::nat::Nat;
 
-use crate::shared::{Daemon, blocking};
+use crate::fabric::Fabric;
+use crate::shared::Daemon;
 
 /// Polling interval for the settings that have no change notifications: iptables-legacy, IPsec policies and tc filters.
 const POLL: Duration = Duration::from_millis(500);
@@ -82,12 +83,10 @@ impl Watcher {
     async fn inspect_host(&self) {
         let mut checked_epoch = None;
         loop {
-            let (began, daemon) = (Instant::now(), Arc::clone(&self.daemon));
+            let began = Instant::now();
             let is_firewall_changed = self.is_firewall_changed.swap(false, Ordering::Relaxed);
-            blocking(move || {
-                daemon.fabric.iter().for_each(|fabric| fabric.inspect_host(is_firewall_changed));
-            })
-            .await;
+            let inspect = move |fabric: &Fabric| fabric.inspect_host(is_firewall_changed);
+            self.daemon.blocking(move |daemon| daemon.fabric.iter().for_each(inspect)).await;
             let epoch = Some(self.nat.epoch());
             if std::mem::replace(&mut checked_epoch, epoch) != epoch && self.nat.is_open() {
                 self.needs_check.notify_one();
@@ -100,8 +99,7 @@ impl Watcher {
     async fn check_flows(&self) {
         loop {
             self.needs_check.notified().await;
-            let daemon = Arc::clone(&self.daemon);
-            if let Err(error) = blocking(move || daemon.dataplane.check_flows()).await {
+            if let Err(error) = self.daemon.blocking(|daemon| daemon.dataplane.check_flows()).await {
                 tracing::warn!(%error, "cannot check the open connections after a route or firewall change");
             }
             sleep(CHECK_PAUSE).await;

@@ -22,7 +22,7 @@ use vswitch_proto::command::{PortRange, PortRequest, Protocol, PublishMode, Publ
 use vswitch_proto::id::{ContainerId, Name, PortId};
 
 use super::error::HostError;
-use crate::shared::published::{BoundPort, Open, Reserved};
+use crate::shared::published::{BoundPort, Open, Reserved, duplicate};
 use crate::shared::{Daemon, error};
 use podman::PodmanSockets;
 use process::holder;
@@ -286,13 +286,6 @@ fn address_of(socket: &Listener) -> io::Result<SocketAddr> {
         Listener::Tcp(listener) => listener.local_addr(),
         Listener::Udp(socket) => socket.local_addr(),
     }
-}
-
-pub fn duplicate(socket: &Listener) -> io::Result<Listener> {
-    Ok(match socket {
-        Listener::Tcp(listener) => Listener::Tcp(listener.try_clone()?),
-        Listener::Udp(socket) => Listener::Udp(socket.try_clone()?),
-    })
 }
 
 fn hand_over(dataplane: &Dataplane, to: PortId, sockets: &[BoundPort]) -> Result<(), String> {

@@ -88,8 +88,7 @@ impl Tunnels {
             return;
         }
         let wanted = self.wanted;
-        let worker = Arc::clone(daemon);
-        match blocking(move || open(wanted, &worker)).await {
+        match daemon.blocking(move |daemon| open(wanted, daemon)).await {
             Ok(()) => {
                 if let Some(vtep) = wanted {
                     tracing::info!(%vtep, port = daemon.config.vxlan_port, "opened the VXLAN tunnel endpoint");
@@ -117,10 +116,10 @@ impl Tunnels {
             return;
         };
         self.ticks = 0;
-        let worker = Arc::clone(daemon);
-        let is_broken =
-            move || worker.fabric.as_ref().is_ok_and(|fabric| fabric.is_tunnel_broken(&worker.dataplane));
-        if blocking(is_broken).await {
+        let is_broken = |daemon: &Daemon| {
+            daemon.fabric.as_ref().is_ok_and(|fabric| fabric.is_tunnel_broken(&daemon.dataplane))
+        };
+        if daemon.blocking(is_broken).await {
             tracing::warn!("the VXLAN device was removed; recreating it");
             self.has_begun = false;
         }

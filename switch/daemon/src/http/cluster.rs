@@ -12,7 +12,7 @@ use vswitch_proto::api::{
 };
 use vswitch_proto::command::Role;
 
-use super::failure::{Done, Failure, Json, Made, Snapshot, Told, query};
+use super::failure::{Done, Failure, Forced, Json, Made, Snapshot, Told, query};
 use crate::cluster;
 use crate::control::Control;
 use crate::networks::overlaps;
@@ -23,12 +23,6 @@ use vswitch_consensus::service;
 struct Look {
     #[serde(default)]
     stale: bool,
-}
-
-#[derive(Deserialize)]
-pub struct Force {
-    #[serde(default)]
-    pub force: bool,
 }
 
 #[derive(Deserialize)]
@@ -85,7 +79,7 @@ pub async fn join(State(control): State<Control>, Json(request): Json<ClusterJoi
 }
 
 pub async fn leave(State(control): State<Control>, uri: Uri) -> Done {
-    let Force { force } = query(&uri)?;
+    let Forced { force } = query(&uri)?;
     whole(async move { Ok(cluster::leave(&control.daemon.cluster, force).await?) }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -7,7 +7,10 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use serde::Deserialize;
-use vswitch_proto::api::{self, Adopt, Container, ContainerSummary, Created, Exit, Interfaces, Run};
+use vswitch_proto::api::{
+    self, Adopt, Container, ContainerSummary, Created, Exit, Interfaces, PortChange, Run, Top, Update,
+};
+use vswitch_proto::id::Name;
 
 use super::failure::{
     At, Caller, Done, Failure, Forced, Json, Made, Told, Unclaimed, invalid, query, request_id,
@@ -16,6 +19,7 @@ use super::networks::warned;
 use crate::containers::lifecycle::is_restarting;
 use crate::containers::{self, Reason, shims};
 use crate::control::Control;
+use crate::endpoints;
 use crate::host::interface::inspect;
 use crate::read::waits::Reasons;
 use crate::read::{self, view};
@@ -143,13 +147,13 @@ pub async fn remove(
 
 /// Query parameter with the stop timeout. The default is the container's own stop timeout.
 #[derive(Deserialize)]
-pub(super) struct Stop {
+struct Stop {
     #[serde(default)]
     timeout_s: Option<u32>,
 }
 
 impl Stop {
-    pub(super) fn timeout(&self) -> Option<Duration> {
+    fn timeout(&self) -> Option<Duration> {
         self.timeout_s.map(|s| Duration::from_secs(s.into()))
     }
 }
@@ -193,6 +197,49 @@ fn signal_number(text: &str) -> Option<i32> {
 
 pub async fn wait(At(control, reference): At) -> Told<Exit> {
     Ok(Answer(containers::wait(&control, &reference).await?))
+}
+
+pub async fn restart(At(control, reference): At, uri: Uri) -> Result<Response, Failure> {
+    let timeout = query::<Stop>(&uri)?.timeout();
+    Ok(warned(containers::restart(&control, &reference, timeout).await?))
+}
+
+#[derive(Deserialize)]
+struct NewName {
+    name: Name,
+}
+
+pub async fn rename(At(control, reference): At, uri: Uri, headers: HeaderMap) -> Done {
+    let NewName { name } = query(&uri)?;
+    control.once(request_id(&headers)?, |change| containers::rename(change, &reference, name)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub async fn update(At(control, reference): At, headers: HeaderMap, Json(request): Json<Update>) -> Done {
+    control.once(request_id(&headers)?, |change| containers::update(change, &reference, request)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub async fn publish(
+    At(control, reference): At,
+    headers: HeaderMap,
+    Json(PortChange { ports }): Json<PortChange>,
+) -> Result<Response, Failure> {
+    let publish = |change| endpoints::publish(change, &reference, ports);
+    Ok(warned(control.once(request_id(&headers)?, publish).await?))
+}
+
+pub async fn unpublish(
+    At(control, reference): At,
+    headers: HeaderMap,
+    Json(PortChange { ports }): Json<PortChange>,
+) -> Done {
+    control.once(request_id(&headers)?, |change| endpoints::unpublish(change, &reference, ports)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub async fn top(At(control, reference): At) -> Told<Top> {
+    Ok(Answer(shims::top(&control.daemon, &reference).await?))
 }
 
 #[cfg(test)]

@@ -11,11 +11,10 @@ use super::failure::{Caller, Failure, Json, query, request_id};
 use crate::control::Control;
 use crate::endpoints::link;
 use crate::read::impairments::impairments;
-use crate::shared::blocking;
 
 pub async fn list(State(control): State<Control>) -> Answer<Vec<Impaired>> {
     // This may block while a port is being changed.
-    Answer(blocking(move || impairments(&control.daemon)).await)
+    Answer(control.daemon.blocking(move |daemon| impairments(daemon)).await)
 }
 
 pub async fn impair(

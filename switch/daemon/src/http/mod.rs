@@ -30,7 +30,6 @@ use crate::control::Control;
 use failure::Failure;
 use vswitch_sys::process;
 
-mod amend;
 mod cluster;
 mod containers;
 mod failure;
@@ -178,11 +177,11 @@ fn router(control: Control) -> Router {
         .route("/containers/{container}/interfaces/{place}/link", post(links::set_link))
         .route("/containers/{container}/start", post(containers::start))
         .route("/containers/{container}/stop", post(containers::stop))
-        .route("/containers/{container}/restart", post(amend::restart))
-        .route("/containers/{container}/rename", post(amend::rename))
-        .route("/containers/{container}/update", post(amend::update))
-        .route("/containers/{container}/ports", post(amend::publish).delete(amend::unpublish))
-        .route("/containers/{container}/top", get(amend::top))
+        .route("/containers/{container}/restart", post(containers::restart))
+        .route("/containers/{container}/rename", post(containers::rename))
+        .route("/containers/{container}/update", post(containers::update))
+        .route("/containers/{container}/ports", post(containers::publish).delete(containers::unpublish))
+        .route("/containers/{container}/top", get(containers::top))
         .route("/containers/{container}/kill", post(containers::kill))
         .route("/containers/{container}/wait", post(containers::wait))
         .route("/containers/{container}/logs", get(stream::logs))

@@ -5,8 +5,8 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use vswitch_proto::api::{Node, NodeAddress};
 
-use super::cluster::{Force, whole};
-use super::failure::{At, Done, Json, Told, query};
+use super::cluster::whole;
+use super::failure::{At, Done, Forced, Json, Told, query};
 use crate::control::Control;
 
 pub async fn list(State(control): State<Control>) -> Told<Vec<Node>> {
@@ -24,7 +24,7 @@ pub async fn demote(At(control, node): At) -> Done {
 }
 
 pub async fn remove(At(control, node): At, uri: Uri) -> Done {
-    let Force { force } = query(&uri)?;
+    let Forced { force } = query(&uri)?;
     whole(async move { Ok(control.daemon.cluster.remove(&node, force).await?) }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

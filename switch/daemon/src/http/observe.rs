@@ -26,7 +26,6 @@ use crate::diagnostics::{capture, doctor, topology, verify};
 use crate::endpoints::migrate;
 use crate::read;
 use crate::read::{drops, flows, info, switch};
-use crate::shared::blocking;
 use vswitch_datapath::gateway::egress::Service;
 
 pub async fn version(State(control): State<Control>) -> Answer<Version> {
@@ -56,7 +55,7 @@ pub async fn info(
 
 pub async fn ports(State(control): State<Control>) -> Answer<Vec<Port>> {
     // Reading the kernel's counters may block while a change is being applied.
-    Answer(blocking(move || switch::ports(&control.daemon)).await)
+    Answer(control.daemon.blocking(move |daemon| switch::ports(daemon)).await)
 }
 
 #[derive(Deserialize)]
@@ -91,7 +90,7 @@ struct Only {
 
 pub async fn flows(State(control): State<Control>, uri: Uri) -> Told<FlowList> {
     let Only { container } = query(&uri)?;
-    let list = blocking(move || flows::flows(&control.daemon, container.as_deref())).await?;
+    let list = control.daemon.blocking(move |daemon| flows::flows(daemon, container.as_deref())).await?;
     Ok(Answer(list))
 }
 
@@ -103,7 +102,7 @@ struct After {
 
 pub async fn drops(State(control): State<Control>, uri: Uri) -> Told<DropList> {
     let After { after } = query(&uri)?;
-    Ok(Answer(blocking(move || drops::drops(&control.daemon, after)).await))
+    Ok(Answer(control.daemon.blocking(move |daemon| drops::drops(daemon, after)).await))
 }
 
 #[derive(Deserialize)]
@@ -138,7 +137,7 @@ pub async fn migrate(State(control): State<Control>, uri: Uri) -> Told<Migrated>
 }
 
 pub async fn stats(State(control): State<Control>) -> Answer<Stats> {
-    Answer(blocking(move || switch::stats(&control.daemon)).await)
+    Answer(control.daemon.blocking(move |daemon| switch::stats(daemon)).await)
 }
 
 #[derive(Deserialize)]

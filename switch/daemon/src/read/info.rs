@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use vswitch_proto::api::{
     ClusterInfo, ClusterStatus, DataPlaneInfo, DockerInfo, Info, LimitsInfo, Membership, Port, Severity,
@@ -11,6 +10,7 @@ use vswitch_proto::api::{
 use vswitch_proto::command::{Driver, Role};
 
 use super::switch::{ports, stats};
+use super::view::driver_name;
 use super::{privileges, socket_reasons, version, waits};
 use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
@@ -27,8 +27,7 @@ pub async fn info(control: &Control) -> Info {
     let seen = control.snapshot();
     let version = version(daemon);
     // Reading the kernel's counters may block while a change is being applied.
-    let reading = Arc::clone(daemon);
-    let (stats, ports) = blocking(move || (stats(&reading), ports(&reading))).await;
+    let (stats, ports) = daemon.blocking(move |daemon| (stats(daemon), ports(daemon))).await;
     let count = |is: fn(&Phase) -> bool| seen.local.containers().filter(|c| is(&c.phase)).count() as u32;
     let routes = blocking(describe_routes).await;
     let mut info = Info {
@@ -143,7 +142,7 @@ fn limits_info(control: &Control) -> LimitsInfo {
     LimitsInfo {
         descriptors: process::descriptors(),
         descriptors_max: process::descriptors_max(),
-        changes_waiting: control.waiting() as u32,
+        changes_waiting: control.order.waiting() as u32,
         networks_max: NETWORKS_MAX as u32,
         endpoints_max: ENDPOINTS_MAX as u32,
         ..LimitsInfo::default()
@@ -214,13 +213,7 @@ pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
 fn networks_by_driver(view: View<'_>) -> BTreeMap<String, u32> {
     let mut found = BTreeMap::new();
     for network in view.networks() {
-        let driver = match network.driver {
-            Driver::Bridge => "bridge",
-            Driver::Overlay => "overlay",
-            Driver::None => "null",
-            Driver::Host => "host",
-        };
-        *found.entry(driver.into()).or_default() += 1;
+        *found.entry(driver_name(network.driver).into()).or_default() += 1;
     }
     found
 }

@@ -12,7 +12,6 @@ use vswitch_proto::api::{
 
 use super::switch;
 use crate::control::Control;
-use crate::shared::blocking;
 use vswitch_consensus::service::CommitTimes;
 use vswitch_datapath::forward::DropReason;
 use vswitch_sys::process;
@@ -37,9 +36,10 @@ struct Sample {
 
 /// Returns all metrics of this node in the Prometheus text format.
 pub async fn metrics(control: &Control) -> String {
-    let daemon = control.daemon.clone();
-    let (stats, ports, workers) =
-        blocking(move || (switch::stats(&daemon), switch::ports(&daemon), worker_seconds())).await;
+    let (stats, ports, workers) = control
+        .daemon
+        .blocking(|daemon| (switch::stats(daemon), switch::ports(daemon), worker_seconds()))
+        .await;
     let cluster = &control.daemon.cluster;
     let sample = Sample {
         stats,
@@ -47,7 +47,7 @@ pub async fn metrics(control: &Control) -> String {
         cluster: cluster.status(true).await,
         sync_s: cluster.sync_median().map(|median| median.as_secs_f64()),
         commit_times: cluster.commit_times(),
-        changes_waiting: control.waiting(),
+        changes_waiting: control.order.waiting(),
         workers,
     };
     text(&sample)

@@ -9,7 +9,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
-use vswitch_proto::id::{ContainerId, EndpointId, PortId};
+use vswitch_proto::id::{ContainerId, EndpointId, PortId, RequestId};
 
 use crate::config::Config;
 use crate::fabric::Fabric;
@@ -36,7 +36,6 @@ use waits::Waits;
 pub mod engine_lists;
 mod failure;
 pub mod feed;
-mod ids;
 pub mod launches;
 pub mod port_problems;
 pub mod port_readings;
@@ -46,7 +45,6 @@ pub mod unanswered;
 pub mod waits;
 
 pub use failure::{cluster_failed, error, find_container, find_network, lookup_failed, rejected};
-pub use ids::{random_bytes, random_request_id};
 
 /// Default MTU of the network between hosts, in bytes. It applies until the actual MTU is known.
 pub const UNDERLAY_MTU: u32 = 1500;
@@ -248,4 +246,13 @@ pub fn now_ms() -> u64 {
 /// Runs work that may block on Tokio's blocking thread pool.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("the work does not panic")
+}
+
+pub fn random_bytes<const N: usize>() -> [u8; N] {
+    rand::random()
+}
+
+/// Returns a fresh ID for a request that is sent only once.
+pub fn random_request_id() -> RequestId {
+    RequestId(random_bytes())
 }

@@ -2,13 +2,14 @@
 //! whether the container has set the interface down.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::Daemon;
 use crate::fabric::{Fabric, PortReading};
 use vswitch_dataplane::netlink;
 use vswitch_proto::id::{MacAddr, PortId};
+use vswitch_sys::lock;
 
 /// Maximum number of TAPs whose counters are read per call. Each read has to enter the container's namespace.
 const READ_AT_ONCE: usize = 256;
@@ -65,7 +66,7 @@ impl PortReadings {
     ) {
         // Hold the lock throughout. Otherwise the slower of two concurrent readers could store older values, and counters must
         // never decrease. The second reader uses the cached result.
-        let mut known = self.lock();
+        let mut known = lock(&self.0);
         if known.read_at.is_some_and(|read_at| now.saturating_duration_since(read_at) < SHARED) {
             return;
         }
@@ -81,17 +82,13 @@ impl PortReadings {
     }
 
     pub fn of(&self, port: PortId) -> PortReading {
-        self.lock().ports.get(&port).copied().unwrap_or_default()
+        lock(&self.0).ports.get(&port).copied().unwrap_or_default()
     }
 
     /// Returns the number of lost frames on all ports, including removed ones.
     pub fn lost_frames(&self) -> u64 {
-        let known = self.lock();
+        let known = lock(&self.0);
         known.lost_earlier + known.ports.values().map(|reading| reading.lost_frames).sum::<u64>()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LastReadings> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

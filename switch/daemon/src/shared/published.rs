@@ -113,3 +113,10 @@ impl Published {
         problems
     }
 }
+
+pub fn duplicate(socket: &Listener) -> std::io::Result<Listener> {
+    Ok(match socket {
+        Listener::Tcp(listener) => Listener::Tcp(listener.try_clone()?),
+        Listener::Udp(socket) => Listener::Udp(socket.try_clone()?),
+    })
+}

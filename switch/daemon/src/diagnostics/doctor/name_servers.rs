@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use crate::host::Host;
 use crate::host::name_servers::{ContainerServer, ContainerServers, Fault, listed};
+use crate::host::namespaces::Namespaces;
 use crate::shared::Daemon;
 use vswitch_datapath::forward::{EntryPoint, Ingress};
 use vswitch_datapath::gateway::dns;
@@ -66,7 +66,7 @@ fn is_link_local(address: &IpAddr) -> bool {
 }
 
 /// Returns the DNS servers to test. These are all servers that running containers use, except vswitch's own gateways.
-pub fn to_be_asked(daemon: &Daemon, host: &Host, seen: &Snapshot) -> ContainerServers {
+pub fn to_be_asked(daemon: &Daemon, namespaces: &Namespaces, seen: &Snapshot) -> ContainerServers {
     let is_running = |c: &&Container| c.phase == Phase::Running && !daemon.launches.is_under_way(&c.id);
     let subnets: Vec<IpNet> = seen.view().networks().flat_map(|n| &n.pools).map(|pool| pool.subnet).collect();
     let mut all = Vec::new();
@@ -79,7 +79,7 @@ pub fn to_be_asked(daemon: &Daemon, host: &Host, seen: &Snapshot) -> ContainerSe
             is_given: given.contains(&address),
             is_inside: subnets.iter().any(|subnet| subnet.contains(&address)),
         };
-        let inside = || Some(host.namespaces.of(container));
+        let inside = || Some(namespaces.of(container));
         all.extend(servers.by_itself.into_iter().map(|ip| (server(ip), inside())));
         all.extend(servers.by_gateway.into_iter().map(|ip| (server(ip), None)));
     }

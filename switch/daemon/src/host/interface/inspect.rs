@@ -227,6 +227,8 @@ mod tests {
     use vswitch_proto::api::InterfaceAddress;
     use vswitch_proto::id::{EndpointId, NetworkId};
 
+    use vswitch_dataplane::netlink;
+
     use super::*;
 
     /// Returns an expected interface and an actual interface that matches it.

@@ -23,6 +23,7 @@ use vswitch_proto::id::ContainerId;
 use vswitch_sys::liveness::ProcessHandle;
 use vswitch_sys::text;
 
+use crate::shared::published::duplicate;
 use crate::shared::{Daemon, blocking};
 use vswitch_state::Phase;
 
@@ -149,7 +150,7 @@ impl PodmanSockets {
         let all = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port.host_port);
         let for_both =
             || at(all).filter(|socket| port.host_ip == Ipv4Addr::UNSPECIFIED && is_for_both(socket));
-        let socket = super::duplicate(at(port.host()).or_else(for_both)?).ok()?;
+        let socket = duplicate(at(port.host()).or_else(for_both)?).ok()?;
         if let Listener::Tcp(listener) = &socket {
             listen(listener, Backlog::MAXALLOWABLE).ok()?;
         }

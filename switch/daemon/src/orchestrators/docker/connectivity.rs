@@ -4,7 +4,6 @@
 //! its choice changes, it revokes the ports from the old endpoint before it assigns them to the new one. Since Docker 28, a
 //! container may use one endpoint for IPv4 and another for IPv6; see [`families`](super::families).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -25,7 +24,7 @@ use crate::host::interface::docker::engine_namespace;
 use crate::host::ports::{Publisher, has_ipv6, reserve};
 use crate::shared::port_problems::Problem;
 use crate::shared::published::Reserved;
-use crate::shared::{blocking, random_request_id};
+use crate::shared::{Daemon, blocking, random_request_id};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_state::Container;
 
@@ -256,12 +255,11 @@ async fn has_ended(control: &Control, holder: &Container, until: Instant) -> boo
         }
         if Instant::now() >= until {
             // If the interface was recreated in Docker's own namespace and never moved from there, its container has exited.
-            let daemon = Arc::clone(&control.daemon);
-            let is_waiting = move || {
+            let is_waiting = move |daemon: &Daemon| {
                 let outside = engine_namespace(&daemon.config);
                 outside.is_ok_and(|outside| daemon.is_in(port, &[&outside]).unwrap_or(true))
             };
-            return blocking(is_waiting).await;
+            return control.daemon.blocking(is_waiting).await;
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }

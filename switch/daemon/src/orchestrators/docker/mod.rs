@@ -7,7 +7,7 @@
 //! (`inventory`).
 //!
 //! # An endpoint's interface
-//! Docker moves the interface into the container, renames it, and assigns its addresses; see `host::orchestrator_interface`.
+//! Docker moves the interface into the container, renames it, and assigns its addresses; see `host::interface::docker`.
 
 use std::sync::Arc;
 

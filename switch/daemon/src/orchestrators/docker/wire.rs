@@ -16,7 +16,6 @@ use super::Docker;
 use super::inventory::{ask_engine, take_away};
 use super::orphans::Leftover;
 use crate::control::Control;
-use crate::shared::blocking;
 use crate::shared::engine_lists::Listed;
 use vswitch_state::Container;
 
@@ -65,8 +64,7 @@ async fn has_ended(control: &Control, endpoint: &Container) -> bool {
     let port = state.endpoints_of(&endpoint.id).find_map(|endpoint| Some(endpoint.interface.as_ref()?.port));
     let Some(port) = port else { return false };
     while !control.host.namespaces.can_recreate_interface(endpoint).await {
-        let daemon = control.daemon.clone();
-        if blocking(move || daemon.is_in(port, &[]).is_none()).await {
+        if control.daemon.blocking(move |daemon| daemon.is_in(port, &[]).is_none()).await {
             return true;
         }
         sleep(PAUSE).await;
