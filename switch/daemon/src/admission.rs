@@ -107,14 +107,14 @@ type Permits = [OwnedSemaphorePermit; 2];
 
 #[derive(Debug, Clone)]
 struct Client {
-    places: Semaphores,
+    permits: Semaphores,
     /// Semaphore that limits the client's concurrent state changes. A change keeps running after its connection has closed.
     changes: Arc<Semaphore>,
 }
 
 impl Client {
     fn is_gone(&self) -> bool {
-        self.places.iter().chain([&self.changes]).all(|places| Arc::strong_count(places) == 1)
+        self.permits.iter().chain([&self.changes]).all(|permits| Arc::strong_count(permits) == 1)
     }
 }
 
@@ -173,7 +173,7 @@ impl Gate {
 
     /// Runs `answer`, which sends a rejection, after a short delay. Does nothing if too many rejections are in progress.
     pub async fn turn_away(&self, answer: impl Future<Output = ()>) {
-        if let Ok(_place) = self.refusing.try_acquire() {
+        if let Ok(_permit) = self.refusing.try_acquire() {
             tokio::time::sleep(REFUSAL_PAUSE).await;
             // A client that does not read in time misses the response.
             let _ = tokio::time::timeout(REFUSAL_TIMEOUT, answer).await;
@@ -184,18 +184,18 @@ impl Gate {
         let mut table = lock(&self.table);
         table.clients.retain(|_, client| !client.is_gone());
         let client = table.clients.entry(id).or_insert_with(|| Client {
-            places: self.bounds.0.map(|bound| Arc::new(Semaphore::new(bound.client))),
+            permits: self.bounds.0.map(|bound| Arc::new(Semaphore::new(bound.client))),
             changes: Arc::new(Semaphore::new(CHANGES_OF_CLIENT_MAX)),
         });
         let client = client.clone();
-        let place = loop {
-            let refused = match self.place(&client, Class::Connection) {
-                Ok(place) => break place,
+        let permit = loop {
+            let refused = match self.permit(&client, Class::Connection) {
+                Ok(permit) => break permit,
                 Err(refused) => refused,
             };
-            let is_own = |place: &Permits| Arc::ptr_eq(place[0].semaphore(), &client.places[0]);
-            let may_go = |place: &Permits| matches!(refused, Refusal::All { .. }) || is_own(place);
-            let oldest = table.yielding.iter().find(|(_, (place, _))| may_go(place)).map(|(at, _)| *at);
+            let is_own = |permit: &Permits| Arc::ptr_eq(permit[0].semaphore(), &client.permits[0]);
+            let may_go = |permit: &Permits| matches!(refused, Refusal::All { .. }) || is_own(permit);
+            let oldest = table.yielding.iter().find(|(_, (permit, _))| may_go(permit)).map(|(at, _)| *at);
             let Some((_, evicted)) = oldest.and_then(|at| table.yielding.remove(&at)) else {
                 table.refusals += 1;
                 return Err(refused);
@@ -204,16 +204,16 @@ impl Gate {
             table.evictions += 1;
         };
         table.accepted += 1;
-        let kept = Mutex::new(vec![place]);
+        let kept = Mutex::new(vec![permit]);
         let gate = Arc::clone(self);
         let number = table.accepted;
         Ok(Arc::new(Connection { gate, client, number, kept, evicted: Arc::default() }))
     }
 
-    fn place(&self, client: &Client, class: Class) -> Result<Permits, Refusal> {
+    fn permit(&self, client: &Client, class: Class) -> Result<Permits, Refusal> {
         let at = class as usize;
         let Bound { client: of_client, all } = self.bounds.0[at];
-        let own = Arc::clone(&client.places[at]).try_acquire_owned();
+        let own = Arc::clone(&client.permits[at]).try_acquire_owned();
         let own = own.map_err(|_| Refusal::Client { class, max: of_client })?;
         let shared = Arc::clone(&self.all[at]).try_acquire_owned();
         Ok([own, shared.map_err(|_| Refusal::All { class, max: all })?])
@@ -239,9 +239,9 @@ impl Connection {
     }
 
     /// Marks the connection as evictable until its first request is complete.
-    pub fn gives_way(&self) {
-        if let Some(place) = lock(&self.kept).pop() {
-            lock(&self.gate.table).yielding.insert(self.number, (place, Arc::clone(&self.evicted)));
+    pub fn allow_eviction(&self) {
+        if let Some(permit) = lock(&self.kept).pop() {
+            lock(&self.gate.table).yielding.insert(self.number, (permit, Arc::clone(&self.evicted)));
         }
     }
 
@@ -266,13 +266,13 @@ impl Connection {
 
     fn keep(&self, class: Option<Class>) -> Result<(), Refusal> {
         let mut kept = lock(&self.kept);
-        kept.extend(lock(&self.gate.table).yielding.remove(&self.number).map(|(place, _)| place));
+        kept.extend(lock(&self.gate.table).yielding.remove(&self.number).map(|(permit, _)| permit));
         kept.truncate(1);
         if kept.is_empty() {
             let class = Class::Connection;
             return Err(Refusal::Client { class, max: self.gate.bounds.0[class as usize].client });
         }
-        kept.extend(class.map(|class| self.gate.place(&self.client, class)).transpose()?);
+        kept.extend(class.map(|class| self.gate.permit(&self.client, class)).transpose()?);
         Ok(())
     }
 
@@ -353,7 +353,7 @@ mod tests {
         drop((connections, other));
         assert!(lock(&gate.table).clients.values().all(Client::is_gone));
         assert_eq!(
-            gate.all.each_ref().map(|places| places.available_permits()),
+            gate.all.each_ref().map(|permits| permits.available_permits()),
             gate.bounds.0.map(|b| b.all)
         );
     }
@@ -362,7 +362,7 @@ mod tests {
     async fn connections_without_a_request_give_way() {
         let gate = gate();
         let connections: Vec<_> = (0..8).map(|_| gate.admit(A).unwrap()).collect();
-        connections.iter().for_each(|connection| connection.gives_way());
+        connections.iter().for_each(|connection| connection.allow_eviction());
         connections[0].begin(None).await.unwrap();
         let next = gate.admit(A).unwrap();
         connections[1].evicted().await;

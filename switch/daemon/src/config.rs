@@ -400,17 +400,17 @@ impl Config {
         }
     }
 
-    /// Loads the settings from the arguments, the environment and the configuration file. `places` holds the default paths of a
+    /// Loads the settings from the arguments, the environment and the configuration file. `user_paths` holds the default paths of a
     /// rootless daemon.
     pub fn load(
         arguments: Arguments,
-        places: Option<&UserPaths>,
+        user_paths: Option<&UserPaths>,
         host_name: &str,
         processors: usize,
     ) -> Result<Config, ConfigError> {
-        let usual = places.and_then(|places| places.config.clone()).filter(|path| path.exists());
+        let usual = user_paths.and_then(|user_paths| user_paths.config.clone()).filter(|path| path.exists());
         let file = arguments.config.or(usual).as_deref().map(read_file).transpose()?.unwrap_or_default();
-        let usual = places.map(|UserPaths { data_dir, socket, docker_host, .. }| Raw {
+        let usual = user_paths.map(|UserPaths { data_dir, socket, docker_host, .. }| Raw {
             data_dir: data_dir.clone(),
             socket: socket.clone(),
             docker_plugin: docker_host.is_some().then(|| DOCKER_PLUGIN.into()),
@@ -418,11 +418,11 @@ impl Config {
             ..Raw::default()
         });
         let raw = arguments.raw.over(file).over(usual.unwrap_or_default());
-        if places.is_some() && (raw.socket.is_none() || raw.data_dir.is_none()) {
+        if user_paths.is_some() && (raw.socket.is_none() || raw.data_dir.is_none()) {
             return Err(ConfigError::NoSession);
         }
         let mut config =
-            Config { is_of_user: places.is_some(), ..Config::check(raw, host_name, processors)? };
+            Config { is_of_user: user_paths.is_some(), ..Config::check(raw, host_name, processors)? };
         // Paths must be absolute: container processes have another working directory, and their mounts are compared with these
         // paths.
         for path in [&mut config.data_dir, &mut config.socket].into_iter().chain(&mut config.docker_plugin) {

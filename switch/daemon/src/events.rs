@@ -27,14 +27,14 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
     cluster.mark_changed();
     let mut due = tokio::time::Instant::now();
     let mut is_due = false;
-    let mut last_looked_at = None;
+    let mut last_checked = None;
     loop {
         tokio::select! {
             _ = ticks.tick() => {
                 control.daemon.fdb.sweep(Instant::now());
                 control.daemon.dataplane.renew_drop_notes();
                 check_namespaces(&control);
-                lost::look(&control, &mut last_looked_at);
+                lost::check(&control, &mut last_checked);
                 reconcile::tick(&control).await;
             }
             Ok(()) = cluster.changed(), if !is_due => is_due = true,
@@ -54,7 +54,7 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
 
 fn follow(control: &Control, docker: &Docker, event: ControlEvent) {
     match event {
-        ControlEvent::Vanished(container) => {
+        ControlEvent::NamespaceLost(container) => {
             let control = control.clone();
             tokio::spawn(async move { notify(&control, container, Event::NamespaceLost).await });
         }

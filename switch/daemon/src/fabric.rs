@@ -41,7 +41,7 @@ mod pin;
 mod readings;
 mod tunnel;
 
-use nat::Obstacle;
+use nat::SetupFailure;
 pub use path::{PortPath, SlowReason};
 pub use pin::{Earlier, file_beside};
 pub use readings::PortReading;
@@ -76,12 +76,12 @@ pub struct Fabric {
     /// Whether outbound connections use kernel NAT by default. A network can override this.
     translates: bool,
     /// Whether any network uses kernel NAT, or a previous daemon left offloaded connections behind.
-    needs_crossing: Mutex<bool>,
+    needs_nat: Mutex<bool>,
     /// Whether connections over this host's bridges must use host sockets; see [`netlink::rules_apply_to_bridges`].
     leaves_bridges: AtomicBool,
     inspector: Mutex<Inspector>,
     /// The reason why kernel NAT is unavailable, if a network needs it and setting it up failed.
-    obstacle: Mutex<Option<Obstacle>>,
+    nat_failure: Mutex<Option<SetupFailure>>,
     /// Whether the previous daemon's eBPF port maps are being replaced, because this version cannot read any of them.
     replaces_maps: bool,
     /// Fast path counters at the time this process started.
@@ -195,7 +195,7 @@ impl Fabric {
             // reject their outbound packets.
             nat::remove(&namespace, &mut fast);
         }
-        let has_crossing = netlink::link(&namespace, nat::FABRIC_END)?.is_some();
+        let has_nat = netlink::link(&namespace, nat::FABRIC_END)?.is_some();
         let before = fast.totals().unwrap_or_default();
         let tunnels_before = fast.tunnel_counts().unwrap_or_default();
         Ok(Fabric {
@@ -209,10 +209,10 @@ impl Fabric {
             device: Mutex::default(),
             mended: Mutex::new(Mended::Until(None)),
             translates,
-            needs_crossing: Mutex::new(has_crossing),
+            needs_nat: Mutex::new(has_nat),
             leaves_bridges: AtomicBool::new(false),
             inspector: Mutex::new(Inspector::open()),
-            obstacle: Mutex::default(),
+            nat_failure: Mutex::default(),
             before,
             tunnels_before,
         })
@@ -438,7 +438,7 @@ impl Fabric {
         let mut fast = self.fast();
         self.is_follow_pending.store(false, Ordering::SeqCst);
         let tables = dataplane.tables();
-        let before = std::mem::replace(&mut *vswitch_sys::lock(&self.followed), Arc::clone(&tables));
+        let before = std::mem::replace(&mut *lock(&self.followed), Arc::clone(&tables));
         let is_same = Arc::ptr_eq(&before, &tables);
         let changed = if is_same { Some(Vec::new()) } else { tables.changed_ports(&before) };
         let ports: BTreeMap<PortId, OpenPort> = match changed {
@@ -454,7 +454,7 @@ impl Fabric {
         if let Err(error) = fast.set_ports(&entries) {
             tracing::warn!(%error, "cannot apply a change to the fast path");
             // The next call updates all ports.
-            *vswitch_sys::lock(&self.followed) = Arc::default();
+            *lock(&self.followed) = Arc::default();
         }
         let device = *lock(&self.device);
         let far = device.map(|device| fast.set_remote_endpoints(&tunnel::far_endpoints(&tables), device));
@@ -469,7 +469,7 @@ impl Fabric {
             tracing::warn!(%error, "cannot remove the kernel NAT entries of removed containers");
         }
         drop(fast);
-        self.follow_crossing(dataplane);
+        self.update_nat(dataplane);
     }
 
     /// Returns whether the previous daemon's eBPF maps are being replaced. If so, attach all ports before calling
@@ -593,7 +593,7 @@ impl Fabric {
         if let Err(error) = restored.and_then(|()| self.fast().mend(&next)) {
             tracing::warn!(%error, "cannot repair the fast path");
         }
-        self.mend_crossing();
+        self.repair_nat();
     }
 
     /// Removes the namespace if it has no ports, so that nothing is left on the host.
@@ -603,7 +603,7 @@ impl Fabric {
         if links.iter().any(|link| port_of(&link.name).is_some()) {
             return;
         }
-        self.close_crossing();
+        self.close_nat();
         if let Err(error) = NetNs::unpin(&self.pin) {
             tracing::warn!(%error, path = %self.pin.display(), "cannot remove the fast path's unused network namespace");
         }

@@ -99,10 +99,10 @@ fn load(arguments: Arguments) -> anyhow::Result<Config> {
     let host_name = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned());
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let rootless = arguments.rootless;
-    let places = rootless.places();
-    let arguments = if places.is_none() { arguments.or_file_of_system() } else { arguments };
+    let user_paths = rootless.user_paths();
+    let arguments = if user_paths.is_none() { arguments.or_file_of_system() } else { arguments };
     let host_name = host_name.unwrap_or_else(|_| "localhost".into());
-    let config = Config::load(arguments, places.as_ref(), &host_name, processors);
+    let config = Config::load(arguments, user_paths.as_ref(), &host_name, processors);
     let config = config?;
     // Namespaces must be entered before any thread is started.
     let docker_of_user = rootless.enter(&config.data_dir)?.map(Arc::new);

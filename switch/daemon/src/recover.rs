@@ -142,15 +142,15 @@ fn publish_missing(control: &Control) {
 /// remaining shims are handled in the background.
 async fn find_shims(control: &Control) {
     let state = control.state();
-    let places = Arc::new(Semaphore::new(ASKED_AT_ONCE));
+    let permits = Arc::new(Semaphore::new(ASKED_AT_ONCE));
     let mut asked = JoinSet::new();
     for container in state.containers().filter(|c| c.is_lab() && c.is_live()) {
         let control = control.clone();
         let id = container.id;
-        let places = Arc::clone(&places);
+        let permits = Arc::clone(&permits);
         asked.spawn(async move {
             // The semaphore is never closed.
-            let _place = places.acquire().await.ok();
+            let _permit = permits.acquire().await.ok();
             let Err(reason) = find_shim(&control, id).await else { return };
             let again = move |control: Control| async move { find_shim(&control, id).await };
             let wanted = Wanted::Process(id);

@@ -124,7 +124,7 @@ impl Rootless {
     }
 
     /// Returns the user's default paths, or `None` if the system-wide paths apply.
-    pub fn places(self) -> Option<UserPaths> {
+    pub fn user_paths(self) -> Option<UserPaths> {
         // Users of Podman start the daemon as root of Podman's user namespace.
         let is_inside = || is_in_user_namespace() && env::var_os(PODMAN_USER).is_some();
         let is_of_user = self.makes_namespace() || (self == Rootless::Auto && is_inside());

@@ -138,7 +138,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let listener = socket::listen(&config.socket, group).await?;
 
     let metrics = http::metrics::listen(&daemon).await?;
-    host_addresses::look(&daemon).await;
+    host_addresses::refresh(&daemon).await;
     host_addresses::await_address(&daemon);
     let mut keepers = start_early_keepers(&daemon, &vitals);
     let control = Control::new(replica, Arc::clone(&daemon), events);
@@ -228,8 +228,8 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
     }
     let leases = leases::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that maintains address leases", leases));
-    let surroundings = host_addresses::keep(control.clone());
-    keepers.spawn(vitals.clone().watch("the task that tracks this host's addresses", surroundings));
+    let host_addresses = host_addresses::keep(control.clone());
+    keepers.spawn(vitals.clone().watch("the task that tracks this host's addresses", host_addresses));
     let nat = crate::diagnostics::doctor::nat::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that checks tunnels behind a NAT", nat));
     let overlaps = overlaps::keep(control.clone());

@@ -23,16 +23,16 @@ use vswitch_sys::peer::{self, PidNsId};
 ///
 /// # Errors
 /// Returns the error to send to the client. A client whose container cannot be determined is rejected too.
-pub fn refuse_inside(control: &Control, client: &UnixStream) -> Result<(), Error> {
-    let places = peer::inner_namespaces(client).map_err(|reason| {
+pub fn refuse_container_client(control: &Control, client: &UnixStream) -> Result<(), Error> {
+    let namespaces = peer::inner_namespaces(client).map_err(|reason| {
         let message = format!("cannot identify the process that opened this connection: {reason}");
         error(ErrorKind::Failed, message)
     })?;
-    if places.is_empty() {
+    if namespaces.is_empty() {
         return Ok(());
     }
     let state = control.state();
-    let is_around = |pid: i32| PidNsId::of(pid).is_ok_and(|namespace| places.contains(&namespace));
+    let is_around = |pid: i32| PidNsId::of(pid).is_ok_and(|namespace| namespaces.contains(&namespace));
     let shims = control.daemon.shims().clone();
     let Some((id, _)) = shims.iter().find(|(_, shim)| is_around(shim.init_pid())) else {
         let mut running = state.containers().filter(|c| c.is_lab() && c.phase == Phase::Running);

@@ -49,8 +49,8 @@ pub async fn specified(daemon: &Arc<Daemon>, requested: Option<&str>) -> Result<
         }
         return require_address(daemon).await.map(|()| None);
     }
-    host_addresses::look(daemon).await;
-    if daemon.surroundings().host.iter().any(|prefix| prefix.contains(&address.ip())) {
+    host_addresses::refresh(daemon).await;
+    if daemon.host_addresses().host.iter().any(|prefix| prefix.contains(&address.ip())) {
         return Ok(Some(local(address)));
     }
     let any: IpAddr =

@@ -20,7 +20,7 @@ pub(crate) mod address;
 pub mod join;
 
 /// Interval between checks of the host name.
-const HOST_NAME_LOOK: Duration = Duration::from_secs(5);
+const HOST_NAME_POLL: Duration = Duration::from_secs(5);
 
 /// Starts the cluster service, and resumes this node's membership if it is in a cluster.
 ///
@@ -97,7 +97,7 @@ pub(crate) async fn join(
 /// Renames this node whenever the host name changes. Runs until the daemon exits.
 pub async fn follow_host_name(cluster: ClusterHandle) {
     loop {
-        sleep(HOST_NAME_LOOK).await;
+        sleep(HOST_NAME_POLL).await;
         let host_name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         // If the host name is not a valid node name, the node keeps its current name.
         let name: Option<Name> = host_name.and_then(|name| name.parse().ok());
@@ -177,7 +177,7 @@ fn check_unused(cluster: &ClusterHandle) -> Result<(), Error> {
     let containers: BTreeSet<&str> =
         state.leases_of(node).map(|lease| lease.container_name.as_str()).collect();
     if !containers.is_empty() {
-        return Err(in_the_way(format!(
+        return Err(conflict(format!(
             "containers of this node are in overlay networks: {}: remove or disconnect them first, or leave with \
              --force",
             list(containers)
@@ -186,7 +186,7 @@ fn check_unused(cluster: &ClusterHandle) -> Result<(), Error> {
     let is_last = state.nodes().all(|other| other.id == node);
     if is_last && state.networks().next().is_some() {
         let networks = list(state.networks().map(|network| network.name.as_str()));
-        return Err(in_the_way(format!(
+        return Err(conflict(format!(
             "this is the last node of its cluster, so these overlay networks would be lost: {networks}: remove them \
              first, or leave with --force"
         )));
@@ -198,6 +198,6 @@ fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     names.into_iter().collect::<Vec<_>>().join(", ")
 }
 
-fn in_the_way(message: String) -> Error {
+fn conflict(message: String) -> Error {
     error(ErrorKind::Conflict, message)
 }

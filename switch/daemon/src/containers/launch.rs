@@ -29,13 +29,13 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits the number of containers being created at once to half the number of CPUs. The kernel divides CPU time among process
 /// sessions, and each new container has two sessions. Creating many at once would therefore starve other processes.
-static MAKERS: LazyLock<Semaphore> = LazyLock::new(|| {
+static CREATIONS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(available_parallelism().map_or(1, |processors| processors.get().div_ceil(2)))
 });
 
-/// Maximum time to wait for the `MAKERS` semaphore, which limits concurrent container creation. After this time, the container is
+/// Maximum time to wait for the `CREATIONS` semaphore, which limits concurrent container creation. After this time, the container is
 /// created anyway, since the other creations may be stuck on unresponsive file systems.
-const MAKER_TIMEOUT: Duration = Duration::from_millis(500);
+const CREATION_WAIT: Duration = Duration::from_millis(500);
 
 /// Timeout for a killed process to exit.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,14 +83,14 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
         prepare(launch, &hosts, &resolv_conf, way)
     });
     let launch = prepared.await.map_err(|reason| error(ErrorKind::Failed, reason))?;
-    let maker = timeout(MAKER_TIMEOUT, MAKERS.acquire()).await;
+    let permit = timeout(CREATION_WAIT, CREATIONS.acquire()).await;
     let launched = timeout(LAUNCH_TIMEOUT, vswitch_runtime::create(&launch));
     let shim = launched.await.map_err(|_| no_answer("the container was not created", LAUNCH_TIMEOUT))?;
     let shim = shim.map_err(|e| not_launched(&e))?;
     let scope = scope_of(container, &launch, &shim);
     watch(shim);
     systemd::start_scope(&control.daemon.config, &scope).await;
-    drop(maker);
+    drop(permit);
     Ok(())
 }
 

@@ -464,7 +464,7 @@ fn wake_dependents(control: &Control, owner: &ContainerId) {
     let state = control.state();
     let is_dependent =
         |container: &Container| container.lab().is_some_and(|spec| spec.network_of == Some(*owner));
-    control.daemon.waits.hasten(|wanted| match wanted {
+    control.daemon.waits.retry_now(|wanted| match wanted {
         Wanted::Start(id) => state.container(id).is_some_and(is_dependent),
         _ => false,
     });

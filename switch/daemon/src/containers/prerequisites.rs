@@ -20,7 +20,7 @@ use vswitch_state::{Container, Phase};
 use vswitch_sys::mount::awaited_mount;
 
 /// Timeout for checking the directories, whose file systems may be unresponsive.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn check(control: &Control, container: &Container, is_automatic: bool) -> Result<(), Error> {
     let ContainerKind::Lab(spec) = &container.kind else { return Ok(()) };
@@ -31,8 +31,8 @@ pub async fn check(control: &Control, container: &Container, is_automatic: bool)
         return Ok(());
     }
     let spec = spec.clone();
-    let looking = tokio::time::timeout(LOOK_TIMEOUT, blocking(move || missing_directory(&spec)));
-    match looking.await {
+    let checking = tokio::time::timeout(CHECK_TIMEOUT, blocking(move || missing_directory(&spec)));
+    match checking.await {
         Ok(None) => Ok(()),
         Ok(Some(missing)) => Err(error(ErrorKind::Failed, missing)),
         Err(_) => {
@@ -67,12 +67,12 @@ fn missing_directory(spec: &LabSpec) -> Option<String> {
     let binds = spec.settings.binds.iter().map(|bind| (&bind.source, bind.create_source));
     let mut all = spec.rootfs.iter().map(|root| (root, false)).chain(binds);
     all.find_map(|(path, may_be_made)| {
-        let place = &path_in(path);
-        if let Some(point) = awaited_mount(place) {
+        let resolved = &path_in(path);
+        if let Some(point) = awaited_mount(resolved) {
             return Some(format!("{path} is on {}, which is not mounted yet", point.display()));
         }
         // An unreadable directory is reported by the start itself.
-        let is_missing = matches!(place.try_exists(), Ok(false)) && !(may_be_made && is_volatile(place));
+        let is_missing = matches!(resolved.try_exists(), Ok(false)) && !(may_be_made && is_volatile(resolved));
         is_missing.then(|| {
             format!("{path} does not exist: mount its disk, or start the container manually to create the directory")
         })

@@ -66,7 +66,7 @@ pub async fn run(
         request.hostname = hostname_of_the_host();
     }
     let start = request.start;
-    let spec = lab_spec(request, network_of);
+    let spec = spec_from(request, network_of);
     let new = NewContainer { id: container, name, is_random, spec, attachments, start, size };
     let subject = Some(Subject::Container(container));
     in_turn(change, subject, move |turn| async move { create(&turn, new).await }).await
@@ -225,7 +225,7 @@ fn is_hostname(name: &str) -> bool {
         && edges.iter().all(|b| b.is_some_and(|b| b.is_ascii_alphanumeric()))
 }
 
-fn lab_spec(request: api::Run, network_of: Option<ContainerId>) -> LabSpec {
+fn spec_from(request: api::Run, network_of: Option<ContainerId>) -> LabSpec {
     let is_empty = request.command.is_empty() && request.settings.entrypoint.is_empty();
     let command = if is_empty { vec!["sh".into()] } else { request.command };
     LabSpec {

@@ -21,14 +21,14 @@ pub fn pid(daemon: &Daemon, id: &ContainerId) -> u32 {
 pub fn present(daemon: &Daemon, reference: &str) -> Result<Arc<Shim>, Error> {
     let seen = daemon.snapshot();
     let container = find_container(seen.view(), reference)?;
-    of_lab(daemon, container)?.ok_or_else(|| not_running(container))
+    of_container(daemon, container)?.ok_or_else(|| not_running(container))
 }
 
 /// Returns the shim of a container whose command has started.
 pub fn started(daemon: &Daemon, reference: &str) -> Result<Arc<Shim>, Error> {
     let seen = daemon.snapshot();
     let container = find_container(seen.view(), reference)?;
-    let shim = of_lab(daemon, container)?;
+    let shim = of_container(daemon, container)?;
     if container.phase == Phase::Running { shim } else { None }.ok_or_else(|| not_running(container))
 }
 
@@ -36,7 +36,7 @@ pub fn started(daemon: &Daemon, reference: &str) -> Result<Arc<Shim>, Error> {
 ///
 /// # Errors
 /// Fails if another program manages the container's processes.
-pub fn of_lab(daemon: &Daemon, container: &Container) -> Result<Option<Arc<Shim>>, Error> {
+pub fn of_container(daemon: &Daemon, container: &Container) -> Result<Option<Arc<Shim>>, Error> {
     let name = &container.name;
     let message = match &container.kind {
         ContainerKind::Lab(_) => return Ok(daemon.shim(&container.id)),
@@ -67,7 +67,7 @@ pub fn of_lab(daemon: &Daemon, container: &Container) -> Result<Option<Arc<Shim>
 pub fn logs(daemon: &Daemon, reference: &str, options: LogOptions) -> Result<mpsc::Receiver<Frame>, Error> {
     let seen = daemon.snapshot();
     let container = find_container(seen.view(), reference)?;
-    of_lab(daemon, container)?;
+    of_container(daemon, container)?;
     Ok(vswitch_runtime::logs(&daemon.container_dir(&container.id), options))
 }
 

@@ -66,7 +66,7 @@ pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(),
 pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>) -> Result<(), Error> {
     let seen = control.snapshot();
     let container = find_container(seen.view(), reference)?;
-    shims::of_lab(&control.daemon, container)?;
+    shims::of_container(&control.daemon, container)?;
     stop_by_hand(control, &container.id).await?;
     let spec = container.lab().expect("containers of other kinds were refused above");
     let (signal, own_timeout) = stop_settings(&spec.settings);
@@ -144,7 +144,7 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
         };
         id = container.id;
         let restarts = container.restarts;
-        let exit = match (&container.phase, shims::of_lab(daemon, container)?) {
+        let exit = match (&container.phase, shims::of_container(daemon, container)?) {
             (_, Some(shim)) => wait_for_exit(control, &id, &shim).await,
             (Phase::Exited { code, error }, None) => Exit { exit_code: *code, error: error.clone() },
             // The container is still starting.
@@ -167,7 +167,7 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
 /// Waits until a container's launch has succeeded or failed.
 async fn wait_for_launch(control: &Control, id: &ContainerId) {
     let mut revision = control.daemon.revisions();
-    while control.daemon.launches.is_under_way(id) && revision.changed().await.is_ok() {}
+    while control.daemon.launches.is_in_progress(id) && revision.changed().await.is_ok() {}
 }
 
 /// Waits until the state records the exit of the container process that `shim` supervises.

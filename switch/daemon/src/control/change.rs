@@ -170,15 +170,15 @@ where
 {
     let Change { control, id, once, endpoints, held, assigned } = change;
     let waiting = control.order.wait();
-    let mut under_way = Vec::new();
-    for places in &control.places {
-        under_way.push(Arc::clone(places).acquire_owned().await.map_err(|_| stopping())?);
+    let mut in_progress = Vec::new();
+    for permits in &control.permits {
+        in_progress.push(Arc::clone(permits).acquire_owned().await.map_err(|_| stopping())?);
     }
     drop(waiting);
     let turn = Turn { control: control.clone(), id, endpoints };
     let task = tokio::spawn(async move {
         // These guards are held until the change has finished, and are then dropped in reverse order.
-        let _under_way = (once, under_way);
+        let _in_progress = (once, in_progress);
         let _ordered = match subject {
             Some(subject) => Some(turn.control.order.turn(subject).await),
             None => None,

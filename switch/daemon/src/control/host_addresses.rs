@@ -18,34 +18,34 @@ use vswitch_state::plan::Surroundings;
 use vswitch_sys::netns::NetNs;
 
 /// Polling interval for the host's addresses. The kernel does not report every relevant change, such as a new default route.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Delay between an address change notification and rereading the addresses. An interface that comes up causes several
 /// notifications.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Reads the addresses of this host. Returns whether they have changed.
-pub async fn look(daemon: &Arc<Daemon>) -> bool {
+pub async fn refresh(daemon: &Arc<Daemon>) -> bool {
     let found: Result<Addresses, NetlinkError> = blocking(|| {
         let here = NetNs::current().map_err(|error| NetlinkError::Namespace(std::io::Error::other(error)))?;
         netlink::addresses(&here)
     })
     .await;
-    let before = daemon.surroundings();
+    let before = daemon.host_addresses();
     let now = match found {
-        Ok(found) => surroundings(found, daemon),
+        Ok(found) => host_addresses(found, daemon),
         // Outdated addresses are better than none.
         Err(_) if !before.host.is_empty() => return false,
         Err(error) => {
             tracing::error!("cannot read the addresses of this host: {error}");
             // To be safe, treat every address as belonging to the host.
             let all = ["0.0.0.0/0", "::/0"].into_iter().filter_map(|all| all.parse::<IpNet>().ok());
-            surroundings(Addresses { local: all.collect(), ..Addresses::default() }, daemon)
+            host_addresses(Addresses { local: all.collect(), ..Addresses::default() }, daemon)
         }
     };
     let has_changed = now != *before;
     if has_changed {
-        daemon.set_surroundings(now);
+        daemon.set_host_addresses(now);
     }
     has_changed
 }
@@ -54,14 +54,14 @@ pub async fn look(daemon: &Arc<Daemon>) -> bool {
 /// appear after startup.
 pub fn missing_address(daemon: &Daemon) -> Option<IpAddr> {
     let own = daemon.cluster.own_address()?.listen.ip();
-    let here = daemon.surroundings();
+    let here = daemon.host_addresses();
     let is_there = own.is_unspecified() || here.host.iter().any(|prefix| prefix.contains(&own));
     (!is_there).then_some(own)
 }
 
 /// Checks that the host has this node's cluster address, before a client creates or joins a cluster.
 pub async fn require_address(daemon: &Arc<Daemon>) -> Result<(), Error> {
-    look(daemon).await;
+    refresh(daemon).await;
     let Some(address) = missing_address(daemon) else { return Ok(()) };
     let message = format!(
         "this host does not have its cluster address {address}: bring up its interface, or choose another address \
@@ -83,7 +83,7 @@ fn without_address(daemon: &Daemon) -> Option<String> {
     })
 }
 
-fn surroundings(found: Addresses, daemon: &Daemon) -> Surroundings {
+fn host_addresses(found: Addresses, daemon: &Daemon) -> Surroundings {
     let config = &daemon.config;
     let own = daemon.cluster.own_address();
     let cluster = own.into_iter().flat_map(|own| [own.listen.port(), own.advertised().port()]);
@@ -113,16 +113,16 @@ pub async fn keep(control: Control) {
                 None => std::future::pending().await,
             }
         };
-        match tokio::time::timeout(LOOK, next).await {
+        match tokio::time::timeout(POLL_INTERVAL, next).await {
             Ok(Some(())) => tokio::time::sleep(PAUSE).await,
             // The netlink socket was closed.
             Ok(None) => changes = None,
             Err(_) => {}
         }
-        if look(&control.daemon).await {
+        if refresh(&control.daemon).await {
             await_address(&control.daemon);
             // A container may be waiting for the new address, for example to publish a port on it.
-            control.daemon.waits.hasten(|_| true);
+            control.daemon.waits.retry_now(|_| true);
             follow_cluster(&control).await;
         }
     }

@@ -166,7 +166,7 @@ pub struct HostWorker {
     daemon: Arc<Daemon>,
     core: Arc<tokio::sync::Mutex<Core>>,
     events: mpsc::Sender<ControlEvent>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl HostWorker {
@@ -176,7 +176,7 @@ impl HostWorker {
         core: Arc<tokio::sync::Mutex<Core>>,
         events: mpsc::Sender<ControlEvent>,
     ) -> HostWorker {
-        HostWorker { host, daemon, core, events, places: Arc::new(Semaphore::new(AT_ONCE)) }
+        HostWorker { host, daemon, core, events, permits: Arc::new(Semaphore::new(AT_ONCE)) }
     }
 
     pub fn jobs(self) -> Jobs<HostJob> {
@@ -189,10 +189,10 @@ impl HostWorker {
 
     async fn perform(&self, jobs: &Jobs<HostJob>, container: ContainerId, job: HostJob) {
         // The semaphore is never closed.
-        let place = self.places.acquire().await.ok();
+        let permit = self.permits.acquire().await.ok();
         let mut acting = std::pin::pin!(self.act(jobs, container, job));
         if tokio::time::timeout(SLOW, &mut acting).await.is_err() {
-            drop(place);
+            drop(permit);
             acting.await;
         }
     }
@@ -227,7 +227,7 @@ impl HostWorker {
         let Some(container) = state.container(id) else { return };
         if self.host.namespaces.is_gone(container).await {
             // This fails only if the control loop has already stopped.
-            let _ = self.events.send(ControlEvent::Vanished(*id)).await;
+            let _ = self.events.send(ControlEvent::NamespaceLost(*id)).await;
         }
     }
 

@@ -38,7 +38,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Interval between reconciliations when nothing changes.
-const LOOK: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Backoff for retrying a lease reservation or Docker network binding that the cluster rejects.
 const REFUSED: Pauses = Pauses { first: Duration::from_secs(1), longest: Duration::from_secs(30) };
@@ -86,7 +86,7 @@ pub async fn keep(control: Control) {
         cluster.mark_unchanged();
         local.mark_unchanged();
         let pause = match settle(&control).await {
-            Ok(()) => LOOK,
+            Ok(()) => POLL_INTERVAL,
             Err(error) => {
                 tracing::debug!("cannot update the address leases yet: {error}");
                 RETRY

@@ -58,13 +58,13 @@ pub struct Control {
     pub events: mpsc::Sender<ControlEvent>,
     core: Arc<tokio::sync::Mutex<Core>>,
     /// Semaphores that limit concurrent changes: one for this client, and one for all clients.
-    places: [Arc<Semaphore>; 2],
+    permits: [Arc<Semaphore>; 2],
 }
 
 /// A notification for the higher layers; see [`events`](crate::events).
 pub enum ControlEvent {
     /// The network namespace of an adopted container no longer exists or was replaced.
-    Vanished(ContainerId),
+    NamespaceLost(ContainerId),
     /// A port's TAP was deleted by another program.
     PortDied(PortId),
     /// Requests up-to-date container lists from the container engines, before a client removes orphaned objects. The reply says
@@ -95,15 +95,15 @@ impl Control {
             leases: Arc::default(),
             events,
             core,
-            places: [CHANGES_OF_CLIENT_MAX, 0].map(|places| Arc::new(Semaphore::new(places))),
+            permits: [CHANGES_OF_CLIENT_MAX, 0].map(|permits| Arc::new(Semaphore::new(permits))),
             daemon,
         }
     }
 
-    /// Returns a handle for one client, whose concurrent changes are limited by the semaphore `places`.
-    pub fn of(&self, places: Arc<Semaphore>) -> Control {
+    /// Returns a handle for one client, whose concurrent changes are limited by the semaphore `permits`.
+    pub fn of(&self, permits: Arc<Semaphore>) -> Control {
         let mut control = self.clone();
-        control.places[0] = places;
+        control.permits[0] = permits;
         control
     }
 
@@ -132,17 +132,17 @@ impl Control {
 
     /// Allows queued and new changes to start. Call this after recovery.
     pub fn open(&self) {
-        self.places[1].add_permits(CHANGES_MAX as usize);
+        self.permits[1].add_permits(CHANGES_MAX as usize);
     }
 
     /// Waits up to `FINISH_TIMEOUT` for running changes to finish, and rejects new ones.
     pub async fn finish(&self) {
-        let all = self.places[1].acquire_many(CHANGES_MAX);
+        let all = self.permits[1].acquire_many(CHANGES_MAX);
         if tokio::time::timeout(FINISH_TIMEOUT, all).await.is_err() {
             tracing::warn!(
                 "some changes did not finish; vswitchd will complete them or roll them back at its next start"
             );
         }
-        self.places[1].close();
+        self.permits[1].close();
     }
 }

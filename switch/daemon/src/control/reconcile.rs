@@ -32,7 +32,7 @@ pub struct Followed {
     stale: [Stale; 2],
     tunnels: Tunnels,
     health: HostHealth,
-    surroundings: Arc<Surroundings>,
+    host_addresses: Arc<Surroundings>,
 }
 
 impl Followed {
@@ -70,8 +70,8 @@ pub async fn tick(control: &Control) {
         let mut core = control.core.lock().await;
         let followed = &mut core.followed;
         followed.forget_stale(control);
-        followed.health.look(&control.daemon);
-        followed.tunnels.look_again(&control.daemon).await;
+        followed.health.check(&control.daemon);
+        followed.tunnels.recheck(&control.daemon).await;
         followed.tunnels.is_pending()
     };
     if is_pending {
@@ -108,10 +108,10 @@ pub(super) async fn bring_host(
     }
     let old = std::mem::replace(&mut followed.snapshot, new.clone());
     let mut plan = plan::diff(old.view(), new.view(), known, &settings);
-    let here = daemon.surroundings();
-    let known = Arc::ptr_eq(&here, &followed.surroundings).then_some(&before.outside);
+    let here = daemon.host_addresses();
+    let known = Arc::ptr_eq(&here, &followed.host_addresses).then_some(&before.outside);
     plan.tables.outside = plan::outside(old.view(), new.view(), known, &here);
-    followed.surroundings = here;
+    followed.host_addresses = here;
     let stale = Stale::between(&before, &plan.tables);
     daemon.dataplane.publish(plan.tables);
     followed.tables = daemon.dataplane.tables();

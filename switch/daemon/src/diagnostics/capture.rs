@@ -28,7 +28,7 @@ use vswitch_sys::lock;
 
 use crate::control::Control;
 use crate::host::sockets::open_packet_socket;
-use crate::read::locations::Places;
+use crate::read::locations::Locations;
 use crate::shared::{error, find_container, find_network, lookup_failed, random_bytes};
 use vswitch_datapath::frame::UDP_CHECKSUM_AT;
 use vswitch_dataplane::drop_notes::{DropNote, DropPlace};
@@ -40,7 +40,7 @@ use vswitch_sys::process;
 const INTERFACES_MAX: usize = 64;
 
 /// Semaphore with one permit per captured interface.
-static PLACES: Semaphore = Semaphore::const_new(INTERFACES_MAX);
+static PERMITS: Semaphore = Semaphore::const_new(INTERFACES_MAX);
 
 /// Running captures by ID, each with the signal that stops it.
 static RUNNING: Mutex<BTreeMap<u64, Weak<Notify>>> = Mutex::new(BTreeMap::new());
@@ -236,7 +236,7 @@ impl Interfaces {
             if self.open.contains_key(&interface.port) {
                 continue;
             }
-            let Ok(place) = PLACES.try_acquire() else {
+            let Ok(permit) = PERMITS.try_acquire() else {
                 let message = format!(
                     "at most {INTERFACES_MAX} interfaces can be captured at once: capture a single container, or stop another \
                      capture"
@@ -254,7 +254,7 @@ impl Interfaces {
             };
             let name = format!("{} of {}", interface.name(), container.name);
             pcapng::interface(&mut blocks, &name, self.recorder.frame_bytes_max);
-            opened.push((interface.port, socket, place));
+            opened.push((interface.port, socket, permit));
         }
         // Send all interface blocks in one chunk, before any frame: the client is not reading yet, and the channel holds only a
         // few chunks.
@@ -262,10 +262,10 @@ impl Interfaces {
             return Ok(());
         }
         let reader = READER.as_ref().map_or_else(Handle::current, |reader| reader.handle().clone());
-        for (port, socket, place) in opened {
+        for (port, socket, permit) in opened {
             let (keep, end) = oneshot::channel();
             self.open.insert(port, keep);
-            self.readers.spawn_on(read(socket, place, self.count, self.recorder.clone(), end), &reader);
+            self.readers.spawn_on(read(socket, permit, self.count, self.recorder.clone(), end), &reader);
             self.count += 1;
         }
         result
@@ -304,7 +304,7 @@ fn watch(socket: PacketSocket) -> std::io::Result<AsyncFd<PacketSocket>> {
 /// Captures the frames of one interface, holding its permit (`place`) until done.
 async fn read(
     socket: PacketSocket,
-    place: SemaphorePermit<'static>,
+    permit: SemaphorePermit<'static>,
     interface: u32,
     recorder: Recorder,
     mut end: oneshot::Receiver<()>,
@@ -349,7 +349,7 @@ async fn read(
     }
     lost += u64::from(socket.get_ref().take_losses());
     // Close the socket first: it keeps the container's namespace alive, and the client may be slow.
-    drop((socket, place));
+    drop((socket, permit));
     pcapng::statistics(&mut block, interface, ended, lost);
     // This fails only if the client has disconnected.
     let _ = recorder.chunks.send(block).await;
@@ -462,7 +462,7 @@ fn send_drops(control: &Control, recorder: &Recorder, last: &mut u64, queue: mps
     for note in control.daemon.dataplane.drops_after(*last) {
         *last = note.number;
         if !note.bytes().is_empty() && recorder.takes_another() {
-            write_drop(recorder, Places(seen.view()), &note, &mut block);
+            write_drop(recorder, Locations(seen.view()), &note, &mut block);
         }
     }
     if !block.is_empty() {
@@ -470,7 +470,7 @@ fn send_drops(control: &Control, recorder: &Recorder, last: &mut u64, queue: mps
     }
 }
 
-fn write_drop(recorder: &Recorder, places: Places<'_>, note: &DropNote, block: &mut Vec<u8>) {
+fn write_drop(recorder: &Recorder, locations: Locations<'_>, note: &DropNote, block: &mut Vec<u8>) {
     let bytes = &note.bytes()[..note.bytes().len().min(recorder.frame_bytes_max as usize)];
     let direction = match note.place {
         DropPlace::From(_) | DropPlace::FromHost(_) => Direction::Inbound,
@@ -482,7 +482,7 @@ fn write_drop(recorder: &Recorder, places: Places<'_>, note: &DropNote, block: &
         bytes,
         frame_bytes: note.frame_bytes,
         direction: Some(direction),
-        comment: &format!("{} {}", note.reason.name(), places.drop(note.place)),
+        comment: &format!("{} {}", note.reason.name(), locations.drop(note.place)),
     };
     pcapng::frame(block, &captured);
 }
@@ -537,7 +537,7 @@ mod tests {
         let recorder = Recorder { chunks, frame_bytes_max: 100, frames_left, end: end_of_all };
         let (keep, end) = oneshot::channel();
         drop(keep);
-        read(socket, PLACES.acquire().await.unwrap(), 0, recorder, end).await;
+        read(socket, PERMITS.acquire().await.unwrap(), 0, recorder, end).await;
         let mut rest = &*blocks.recv().await.unwrap();
         let mut frames = 0;
         while let Some((length, kind)) = next_block(rest) {

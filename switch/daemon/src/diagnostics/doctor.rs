@@ -1,8 +1,8 @@
 //! The `doctor` command, which looks for faults that keep containers from reaching each other: on the hosts, in the network
 //! between them, and in the cluster. It changes nothing.
 //!
-//! Each node reports its own known faults, as in `info`, and the results of an [underlay probe](crate::host::underlay_probe)
-//! (`trial` in the code). [`judge`] turns the probe results into findings. The problems that
+//! Each node reports its own known faults, as in `info`, and the results of an [underlay probe](crate::host::underlay_probe).
+//! [`findings`] turns the probe results into findings. The problems that
 //! [`health`](vswitch_consensus::service::ClusterHandle::health) reports about the cluster are added to them.
 
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use tokio::time::{Instant, sleep};
 use vswitch_proto::api::{Diagnosis, Error, ErrorKind, Finding, Severity};
 use vswitch_proto::id::NodeId;
 
-use super::query::{self, Observation};
+use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
 use crate::host::Host;
 use crate::host::underlay_probe::Underlay;
-use crate::read::locations::Places;
+use crate::read::locations::Locations;
 use crate::read::{info, switch};
 use crate::shared::{Daemon, error, random_bytes};
-use findings::{Tried, judge};
+use findings::{NodeProbes, from_probes};
 use vswitch_datapath::forward::DropReason;
 use vswitch_dataplane::drop_notes::{DropNote, DropPlace};
 use vswitch_sys::process;
@@ -52,7 +52,7 @@ const BUSY: &str = "too many diagnostic checks are running: try again in a few s
 const RECENT: Duration = Duration::from_secs(60);
 
 /// Drop reasons that `doctor` reports, because healthy containers and hosts never cause them.
-const TOLD: [DropReason; 12] = [
+const REPORTED: [DropReason; 12] = [
     DropReason::StormControl,
     DropReason::BadSource,
     DropReason::BadVxlan,
@@ -85,26 +85,26 @@ pub struct Facts {
 /// Fails if too many diagnoses are already running.
 pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
     let daemon = &control.daemon;
-    let trial = u64::from_be_bytes(random_bytes());
-    if !begin(daemon, &control.host, trial).await {
+    let run_id = u64::from_be_bytes(random_bytes());
+    if !begin(daemon, &control.host, run_id).await {
         return Err(error(ErrorKind::Conflict, BUSY));
     }
-    let (health, (mut all, tried)) = tokio::join!(of_cluster(daemon), examine(control, trial));
-    all.findings.extend(judge(&tried));
-    let is_told = |message: &String| {
+    let (health, (mut all, results)) = tokio::join!(of_cluster(daemon), probe_cluster(control, run_id));
+    all.findings.extend(from_probes(&results));
+    let is_reported = |message: &String| {
         all.findings.iter().any(|finding| match &finding.node {
             Some(node) => *message == format!("node {node}: {}", finding.message),
             None => *message == finding.message,
         })
     };
-    let known = health.into_iter().filter(|finding| !is_told(&finding.message)).collect();
+    let known = health.into_iter().filter(|finding| !is_reported(&finding.message)).collect();
     add_known(&mut all, known);
     finish(&mut all);
     Ok(all)
 }
 
 /// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
-pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> bool {
+pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> bool {
     let namespaces = Arc::clone(&host.namespaces);
     let read = daemon.blocking(move |daemon| {
         let servers = name_servers::to_be_asked(daemon, &namespaces, &daemon.snapshot());
@@ -112,18 +112,18 @@ pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> bool {
     });
     let (ports, servers) = read.await;
     let down = ports.iter().filter(|port| !port.up).map(|port| port.id).collect();
-    host.probes.start(daemon, trial, down, servers)
+    host.probes.start(daemon, run_id, down, servers)
 }
 
 /// Starts the probe on all other nodes, and collects the results once it has finished everywhere.
-async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
+async fn probe_cluster(control: &Control, run_id: u64) -> (Diagnosis, Vec<NodeProbes>) {
     let daemon = &control.daemon;
     let own = (control.daemon.cluster.node(), control.daemon.cluster.name());
     let deadline = Instant::now() + RESULTS_TIMEOUT;
-    let begin = Observation::BeginTrial { trial };
+    let begin = Query::StartProbe { run_id };
     let begun = query::ask_all::<bool>(daemon, query::others(daemon), &begin, BEGIN_TIMEOUT).await;
     let mut all = Diagnosis::default();
-    let mut tried = Vec::new();
+    let mut results = Vec::new();
     let mut others = Vec::new();
     for (node, name, begun) in begun {
         match begun {
@@ -132,10 +132,10 @@ async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
             Err(reason) => add_answer(&mut all, &name, Err(reason)),
         }
     }
-    let question = Observation::Facts { trial };
+    let question = Query::Facts { run_id };
     let answers = loop {
         let others = query::ask_all::<Facts>(daemon, others.clone(), &question, ANSWER_TIMEOUT);
-        let (here, mut answers) = tokio::join!(facts(daemon, &control.host, trial), others);
+        let (here, mut answers) = tokio::join!(facts(daemon, &control.host, run_id), others);
         let node = own.0.unwrap_or(NodeId(0));
         answers.push((node, own.1.clone(), Ok(here.unwrap_or_default())));
         let is_over = answers.iter().all(|(.., told)| told.as_ref().is_ok_and(|told| told.underlay.is_over));
@@ -149,37 +149,37 @@ async fn examine(control: &Control, trial: u64) -> (Diagnosis, Vec<Tried>) {
         match answer {
             Ok(Facts { own, underlay }) if underlay.is_over => {
                 add_answer(&mut all, &name, Ok(own));
-                tried.push(Tried { node, name, underlay });
+                results.push(NodeProbes { node, name, underlay });
             }
             Ok(_) => all.unseen.push(format!("node {name} was not checked: it took too long")),
             Err(reason) => add_answer(&mut all, &name, Err(reason)),
         }
     }
-    (all, tried)
+    (all, results)
 }
 
-/// Returns this node's results for the underlay probe with the ID `trial`, and the faults found on this host. Returns `None` if
+/// Returns this node's results for the underlay probe with the ID `run_id`, and the faults found on this host. Returns `None` if
 /// this node does not know that probe.
-pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option<Facts> {
-    let underlay = host.probes.result(daemon, trial)?;
+pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Option<Facts> {
+    let underlay = host.probes.result(daemon, run_id)?;
     if !underlay.is_over {
         return Some(Facts { underlay, ..Facts::default() });
     }
-    let has_hidden_containers = !host.namespaces.first_processes.is_empty();
+    let has_hidden_containers = !host.namespaces.init_processes.is_empty();
     let down = underlay.down.clone();
     let mut faults = daemon
         .blocking(move |daemon| {
             let mut ports = switch::ports(daemon);
             for port in &mut ports {
                 // A port appears in the state before its interface is created. Do not report such a port as down.
-                port.up |= !down.contains(&port.id) || daemon.launches.is_under_way(&port.container_id);
+                port.up |= !down.contains(&port.id) || daemon.launches.is_in_progress(&port.container_id);
             }
             let mut faults = info::faults(daemon, &ports);
             faults.extend(recent_drops(daemon));
             faults
         })
         .await;
-    faults.extend(has_hidden_containers.then(|| (Severity::Warning, OWN_MOUNTS.into())));
+    faults.extend(has_hidden_containers.then(|| (Severity::Warning, PRIVATE_MOUNTS.into())));
     faults.extend(
         [slow_path(daemon), few_descriptors()].into_iter().flatten().map(|line| (Severity::Warning, line)),
     );
@@ -200,7 +200,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, trial: u64) -> Option
     Some(Facts { own, underlay })
 }
 
-const OWN_MOUNTS: &str = "Docker Engine runs in its own mount namespace (snap, PrivateMounts=), so vswitchd can find the \
+const PRIVATE_MOUNTS: &str = "Docker Engine runs in its own mount namespace (snap, PrivateMounts=), so vswitchd can find the \
     network namespaces of its containers only while Docker responds: run Docker in the host's mount namespace, for example by \
     setting PrivateMounts=no with `systemctl edit docker`";
 
@@ -224,23 +224,28 @@ fn slow_path(daemon: &Daemon) -> Option<String> {
 /// Reports recent drops that indicate a fault, with one line for each reason and location.
 fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
     let seen = daemon.snapshot();
-    let places = Places(seen.view());
+    let locations = Locations(seen.view());
     let tables = daemon.dataplane.tables();
     let now = SystemTime::now();
-    let is_told = |note: &DropNote| {
+    let is_reported = |note: &DropNote| {
         let is_recent = now.duration_since(note.at).unwrap_or_default() < RECENT;
         // A node that has just joined may send frames before this node learns about it.
         let is_known = matches!(note.place, DropPlace::FromHost(vtep) if tables.vteps.contains(&vtep));
-        is_recent && TOLD.contains(&note.reason) && !(is_known && note.reason == DropReason::UnknownVtep)
+        is_recent && REPORTED.contains(&note.reason) && !(is_known && note.reason == DropReason::UnknownVtep)
     };
     let line = |note: DropNote| {
         let reason = note.reason;
-        let line =
-            format!("{} {}: {} {}", reason.name(), places.drop(note.place), reason.cause(), reason.remedy());
+        let line = format!(
+            "{} {}: {} {}",
+            reason.name(),
+            locations.drop(note.place),
+            reason.cause(),
+            reason.remedy()
+        );
         (severity(reason), line)
     };
     let mut lines: Vec<(Severity, String)> =
-        daemon.dataplane.drops_after(0).into_iter().filter(is_told).map(line).collect();
+        daemon.dataplane.drops_after(0).into_iter().filter(is_reported).map(line).collect();
     lines.sort();
     lines.dedup();
     lines

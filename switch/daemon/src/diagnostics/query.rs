@@ -14,7 +14,7 @@ use vswitch_consensus::observer::Unobserved;
 /// A diagnostic query to another node's daemon. Later versions may add variants.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Observation {
+pub enum Query {
     /// Traces a frame that the querying node would send over VXLAN.
     Trace { vni: Vni, frame: Vec<u8> },
     /// Requests a description of the host with its networks and containers.
@@ -22,9 +22,16 @@ pub enum Observation {
     /// Requests the differences between the node's actual configuration and the recorded state.
     Verify,
     /// Starts an underlay probe with this random ID. The reply says whether the node takes part.
-    BeginTrial { trial: u64 },
+    #[serde(rename = "begin_trial")]
+    StartProbe {
+        #[serde(rename = "trial")]
+        run_id: u64,
+    },
     /// Requests the node's results of an underlay probe, and its own faults.
-    Facts { trial: u64 },
+    Facts {
+        #[serde(rename = "trial")]
+        run_id: u64,
+    },
 }
 
 /// Sends a query to another node and returns its reply.
@@ -34,7 +41,7 @@ pub enum Observation {
 pub async fn ask<T: DeserializeOwned>(
     daemon: &Daemon,
     node: NodeId,
-    question: &Observation,
+    question: &Query,
 ) -> Result<T, Unobserved> {
     let question = serde_json::to_vec(question).map_err(|error| Unobserved::Silent(error.to_string()))?;
     let answer = daemon.cluster.observe(node, question).await?;
@@ -47,7 +54,7 @@ pub async fn ask<T: DeserializeOwned>(
 pub async fn ask_all<T: DeserializeOwned + Send + 'static>(
     daemon: &Arc<Daemon>,
     nodes: impl IntoIterator<Item = (NodeId, Name)>,
-    question: &Observation,
+    question: &Query,
     limit: Duration,
 ) -> Vec<(NodeId, Name, Result<T, Unobserved>)> {
     let ask_one = |(node, name)| {
@@ -89,6 +96,13 @@ mod tests {
     use vswitch_consensus::service::OBSERVE_TIMEOUT;
 
     use super::*;
+
+    #[test]
+    fn probe_queries_keep_the_format_that_older_nodes_read() {
+        let json = |query| serde_json::to_string(&query).unwrap();
+        assert_eq!(json(Query::StartProbe { run_id: 7 }), r#"{"begin_trial":{"trial":7}}"#);
+        assert_eq!(json(Query::Facts { run_id: 7 }), r#"{"facts":{"trial":7}}"#);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn silent_nodes_are_named_within_five_seconds_beside_the_answers_of_others() {

@@ -6,7 +6,7 @@ use serde_json::to_vec;
 use tokio::runtime::Handle;
 use vswitch_proto::id::NodeId;
 
-use super::query::Observation;
+use super::query::Query;
 use super::{doctor, topology, trace, verify};
 use crate::control::Control;
 use crate::host::Host;
@@ -27,13 +27,11 @@ pub fn answer_nodes(control: &Control) {
 /// Handles a query from another node. Returns `None` for a query that this version does not know.
 async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: &[u8]) -> Option<Vec<u8>> {
     let answer = match serde_json::from_slice(question).ok()? {
-        Observation::Trace { vni, frame } => {
-            to_vec(&trace::from_node(daemon, host, from, vni, &frame).await?)
-        }
-        Observation::Topology => return topology::for_node(daemon),
-        Observation::Verify => to_vec(&verify::node(daemon, host, verify::LOOK_TIMEOUT).await),
-        Observation::BeginTrial { trial } => to_vec(&doctor::begin(daemon, host, trial).await),
-        Observation::Facts { trial } => to_vec(&doctor::facts(daemon, host, trial).await.unwrap_or_default()),
+        Query::Trace { vni, frame } => to_vec(&trace::from_node(daemon, host, from, vni, &frame).await?),
+        Query::Topology => return topology::for_node(daemon),
+        Query::Verify => to_vec(&verify::node(daemon, host, verify::CHECK_TIMEOUT).await),
+        Query::StartProbe { run_id } => to_vec(&doctor::begin(daemon, host, run_id).await),
+        Query::Facts { run_id } => to_vec(&doctor::facts(daemon, host, run_id).await.unwrap_or_default()),
     };
     answer.ok()
 }

@@ -7,7 +7,7 @@ use vswitch_proto::api::{Topology, TopologyContainer, TopologyHost, TopologyInte
 use vswitch_proto::command::Driver;
 use vswitch_proto::id::{ContainerId, Name};
 
-use super::query::{self, Observation};
+use super::query::{self, Query};
 use crate::control::Control;
 use crate::read::ports::{self, attachments};
 use crate::read::view::{driver_name, is_shown};
@@ -22,8 +22,7 @@ pub async fn topology(control: &Control, is_local: bool) -> Topology {
     let seen = control.snapshot();
     let view = seen.view();
     let others = if is_local { Vec::new() } else { query::others(&control.daemon) };
-    let answers =
-        query::ask_all::<TopologyHost>(&control.daemon, others, &Observation::Topology, OBSERVE_TIMEOUT);
+    let answers = query::ask_all::<TopologyHost>(&control.daemon, others, &Query::Topology, OBSERVE_TIMEOUT);
     let mut hosts = vec![here(view, control.daemon.cluster.name())];
     for (id, _, answer) in answers.await {
         let Some(node) = view.shared.node(id) else { continue };
@@ -75,9 +74,9 @@ fn here(view: View<'_>, name: Name) -> TopologyHost {
 }
 
 fn container(view: View<'_>, container: &Container) -> TopologyContainer {
-    let interfaces = attachments(view.local, container).filter_map(|(holder, attachment)| {
+    let interfaces = attachments(view.local, container).filter_map(|(record, attachment)| {
         let network = view.network(&attachment.network).filter(|network| network.driver != Driver::None)?;
-        let endpoint = view.local.endpoint_at(&holder.id, &network.id);
+        let endpoint = view.local.endpoint_at(&record.id, &network.id);
         let interface = endpoint.and_then(|endpoint| view.granted(endpoint));
         Some(TopologyInterface {
             network: network.id,

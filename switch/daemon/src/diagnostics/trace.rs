@@ -10,7 +10,7 @@ use vswitch_proto::api::{Error, ErrorKind, Trace, TraceDrop, TraceStep};
 use vswitch_proto::id::{MacAddr, Name, NodeId, PortId, Vni};
 use vswitch_proto::wire::vnet_hdr;
 
-use super::query::{self, Observation};
+use super::query::{self, Query};
 use crate::control::Control;
 use crate::host::Host;
 use crate::host::interface::inspect;
@@ -52,8 +52,8 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
     let container = find_container(view, from)?;
     let tables = daemon.dataplane.tables();
     let mut steps = Steps::new(daemon, view, &tables);
-    let places = places(view, container);
-    if places.is_empty() {
+    let sources = sources(view, container);
+    if sources.is_empty() {
         let message = format!(
             "{} has no vswitch interface: start it, or connect it with `vswitchctl network connect`",
             container.name
@@ -64,14 +64,14 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
         Question::Frame(bytes) => {
             let raw = [&[0; vnet_hdr::HEADER_BYTES][..], &bytes].concat();
             let sender = vswitch_datapath::frame::addresses(&raw).map(|(_, source)| source);
-            let place = places.iter().find(|(_, interface)| Some(interface.mac) == sender);
-            let (_, interface) = place.unwrap_or(&places[0]);
+            let place = sources.iter().find(|(_, interface)| Some(interface.mac) == sender);
+            let (_, interface) = place.unwrap_or(&sources[0]);
             follow(&mut steps, &control.host, interface.port, &raw).await?
         }
         Question::Service(to, service) => {
-            let to = address(view, container, &places, &to)?;
-            examine(control, view, &places, &mut steps).await;
-            send(control, &places, &mut steps, to, service).await?
+            let to = address(view, container, &sources, &to)?;
+            check_interfaces(control, view, &sources, &mut steps).await;
+            send(control, &sources, &mut steps, to, service).await?
         }
     };
     let onward = steps.onward.take();
@@ -98,7 +98,7 @@ async fn follow_to_node(daemon: &Daemon, view: View<'_>, onward: Onward, trace: 
     let Onward { vtep, vni, frame } = onward;
     // A static remote VTEP is not a cluster node, so it cannot be queried.
     let Some(node) = view.shared.nodes().find(|node| node.info.vtep == vtep) else { return };
-    match query::ask::<Trace>(daemon, node.id, &Observation::Trace { vni, frame }).await {
+    match query::ask::<Trace>(daemon, node.id, &Query::Trace { vni, frame }).await {
         Ok(rest) => add_steps(trace, &node.info.name, rest),
         Err(reason) => trace.steps.push(TraceStep {
             node: node.info.name.clone(),
@@ -131,28 +131,28 @@ pub async fn from_node(daemon: &Daemon, host: &Host, from: NodeId, vni: Vni, byt
 }
 
 /// An interface and the container record that it belongs to. A container of an external runtime has one record per endpoint.
-type Place<'a> = (&'a Container, &'a Interface);
+type Source<'a> = (&'a Container, &'a Interface);
 
-fn places<'a>(view: View<'a>, container: &'a Container) -> Vec<Place<'a>> {
+fn sources<'a>(view: View<'a>, container: &'a Container) -> Vec<Source<'a>> {
     let others = view.local.endpoints_of_workload(container).filter(|other| other.id != container.id);
     let of =
-        |holder: &'a Container| view.interfaces_of(&holder.id).map(move |(_, interface)| (holder, interface));
+        |record: &'a Container| view.interfaces_of(&record.id).map(move |(_, interface)| (record, interface));
     std::iter::once(container).chain(others).flat_map(of).collect()
 }
 
 /// Resolves the destination `to` as the sending container would. If that fails, `to` is looked up as a container name, and that
 /// container's address is returned.
-fn address(view: View<'_>, from: &Container, places: &[Place<'_>], to: &str) -> Result<IpAddr, Error> {
+fn address(view: View<'_>, from: &Container, sources: &[Source<'_>], to: &str) -> Result<IpAddr, Error> {
     if let Ok(address) = vswitch_proto::address::ip(to) {
         return Ok(address);
     }
-    let has_ipv4 = places.iter().any(|(_, interface)| interface.ipv4.is_some());
+    let has_ipv4 = sources.iter().any(|(_, interface)| interface.ipv4.is_some());
     let best = |addresses: &mut dyn Iterator<Item = IpAddr>| {
         let mut addresses: Vec<IpAddr> = addresses.collect();
         addresses.sort_by_key(|address| address.is_ipv4() != has_ipv4);
         addresses.first().copied()
     };
-    let own = places.iter().flat_map(|(holder, _)| &holder.attachments).map(|attachment| attachment.network);
+    let own = sources.iter().flat_map(|(record, _)| &record.attachments).map(|attachment| attachment.network);
     for network in own {
         let members = resolvable(view, &network);
         let found =
@@ -166,11 +166,11 @@ fn address(view: View<'_>, from: &Container, places: &[Place<'_>], to: &str) -> 
     }
     let other = view.local.find_container(to).map_err(lookup_failed)?;
     if other.id == from.id {
-        let (_, interface) = places[0];
+        let (_, interface) = sources[0];
         return best(&mut interface.addresses()).ok_or_else(|| without_address(to));
     }
     let mut addresses =
-        self::places(view, other).into_iter().flat_map(|(_, interface)| interface.addresses());
+        self::sources(view, other).into_iter().flat_map(|(_, interface)| interface.addresses());
     best(&mut addresses).ok_or_else(|| without_address(to))
 }
 
@@ -182,13 +182,13 @@ fn without_address(name: &str) -> Error {
 }
 
 /// Adds a trace step if the interfaces inside the container are misconfigured.
-async fn examine(control: &Control, view: View<'_>, places: &[Place<'_>], steps: &mut Steps<'_>) {
+async fn check_interfaces(control: &Control, view: View<'_>, sources: &[Source<'_>], steps: &mut Steps<'_>) {
     let settings = control.daemon.settings();
     let mut problems = Vec::new();
-    for (holder, interface) in places {
-        let mut wanted = interfaces(view, holder, 0, &settings).interfaces;
+    for (record, interface) in sources {
+        let mut wanted = interfaces(view, record, 0, &settings).interfaces;
         wanted.retain(|wanted| wanted.name == interface.name());
-        let found = inspect::check(&control.host.namespaces, holder, wanted).await;
+        let found = inspect::check(&control.host.namespaces, record, wanted).await;
         problems.extend(found.into_iter().flat_map(|interface| interface.problems));
     }
     if !problems.is_empty() {
@@ -199,26 +199,26 @@ async fn examine(control: &Control, view: View<'_>, places: &[Place<'_>], steps:
 /// Traces the first packet that the container would send to a service.
 async fn send(
     control: &Control,
-    places: &[Place<'_>],
+    sources: &[Source<'_>],
     steps: &mut Steps<'_>,
     to: IpAddr,
     service: Service,
 ) -> Result<Option<TraceDrop>, Error> {
-    let (holder, _) = places[0];
+    let (record, _) = sources[0];
     let route = control
         .host
         .namespaces
-        .of(holder)
+        .of(record)
         .resolve_route(to)
         .await
         .map_err(|reason| error(ErrorKind::Failed, reason))?;
     let Some(ResolvedRoute { link, next_hop, source, neighbor }) = route else {
-        steps.note("route", format!("{} has no route to {to}", holder.name));
+        steps.note("route", format!("{} has no route to {to}", record.name));
         return Ok(Some(no_route(to)));
     };
     // Also match by MAC address, because a container engine may have renamed the interface.
     let is_link = |interface: &Interface| interface.name() == link.name || Some(interface.mac) == link.mac;
-    let Some((_, interface)) = places.iter().find(|(_, interface)| is_link(interface)) else {
+    let Some((_, interface)) = sources.iter().find(|(_, interface)| is_link(interface)) else {
         let place =
             if link.name == "lo" { "stays inside the container" } else { "is not a vswitch interface" };
         steps.note("route", format!("{to} through {}, which {place}", link.name));

@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 use vswitch_proto::api::{ClusterHash, Diagnosis, Finding, Interface, NodeHash, Severity};
 use vswitch_proto::id::{MacAddr, PortId};
 
-use super::query::{self, Observation};
+use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, add_answer, add_known, explains, finish, of_cluster};
 use crate::containers::shims;
 use crate::control::Control;
 use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word};
 use crate::read::interfaces::interfaces;
-use crate::read::locations::Places;
+use crate::read::locations::Locations;
 use crate::shared::Daemon;
 use vswitch_consensus::service::{ClusterError, OBSERVE_TIMEOUT};
 use vswitch_datapath::forward::tables::{Network, Tables};
@@ -34,10 +34,10 @@ const PAUSE: Duration = Duration::from_millis(400);
 
 /// Timeout for one verification pass that another node has requested. A request runs up to two passes, and other queries to this
 /// node wait meanwhile.
-pub const LOOK_TIMEOUT: Duration = Duration::from_millis(1000);
+pub const CHECK_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Timeout for one verification pass that a local client has requested.
-const OWN_LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of attempts to compare the nodes' copies of the cluster state.
 const HASHES_MAX: u32 = 3;
@@ -64,9 +64,9 @@ struct ExpectedContainer {
 /// Verifies this node and all other nodes of its cluster.
 pub async fn verify(control: &Control) -> Diagnosis {
     let daemon = &control.daemon;
-    let others = query::ask_all(daemon, query::others(daemon), &Observation::Verify, OBSERVE_TIMEOUT);
+    let others = query::ask_all(daemon, query::others(daemon), &Query::Verify, OBSERVE_TIMEOUT);
     let (mut all, answers, unequal, mut known) = tokio::join!(
-        node(daemon, &control.host, OWN_LOOK_TIMEOUT),
+        node(daemon, &control.host, LOCAL_CHECK_TIMEOUT),
         others,
         compare_states(daemon),
         of_cluster(daemon)
@@ -115,10 +115,10 @@ fn are_unequal(nodes: &[NodeHash]) -> bool {
 /// change in progress causes temporary ones.
 pub async fn node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
     let before = daemon.snapshot();
-    let mut found = look(daemon, host, limit).await;
+    let mut found = check_node(daemon, host, limit).await;
     if !found.findings.is_empty() {
         sleep(PAUSE).await;
-        let again = look(daemon, host, limit).await;
+        let again = check_node(daemon, host, limit).await;
         found.findings.retain(|finding| again.findings.contains(finding));
         let is_of_tables = |finding: &Finding| finding.message.ends_with(RESTART);
         // If the state changed meanwhile, both passes may have seen tables that were not updated yet. Do not report that as a
@@ -148,7 +148,7 @@ fn is_unchanged(before: &Snapshot, after: &Snapshot) -> bool {
     Arc::ptr_eq(&before.local, &after.local) && (is_in_none || is_same_cluster)
 }
 
-async fn look(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
+async fn check_node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
     let deadline = Instant::now() + limit;
     let seen = daemon.snapshot();
     let seen_by_tables = seen.clone();
@@ -161,8 +161,8 @@ async fn look(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagno
             (messages, tables)
         })
         .await;
-    let (inside, unseen) = look_inside(host, expected_containers(daemon, &seen, &tables), deadline).await;
-    messages.extend(inside);
+    let (found, unseen) = check_interfaces(host, expected_containers(daemon, &seen, &tables), deadline).await;
+    messages.extend(found);
     let (missing, unread) = daemon.blocking(move |daemon| missing_names(daemon, &seen, deadline)).await;
     messages.extend(missing);
     let unseen = unseen.max(unread);
@@ -179,7 +179,7 @@ async fn look(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagno
 fn wanted_tables(daemon: &Daemon, seen: &Snapshot) -> Tables {
     let view = seen.view();
     let mut tables = plan::tables(view, &daemon.settings());
-    tables.outside = plan::outside(view, view, None, &daemon.surroundings());
+    tables.outside = plan::outside(view, view, None, &daemon.host_addresses());
     tables
 }
 
@@ -225,8 +225,8 @@ fn outdated_programs(daemon: &Daemon, seen: &Snapshot, wanted: &Tables) -> Vec<S
         Ok(compared) => compared,
         Err(error) => return vec![format!("cannot read the fast path's tables: {error}: {RESTART}")],
     };
-    let places = Places(seen.view());
-    let ports = ports.into_iter().map(|port| places.interface(port));
+    let locations = Locations(seen.view());
+    let ports = ports.into_iter().map(|port| locations.interface(port));
     let far = (!knows_far).then(|| "endpoints on other hosts".into());
     let outdated = |part| format!("the fast path has outdated tables for {part}: {RESTART}");
     ports.chain(far).map(outdated).collect()
@@ -306,14 +306,14 @@ fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec
     };
     // Skip containers that are still starting: their interfaces appear in the state before they are created.
     let is_started = |container: &&Container| {
-        container.phase == Phase::Running && !daemon.launches.is_under_way(&container.id)
+        container.phase == Phase::Running && !daemon.launches.is_in_progress(&container.id)
     };
     seen.local.containers().filter(is_started).filter_map(expected).collect()
 }
 
 /// Inspects the containers' interfaces. Returns the differences found, and the number of containers left unchecked at the
 /// deadline.
-async fn look_inside(
+async fn check_interfaces(
     host: &Arc<Host>,
     containers: Vec<ExpectedContainer>,
     deadline: Instant,

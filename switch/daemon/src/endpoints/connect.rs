@@ -296,7 +296,7 @@ pub async fn disconnect(
             tracing::warn!(error = %failure.message, "the ports of a container are not published");
         }
         committed?;
-        end_host_port_if_unused(control).await
+        remove_host_if_unused(control).await
     })
     .await;
     settle_soon(control).await;
@@ -313,11 +313,11 @@ pub async fn disconnect_host(control: &Control, network: NetworkId) -> Result<()
         return Ok(());
     };
     commit(control, random_request_id(), Command::Disconnect { container: host.id, network }, None).await?;
-    end_host_port_if_unused(control).await
+    remove_host_if_unused(control).await
 }
 
 /// Removes the host's container record once the host has left its last network.
-async fn end_host_port_if_unused(control: &Control) -> Result<(), Error> {
+async fn remove_host_if_unused(control: &Control) -> Result<(), Error> {
     let state = control.state();
     let Some(host) = state.host_port().filter(|host| host.attachments.is_empty()) else { return Ok(()) };
     let container = host.id;

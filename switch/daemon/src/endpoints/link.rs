@@ -14,14 +14,14 @@ use vswitch_state::{Container, Snapshot, State};
 pub async fn impair(
     change: Change<'_>,
     container: &str,
-    place: &str,
+    link_name: &str,
     asked: Impairment,
 ) -> Result<(), Error> {
     asked.check().map_err(|mistake| error(ErrorKind::Invalid, mistake.to_string()))?;
     let drawn = || u64::from(u32::from_ne_bytes(random_bytes())).max(1);
     let seed = if asked.seed == 0 { drawn() } else { asked.seed };
     let impairment = Some(Impairment { seed, set_at_ms: now_ms(), ..asked });
-    change_link(change, container, place, move |container, network, before| {
+    change_link(change, container, link_name, move |container, network, before| {
         let impair = |impairment| Command::Impair { container, network, impairment };
         Ok((impair(impairment), impair(before.impairment)))
     })
@@ -32,9 +32,9 @@ pub async fn impair(
 ///
 /// # Errors
 /// Fails if the interface is not impaired.
-pub async fn repair(change: Change<'_>, container: &str, place: &str) -> Result<(), Error> {
-    let message = format!("{container}:{place} is not impaired; see: vswitchctl impair ls");
-    change_link(change, container, place, move |container, network, before| {
+pub async fn repair(change: Change<'_>, container: &str, link_name: &str) -> Result<(), Error> {
+    let message = format!("{container}:{link_name} is not impaired; see: vswitchctl impair ls");
+    change_link(change, container, link_name, move |container, network, before| {
         let impair = |impairment| Command::Impair { container, network, impairment };
         let impairment = before.impairment.ok_or_else(|| error(ErrorKind::NotFound, message))?;
         Ok((impair(None), impair(Some(impairment))))
@@ -43,8 +43,13 @@ pub async fn repair(change: Change<'_>, container: &str, place: &str) -> Result<
 }
 
 /// Sets the link of an interface up or down.
-pub async fn set_link(change: Change<'_>, container: &str, place: &str, is_up: bool) -> Result<(), Error> {
-    change_link(change, container, place, move |container, network, before| {
+pub async fn set_link(
+    change: Change<'_>,
+    container: &str,
+    link_name: &str,
+    is_up: bool,
+) -> Result<(), Error> {
+    change_link(change, container, link_name, move |container, network, before| {
         let set = |is_down| Command::SetLink { container, network, is_down };
         Ok((set(!is_up), set(before.is_down)))
     })
@@ -56,12 +61,12 @@ pub async fn set_link(change: Change<'_>, container: &str, place: &str, is_up: b
 async fn change_link(
     change: Change<'_>,
     container: &str,
-    place: &str,
+    link_name: &str,
     commands: impl FnOnce(ContainerId, NetworkId, &Attachment) -> Result<(Command, Command), Error>
     + Send
     + 'static,
 ) -> Result<(), Error> {
-    let (container, network) = find_link(&change.control.snapshot(), container, place)?;
+    let (container, network) = find_link(&change.control.snapshot(), container, link_name)?;
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let state = turn.control.state();
         let attachment = state.container(&container).and_then(|container| container.attachment(&network));
@@ -74,7 +79,7 @@ async fn change_link(
 }
 
 /// Finds a container's link by interface name or network name.
-fn find_link(seen: &Snapshot, reference: &str, place: &str) -> Result<(ContainerId, NetworkId), Error> {
+fn find_link(seen: &Snapshot, reference: &str, link_name: &str) -> Result<(ContainerId, NetworkId), Error> {
     let state = &seen.local;
     let found = find_container(seen.view(), reference)?;
     // Each endpoint of a Docker container has its own container record in the state.
@@ -83,12 +88,12 @@ fn find_link(seen: &Snapshot, reference: &str, place: &str) -> Result<(Container
         .flat_map(|part| part.attachments.iter().map(move |attachment| (part, attachment)))
         .map(|(part, attachment)| (part.id, attachment.network, interface(state, part, attachment)))
         .collect();
-    let mut named = links.iter().filter(|(_, _, interface)| interface == place);
+    let mut named = links.iter().filter(|(_, _, interface)| interface == link_name);
     match (named.next(), named.next()) {
         (Some((container, network, _)), None) => return Ok((*container, *network)),
         (Some(_), Some(_)) => {
             let message = format!(
-                "container {} has several interfaces named {place}; specify the network instead: {reference}:NETWORK",
+                "container {} has several interfaces named {link_name}; specify the network instead: {reference}:NETWORK",
                 state.name_in_commands(found)
             );
             return Err(error(ErrorKind::Conflict, message));
@@ -96,7 +101,7 @@ fn find_link(seen: &Snapshot, reference: &str, place: &str) -> Result<(Container
         (None, _) => {}
     }
     let in_network = |part: &Container| {
-        let network = seen.view().find_attached(&part.id, place).ok()?;
+        let network = seen.view().find_attached(&part.id, link_name).ok()?;
         part.attachment(&network).map(|_| (part.id, network))
     };
     if let Some(link) = parts().find_map(in_network) {
@@ -109,7 +114,7 @@ fn find_link(seen: &Snapshot, reference: &str, place: &str) -> Result<(Container
         false => "specify the network, since the container is not running".into(),
     };
     let name = state.name_in_commands(found);
-    let message = format!("container {name} has no interface or network {place:?}: {has}");
+    let message = format!("container {name} has no interface or network {link_name:?}: {has}");
     Err(error(ErrorKind::NotFound, message))
 }
 

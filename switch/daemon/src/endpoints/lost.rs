@@ -8,8 +8,8 @@
 //! alone.
 //!
 //! A worker reports that a TAP was deleted ([`port_died`]). The kernel does not always notify the worker, and never does for a
-//! veth pair, so [`look`] also searches for deleted interfaces every second. A moved interface keeps working and causes no
-//! notification, so [`look`] checks the interfaces of a few containers every second, in rotation.
+//! veth pair, so [`check`] also searches for deleted interfaces every second. A moved interface keeps working and causes no
+//! notification, so [`check`] checks the interfaces of a few containers every second, in rotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,15 +26,15 @@ use vswitch_state::plan;
 use vswitch_state::{Container, Phase};
 
 /// Maximum number of containers whose interfaces are checked each second. Each check takes about a millisecond of CPU time.
-const LOOKED_AT: usize = 16;
+const CHECKED_AT_ONCE: usize = 16;
 
 /// Time after which a job that configures or checks a container's interfaces is considered hung. Running jobs reduce the number
-/// of containers that are checked each second (`LOOKED_AT`), but hung jobs do not.
+/// of containers that are checked each second (`CHECKED_AT_ONCE`), but hung jobs do not.
 const HUNG: Duration = Duration::from_secs(30);
 
-pub type LastLookedAt = Option<ContainerId>;
+pub type LastChecked = Option<ContainerId>;
 
-/// Reports that the interface of a switch port was deleted. [`look`] then recreates the interface.
+/// Reports that the interface of a switch port was deleted. [`check`] then recreates the interface.
 pub fn port_died(control: &Control, port: PortId) {
     let seen = control.snapshot();
     let mut connected = seen.local.endpoints().filter_map(|e| Some((e, e.interface.as_ref()?)));
@@ -46,7 +46,7 @@ pub fn port_died(control: &Control, port: PortId) {
 
 /// Recreates deleted interfaces, and searches for deleted and moved ones. Call this once a second, which also limits how often an
 /// interface is recreated if its container keeps deleting it.
-pub fn look(control: &Control, last: &mut LastLookedAt) {
+pub fn check(control: &Control, last: &mut LastChecked) {
     let in_fabric = control.daemon.fabric.iter().flat_map(Fabric::find_dead);
     for port in control.daemon.dataplane.find_dead().into_iter().chain(in_fabric) {
         // A problem that is already known is not reported again.
@@ -77,13 +77,13 @@ pub fn look(control: &Control, last: &mut LastLookedAt) {
             control.jobs.push_once(id, HostJob::Renew { attach, waiter: None }, is_same);
         }
     }
-    for container in next_looked_at(control, last) {
+    for container in next_to_check(control, last) {
         HostJob::FindInterfaces.push_check(&control.jobs, container);
     }
 }
 
 /// Returns the next batch of containers whose interfaces should be checked, rotating through all of them.
-fn next_looked_at(control: &Control, last: &mut LastLookedAt) -> Vec<ContainerId> {
+fn next_to_check(control: &Control, last: &mut LastChecked) -> Vec<ContainerId> {
     let state = control.state();
     let has_interfaces = |c: &&Container| c.phase == Phase::Running && !c.attachments.is_empty();
     let all: BTreeSet<ContainerId> = state.containers().filter(has_interfaces).map(|c| c.id).collect();
@@ -91,7 +91,7 @@ fn next_looked_at(control: &Control, last: &mut LastLookedAt) -> Vec<ContainerId
     let before = all.iter().filter(|id| last.is_some_and(|last| **id <= last));
     // Check fewer containers while other jobs run. Each check blocks threads on the kernel's RTNL lock, and on a busy host these
     // threads would pile up.
-    let room = LOOKED_AT.saturating_sub(control.jobs.busy(HUNG));
+    let room = CHECKED_AT_ONCE.saturating_sub(control.jobs.busy(HUNG));
     let next: Vec<ContainerId> = after.chain(before).take(room).copied().collect();
     *last = next.last().copied().or(*last);
     next

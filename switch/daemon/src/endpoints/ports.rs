@@ -123,7 +123,7 @@ pub async fn reserve_for(
     mut requests: Vec<PortRequest>,
     attachments: &[Attachment],
 ) -> Result<Reserved, Error> {
-    if !has_way_out(control.snapshot().view(), attachments) {
+    if !has_external_network(control.snapshot().view(), attachments) {
         requests.clear();
     }
     reserve(&control.daemon, publisher, requests).await
@@ -274,7 +274,7 @@ pub async fn follow_networks(control: &Control, id: &ContainerId) -> Result<(), 
     let seen = control.snapshot();
     let running = seen.local.container(id).filter(|container| container.phase == Phase::Running);
     let Some(container) = running else { return Ok(()) };
-    let is_reached = has_way_out(seen.view(), &container.attachments);
+    let is_reached = has_external_network(seen.view(), &container.attachments);
     let has_ports = !container.ports.is_empty();
     let asks = !container.port_requests().is_empty();
     if !asks || is_reached == has_ports {
@@ -292,7 +292,7 @@ pub async fn follow_networks(control: &Control, id: &ContainerId) -> Result<(), 
 /// network, the warning uses Docker's wording.
 pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attachment]) -> Vec<String> {
     let seen = control.snapshot();
-    if wanted.is_empty() || has_way_out(seen.view(), attachments) {
+    if wanted.is_empty() || has_external_network(seen.view(), attachments) {
         return Vec::new();
     }
     let is_host =
@@ -306,7 +306,7 @@ pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attac
 }
 
 /// Returns whether a container with these attachments is reachable from outside its networks.
-pub fn has_way_out(view: View<'_>, attachments: &[Attachment]) -> bool {
+pub fn has_external_network(view: View<'_>, attachments: &[Attachment]) -> bool {
     attachments
         .iter()
         .filter(|attachment| !attachment.is_bare)

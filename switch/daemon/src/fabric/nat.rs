@@ -1,4 +1,4 @@
-//! Connects the fabric to this host for kernel NAT ([`vswitch_fastpath::nat`]). This *crossing* consists of a veth pair
+//! Connects the fabric to this host for kernel NAT ([`vswitch_fastpath::nat`]). The connection consists of a veth pair
 //! (`vswitch0` on the host) and eBPF programs on the host's external interfaces. It exists only while a network uses kernel NAT.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ const HOST_END: &str = "vswitch%d";
 
 /// The reason why kernel NAT could not be set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Obstacle {
+pub(super) struct SetupFailure {
     reason: String,
     /// Whether the kernel rejected an eBPF program, in which case retrying is pointless.
     is_final: bool,
@@ -36,13 +36,13 @@ impl Fabric {
     }
 
     /// Returns whether kernel NAT is set up, so that outbound connections can be offloaded.
-    pub fn has_crossing(&self) -> bool {
+    pub fn has_nat(&self) -> bool {
         self.nat().is_open()
     }
 
     /// Returns the reason why kernel NAT is not set up and all outbound connections use host sockets.
-    pub fn why_no_crossing(&self) -> String {
-        let reason = lock(&self.obstacle).as_ref().map(|obstacle| obstacle.reason.clone());
+    pub fn why_no_nat(&self) -> String {
+        let reason = lock(&self.nat_failure).as_ref().map(|nat_failure| nat_failure.reason.clone());
         reason.unwrap_or_else(|| "no network uses kernel NAT".into())
     }
 
@@ -68,13 +68,13 @@ impl Fabric {
 
     /// Sets up or removes kernel NAT as the networks require, and instructs the workers to close connections that are no longer
     /// allowed.
-    pub(super) fn follow_crossing(&self, dataplane: &Dataplane) {
+    pub(super) fn update_nat(&self, dataplane: &Dataplane) {
         // Several changes may be applied concurrently. The last one to take this lock sees the newest tables.
-        let mut is_needed = lock(&self.needs_crossing);
+        let mut is_needed = lock(&self.needs_nat);
         let is_wanted = dataplane.tables().networks.values().any(|network| self.translates(network));
         let was_needed = std::mem::replace(&mut *is_needed, is_wanted);
-        if is_wanted && !self.has_crossing() {
-            self.restore_crossing();
+        if is_wanted && !self.has_nat() {
+            self.restore_nat();
         }
         if (is_wanted || was_needed)
             && let Err(error) = dataplane.check_flows()
@@ -82,20 +82,20 @@ impl Fabric {
             tracing::warn!(%error, "cannot check the open outbound connections");
         }
         if was_needed && !is_wanted {
-            self.close_crossing();
+            self.close_nat();
         }
     }
 
     /// Restores parts of kernel NAT that other programs have removed, and attaches to additional host interfaces.
-    pub(super) fn mend_crossing(&self) {
-        if *lock(&self.needs_crossing) {
-            self.restore_crossing();
+    pub(super) fn repair_nat(&self) {
+        if *lock(&self.needs_nat) {
+            self.restore_nat();
         }
     }
 
     /// Publishes the host's current firewall and routing policy to the workers, if any network uses kernel NAT.
     pub fn inspect_host(&self, is_firewall_changed: bool) {
-        let is_needed = *lock(&self.needs_crossing);
+        let is_needed = *lock(&self.needs_nat);
         if is_needed {
             self.publish_policy(&self.nat(), is_firewall_changed);
         }
@@ -135,24 +135,26 @@ impl Fabric {
     }
 
     /// Sets up or repairs kernel NAT. A failure is only logged once, since connections fall back to host sockets.
-    fn restore_crossing(&self) {
-        if lock(&self.obstacle).as_ref().is_some_and(|obstacle| obstacle.is_final) {
+    fn restore_nat(&self) {
+        if lock(&self.nat_failure).as_ref().is_some_and(|nat_failure| nat_failure.is_final) {
             return;
         }
-        let obstacle = self.open_crossing().err().map(|error| Obstacle {
+        let nat_failure = self.open_nat().err().map(|error| SetupFailure {
             reason: error.to_string(),
             is_final: matches!(error, FabricError::OpenCrossing(OpenCrossingError::Load(_))),
         });
-        let before = std::mem::replace(&mut *lock(&self.obstacle), obstacle.clone());
-        if let Some(Obstacle { reason, is_final }) = obstacle.filter(|found| before.as_ref() != Some(found)) {
+        let before = std::mem::replace(&mut *lock(&self.nat_failure), nat_failure.clone());
+        if let Some(SetupFailure { reason, is_final }) =
+            nat_failure.filter(|found| before.as_ref() != Some(found))
+        {
             tracing::info!("outbound connections cannot be offloaded to the kernel: {reason}");
             if is_final {
-                self.close_crossing();
+                self.close_nat();
             }
         }
     }
 
-    fn open_crossing(&self) -> Result<(), FabricError> {
+    fn open_nat(&self) -> Result<(), FabricError> {
         let here = NetNs::current()?;
         let mut fast = self.fast();
         let host_end = self.require_pair(&here)?;
@@ -182,7 +184,7 @@ impl Fabric {
     }
 
     /// Tears down kernel NAT; see [`remove`].
-    pub(super) fn close_crossing(&self) {
+    pub(super) fn close_nat(&self) {
         remove(&self.namespace, &mut self.fast());
     }
 }

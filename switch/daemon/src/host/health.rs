@@ -7,8 +7,8 @@ use vswitch_proto::api::{ProblemArea, Severity};
 use crate::shared::Daemon;
 use vswitch_dataplane::tap;
 
-/// Interval between checks, counted in calls of [`HostHealth::look`], which is called once a second.
-const LOOK_TICKS: u32 = 5;
+/// Interval between checks, counted in calls of [`HostHealth::check`], which is called once a second.
+const CHECK_TICKS: u32 = 5;
 
 #[derive(Debug, Default)]
 pub struct HostHealth {
@@ -17,8 +17,8 @@ pub struct HostHealth {
 
 impl HostHealth {
     /// Runs the check if it is due. Call this once a second.
-    pub fn look(&mut self, daemon: &Daemon) {
-        if self.ticks.is_multiple_of(LOOK_TICKS) {
+    pub fn check(&mut self, daemon: &Daemon) {
+        if self.ticks.is_multiple_of(CHECK_TICKS) {
             daemon.problems.set(ProblemArea::Devices, device());
         }
         self.ticks = self.ticks.wrapping_add(1);

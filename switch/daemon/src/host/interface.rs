@@ -84,7 +84,7 @@ pub fn create(
 }
 
 /// Creates a container's interface in its network namespace, or takes over the existing one.
-pub fn create_inside(
+pub fn create_in_container(
     daemon: &Daemon,
     namespace: &NetNs,
     attach: &Attach,

@@ -14,9 +14,9 @@ use drivers::ipam::Allocator;
 use error::HostError;
 use interface::docker::OwnedInterface;
 use interface::wire_ends::WireEnds;
-use interface::{InterfaceError, create_inside, present_name, set_up};
+use interface::{InterfaceError, create_in_container, present_name, set_up};
 use namespaces::{NamespaceSource, Namespaces};
-use underlay_probe::Trials;
+use underlay_probe::ProbeRuns;
 use vswitch_dataplane::netlink;
 use vswitch_dataplane::tap::{Offloads, Tap, TapConfig};
 use vswitch_dataplane::worker::{DetachError, PortConfig};
@@ -46,7 +46,7 @@ pub struct Host {
     /// Containers in which a process keeps the hosts file open. Updates of these hosts files do not wait for the file to be
     /// closed.
     held_open: Mutex<HashSet<ContainerId>>,
-    pub probes: Arc<Trials>,
+    pub probes: Arc<ProbeRuns>,
     pub wire_ends: Arc<WireEnds>,
 }
 
@@ -130,7 +130,7 @@ impl Host {
         let made = blocking(move || {
             let tap = match owned {
                 Some(owned) => owned.create(&daemon, config),
-                None => create_inside(&daemon, &source.open()?, &attach, config),
+                None => create_in_container(&daemon, &source.open()?, &attach, config),
             };
             Ok(tap.and_then(|tap| give_to_workers(&daemon, &attach, tap)))
         });

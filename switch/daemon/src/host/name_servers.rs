@@ -101,7 +101,7 @@ pub struct ContainerServer {
     /// Whether the server was set with `--dns`, as opposed to appearing only in the container's `resolv.conf`.
     pub is_given: bool,
     /// Whether the server's address is in a container network.
-    pub is_inside: bool,
+    pub is_in_network: bool,
 }
 
 /// A DNS server fault that can be detected without querying an external name. NXDOMAIN is not a fault, since the server may serve
@@ -152,12 +152,12 @@ pub async fn faulty(daemon: &Arc<Daemon>) -> Vec<(SocketAddr, Fault)> {
 /// Tests the containers' DNS servers and returns the faulty ones.
 pub async fn faulty_for_containers(servers: ContainerServers) -> Vec<(ContainerServer, Fault)> {
     let mut asked = JoinSet::new();
-    for (server, inside) in servers.into_iter().take(ASKED_FOR_CONTAINERS_MAX) {
+    for (server, namespace) in servers.into_iter().take(ASKED_FOR_CONTAINERS_MAX) {
         let address = (server.address, dns::PORT).into();
         asked.spawn(async move {
-            let fault = fault_of(address, inside).await;
+            let fault = fault_of(address, namespace).await;
             // A DNS server inside a container network may return errors on purpose, so report it only if it does not respond.
-            let is_told = fault == Some(Fault::Silent) || !server.is_inside;
+            let is_told = fault == Some(Fault::Silent) || !server.is_in_network;
             (server, fault.filter(|_| is_told))
         });
     }
@@ -179,10 +179,10 @@ fn at_fault<T: Clone + Ord>(
     faulty
 }
 
-/// Opens a UDP socket in the given namespace, or in the host's if `inside` is `None`.
-fn socket_inside(inside: Option<NamespaceSource>, own: IpAddr) -> io::Result<std::net::UdpSocket> {
+/// Opens a UDP socket in the given namespace, or in the host's if `namespace` is `None`.
+fn bind_in_namespace(namespace: Option<NamespaceSource>, own: IpAddr) -> io::Result<std::net::UdpSocket> {
     let bind = || std::net::UdpSocket::bind((own, 0));
-    let socket = match inside {
+    let socket = match namespace {
         Some(source) => source.open().map_err(io::Error::other)?.run(bind)??,
         None => bind()?,
     };
@@ -191,10 +191,11 @@ fn socket_inside(inside: Option<NamespaceSource>, own: IpAddr) -> io::Result<std
 }
 
 /// Tests a DNS server and returns its fault. Returns `None` if the server works or the test cannot be run.
-async fn fault_of(server: SocketAddr, inside: Option<NamespaceSource>) -> Option<Fault> {
+async fn fault_of(server: SocketAddr, namespace: Option<NamespaceSource>) -> Option<Fault> {
     let own: IpAddr =
         if server.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-    let socket = blocking(move || socket_inside(inside, own)).await.and_then(UdpSocket::from_std).ok()?;
+    let socket =
+        blocking(move || bind_in_namespace(namespace, own)).await.and_then(UdpSocket::from_std).ok()?;
     if socket.connect(server).await.is_err() {
         return Some(Fault::Silent);
     }

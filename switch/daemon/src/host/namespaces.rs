@@ -13,7 +13,7 @@ use super::error::HostError;
 use super::interface::docker;
 use crate::shared::{Daemon, blocking};
 use adoption::{ADOPT_TIMEOUT, identify};
-use sandbox::{FirstProcesses, Sandbox};
+use sandbox::{InitProcesses, Sandbox};
 use vswitch_dataplane::netlink::{self, Present, ResolvedRoute};
 use vswitch_state::Container;
 use vswitch_sys::lock;
@@ -25,7 +25,7 @@ pub mod sandbox;
 /// Knows where the network namespace of each container is.
 pub struct Namespaces {
     daemon: Arc<Daemon>,
-    pub first_processes: FirstProcesses,
+    pub init_processes: InitProcesses,
     /// Open handles to the network namespaces of adopted containers, used to detect that a container's namespace path has come to
     /// refer to a different namespace. An open handle prevents the kernel from reusing the namespace's inode number.
     adopted: Mutex<HashMap<ContainerId, Arc<NetNs>>>,
@@ -62,7 +62,7 @@ pub struct NamespaceSource {
 
 impl Namespaces {
     pub fn new(daemon: Arc<Daemon>) -> Namespaces {
-        Namespaces { daemon, first_processes: FirstProcesses::default(), adopted: Mutex::default() }
+        Namespaces { daemon, init_processes: InitProcesses::default(), adopted: Mutex::default() }
     }
 
     pub fn of(&self, container: &Container) -> NamespaceSource {
@@ -94,7 +94,7 @@ impl Namespaces {
     /// Returns the network namespace into which Docker has moved an endpoint's interface.
     pub(super) fn sandbox(&self, container: &Container) -> Option<Sandbox> {
         let path = container.owner()?.sandbox.clone()?;
-        Some(self.first_processes.sandbox(&container.id, path))
+        Some(self.init_processes.sandbox(&container.id, path))
     }
 
     /// Returns whether a missing interface can be recreated. For a Docker container, this requires that its namespace can be

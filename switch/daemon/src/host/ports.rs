@@ -25,7 +25,7 @@ use super::error::HostError;
 use crate::shared::published::{BoundPort, Open, Reserved, duplicate};
 use crate::shared::{Daemon, error};
 use podman::PodmanSockets;
-use process::holder;
+use process::port_user;
 use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State};
 
 pub mod podman;
@@ -44,8 +44,8 @@ const UNKNOWN: &str = "another program on this host";
 enum BindError {
     #[error(transparent)]
     Published(Rejected),
-    #[error("port {port} is in use by {}: choose another port, or stop that program", holder.as_deref().unwrap_or(UNKNOWN))]
-    InUse { port: u16, holder: Option<String> },
+    #[error("port {port} is in use by {}: choose another port, or stop that program", process.as_deref().unwrap_or(UNKNOWN))]
+    InUse { port: u16, process: Option<String> },
     #[error("host port {0} is mapped to two container ports: choose a different host port for one of them")]
     Twice(u16),
     #[error("every port in the range {0} is in use: choose a different range")]
@@ -67,7 +67,7 @@ impl BindError {
     fn new(wanted: SocketAddr, source: io::Error) -> BindError {
         let port = wanted.port();
         match source.raw_os_error().map(Errno::from_raw) {
-            Some(Errno::EADDRINUSE) => BindError::InUse { port, holder: None },
+            Some(Errno::EADDRINUSE) => BindError::InUse { port, process: None },
             Some(Errno::EACCES) => BindError::Denied(port),
             Some(Errno::EADDRNOTAVAIL) => BindError::NoAddress(wanted.ip()),
             _ => BindError::Failed { port, source },
@@ -77,8 +77,8 @@ impl BindError {
     /// Adds the process that is using the port to an `InUse` error. This requires a scan of all processes.
     fn named(self, protocol: Protocol, host_ip: IpAddr) -> BindError {
         match self {
-            BindError::InUse { port, holder: None } => {
-                BindError::InUse { port, holder: holder(protocol, SocketAddr::new(host_ip, port)) }
+            BindError::InUse { port, process: None } => {
+                BindError::InUse { port, process: port_user(protocol, SocketAddr::new(host_ip, port)) }
             }
             error => error,
         }
@@ -116,7 +116,7 @@ impl Claim<'_> {
     }
 
     /// Returns the name of another container that has published or reserved a conflicting port.
-    fn holder(&self, wanted: &PublishedPort) -> Option<Name> {
+    fn publisher(&self, wanted: &PublishedPort) -> Option<Name> {
         let holder = self.state.port_holder(&self.container, wanted).map(|holder| holder.name.clone());
         holder.or_else(|| self.daemon.published.reserved_for(&self.container, wanted))
     }
@@ -199,7 +199,7 @@ fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<
         let mut port = PublishedPort { protocol, host_ip, host_port, container_port, mode };
         let refusal = |wanted: &PublishedPort| {
             let port = wanted.host_port;
-            let container = claim.holder(wanted)?;
+            let container = claim.publisher(wanted)?;
             let holder = Holder { container, node: None };
             Some(BindError::Published(Rejected::PortPublished { port, holder }))
         };
@@ -208,7 +208,7 @@ fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<
         }
         // The container already has this port, and opening it again would close its connections.
         if claim.has(&port) {
-            return Err(BindError::InUse { port: host_port, holder: None });
+            return Err(BindError::InUse { port: host_port, process: None });
         }
         let socket = match open(claim.daemon, &port, claim.kept) {
             Err(e) if request.host_ip.is_none() && host_ip.is_ipv6() && is_no_ipv6(&e) => continue,

@@ -23,9 +23,9 @@ use vswitch_sys::netns::NetNs;
 
 /// Minimum underlay MTU that leaves containers the 1280 bytes that IPv6 needs.
 const UNDERLAY_MTU_MIN: u32 = 1350;
-/// Interval between checks of the tunnel address and the VXLAN device. It is counted in calls of [`Tunnels::look_again`], which
+/// Interval between checks of the tunnel address and the VXLAN device. It is counted in calls of [`Tunnels::recheck`], which
 /// is called once a second.
-const LOOK_TICKS: u32 = 5;
+const CHECK_TICKS: u32 = 5;
 
 #[derive(Debug, Default)]
 pub struct Tunnels {
@@ -55,7 +55,7 @@ impl Tunnels {
 
     /// Returns the local address that receives packets sent to `announced`, which is this node's VXLAN address in the cluster.
     fn local_address(&mut self, announced: IpAddr, daemon: &Daemon) -> IpAddr {
-        let here = daemon.surroundings();
+        let here = daemon.host_addresses();
         if here.host.iter().any(|prefix| prefix.contains(&announced)) {
             self.seen_locally = Some(announced);
         }
@@ -110,9 +110,9 @@ impl Tunnels {
 
     /// Checks that the host still has the tunnel endpoint's address and that the VXLAN device still exists. Call this once a
     /// second.
-    pub async fn look_again(&mut self, daemon: &Arc<Daemon>) {
+    pub async fn recheck(&mut self, daemon: &Arc<Daemon>) {
         self.ticks += 1;
-        let Some(vtep) = self.open.filter(|vtep| !vtep.is_loopback() && self.ticks >= LOOK_TICKS) else {
+        let Some(vtep) = self.open.filter(|vtep| !vtep.is_loopback() && self.ticks >= CHECK_TICKS) else {
             return;
         };
         self.ticks = 0;
@@ -124,7 +124,7 @@ impl Tunnels {
             self.has_begun = false;
         }
         // A failed lookup does not mean that the address was removed.
-        let gone = matches!(look_at(vtep).await, Ok(None));
+        let gone = matches!(interface_mtu(vtep).await, Ok(None));
         let message = format!(
             "no tunnels to other nodes: {vtep} is no longer assigned to this host; restore the address, or restart vswitchd \
              with a different --vtep"
@@ -171,7 +171,7 @@ impl Tunnels {
 /// this host.
 pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
     let advertised = daemon.cluster.own_address()?.advertise?.ip();
-    let here = daemon.surroundings();
+    let here = daemon.host_addresses();
     // The list is empty until the addresses of this host have been read.
     let is_foreign = !here.host.is_empty() && !here.host.iter().any(|prefix| prefix.contains(&advertised));
     is_foreign.then_some(advertised)
@@ -235,7 +235,7 @@ fn report_offloads(config: &UnderlayConfig, underlay: &Underlay, daemon: &Daemon
 }
 
 /// Returns the MTU of the interface that has this address, or `None` if no interface on this host has it.
-async fn look_at(vtep: IpAddr) -> Result<Option<u32>, String> {
+async fn interface_mtu(vtep: IpAddr) -> Result<Option<u32>, String> {
     blocking(move || {
         let here = NetNs::current().map_err(|error| error.to_string())?;
         netlink::mtu_at(&here, vtep).map_err(|error| error.to_string())
@@ -244,7 +244,7 @@ async fn look_at(vtep: IpAddr) -> Result<Option<u32>, String> {
 }
 
 async fn mtu_at(vtep: IpAddr) -> Option<u32> {
-    look_at(vtep).await.unwrap_or_else(|error| {
+    interface_mtu(vtep).await.unwrap_or_else(|error| {
         tracing::warn!(%vtep, "cannot determine the MTU of the network between hosts: {error}");
         None
     })

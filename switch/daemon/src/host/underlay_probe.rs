@@ -1,4 +1,4 @@
-//! Probes the underlay, the network between the hosts. One run is called a `trial` in the code.
+//! Probes the underlay, the network between the hosts.
 //!
 //! Each node sends UDP packets of several sizes from its tunnel sockets to all other nodes, and reports which packets it
 //! received. They arrive like any frame from another host: at the kernel's VXLAN device or at the workers. The VXLAN device sends
@@ -29,7 +29,7 @@ use vswitch_sys::netns::NetNs;
 mod capture;
 
 /// Maximum number of probe runs in progress at once.
-const TRIALS_MAX: usize = 8;
+const RUNS_MAX: usize = 8;
 /// Maximum number of probe runs whose results are stored.
 const RESULTS_MAX: usize = 256;
 
@@ -112,34 +112,34 @@ pub struct Arrived {
 
 /// Results of probe runs, by run ID.
 #[derive(Debug, Default)]
-pub struct Trials(Mutex<BTreeMap<u64, Underlay>>);
+pub struct ProbeRuns(Mutex<BTreeMap<u64, Underlay>>);
 
-impl Trials {
+impl ProbeRuns {
     /// Starts a probe run. `down` lists the ports that are currently down, and `name_servers` the containers' DNS servers to
     /// test. Returns `false` if too many runs are in progress.
     pub fn start(
         self: &Arc<Self>,
         daemon: &Arc<Daemon>,
-        trial: u64,
+        run_id: u64,
         down: Vec<PortId>,
         name_servers: ContainerServers,
     ) -> bool {
         {
-            let mut trials = lock(&self.0);
+            let mut runs = lock(&self.0);
             // Another node repeats its request if the reply was lost.
-            if trials.contains_key(&trial) {
+            if runs.contains_key(&run_id) {
                 return true;
             }
-            let running = trials.values().filter(|result| !result.is_over).count();
-            if running >= TRIALS_MAX || trials.len() >= RESULTS_MAX {
+            let running = runs.values().filter(|result| !result.is_over).count();
+            if running >= RUNS_MAX || runs.len() >= RESULTS_MAX {
                 return false;
             }
-            trials.insert(trial, Underlay::default());
+            runs.insert(run_id, Underlay::default());
         }
         let (runs, daemon) = (Arc::clone(self), Arc::clone(daemon));
         tokio::spawn(async move {
             let (mut found, faulty, faulty_for_containers) = tokio::join!(
-                try_underlay(&daemon, trial),
+                run(&daemon, run_id),
                 name_servers::faulty(&daemon),
                 name_servers::faulty_for_containers(name_servers)
             );
@@ -148,42 +148,42 @@ impl Trials {
             found.silent_name_servers = silent.into_iter().map(|(server, _)| server).collect();
             (found.useless_name_servers, found.faulty_for_containers) = (useless, faulty_for_containers);
             (found.is_over, found.down) = (true, down);
-            lock(&runs.0).insert(trial, found);
+            lock(&runs.0).insert(run_id, found);
             sleep(KEPT).await;
-            lock(&runs.0).remove(&trial);
+            lock(&runs.0).remove(&run_id);
         });
         true
     }
 
     /// Returns the current result of a probe run, or `None` if the run was not started here or has expired.
-    pub fn result(&self, daemon: &Daemon, trial: u64) -> Option<Underlay> {
-        let found = lock(&self.0).get(&trial).cloned()?;
-        Some(Underlay { arrived: arrived(daemon, trial), ..found })
+    pub fn result(&self, daemon: &Daemon, run_id: u64) -> Option<Underlay> {
+        let found = lock(&self.0).get(&run_id).cloned()?;
+        Some(Underlay { arrived: arrived(daemon, run_id), ..found })
     }
 }
 
-async fn try_underlay(daemon: &Arc<Daemon>, trial: u64) -> Underlay {
+async fn run(daemon: &Arc<Daemon>, run_id: u64) -> Underlay {
     let seen = daemon.snapshot();
     let me = seen.node.and_then(|node| seen.shared.node(node));
     // Behind a NAT, the local address differs from the address that the other nodes know.
-    let Some((me, own)) = me.zip(daemon.dataplane.underlay_address()) else { return Underlay::default() };
+    let Some((me, local)) = me.zip(daemon.dataplane.underlay_address()) else { return Underlay::default() };
     let others = seen.shared.nodes().filter(|node| node.id != me.id);
     let others: Vec<(NodeId, IpAddr)> = others.map(|node| (node.id, node.info.vtep)).collect();
     let count = others.len();
     let mtu = daemon.settings().underlay_mtu;
     let asking = async {
-        let IpAddr::V4(own) = own else { return None };
-        if own.is_loopback() { None } else { looked(move || capture::rival(own, PAUSE * 4)).await }
+        let IpAddr::V4(local) = local else { return None };
+        if local.is_loopback() { None } else { try_capture(move || capture::rival(local, PAUSE * 4)).await }
     };
     let watching = async {
         sleep(PAUSE * 2).await;
         let is_lacking =
-            arrived(daemon, trial).iter().filter(|arrived| !arrived.is_by_device).count() < count;
-        let watch = move || capture::senders(own, trial, PAUSE * (ROUNDS - 2));
-        if is_lacking { looked(watch).await } else { None }
+            arrived(daemon, run_id).iter().filter(|arrived| !arrived.is_by_device).count() < count;
+        let watch = move || capture::senders(local, run_id, PAUSE * (ROUNDS - 2));
+        if is_lacking { try_capture(watch).await } else { None }
     };
-    let probe = Probe { trial, sender: me.id, is_by_device: false };
-    let (sent, rival, seen) = tokio::join!(send_all(daemon, probe, own, mtu, others), asking, watching);
+    let probe = Probe { trial: run_id, sender: me.id, is_by_device: false };
+    let (sent, rival, seen) = tokio::join!(send_all(daemon, probe, local, mtu, others), asking, watching);
     Underlay {
         vtep: Some((me.info.vtep, daemon.config.vxlan_port).into()),
         mtu,
@@ -197,8 +197,8 @@ async fn try_underlay(daemon: &Arc<Daemon>, trial: u64) -> Underlay {
 
 /// Runs a blocking check on the host interface that carries the VXLAN tunnels. Returns `None` if the check fails, for example
 /// because a rootless daemon lacks the privileges.
-async fn looked<T: Send + 'static>(look: impl FnOnce() -> io::Result<T> + Send + 'static) -> Option<T> {
-    let found = blocking(look).await;
+async fn try_capture<T: Send + 'static>(check: impl FnOnce() -> io::Result<T> + Send + 'static) -> Option<T> {
+    let found = blocking(check).await;
     found
         .inspect_err(|error| tracing::debug!(%error, "cannot inspect the interface that carries the tunnels"))
         .ok()
@@ -208,7 +208,7 @@ async fn looked<T: Send + 'static>(look: impl FnOnce() -> io::Result<T> + Send +
 async fn send_all(
     daemon: &Arc<Daemon>,
     probe: Probe,
-    own: IpAddr,
+    local: IpAddr,
     mtu: u32,
     others: Vec<(NodeId, IpAddr)>,
 ) -> Vec<Sent> {
@@ -224,7 +224,7 @@ async fn send_all(
             sent.error = sent.error.and(error);
             // The VXLAN device can send only with the IP version of its own address.
             let is_sent =
-                sent.vtep.is_ipv6() == own.is_ipv6() && send_by_device(daemon, probe, sent.vtep, round);
+                sent.vtep.is_ipv6() == local.is_ipv6() && send_by_device(daemon, probe, sent.vtep, round);
             sent.is_by_device |= is_sent;
         }
         sleep(PAUSE).await;
@@ -234,7 +234,7 @@ async fn send_all(
     }
     blocking(move || {
         for sent in &mut all {
-            sent.other_source = source_to(sent.vtep).filter(|source| *source != own);
+            sent.other_source = source_to(sent.vtep).filter(|source| *source != local);
         }
         all
     })
@@ -275,9 +275,9 @@ fn source_to(vtep: IpAddr) -> Option<IpAddr> {
 }
 
 /// Summarizes the probes received so far, with one row per node, sending method and source address.
-fn arrived(daemon: &Daemon, trial: u64) -> Vec<Arrived> {
+fn arrived(daemon: &Daemon, run_id: u64) -> Vec<Arrived> {
     let mut longest = BTreeMap::new();
-    for note in daemon.dataplane.probes(trial) {
+    for note in daemon.dataplane.probes(run_id) {
         let Probe { sender, is_by_device, .. } = note.probe;
         let frame_bytes = longest.entry((sender, is_by_device, note.from)).or_insert(0);
         *frame_bytes = note.frame_bytes.max(*frame_bytes);

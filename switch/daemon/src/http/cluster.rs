@@ -12,7 +12,7 @@ use vswitch_proto::api::{
 };
 use vswitch_proto::command::Role;
 
-use super::failure::{Done, Failure, Forced, Json, Made, Snapshot, Told, query};
+use super::failure::{CreatedResult, Done, Failure, Forced, Json, JsonResult, Snapshot, query};
 use crate::cluster;
 use crate::control::Control;
 use crate::networks::overlaps;
@@ -20,7 +20,7 @@ use crate::shared::cluster_failed;
 use vswitch_consensus::service;
 
 #[derive(Deserialize)]
-struct Look {
+struct ReadOptions {
     #[serde(default)]
     stale: bool,
 }
@@ -54,25 +54,28 @@ fn ended<T>(outcome: Result<T, JoinError>) -> Result<T, Failure> {
     })
 }
 
-pub async fn status(State(control): State<Control>, uri: Uri) -> Told<ClusterStatus> {
-    let Look { stale } = query(&uri)?;
+pub async fn status(State(control): State<Control>, uri: Uri) -> JsonResult<ClusterStatus> {
+    let ReadOptions { stale } = query(&uri)?;
     Ok(Answer(control.daemon.cluster.status(stale).await))
 }
 
 pub async fn init(
     State(control): State<Control>,
     Json(ClusterInit { advertise_addr }): Json<ClusterInit>,
-) -> Made<ClusterFounded> {
+) -> CreatedResult<ClusterFounded> {
     let founded = whole(async move { Ok(cluster::init(&control.daemon, advertise_addr.as_deref()).await?) });
     let founded = founded.await?;
     Ok((StatusCode::CREATED, Answer(founded)))
 }
 
-pub async fn join(State(control): State<Control>, Json(request): Json<ClusterJoin>) -> Told<ClusterJoined> {
+pub async fn join(
+    State(control): State<Control>,
+    Json(request): Json<ClusterJoin>,
+) -> JsonResult<ClusterJoined> {
     whole(async move {
         let joined = cluster::join(&control.daemon, &request).await?.map_err(cluster_failed)?;
         let nat = cluster::address::nat_warning(&control.daemon);
-        let warnings = overlaps::look(&control.daemon).await.into_iter().chain(nat).collect();
+        let warnings = overlaps::check(&control.daemon).await.into_iter().chain(nat).collect();
         Ok(Answer(ClusterJoined { warnings, ..joined }))
     })
     .await
@@ -92,12 +95,12 @@ pub async fn transfer_leader(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn token(State(control): State<Control>, uri: Uri) -> Told<ClusterToken> {
+pub async fn token(State(control): State<Control>, uri: Uri) -> JsonResult<ClusterToken> {
     let Of { role } = query(&uri)?;
     Ok(Answer(control.daemon.cluster.token(role).await?))
 }
 
-pub async fn rotate_token(State(control): State<Control>, uri: Uri) -> Told<ClusterToken> {
+pub async fn rotate_token(State(control): State<Control>, uri: Uri) -> JsonResult<ClusterToken> {
     let Of { role } = query(&uri)?;
     whole(async move { Ok(Answer(control.daemon.cluster.rotate_token(role).await?)) }).await
 }
@@ -108,7 +111,7 @@ struct Finish {
     finish: bool,
 }
 
-pub async fn rotate_authority(State(control): State<Control>, uri: Uri) -> Told<AuthorityRotation> {
+pub async fn rotate_authority(State(control): State<Control>, uri: Uri) -> JsonResult<AuthorityRotation> {
     let Finish { finish } = query(&uri)?;
     whole(async move {
         let cluster = &control.daemon.cluster;
@@ -119,11 +122,11 @@ pub async fn rotate_authority(State(control): State<Control>, uri: Uri) -> Told<
     .await
 }
 
-pub async fn levels(State(control): State<Control>) -> Told<ClusterLevels> {
+pub async fn levels(State(control): State<Control>) -> JsonResult<ClusterLevels> {
     Ok(Answer(control.daemon.cluster.levels().await?))
 }
 
-pub async fn raise_level(State(control): State<Control>) -> Told<ClusterLevels> {
+pub async fn raise_level(State(control): State<Control>) -> JsonResult<ClusterLevels> {
     whole(async move {
         let cluster = &control.daemon.cluster;
         cluster.raise_level().await?;
@@ -132,11 +135,11 @@ pub async fn raise_level(State(control): State<Control>) -> Told<ClusterLevels> 
     .await
 }
 
-pub async fn health(State(control): State<Control>) -> Told<ClusterHealth> {
+pub async fn health(State(control): State<Control>) -> JsonResult<ClusterHealth> {
     Ok(Answer(control.daemon.cluster.health().await?))
 }
 
-pub async fn hash(State(control): State<Control>) -> Told<ClusterHash> {
+pub async fn hash(State(control): State<Control>) -> JsonResult<ClusterHash> {
     Ok(Answer(control.daemon.cluster.hash().await?))
 }
 
@@ -145,7 +148,7 @@ pub async fn snapshot(State(control): State<Control>) -> Result<Response, Failur
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], bytes).into_response())
 }
 
-pub async fn inspect_snapshot(Snapshot(bytes): Snapshot) -> Told<SnapshotSummary> {
+pub async fn inspect_snapshot(Snapshot(bytes): Snapshot) -> JsonResult<SnapshotSummary> {
     // Hashing and decoding tens of megabytes would block the async runtime.
     let summary = ended(tokio::task::spawn_blocking(move || service::inspect(&bytes)).await)?;
     Ok(Answer(summary?))
@@ -155,7 +158,7 @@ pub async fn restore_snapshot(
     State(control): State<Control>,
     uri: Uri,
     Snapshot(bytes): Snapshot,
-) -> Made<ClusterFounded> {
+) -> CreatedResult<ClusterFounded> {
     let ClusterInit { advertise_addr } = query(&uri)?;
     let founded =
         whole(async move { Ok(cluster::restore(&control.daemon, &bytes, advertise_addr.as_deref()).await?) });

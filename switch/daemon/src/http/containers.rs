@@ -13,7 +13,7 @@ use vswitch_proto::api::{
 use vswitch_proto::id::Name;
 
 use super::failure::{
-    At, Caller, Done, Failure, Forced, Json, Made, Told, Unclaimed, invalid, query, request_id,
+    At, Caller, CreatedResult, Done, Failure, Forced, Json, JsonResult, Unclaimed, invalid, query, request_id,
 };
 use super::networks::warned;
 use crate::containers::lifecycle::is_restarting;
@@ -32,7 +32,7 @@ struct List {
     all: bool,
 }
 
-pub async fn list(State(control): State<Control>, uri: Uri) -> Told<Vec<ContainerSummary>> {
+pub async fn list(State(control): State<Control>, uri: Uri) -> JsonResult<Vec<ContainerSummary>> {
     let List { all } = query(&uri)?;
     let snapshot = control.snapshot();
     let now = SystemTime::now();
@@ -49,14 +49,14 @@ pub async fn list(State(control): State<Control>, uri: Uri) -> Told<Vec<Containe
     Ok(Answer(rows.into_iter().map(row).collect()))
 }
 
-pub async fn inspect(At(control, reference): At) -> Told<Container> {
+pub async fn inspect(At(control, reference): At) -> JsonResult<Container> {
     let snapshot = control.snapshot();
     let container = find_container(snapshot.view(), &reference)?;
     Ok(Answer(describe(&control, snapshot.view(), container)))
 }
 
 /// Handles `/v1/objects/{ref}`, which looks up a container first and then a network.
-pub async fn inspect_object(At(control, reference): At) -> Told<api::Object> {
+pub async fn inspect_object(At(control, reference): At) -> JsonResult<api::Object> {
     let snapshot = control.snapshot();
     Ok(Answer(match snapshot.view().find_object(&reference).map_err(lookup_failed)? {
         Object::Container(found) => api::Object::Container(describe(&control, snapshot.view(), found).into()),
@@ -78,7 +78,7 @@ struct Check {
     check: bool,
 }
 
-pub async fn interfaces(At(control, reference): At, uri: Uri) -> Told<Interfaces> {
+pub async fn interfaces(At(control, reference): At, uri: Uri) -> JsonResult<Interfaces> {
     let Check { check } = query(&uri)?;
     let snapshot = control.snapshot();
     let container = find_container(snapshot.view(), &reference)?;
@@ -111,14 +111,18 @@ pub async fn run(
     uri: Uri,
     headers: HeaderMap,
     Json(request): Json<Run>,
-) -> Made<Created> {
+) -> CreatedResult<Created> {
     let size = query::<TerminalSize>(&uri)?.get();
     let created =
         control.once(request_id(&headers)?, |change| containers::run(change, request, size)).await?;
     Ok((StatusCode::CREATED, Answer(created)))
 }
 
-pub async fn adopt(Caller(control): Caller, headers: HeaderMap, Json(request): Json<Adopt>) -> Made<Created> {
+pub async fn adopt(
+    Caller(control): Caller,
+    headers: HeaderMap,
+    Json(request): Json<Adopt>,
+) -> CreatedResult<Created> {
     let created = control.once(request_id(&headers)?, |change| containers::adopt(change, request)).await?;
     Ok((StatusCode::CREATED, Answer(created)))
 }
@@ -195,7 +199,7 @@ fn signal_number(text: &str) -> Option<i32> {
     name.parse::<nix::sys::signal::Signal>().ok().map(|signal| signal as i32)
 }
 
-pub async fn wait(At(control, reference): At) -> Told<Exit> {
+pub async fn wait(At(control, reference): At) -> JsonResult<Exit> {
     Ok(Answer(containers::wait(&control, &reference).await?))
 }
 
@@ -238,7 +242,7 @@ pub async fn unpublish(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn top(At(control, reference): At) -> Told<Top> {
+pub async fn top(At(control, reference): At) -> JsonResult<Top> {
     Ok(Answer(shims::top(&control.daemon, &reference).await?))
 }
 

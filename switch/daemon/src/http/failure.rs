@@ -81,9 +81,9 @@ pub async fn wrong_method(uri: Uri) -> Failure {
 
 /// Result of a handler whose response has no body.
 pub type Done = Result<StatusCode, Failure>;
-pub type Told<T> = Result<axum::Json<T>, Failure>;
+pub type JsonResult<T> = Result<axum::Json<T>, Failure>;
 /// Result of a handler that creates an object.
-pub type Made<T> = Result<(StatusCode, axum::Json<T>), Failure>;
+pub type CreatedResult<T> = Result<(StatusCode, axum::Json<T>), Failure>;
 
 /// Extracts the control handle and the container, network or node name in the request path.
 pub struct At(pub Control, pub String);

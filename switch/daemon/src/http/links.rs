@@ -19,21 +19,21 @@ pub async fn list(State(control): State<Control>) -> Answer<Vec<Impaired>> {
 
 pub async fn impair(
     Caller(control): Caller,
-    Path((container, place)): Path<(String, String)>,
+    Path((container, link_name)): Path<(String, String)>,
     headers: HeaderMap,
     Json(impairment): Json<Impairment>,
 ) -> Result<StatusCode, Failure> {
-    let impair = |change| link::impair(change, &container, &place, impairment);
+    let impair = |change| link::impair(change, &container, &link_name, impairment);
     control.once(request_id(&headers)?, impair).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn repair(
     Caller(control): Caller,
-    Path((container, place)): Path<(String, String)>,
+    Path((container, link_name)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> Result<StatusCode, Failure> {
-    control.once(request_id(&headers)?, |change| link::repair(change, &container, &place)).await?;
+    control.once(request_id(&headers)?, |change| link::repair(change, &container, &link_name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -44,11 +44,11 @@ struct Carrier {
 
 pub async fn set_link(
     Caller(control): Caller,
-    Path((container, place)): Path<(String, String)>,
+    Path((container, link_name)): Path<(String, String)>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Failure> {
     let Carrier { up } = query(&uri)?;
-    control.once(request_id(&headers)?, |change| link::set_link(change, &container, &place, up)).await?;
+    control.once(request_id(&headers)?, |change| link::set_link(change, &container, &link_name, up)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

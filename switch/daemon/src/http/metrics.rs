@@ -78,16 +78,16 @@ pub async fn serve(mut listeners: mpsc::Receiver<TcpListener>, control: Control)
     let Some(listener) = listeners.recv().await else { return };
     let router = Router::new().route("/metrics", routing::get(get)).with_state(control);
     let router = TowerToHyperService::new(router.fallback(failure::unknown_path));
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let place = Arc::clone(&places).acquire_owned().await;
+        let permit = Arc::clone(&permits).acquire_owned().await;
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(PAUSE).await;
             continue;
         };
         let connection = http().serve_connection(TokioIo::new(stream), router.clone());
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             // Ignore connection errors, which affect only this scraper.
             let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
         });

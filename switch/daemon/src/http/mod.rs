@@ -24,7 +24,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{UnixListener, UnixStream};
 use vswitch_proto::api::BODY_BYTES_MAX;
 
-use crate::admission::containers::refuse_inside;
+use crate::admission::containers::refuse_container_client;
 use crate::admission::{Bounds, Class, Connection, Gate, SMALL_BODY_BYTES_MAX};
 use crate::control::Control;
 use failure::Failure;
@@ -53,9 +53,9 @@ pub async fn serve(listener: UnixListener, control: Control) {
     let router = TowerToHyperService::new(router(control.clone()));
     loop {
         match gate.accept(&listener).await {
-            (stream, Ok(connection)) => match refuse_inside(&control, &stream) {
+            (stream, Ok(connection)) => match refuse_container_client(&control, &stream) {
                 Ok(()) => {
-                    connection.gives_way();
+                    connection.allow_eviction();
                     tokio::spawn(serve_connection(stream, connection, router.clone()));
                 }
                 Err(error) => turn_away(&gate, stream, Failure::forbidden(error)),

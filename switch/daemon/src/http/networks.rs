@@ -9,7 +9,7 @@ use vswitch_proto::api::{
 };
 
 use super::failure::{
-    At, Caller, Done, Failure, Forced, Json, Made, Told, Unclaimed, invalid, query, request_id,
+    At, Caller, CreatedResult, Done, Failure, Forced, Json, JsonResult, Unclaimed, invalid, query, request_id,
 };
 use crate::containers;
 use crate::control::Control;
@@ -24,7 +24,7 @@ pub async fn list(State(control): State<Control>) -> Answer<Vec<Network>> {
     Answer(networks.map(|network| view::network(snapshot.view(), network)).collect())
 }
 
-pub async fn inspect(At(control, reference): At) -> Told<Network> {
+pub async fn inspect(At(control, reference): At) -> JsonResult<Network> {
     let snapshot = control.snapshot();
     // Prefer the local network if the name is ambiguous: inspecting is harmless, and plugins look up their networks by name.
     let network = snapshot.view().find_network_here_first(&reference).map_err(lookup_failed)?;
@@ -43,7 +43,7 @@ pub async fn create(
     Caller(control): Caller,
     headers: HeaderMap,
     Json(request): Json<NetworkCreate>,
-) -> Made<Created> {
+) -> CreatedResult<Created> {
     let created = control.once(request_id(&headers)?, |change| networks::create(change, request)).await?;
     Ok((StatusCode::CREATED, Answer(created)))
 }
@@ -63,7 +63,7 @@ pub async fn prune(
     Caller(control): Caller,
     headers: HeaderMap,
     Json(filter): Json<NetworkPrune>,
-) -> Told<Pruned> {
+) -> JsonResult<Pruned> {
     Ok(Answer(control.once(request_id(&headers)?, |change| networks::prune(change, filter)).await?))
 }
 

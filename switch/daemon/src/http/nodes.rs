@@ -6,10 +6,10 @@ use axum::http::{StatusCode, Uri};
 use vswitch_proto::api::{Node, NodeAddress};
 
 use super::cluster::whole;
-use super::failure::{At, Done, Forced, Json, Told, query};
+use super::failure::{At, Done, Forced, Json, JsonResult, query};
 use crate::control::Control;
 
-pub async fn list(State(control): State<Control>) -> Told<Vec<Node>> {
+pub async fn list(State(control): State<Control>) -> JsonResult<Vec<Node>> {
     Ok(Answer(control.daemon.cluster.nodes().await?))
 }
 

@@ -18,7 +18,7 @@ use vswitch_proto::api::{
     Port, Problem, Stats, Topology, Trace, Version,
 };
 
-use super::failure::{Done, Failure, Json, Told, invalid, query};
+use super::failure::{Done, Failure, Json, JsonResult, invalid, query};
 use crate::admission::Connection;
 use crate::control::Control;
 use crate::diagnostics::trace::{self, Question};
@@ -40,7 +40,7 @@ pub async fn verify(State(control): State<Control>) -> Answer<Diagnosis> {
     Answer(verify::verify(&control).await)
 }
 
-pub async fn doctor(State(control): State<Control>) -> Told<Diagnosis> {
+pub async fn doctor(State(control): State<Control>) -> JsonResult<Diagnosis> {
     Ok(Answer(doctor::doctor(&control).await?))
 }
 
@@ -63,7 +63,7 @@ struct Show {
     network: Option<String>,
 }
 
-pub async fn fdb(State(control): State<Control>, uri: Uri) -> Told<Vec<FdbEntry>> {
+pub async fn fdb(State(control): State<Control>, uri: Uri) -> JsonResult<Vec<FdbEntry>> {
     let Show { network } = query(&uri)?;
     Ok(Answer(switch::fdb_entries(&control.daemon, network.as_deref())?))
 }
@@ -78,7 +78,7 @@ pub async fn fdb_remove(State(control): State<Control>, Json(change): Json<FdbCh
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn fdb_flush(State(control): State<Control>, Json(flush): Json<FdbFlush>) -> Told<Flushed> {
+pub async fn fdb_flush(State(control): State<Control>, Json(flush): Json<FdbFlush>) -> JsonResult<Flushed> {
     let entries = switch::fdb_flush(&control.daemon, flush.network.as_deref())?;
     Ok(Answer(Flushed { entries }))
 }
@@ -88,7 +88,7 @@ struct Only {
     container: Option<String>,
 }
 
-pub async fn flows(State(control): State<Control>, uri: Uri) -> Told<FlowList> {
+pub async fn flows(State(control): State<Control>, uri: Uri) -> JsonResult<FlowList> {
     let Only { container } = query(&uri)?;
     let list = control.daemon.blocking(move |daemon| flows::flows(daemon, container.as_deref())).await?;
     Ok(Answer(list))
@@ -100,7 +100,7 @@ struct After {
     after: u64,
 }
 
-pub async fn drops(State(control): State<Control>, uri: Uri) -> Told<DropList> {
+pub async fn drops(State(control): State<Control>, uri: Uri) -> JsonResult<DropList> {
     let After { after } = query(&uri)?;
     Ok(Answer(control.daemon.blocking(move |daemon| drops::drops(daemon, after)).await))
 }
@@ -131,7 +131,7 @@ pub async fn end_capture(Path(number): Path<u64>) -> Done {
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn migrate(State(control): State<Control>, uri: Uri) -> Told<Migrated> {
+pub async fn migrate(State(control): State<Control>, uri: Uri) -> JsonResult<Migrated> {
     let Only { container } = query(&uri)?;
     Ok(Answer(migrate::migrate(&control, container.as_deref()).await?))
 }
@@ -146,7 +146,7 @@ struct Extent {
     local: bool,
 }
 
-pub async fn topology(State(control): State<Control>, uri: Uri) -> Told<Topology> {
+pub async fn topology(State(control): State<Control>, uri: Uri) -> JsonResult<Topology> {
     let Extent { local } = query(&uri)?;
     Ok(Answer(topology::topology(&control, local).await))
 }

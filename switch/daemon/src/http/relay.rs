@@ -26,7 +26,7 @@ use vswitch_runtime::Shim;
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// Interval for polling whether the client has disconnected, used while the relay is not reading from the client.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of reads that discard pending client input before the connection is closed. The kernel resets a connection that
 /// is closed with unread input.
 const LAST_READS_MAX: usize = 64;
@@ -159,7 +159,7 @@ impl Probe {
 
     async fn gone(&self) {
         while !self.is_gone() {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

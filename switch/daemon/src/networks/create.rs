@@ -136,7 +136,7 @@ async fn create_local(
         // Docker may have created a network on the chosen subnet in the meantime. If so, choose again.
         let is_chosen = command.pools.len() > asked.len();
         if let (Ok(_), Some(external)) = (&made, &external) {
-            make_there(control, external, command.id).await?;
+            create_in_driver(control, external, command.id).await?;
         }
         if made.is_ok() || !is_chosen || !has_taken_one_of(control, &command.pools) {
             return made.map(|_| Created { id: command.id.to_string(), warnings });
@@ -154,7 +154,7 @@ fn find_driver(name: &str) -> Result<drivers::Driver, Error> {
 }
 
 /// Creates a new network in its third-party driver. If that fails, the network is removed from the state.
-async fn make_there(control: &Control, driver: &drivers::Driver, id: NetworkId) -> Result<(), Error> {
+async fn create_in_driver(control: &Control, driver: &drivers::Driver, id: NetworkId) -> Result<(), Error> {
     let Some(network) = control.state().network(&id).cloned() else { return Ok(()) };
     let Err(failure) = driver.create_network(&network).await else { return Ok(()) };
     record(control, Command::RemoveNetwork { network: id }).await;

@@ -20,7 +20,7 @@ use crate::shared::{Daemon, error};
 use vswitch_state::{Network, Snapshot, default_pools};
 
 /// Interval between checks of the host's routes.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a network change, since more changes usually follow.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of overlaps listed in one message.
@@ -44,9 +44,9 @@ struct Overlap {
 pub async fn keep(control: Control) {
     loop {
         let before = control.snapshot();
-        look(&control.daemon).await;
+        check(&control.daemon).await;
         // A timeout only means that the next periodic check is due.
-        if timeout(LOOK, change(&control, &before)).await == Ok(None) {
+        if timeout(POLL_INTERVAL, change(&control, &before)).await == Ok(None) {
             return;
         }
     }
@@ -74,11 +74,11 @@ async fn change(control: &Control, before: &Snapshot) -> Option<()> {
 
 /// Compares this host's routes with the subnets of all networks, and reports the routes to the cluster. Any overlap is recorded
 /// as a problem, and its message is returned.
-pub async fn look(daemon: &Daemon) -> Option<String> {
+pub async fn check(daemon: &Daemon) -> Option<String> {
     // If the routes cannot be read, keep the previous result.
     let routes = subnets::read_routes().await.ok()?;
     daemon.cluster.set_prefixes(reported(&routes));
-    let here = daemon.surroundings();
+    let here = daemon.host_addresses();
     let own: Vec<IpAddr> =
         here.ipv4.map(IpAddr::from).into_iter().chain(here.ipv6.map(IpAddr::from)).collect();
     let seen = daemon.snapshot();

@@ -32,10 +32,10 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
         Some(before) => (before, Vec::new()),
         None => plan(control, request, id).await?,
     };
-    let under_way = unanswered.begin(asked.clone());
+    let in_progress = unanswered.begin(asked.clone());
     let made = cluster.propose(SharedChange::CreateNetwork(asked.command), asked.id).await;
     if !made.as_ref().is_err_and(ClusterError::is_open) {
-        under_way.end();
+        in_progress.end();
     }
     match made.map_err(cluster_failed)? {
         SharedApplied::NetworkCreated { network } => {

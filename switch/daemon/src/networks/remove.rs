@@ -54,13 +54,13 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool) -> Result<
             }
         }
         commit(control, turn.id, Command::RemoveNetwork { network }, None).await?;
-        give_back(&state, &network).await;
+        return_to_host(&state, &network).await;
         Ok(())
     })
     .await
 }
 
-async fn give_back(before: &State, network: &NetworkId) {
+async fn return_to_host(before: &State, network: &NetworkId) {
     if let Some(allocator) = before.network(network).and_then(Allocator::of) {
         allocator.end().await;
     }
@@ -144,7 +144,7 @@ async fn prune_local(control: &Control, filter: &NetworkPrune) -> Result<Vec<Nam
         let removed = network.clone();
         tokio::spawn(async move {
             _ = remove_there(&removed, true).await;
-            give_back(&before, &removed.id).await;
+            return_to_host(&before, &removed.id).await;
         });
         names.push(network.name.clone());
     }

@@ -29,7 +29,7 @@ pub async fn routes() -> Vec<IpNet> {
 pub async fn read_routes() -> Result<Vec<IpNet>, String> {
     blocking(|| {
         let here = NetNs::current().map_err(|e| e.to_string())?;
-        netlink::routes_beside(&here, host_endpoint::is_own).map_err(|e| e.to_string())
+        netlink::routes_beside(&here, host_endpoint::is_host_interface).map_err(|e| e.to_string())
     })
     .await
 }

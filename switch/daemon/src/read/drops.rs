@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use vswitch_proto::api::{DropList, DropTotal, DroppedFrame};
 
-use super::locations::Places;
+use super::locations::Locations;
 use super::switch::{drop_totals, read_interfaces};
 use crate::shared::Daemon;
 use vswitch_datapath::forward::DropReason;
@@ -15,7 +15,7 @@ use vswitch_dataplane::drop_notes::DropNote;
 pub fn drops(daemon: &Daemon, after: u64) -> DropList {
     let seen = daemon.snapshot();
     read_interfaces(daemon, seen.view());
-    let places = Places(seen.view());
+    let locations = Locations(seen.view());
     let total = |(reason, frames): (DropReason, u64)| DropTotal {
         reason: reason.name().into(),
         frames,
@@ -23,18 +23,18 @@ pub fn drops(daemon: &Daemon, after: u64) -> DropList {
         remedy: reason.remedy().into(),
     };
     DropList {
-        drops: daemon.dataplane.drops_after(after).iter().map(|note| describe(places, note)).collect(),
+        drops: daemon.dataplane.drops_after(after).iter().map(|note| describe(locations, note)).collect(),
         reasons: drop_totals(daemon).map(total).collect(),
     }
 }
 
-fn describe(places: Places<'_>, note: &DropNote) -> DroppedFrame {
+fn describe(locations: Locations<'_>, note: &DropNote) -> DroppedFrame {
     let frame = if note.bytes().is_empty() { String::new() } else { Summary(note.bytes()).to_string() };
     DroppedFrame {
         number: note.number,
         at_ms: note.at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
         reason: note.reason.name().into(),
-        place: places.drop(note.place),
+        place: locations.drop(note.place),
         frame,
     }
 }

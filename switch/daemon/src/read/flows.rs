@@ -17,10 +17,10 @@ pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error
     let seen = daemon.snapshot();
     let view = seen.view();
     let only = container.map(|reference| find_container(view, reference)).transpose()?;
-    let mut places: HashMap<PortId, FlowOwner<'_>> = HashMap::new();
+    let mut owners: HashMap<PortId, FlowOwner<'_>> = HashMap::new();
     for (lease, service) in view.shared.services().filter(|_| only.is_none()) {
         if let Some(network) = view.network(&lease.network) {
-            places.insert(service.port(), (&lease.container_name, lease.container, network));
+            owners.insert(service.port(), (&lease.container_name, lease.container, network));
         }
     }
     for network in view.networks() {
@@ -29,13 +29,13 @@ pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error
             if let Some(container) =
                 container.filter(|c| only.is_none_or(|only| only.shown_id() == c.shown_id()))
             {
-                places.insert(interface.port, (&container.name, *container.shown_id(), network));
+                owners.insert(interface.port, (&container.name, *container.shown_id(), network));
             }
         }
     }
     let found = daemon.dataplane.flows().map_err(|e| error(ErrorKind::Failed, e.to_string()))?;
     let mut owned: Vec<(FlowOwner<'_>, FlowInfo)> =
-        found.into_iter().filter_map(|info| Some((*places.get(&info.port)?, info))).collect();
+        found.into_iter().filter_map(|info| Some((*owners.get(&info.port)?, info))).collect();
     owned.sort_by_cached_key(|((container, id, _), info)| {
         (*container, protocol(info.protocol), *id, info.container, info.remote, info.host)
     });

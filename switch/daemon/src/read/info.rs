@@ -7,7 +7,7 @@ use vswitch_proto::api::{
     ClusterInfo, ClusterStatus, DataPlaneInfo, DockerInfo, Info, LimitsInfo, Membership, Port, Severity,
     Stats,
 };
-use vswitch_proto::command::{Driver, Role};
+use vswitch_proto::command::Role;
 
 use super::switch::{ports, stats};
 use super::view::driver_name;
@@ -66,7 +66,7 @@ fn data_plane_info(daemon: &Daemon, seen: &Snapshot, stats: &Stats, routes: Vec<
     let config = &daemon.config;
     let settings = daemon.settings();
     let me = seen.node.and_then(|node| seen.shared.node(node));
-    let here = daemon.surroundings();
+    let here = daemon.host_addresses();
     let addresses = [here.ipv4.map(IpAddr::V4), here.ipv6.map(IpAddr::V6)];
     let (gateway, gateway_reason) = gateway(daemon, routes);
     DataPlaneInfo {
@@ -114,7 +114,7 @@ fn gateway(daemon: &Daemon, routes: Vec<String>) -> (&'static str, String) {
     match (daemon.config.gateway, &daemon.fabric) {
         (Gateway::Sockets, _) => ("sockets", "unless a network has vswitch.gateway=auto".into()),
         (Gateway::Auto, Err(reason)) => ("sockets", reason.clone()),
-        (Gateway::Auto, Ok(fabric)) if !fabric.has_crossing() => ("sockets", fabric.why_no_crossing()),
+        (Gateway::Auto, Ok(fabric)) if !fabric.has_nat() => ("sockets", fabric.why_no_nat()),
         (Gateway::Auto, Ok(fabric)) => socket_reasons::of_host(&fabric.nat().policy(), routes),
     }
 }

@@ -9,9 +9,9 @@ use vswitch_state::{Endpoint, Interface, Network, View};
 
 /// Looks up the names of ports and hosts in a view of the state.
 #[derive(Debug, Clone, Copy)]
-pub struct Places<'a>(pub View<'a>);
+pub struct Locations<'a>(pub View<'a>);
 
-impl<'a> Places<'a> {
+impl<'a> Locations<'a> {
     /// Returns the network, endpoint and interface that a port belongs to.
     pub fn endpoint(self, port: PortId) -> Option<(&'a Network, &'a Endpoint, &'a Interface)> {
         let mut all = self.0.networks().flat_map(move |network| {

@@ -46,7 +46,7 @@ fn present(view: View<'_>, container: &Container) -> BTreeMap<ContainerPort, Vec
         ports.extend(exposed_ports(&spec.settings).into_iter().map(|port| (port, Vec::new())));
     }
     let others = view.local.endpoints_of_workload(container).filter(|other| other.id != container.id);
-    for port in std::iter::once(container).chain(others).flat_map(|holder| &holder.ports) {
+    for port in std::iter::once(container).chain(others).flat_map(|record| &record.ports) {
         ports.entry(port.container()).or_default().push(*port);
     }
     ports.values_mut().for_each(|published| published.sort_unstable());
@@ -62,21 +62,21 @@ pub fn map(view: View<'_>, container: &Container) -> PortMap {
     let bindings = |published: Vec<PublishedPort>| {
         Some(published.iter().map(binding).collect::<Vec<_>>()).filter(|bindings| !bindings.is_empty())
     };
-    present(view, container).into_iter().map(|(port, places)| (port.to_string(), bindings(places))).collect()
+    present(view, container).into_iter().map(|(port, bound)| (port.to_string(), bindings(bound))).collect()
 }
 
 /// Returns a container's ports in the format of a container listing.
 pub fn listed(view: View<'_>, container: &Container) -> Vec<ListedPort> {
     let mut listed = Vec::new();
-    for (ContainerPort { port, protocol }, places) in present(view, container) {
+    for (ContainerPort { port, protocol }, published) in present(view, container) {
         let exposed =
             ListedPort { private_port: port, protocol: protocol.to_string(), ..ListedPort::default() };
-        listed.extend(places.iter().map(|place| ListedPort {
-            ip: Some(place.host_ip.to_string()),
-            public_port: Some(place.host_port),
+        listed.extend(published.iter().map(|binding| ListedPort {
+            ip: Some(binding.host_ip.to_string()),
+            public_port: Some(binding.host_port),
             ..exposed.clone()
         }));
-        if places.is_empty() {
+        if published.is_empty() {
             listed.push(exposed);
         }
     }
@@ -91,8 +91,8 @@ pub fn attachments<'a>(
 ) -> impl Iterator<Item = (&'a Container, &'a Attachment)> {
     let is_known = container.owner().is_some_and(|owner| owner.workload.is_some());
     let alone = Some(container).filter(|_| !is_known);
-    let holders = alone.into_iter().chain(state.endpoints_of_workload(container));
-    holders.flat_map(|holder| holder.attachments.iter().map(move |attachment| (holder, attachment)))
+    let records = alone.into_iter().chain(state.endpoints_of_workload(container));
+    records.flat_map(|record| record.attachments.iter().map(move |attachment| (record, attachment)))
 }
 
 #[cfg(test)]

@@ -360,9 +360,9 @@ pub fn netns_path(source: &NetnsSource) -> String {
 
 fn network_settings(view: View<'_>, container: &Container, pid: u32) -> api::NetworkSettings {
     let networks: BTreeMap<String, api::EndpointSettings> = attachments(view.local, container)
-        .filter_map(|(holder, attachment)| {
+        .filter_map(|(record, attachment)| {
             let network = view.network(&attachment.network)?;
-            let endpoint = view.local.endpoint_at(&holder.id, &network.id);
+            let endpoint = view.local.endpoint_at(&record.id, &network.id);
             let interface = endpoint.and_then(|endpoint| view.granted(endpoint));
             let settings = endpoint_settings(network, endpoint, interface);
             let rate = rates(network, Some(attachment)).to_string();

@@ -22,7 +22,7 @@ pub struct Launching {
 }
 
 impl Launches {
-    pub fn is_under_way(&self, id: &ContainerId) -> bool {
+    pub fn is_in_progress(&self, id: &ContainerId) -> bool {
         lock(&self.0).contains_key(id)
     }
 

@@ -79,7 +79,7 @@ pub struct Daemon {
     revision: watch::Sender<u64>,
     shims: Mutex<HashMap<ContainerId, Arc<Shim>>>,
     settings: ArcSwap<Settings>,
-    surroundings: ArcSwap<Surroundings>,
+    host_addresses: ArcSwap<Surroundings>,
 }
 
 impl Daemon {
@@ -116,7 +116,7 @@ impl Daemon {
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
             settings,
-            surroundings: ArcSwap::default(),
+            host_addresses: ArcSwap::default(),
         }
     }
 
@@ -127,11 +127,11 @@ impl Daemon {
 
     /// Returns whether a port's interface is in one of the given namespaces, or `None` if the interface does not exist. Blocks
     /// briefly.
-    pub fn is_in(&self, port: PortId, places: &[&NetNs]) -> Option<bool> {
+    pub fn is_in(&self, port: PortId, namespaces: &[&NetNs]) -> Option<bool> {
         let Some(fabric) = self.fabric_of(port) else {
-            return self.dataplane.locate(port).map(|place| places.contains(&&place));
+            return self.dataplane.locate(port).map(|namespace| namespaces.contains(&&namespace));
         };
-        let links = places.iter().flat_map(|place| netlink::links(place).unwrap_or_default());
+        let links = namespaces.iter().flat_map(|namespace| netlink::links(namespace).unwrap_or_default());
         fabric.is_among(port, &links.collect::<Vec<_>>())
     }
 
@@ -179,12 +179,12 @@ impl Daemon {
         self.settings.store(Arc::new(settings));
     }
 
-    pub fn surroundings(&self) -> Arc<Surroundings> {
-        self.surroundings.load_full()
+    pub fn host_addresses(&self) -> Arc<Surroundings> {
+        self.host_addresses.load_full()
     }
 
-    pub fn set_surroundings(&self, surroundings: Surroundings) {
-        self.surroundings.store(Arc::new(surroundings));
+    pub fn set_host_addresses(&self, host_addresses: Surroundings) {
+        self.host_addresses.store(Arc::new(host_addresses));
     }
 
     /// Returns a receiver that is notified whenever [`Daemon::state`] changes or [`Daemon::wake`] is called.

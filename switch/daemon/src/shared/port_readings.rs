@@ -56,13 +56,13 @@ impl PortReadings {
         });
     }
 
-    /// Updates the cache by calling `look`, which reads one batch of interfaces. `look` takes the first port of the batch, and
+    /// Updates the cache by calling `read_batch`, which reads one batch of interfaces. `read_batch` takes the first port of the batch, and
     /// returns the readings and the first port of the next batch.
     fn read_by(
         &self,
         now: Instant,
         ports: &BTreeMap<PortId, MacAddr>,
-        look: impl FnOnce(PortId) -> (Vec<(PortId, PortReading)>, PortId),
+        read_batch: impl FnOnce(PortId) -> (Vec<(PortId, PortReading)>, PortId),
     ) {
         // Hold the lock throughout. Otherwise the slower of two concurrent readers could store older values, and counters must
         // never decrease. The second reader uses the cached result.
@@ -70,7 +70,7 @@ impl PortReadings {
         if known.read_at.is_some_and(|read_at| now.saturating_duration_since(read_at) < SHARED) {
             return;
         }
-        let (found, next) = look(known.next);
+        let (found, next) = read_batch(known.next);
         known.read_at = Some(now);
         known.next = next;
         known.ports.extend(found);

@@ -26,14 +26,14 @@ pub struct Unanswered(Mutex<VecDeque<Asked>>);
 /// Guard for a request in progress. If it is dropped before the reply, for example because the client disconnected, the request
 /// is remembered.
 #[derive(Debug)]
-pub struct UnderWay<'a> {
+pub struct InProgress<'a> {
     unanswered: &'a Unanswered,
     asked: Option<Asked>,
 }
 
 impl Unanswered {
-    pub fn begin(&self, asked: Asked) -> UnderWay<'_> {
-        UnderWay { unanswered: self, asked: Some(asked) }
+    pub fn begin(&self, asked: Asked) -> InProgress<'_> {
+        InProgress { unanswered: self, asked: Some(asked) }
     }
 
     /// Removes and returns the unanswered request that is identical to `request`, if there is one. Returns `None` if the cluster
@@ -50,14 +50,14 @@ impl Unanswered {
     }
 }
 
-impl UnderWay<'_> {
+impl InProgress<'_> {
     /// Marks the request as answered by the cluster.
     pub fn end(mut self) {
         self.asked = None;
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InProgress<'_> {
     fn drop(&mut self) {
         let Some(asked) = self.asked.take() else { return };
         let mut all = lock(&self.unanswered.0);

@@ -109,8 +109,8 @@ impl Waits {
     }
 
     /// Immediately retries the blocked actions that match `is_it`. Call this when a resource that they may need has appeared.
-    pub fn hasten(&self, is_it: impl Fn(&Wanted) -> bool) {
-        lock(&self.list).hasten(is_it, Instant::now());
+    pub fn retry_now(&self, is_it: impl Fn(&Wanted) -> bool) {
+        lock(&self.list).retry_now(is_it, Instant::now());
         self.has_changed.notify_one();
     }
 

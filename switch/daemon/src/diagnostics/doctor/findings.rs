@@ -19,16 +19,16 @@ const NAMED_MAX: usize = 6;
 
 /// A node and its probe results.
 #[derive(Debug, Clone)]
-pub struct Tried {
+pub struct NodeProbes {
     pub node: NodeId,
     pub name: Name,
     pub underlay: Underlay,
 }
 
 /// The path from one node to another, with the probes that were sent and received on it.
-struct Way<'a> {
-    from: &'a Tried,
-    to: &'a Tried,
+struct Path<'a> {
+    from: &'a NodeProbes,
+    to: &'a NodeProbes,
     sent: &'a Sent,
     arrived: Option<&'a Arrived>,
     /// Probes that arrived from the sender's kernel VXLAN device, which the fast path uses.
@@ -36,12 +36,12 @@ struct Way<'a> {
 }
 
 /// Derives findings from the probe results. Paths with the same fault are combined into one finding.
-pub fn judge(nodes: &[Tried]) -> Vec<Finding> {
-    let ways: Vec<Way<'_>> = nodes.iter().flat_map(|from| ways_from(from, nodes)).collect();
+pub fn from_probes(nodes: &[NodeProbes]) -> Vec<Finding> {
+    let paths: Vec<Path<'_>> = nodes.iter().flat_map(|from| paths_from(from, nodes)).collect();
     let mut findings = Vec::new();
     for node in nodes {
         let message = |message| Finding { node: Some(node.name.clone()), severity: Severity::Error, message };
-        findings.extend(own_faults(node, &ways).into_iter().map(message));
+        findings.extend(local_faults(node, &paths).into_iter().map(message));
         findings.extend(node.underlay.silent_name_servers.iter().map(|server| Finding {
             node: Some(node.name.clone()),
             severity: Severity::Warning,
@@ -53,11 +53,11 @@ pub fn judge(nodes: &[Tried]) -> Vec<Finding> {
         }));
     }
     let message = |message| Finding { node: None, severity: Severity::Error, message };
-    findings.extend([lost(&ways), lost_by_device(&ways), cut(&ways)].into_iter().flatten().map(message));
+    findings.extend([lost(&paths), lost_by_device(&paths), cut(&paths)].into_iter().flatten().map(message));
     findings
 }
 
-fn ways_from<'a>(from: &'a Tried, nodes: &'a [Tried]) -> impl Iterator<Item = Way<'a>> {
+fn paths_from<'a>(from: &'a NodeProbes, nodes: &'a [NodeProbes]) -> impl Iterator<Item = Path<'a>> {
     let sent = from.underlay.sent.iter();
     sent.filter_map(move |sent| {
         // Skip a receiver that has no tunnel endpoint. That node reports this fault itself.
@@ -69,12 +69,12 @@ fn ways_from<'a>(from: &'a Tried, nodes: &'a [Tried]) -> impl Iterator<Item = Wa
             let arrived = arrived.filter(move |arrived| arrived.is_by_device == is_by_device);
             arrived.max_by_key(|arrived| arrived.packet_bytes)
         };
-        Some(Way { from, to, sent, arrived: arrived(false), arrived_by_device: arrived(true) })
+        Some(Path { from, to, sent, arrived: arrived(false), arrived_by_device: arrived(true) })
     })
 }
 
 /// Returns the faults that must be fixed on the host of `node`, such as a firewall that blocks the VXLAN port.
-fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
+fn local_faults(node: &NodeProbes, paths: &[Path<'_>]) -> Vec<String> {
     let Some(vtep) = node.underlay.vtep else { return Vec::new() };
     let port = vtep.port();
     let mut faults = Vec::new();
@@ -85,28 +85,29 @@ fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
             vtep.ip()
         ));
     }
-    let is_refused = |way: &Way<'_>| {
-        way.sent.error.is_some_and(|error| [Errno::EPERM, Errno::EACCES].contains(&Errno::from_raw(error)))
+    let is_refused = |path: &Path<'_>| {
+        path.sent.error.is_some_and(|error| [Errno::EPERM, Errno::EACCES].contains(&Errno::from_raw(error)))
     };
-    let from_here: Vec<&Way<'_>> = ways.iter().filter(|way| way.from.node == node.node).collect();
-    let is_shut_out = |way: &Way<'_>| {
-        way.to.node == node.node && way.arrived.is_none() && node.underlay.seen.contains(&way.from.node)
+    let from_here: Vec<&Path<'_>> = paths.iter().filter(|path| path.from.node == node.node).collect();
+    let is_shut_out = |path: &Path<'_>| {
+        path.to.node == node.node && path.arrived.is_none() && node.underlay.seen.contains(&path.from.node)
     };
-    if from_here.iter().any(|way| is_refused(way)) || ways.iter().any(is_shut_out) {
+    if from_here.iter().any(|path| is_refused(path)) || paths.iter().any(is_shut_out) {
         faults.push(format!(
             "this host's firewall blocks UDP port {port}, which carries container traffic between hosts: open the port, for \
              example with `firewall-cmd --add-port={port}/udp` or `ufw allow {port}/udp`; \
              `nft list ruleset` shows the rules"
         ));
     }
-    for way in from_here.iter().filter(|way| way.sent.error.is_some() && !is_refused(way)) {
+    for path in from_here.iter().filter(|path| path.sent.error.is_some() && !is_refused(path)) {
         faults.push(format!(
             "cannot send to {}, the tunnel endpoint of node {}: fix the route (see `ip route get {0}`), or start vswitchd on \
              that node with `--vtep` set to an address that this host can reach",
-            way.sent.vtep, way.to.name
+            path.sent.vtep, path.to.name
         ));
     }
-    let sources: BTreeSet<IpAddr> = from_here.iter().filter_map(|way| other_source(way, vtep.ip())).collect();
+    let sources: BTreeSet<IpAddr> =
+        from_here.iter().filter_map(|path| other_source(path, vtep.ip())).collect();
     faults.extend(sources.into_iter().map(|source| {
         format!(
             "this host's VXLAN packets have source address {source} instead of its tunnel endpoint {}, so other nodes drop \
@@ -120,18 +121,20 @@ fn own_faults(node: &Tried, ways: &[Way<'_>]) -> Vec<String> {
 /// Returns the unexpected source address of the probes from one node to another, or `None` if they come from the sender's tunnel
 /// endpoint `vtep`. The received probes are checked first. If no probe from the kernel's VXLAN device arrived, the source address
 /// that the sender's kernel would choose is checked too.
-fn other_source(way: &Way<'_>, vtep: IpAddr) -> Option<IpAddr> {
-    let arrived = [way.arrived, way.arrived_by_device].into_iter().flatten();
+fn other_source(path: &Path<'_>, vtep: IpAddr) -> Option<IpAddr> {
+    let arrived = [path.arrived, path.arrived_by_device].into_iter().flatten();
     let other = arrived.map(|arrived| arrived.source).find(|source| *source != vtep);
-    other.or(way.sent.other_source.filter(|_| way.arrived_by_device.is_none()))
+    other.or(path.sent.other_source.filter(|_| path.arrived_by_device.is_none()))
 }
 
 /// Reports probes that left one host and never reached the other.
-fn lost(ways: &[Way<'_>]) -> Option<String> {
-    let is_lost = |way: &&Way<'_>| {
-        way.arrived.is_none() && way.sent.error.is_none() && !way.to.underlay.seen.contains(&way.from.node)
+fn lost(paths: &[Path<'_>]) -> Option<String> {
+    let is_lost = |path: &&Path<'_>| {
+        path.arrived.is_none()
+            && path.sent.error.is_none()
+            && !path.to.underlay.seen.contains(&path.from.node)
     };
-    let lost: Vec<&Way<'_>> = ways.iter().filter(is_lost).collect();
+    let lost: Vec<&Path<'_>> = paths.iter().filter(is_lost).collect();
     let port = lost.first()?.to.underlay.vtep?.port();
     Some(format!(
         "packets to UDP port {port} are lost {}: open the port in the firewalls between the hosts; if the other nodes reach a \
@@ -141,13 +144,13 @@ fn lost(ways: &[Way<'_>]) -> Option<String> {
 }
 
 /// Reports paths on which probes from vswitchd's sockets arrived, but probes from the kernel's VXLAN device did not.
-fn lost_by_device(ways: &[Way<'_>]) -> Option<String> {
-    let is_lost = |way: &&Way<'_>| {
-        let is_told = way.sent.is_by_device && way.to.underlay.tells_devices;
-        let has_own_reason = way.arrived.is_none() || way.sent.other_source.is_some();
-        is_told && way.arrived_by_device.is_none() && !has_own_reason
+fn lost_by_device(paths: &[Path<'_>]) -> Option<String> {
+    let is_lost = |path: &&Path<'_>| {
+        let is_reported = path.sent.is_by_device && path.to.underlay.tells_devices;
+        let has_own_reason = path.arrived.is_none() || path.sent.other_source.is_some();
+        is_reported && path.arrived_by_device.is_none() && !has_own_reason
     };
-    let lost: Vec<&Way<'_>> = ways.iter().filter(is_lost).collect();
+    let lost: Vec<&Path<'_>> = paths.iter().filter(is_lost).collect();
     let port = lost.first()?.to.underlay.vtep?.port();
     Some(format!(
         "packets sent by the kernel's VXLAN device are lost {}, although packets sent by vswitchd arrive: allow UDP port \
@@ -158,12 +161,12 @@ fn lost_by_device(ways: &[Way<'_>]) -> Option<String> {
 }
 
 /// Reports paths whose MTU is smaller than the packets that vswitchd sends.
-fn cut(ways: &[Way<'_>]) -> Option<String> {
-    let longest = |way: &Way<'_>| Some(way.arrived?.packet_bytes);
-    let is_cut = |way: &&Way<'_>| longest(way).is_some_and(|bytes| bytes < way.from.underlay.mtu);
-    let cut: Vec<&Way<'_>> = ways.iter().filter(is_cut).collect();
-    let bytes = cut.iter().filter_map(|way| longest(way)).min()?;
-    let mtu = cut.iter().map(|way| way.from.underlay.mtu).max()?;
+fn cut(paths: &[Path<'_>]) -> Option<String> {
+    let longest = |path: &Path<'_>| Some(path.arrived?.packet_bytes);
+    let is_cut = |path: &&Path<'_>| longest(path).is_some_and(|bytes| bytes < path.from.underlay.mtu);
+    let cut: Vec<&Path<'_>> = paths.iter().filter(is_cut).collect();
+    let bytes = cut.iter().filter_map(|path| longest(path)).min()?;
+    let mtu = cut.iter().map(|path| path.from.underlay.mtu).max()?;
     let shorter = if bytes < UNDERLAY_MTU_MIN {
         String::new()
     } else {
@@ -178,10 +181,11 @@ fn cut(ways: &[Way<'_>]) -> Option<String> {
     ))
 }
 
-fn named(ways: &[&Way<'_>]) -> String {
-    let named = ways.iter().take(NAMED_MAX).map(|way| format!("from {} to {}", way.from.name, way.to.name));
+fn named(paths: &[&Path<'_>]) -> String {
+    let named =
+        paths.iter().take(NAMED_MAX).map(|path| format!("from {} to {}", path.from.name, path.to.name));
     let named = named.collect::<Vec<String>>().join(", ");
-    match ways.len().saturating_sub(NAMED_MAX) {
+    match paths.len().saturating_sub(NAMED_MAX) {
         0 => named,
         more => format!("{named}, and on {more} more paths"),
     }
@@ -202,7 +206,7 @@ mod tests {
     }
 
     /// Returns three nodes between which all probes arrive.
-    fn healthy() -> [Tried; 3] {
+    fn healthy() -> [NodeProbes; 3] {
         [1, 2, 3].map(|node| {
             let others = || (1..=3).filter(move |other| *other != node);
             let sent = |to| Sent {
@@ -221,15 +225,15 @@ mod tests {
                 tells_devices: true,
                 ..Underlay::default()
             };
-            Tried { node: NodeId(node), name: format!("host{node}").parse().unwrap(), underlay }
+            NodeProbes { node: NodeId(node), name: format!("host{node}").parse().unwrap(), underlay }
         })
     }
 
     /// Applies `change` to healthy nodes, and returns the single resulting finding with the number of its node.
-    fn only(change: impl FnOnce(&mut [Tried; 3])) -> (Option<u64>, String) {
+    fn only(change: impl FnOnce(&mut [NodeProbes; 3])) -> (Option<u64>, String) {
         let mut nodes = healthy();
         change(&mut nodes);
-        let mut found = judge(&nodes);
+        let mut found = from_probes(&nodes);
         assert_eq!(found.len(), 1, "{found:?}");
         let Finding { node, message, .. } = found.remove(0);
         let number =
@@ -239,20 +243,20 @@ mod tests {
 
     #[test]
     fn a_healthy_network_has_no_finding() {
-        assert_eq!(judge(&healthy()), []);
-        assert_eq!(judge(&healthy()[..1]), [], "others do not answer");
+        assert_eq!(from_probes(&healthy()), []);
+        assert_eq!(from_probes(&healthy()[..1]), [], "others do not answer");
         let mut without = healthy();
         without[0].underlay = Underlay { is_over: true, ..Underlay::default() };
-        assert_eq!(judge(&without), [], "a node without tunnels says so itself");
+        assert_eq!(from_probes(&without), [], "a node without tunnels says so itself");
     }
 
     #[test]
     fn datagrams_that_do_not_arrive_are_told_with_their_direction() {
-        let (node, one_way) = only(|nodes| nodes[1].underlay.arrived.retain(|a| a.from != NodeId(1)));
+        let (node, one_direction) = only(|nodes| nodes[1].underlay.arrived.retain(|a| a.from != NodeId(1)));
         assert_eq!(node, None);
         assert!(
-            one_way.starts_with("packets to UDP port 4789 are lost from host1 to host2: open "),
-            "{one_way}"
+            one_direction.starts_with("packets to UDP port 4789 are lost from host1 to host2: open "),
+            "{one_direction}"
         );
         let (_, none) = only(|nodes| nodes.iter_mut().for_each(|node| node.underlay.arrived.clear()));
         assert_eq!(none.matches("from host").count(), 6, "{none}");
@@ -260,7 +264,7 @@ mod tests {
 
     #[test]
     fn a_vxlan_device_whose_datagrams_are_lost_is_told() {
-        let by_device = |nodes: &mut [Tried; 3]| nodes[0].underlay.sent[0].is_by_device = true;
+        let by_device = |nodes: &mut [NodeProbes; 3]| nodes[0].underlay.sent[0].is_by_device = true;
         let (node, lost) = only(by_device);
         assert_eq!(node, None);
         assert!(
@@ -270,10 +274,10 @@ mod tests {
         let mut nodes = healthy();
         by_device(&mut nodes);
         nodes[1].underlay.arrived.push(Arrived { is_by_device: true, packet_bytes: 128, ..arrived(1) });
-        assert_eq!(judge(&nodes), [], "they are short");
+        assert_eq!(from_probes(&nodes), [], "they are short");
         nodes[1].underlay.arrived.pop();
         nodes[1].underlay.tells_devices = false;
-        assert_eq!(judge(&nodes), [], "it is of an earlier version");
+        assert_eq!(from_probes(&nodes), [], "it is of an earlier version");
     }
 
     #[test]
@@ -323,7 +327,7 @@ mod tests {
         let mut mended = healthy();
         mended[0].underlay.sent[0].other_source = Some(vtep(99));
         mended[1].underlay.arrived.push(Arrived { is_by_device: true, ..arrived(1) });
-        assert_eq!(judge(&mended), [], "a translation on the way gives it the right address");
+        assert_eq!(from_probes(&mended), [], "a translation on the way gives it the right address");
         let mac = vswitch_proto::id::MacAddr([2, 0, 0, 0, 0, 9]);
         let (node, double) = only(|nodes| nodes[2].underlay.rival = Some(mac));
         assert!(
@@ -338,7 +342,7 @@ mod tests {
     fn a_silent_name_server_is_a_warning() {
         let mut nodes = healthy();
         nodes[0].underlay.silent_name_servers = vec!["192.0.2.1:53".parse().unwrap()];
-        let found = judge(&nodes);
+        let found = from_probes(&nodes);
         assert_eq!((found.len(), found[0].severity), (1, Severity::Warning));
         assert!(found[0].message.contains("192.0.2.1 does not answer"), "{found:?}");
     }

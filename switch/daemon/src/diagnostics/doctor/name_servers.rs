@@ -67,7 +67,7 @@ fn is_link_local(address: &IpAddr) -> bool {
 
 /// Returns the DNS servers to test. These are all servers that running containers use, except vswitch's own gateways.
 pub fn to_be_asked(daemon: &Daemon, namespaces: &Namespaces, seen: &Snapshot) -> ContainerServers {
-    let is_running = |c: &&Container| c.phase == Phase::Running && !daemon.launches.is_under_way(&c.id);
+    let is_running = |c: &&Container| c.phase == Phase::Running && !daemon.launches.is_in_progress(&c.id);
     let subnets: Vec<IpNet> = seen.view().networks().flat_map(|n| &n.pools).map(|pool| pool.subnet).collect();
     let mut all = Vec::new();
     for container in seen.local.containers().filter(is_running) {
@@ -77,10 +77,10 @@ pub fn to_be_asked(daemon: &Daemon, namespaces: &Namespaces, seen: &Snapshot) ->
             address,
             container: container.name.clone(),
             is_given: given.contains(&address),
-            is_inside: subnets.iter().any(|subnet| subnet.contains(&address)),
+            is_in_network: subnets.iter().any(|subnet| subnet.contains(&address)),
         };
-        let inside = || Some(namespaces.of(container));
-        all.extend(servers.by_itself.into_iter().map(|ip| (server(ip), inside())));
+        let namespace = || Some(namespaces.of(container));
+        all.extend(servers.by_itself.into_iter().map(|ip| (server(ip), namespace())));
         all.extend(servers.by_gateway.into_iter().map(|ip| (server(ip), None)));
     }
     all
@@ -139,7 +139,7 @@ mod tests {
             address: [192, 0, 2, 1].into(),
             container: container.parse().unwrap(),
             is_given,
-            is_inside: false,
+            is_in_network: false,
         };
         let servers = [server("a", true), server("b", true), server("c", false)];
         let lines = faulty(&servers.map(|server| (server, Fault::Silent)));

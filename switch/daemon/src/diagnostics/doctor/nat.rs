@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use vswitch_proto::id::{Name, NodeId};
 use vswitch_sys::lock;
 
-use super::findings::Tried;
-use super::{begin, examine};
+use super::findings::NodeProbes;
+use super::{begin, probe_cluster};
 use crate::control::Control;
 use crate::control::reconcile::follow_cluster;
 use crate::host::tunnels::nat_address;
@@ -41,19 +41,19 @@ pub async fn keep(control: Control) {
         };
         let is_repeated = pause > PAUSE_MIN;
         pause = (pause * 2).min(PAUSE_MAX);
-        let trial = u64::from_be_bytes(random_bytes());
-        if !begin(daemon, &control.host, trial).await {
+        let run_id = u64::from_be_bytes(random_bytes());
+        if !begin(daemon, &control.host, run_id).await {
             continue;
         }
-        let (_, mut tried) = examine(&control, trial).await;
-        tried.retain(|node| node.underlay.vtep.is_some());
-        match unreachable_peer(daemon.cluster.node(), &tried) {
+        let (_, mut results) = probe_cluster(&control, run_id).await;
+        results.retain(|node| node.underlay.vtep.is_some());
+        match unreachable_peer(daemon.cluster.node(), &results) {
             // Ignore the first failure, because another node may still have been opening its tunnels.
             Some(peer) if is_repeated => report(&control, Some(message(peer, vtep, advertised))).await,
             Some(_) => {}
-            None if tried.len() > 1 => {
+            None if results.len() > 1 => {
                 report(&control, None).await;
-                if tried.len() == members.len() {
+                if results.len() == members.len() {
                     (verified, pause) = (members, PAUSE_MIN);
                 }
             }
@@ -63,13 +63,13 @@ pub async fn keep(control: Control) {
 }
 
 /// Returns a node with which this node could not exchange probes in both directions.
-fn unreachable_peer(me: Option<NodeId>, tried: &[Tried]) -> Option<&Name> {
-    let here = tried.iter().find(|node| Some(node.node) == me)?;
-    let passes = |from: &Tried, to: &Tried| {
+fn unreachable_peer(me: Option<NodeId>, results: &[NodeProbes]) -> Option<&Name> {
+    let here = results.iter().find(|node| Some(node.node) == me)?;
+    let passes = |from: &NodeProbes, to: &NodeProbes| {
         let source = from.underlay.vtep.map(|vtep| vtep.ip());
         to.underlay.arrived.iter().any(|probe| probe.from == from.node && Some(probe.source) == source)
     };
-    let mut peers = tried.iter().filter(|peer| peer.node != here.node);
+    let mut peers = results.iter().filter(|peer| peer.node != here.node);
     peers.find(|peer| !passes(here, peer) || !passes(peer, here)).map(|peer| &peer.name)
 }
 

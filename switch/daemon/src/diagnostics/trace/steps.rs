@@ -11,7 +11,7 @@ use crate::fabric::{Fabric, PortPath, SlowReason};
 use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences};
 use crate::read::interfaces::interfaces;
-use crate::read::locations::Places;
+use crate::read::locations::Locations;
 use crate::shared::Daemon;
 use vswitch_datapath::forward::fdb::Location;
 use vswitch_datapath::forward::tables::Tables;
@@ -30,7 +30,7 @@ use vswitch_state::plan::link_settings;
 pub struct Steps<'a> {
     daemon: &'a Daemon,
     view: View<'a>,
-    places: Places<'a>,
+    locations: Locations<'a>,
     tables: &'a Tables,
     node: Name,
     steps: Vec<TraceStep>,
@@ -54,7 +54,7 @@ impl<'a> Steps<'a> {
         Steps {
             daemon,
             view,
-            places: Places(view),
+            locations: Locations(view),
             tables,
             node,
             steps: Vec::new(),
@@ -131,11 +131,11 @@ impl<'a> Steps<'a> {
         if let Outcome::Delivered(to) = way.outcome
             && self.link(to).is_some_and(|link| link.is_down)
         {
-            self.note("link", format!("the link of {} is down", self.places.interface(to)));
+            self.note("link", format!("the link of {} is down", self.locations.interface(to)));
             return Some(self.end_dropped(DropReason::LinkDown, frame));
         }
         if let Outcome::Delivered(to) = way.outcome
-            && !self.examine_receiver(host, to).await
+            && !self.check_receiver(host, to).await
         {
             return Some(self.end_dropped(DropReason::TapGone, frame));
         }
@@ -146,7 +146,7 @@ impl<'a> Steps<'a> {
 
     /// Returns the settings of the link between a port and its container.
     fn link(&self, port: PortId) -> Option<LinkSettings> {
-        let (network, endpoint, _) = self.places.endpoint(port)?;
+        let (network, endpoint, _) = self.locations.endpoint(port)?;
         Some(link_settings(self.view, network, &endpoint.container))
     }
 
@@ -154,7 +154,7 @@ impl<'a> Steps<'a> {
     fn sender_link(&mut self, port: PortId) -> Option<DropReason> {
         let LinkSettings { impairment, is_down, .. } = self.link(port)?;
         if is_down {
-            self.note("link", format!("the link of {} is down", self.places.interface(port)));
+            self.note("link", format!("the link of {} is down", self.locations.interface(port)));
             return Some(DropReason::LinkDown);
         }
         let impairment = impairment?;
@@ -169,8 +169,8 @@ impl<'a> Steps<'a> {
     }
 
     /// Adds a step if the receiver's interface is misconfigured inside its container. Returns whether it can receive frames.
-    async fn examine_receiver(&mut self, host: &Host, port: PortId) -> bool {
-        let Some((_, endpoint, _)) = self.places.endpoint(port) else { return true };
+    async fn check_receiver(&mut self, host: &Host, port: PortId) -> bool {
+        let Some((_, endpoint, _)) = self.locations.endpoint(port) else { return true };
         let Some(container) = self.view.local.container(&endpoint.container) else { return true };
         let described = interfaces(self.view, container, 0, &self.daemon.settings()).interfaces;
         // Skip bare interfaces, which another program configures.
@@ -199,8 +199,8 @@ impl<'a> Steps<'a> {
     fn entrance(&self, ingress: Ingress, entry: Option<&EntryPoint<'_>>) -> String {
         let network = entry.map(|entry| format!(" in network {}", self.network(entry))).unwrap_or_default();
         match ingress {
-            Ingress::Port(port) => format!("{}, port {port}{network}", self.places.interface(port)),
-            Ingress::Tunnel(tunnel) => format!("tunnel from {}{network}", self.places.host(tunnel.vtep)),
+            Ingress::Port(port) => format!("{}, port {port}{network}", self.locations.interface(port)),
+            Ingress::Tunnel(tunnel) => format!("tunnel from {}{network}", self.locations.host(tunnel.vtep)),
         }
     }
 
@@ -211,8 +211,8 @@ impl<'a> Steps<'a> {
 
     fn location(&self, location: Location) -> String {
         match location {
-            Location::Port(port) => self.places.interface(port),
-            Location::Vtep(vtep) => self.places.host(vtep),
+            Location::Port(port) => self.locations.interface(port),
+            Location::Vtep(vtep) => self.locations.host(vtep),
         }
     }
 
@@ -312,11 +312,11 @@ impl<'a> Steps<'a> {
 
     fn verdict(&self, outcome: &Outcome) -> (String, Option<DropReason>) {
         let told = match outcome {
-            Outcome::Delivered(to) => format!("delivered to {}", self.places.interface(*to)),
-            Outcome::Tunneled(vtep) => format!("sent to {} over VXLAN", self.places.host(*vtep)),
+            Outcome::Delivered(to) => format!("delivered to {}", self.locations.interface(*to)),
+            Outcome::Tunneled(vtep) => format!("sent to {} over VXLAN", self.locations.host(*vtep)),
             Outcome::Flooded { ports, vteps } => {
-                let receivers = ports.iter().map(|port| self.places.interface(*port));
-                let hosts = vteps.iter().map(|vtep| self.places.host(*vtep));
+                let receivers = ports.iter().map(|port| self.locations.interface(*port));
+                let hosts = vteps.iter().map(|vtep| self.locations.host(*vtep));
                 format!("flooded to {}", listed(receivers.chain(hosts), ports.len() + vteps.len()))
             }
             Outcome::Answered => "answered by the switch".into(),

@@ -1,9 +1,9 @@
-//! Moves interfaces that third-party drivers create or [lend](super::passthrough) into containers.
+//! Moves interfaces that third-party drivers create or [pass through](super::passthrough) into containers.
 
 use ipnet::IpNet;
 use serde_json::json;
 
-use super::passthrough::Lent;
+use super::passthrough::Passthrough;
 use super::{Driver, DriverError, Joined, StaticRoute};
 use crate::host::error::HostError;
 use crate::host::namespaces::Namespaces;
@@ -31,10 +31,10 @@ pub async fn join(
         reason,
     };
     let target = wanted.clone();
-    let lent = Lent::of(&daemon.config);
+    let passthrough = Passthrough::of(&daemon.config);
     let (namespace, is_there, before) = blocking(move || {
         let namespace = source.open()?;
-        let is_there = is_complete(&namespace, &target, &lent);
+        let is_there = is_complete(&namespace, &target, &passthrough);
         let before = NetNs::current().ok().and_then(|host| netlink::links(&host).ok());
         Ok((namespace, is_there, before.unwrap_or_default()))
     })
@@ -53,10 +53,10 @@ pub async fn join(
     }
     let joined = created.map_err(|error| failed(error.to_string()))?;
     let target = wanted.clone();
-    let lent = Lent::of(&daemon.config);
+    let passthrough = Passthrough::of(&daemon.config);
     let moved = blocking(move || {
-        let is_lent = before.iter().any(|link| link.name == joined.interface_name.src_name);
-        move_in(&namespace, &target, &joined, is_lent.then_some(&lent))
+        let is_passthrough = before.iter().any(|link| link.name == joined.interface_name.src_name);
+        move_in(&namespace, &target, &joined, is_passthrough.then_some(&passthrough))
     });
     if let Err(reason) = moved.await {
         // Report the original error, not a cleanup failure.
@@ -73,15 +73,15 @@ pub async fn leave(
     state: &State,
     left: External,
 ) -> Result<(), HostError> {
-    let lent = Lent::of(&daemon.config);
+    let passthrough = Passthrough::of(&daemon.config);
     let endpoint = left.endpoint;
-    let given_back = blocking(move || lent.give_back(&endpoint)).await;
-    let is_lent = given_back.map_err(|reason| {
+    let returned = blocking(move || passthrough.return_to_host(&endpoint)).await;
+    let is_passthrough = returned.map_err(|reason| {
         let reason =
             format!("cannot return an interface of the driver {} to the host: {reason}", left.driver);
         HostError::External { reason }
     })?;
-    if let Some(container) = state.container(&left.container).filter(|_| !is_lent) {
+    if let Some(container) = state.container(&left.container).filter(|_| !is_passthrough) {
         let source = namespaces.of(container);
         let interface = left.interface.clone();
         let mac = left.mac;
@@ -114,12 +114,12 @@ pub async fn leave(
 /// is not checked, since the container may have it disabled.
 ///
 /// If a crash left the interface without its address, this function deletes the interface or moves it back to the host.
-fn is_complete(namespace: &NetNs, wanted: &External, lent: &Lent) -> bool {
+fn is_complete(namespace: &NetNs, wanted: &External, passthrough: &Passthrough) -> bool {
     let present = netlink::present(namespace).unwrap_or_default();
     let Some(found) = present.iter().find(|found| found.link.mac == Some(wanted.mac)) else { return false };
     let mut ipv4 = wanted.addresses.iter().filter(|address| address.addr().is_ipv4());
     let is_complete = ipv4.all(|address| found.addresses.contains(address));
-    if !is_complete && lent.give_back(&wanted.endpoint) == Ok(false) {
+    if !is_complete && passthrough.return_to_host(&wanted.endpoint) == Ok(false) {
         // If this fails, moving the new interface in reports the error.
         let _ = netlink::delete_link(namespace, &found.link.name);
     }
@@ -170,9 +170,14 @@ fn ids(of: &External) -> serde_json::Value {
     json!({ "NetworkID": of.network, "EndpointID": of.endpoint })
 }
 
-/// Moves the driver's interface into the container and configures it there. `lent` is `Some` if the interface already existed on
+/// Moves the driver's interface into the container and configures it there. `passthrough` is `Some` if the interface already existed on
 /// the host.
-fn move_in(namespace: &NetNs, wanted: &External, joined: &Joined, lent: Option<&Lent>) -> Result<(), String> {
+fn move_in(
+    namespace: &NetNs,
+    wanted: &External,
+    joined: &Joined,
+    passthrough: Option<&Passthrough>,
+) -> Result<(), String> {
     let source = &joined.interface_name.src_name;
     if source.is_empty() {
         return Err("its response does not name an interface".into());
@@ -181,17 +186,17 @@ fn move_in(namespace: &NetNs, wanted: &External, joined: &Joined, lent: Option<&
     let links = netlink::links(&host).map_err(|error| error.to_string())?;
     let link = links.iter().find(|link| link.name == *source);
     let link = link.ok_or_else(|| format!("its interface {source} does not exist on this host"))?;
-    let take_out = || match lent {
-        Some(lent) => drop(lent.give_back(&wanted.endpoint)),
+    let take_out = || match passthrough {
+        Some(passthrough) => drop(passthrough.return_to_host(&wanted.endpoint)),
         None => drop(netlink::delete_link(namespace, &wanted.interface)),
     };
-    if let Some(lent) = lent {
-        lent.record(namespace, wanted, link).map_err(|error| {
+    if let Some(passthrough) = passthrough {
+        passthrough.record(namespace, wanted, link).map_err(|error| {
             format!("cannot record the host interface {source} before moving it into the container: {error}")
         })?;
     }
     if let Err(error) = netlink::move_link(&host, source, namespace, &wanted.interface) {
-        lent.iter().for_each(|lent| drop(lent.give_back(&wanted.endpoint)));
+        passthrough.iter().for_each(|passthrough| drop(passthrough.return_to_host(&wanted.endpoint)));
         return Err(error.to_string());
     }
     let gateways = [&joined.gateway, &joined.gateway_ipv6].into_iter().filter_map(|text| text.parse().ok());

@@ -16,7 +16,7 @@ const PREFIX: &str = "vsw-";
 
 const NAME_BYTES_MAX: usize = 15;
 
-pub fn is_own(link: &Link) -> bool {
+pub fn is_host_interface(link: &Link) -> bool {
     link.is_ours && link.name.starts_with(PREFIX)
 }
 

@@ -223,11 +223,9 @@ fn leave_to_engine(wanted: &mut Interface, present: &[Present]) {
 
 #[cfg(test)]
 mod tests {
-    use vswitch_dataplane::netlink::Link;
+    use vswitch_dataplane::netlink::{self, Link};
     use vswitch_proto::api::InterfaceAddress;
     use vswitch_proto::id::{EndpointId, NetworkId};
-
-    use vswitch_dataplane::netlink;
 
     use super::*;
 

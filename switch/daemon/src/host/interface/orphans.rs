@@ -6,7 +6,7 @@ use std::sync::Arc;
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr};
 
 use super::{docker, remove_left};
-use crate::host::drivers::passthrough::Lent;
+use crate::host::drivers::passthrough::Passthrough;
 use crate::host::namespaces::Namespaces;
 use crate::shared::Daemon;
 use vswitch_dataplane::netlink::{self, Link};
@@ -24,8 +24,8 @@ pub async fn remove_kept(daemon: &Arc<Daemon>, interface: String) {
 pub async fn remove_from_container(daemon: &Arc<Daemon>, namespaces: &Namespaces, container: &ContainerId) {
     let seen = daemon.snapshot();
     // The host's own interfaces are handled in `remove_from_host`.
-    let is_inside = |c: &&Container| c.owner().is_none() && !c.kind.is_host();
-    let Some(container) = seen.local.container(container).filter(is_inside) else { return };
+    let is_container = |c: &&Container| c.owner().is_none() && !c.kind.is_host();
+    let Some(container) = seen.local.container(container).filter(is_container) else { return };
     let interfaces = seen.local.endpoints_of(&container.id).filter_map(|e| seen.view().member(e));
     let known: Vec<(String, MacAddr)> =
         interfaces.map(|interface| (interface.name(), interface.mac)).collect();
@@ -63,7 +63,7 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
     let in_use: BTreeSet<EndpointId> = in_use.map(|endpoint| endpoint.id).collect();
     daemon
         .blocking(move |daemon| {
-            Lent::of(&daemon.config).give_back_unused(|endpoint| in_use.contains(endpoint));
+            Passthrough::of(&daemon.config).return_unused(|endpoint| in_use.contains(endpoint));
             let is_known = |link: &Link| owned.contains(&link.name) || is_of_host(link);
             docker::remove_unknown(daemon, is_known);
             let removed = daemon.fabric.as_ref().map(|fabric| fabric.remove_unknown(&ports));

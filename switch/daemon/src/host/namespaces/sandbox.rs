@@ -15,21 +15,21 @@ use vswitch_sys::lock;
 use vswitch_sys::netns::{self, NetNs};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FirstProcess {
+pub struct InitProcess {
     /// The process's directory in the host's or the engine's `/proc`.
     dir: PathBuf,
     start_ticks: u64,
 }
 
-impl FirstProcess {
+impl InitProcess {
     /// Finds a process by its PID. If `engine` gives the container engine's PID, the engine's `/proc` is searched before the
     /// host's.
-    pub fn find(pid: u32, engine: Option<i32>) -> Option<FirstProcess> {
+    pub fn find(pid: u32, engine: Option<i32>) -> Option<InitProcess> {
         let own = PathBuf::from(format!("/proc/{pid}"));
         let of_engine = engine.map(|engine| PathBuf::from(format!("/proc/{engine}/root/proc/{pid}")));
         of_engine.into_iter().chain([own]).find_map(|dir| {
             let start_ticks = netns::start_time_in(&dir).ok()?;
-            Some(FirstProcess { dir, start_ticks })
+            Some(InitProcess { dir, start_ticks })
         })
     }
 
@@ -45,7 +45,7 @@ impl FirstProcess {
 pub struct Sandbox {
     /// The namespace's path as given by the container engine.
     pub path: String,
-    pub process: Option<FirstProcess>,
+    pub process: Option<InitProcess>,
 }
 
 impl Sandbox {
@@ -57,9 +57,9 @@ impl Sandbox {
 
 /// Maps endpoints to their container's init process, for containers whose namespace is not visible at its path.
 #[derive(Debug, Default)]
-pub struct FirstProcesses(Mutex<BTreeMap<ContainerId, FirstProcess>>);
+pub struct InitProcesses(Mutex<BTreeMap<ContainerId, InitProcess>>);
 
-impl FirstProcesses {
+impl InitProcesses {
     pub fn sandbox(&self, endpoint: &ContainerId, path: String) -> Sandbox {
         Sandbox { path, process: lock(&self.0).get(endpoint).cloned() }
     }
@@ -68,7 +68,7 @@ impl FirstProcesses {
         lock(&self.0).is_empty()
     }
 
-    pub fn set(&self, endpoint: ContainerId, process: FirstProcess) {
+    pub fn set(&self, endpoint: ContainerId, process: InitProcess) {
         lock(&self.0).insert(endpoint, process);
     }
 
@@ -85,21 +85,21 @@ mod tests {
     fn a_namespace_is_found_by_path_or_by_process() {
         let here = NetNs::current().unwrap();
         let me = std::process::id();
-        let process = FirstProcess::find(me, None);
+        let process = InitProcess::find(me, None);
         assert!(process.is_some());
-        assert_eq!(FirstProcess::find(u32::MAX, None), None);
+        assert_eq!(InitProcess::find(u32::MAX, None), None);
         let sandbox =
-            |path: &str, process: Option<FirstProcess>| Sandbox { path: path.into(), process }.open();
+            |path: &str, process: Option<InitProcess>| Sandbox { path: path.into(), process }.open();
         assert_eq!(sandbox("/proc/self/ns/net", None), Some(here));
         // Outside the engine's mount namespace, its mount point looks like an empty file.
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_str().unwrap();
         assert_eq!(sandbox(path, None), None);
         assert_eq!(sandbox(path, process.clone()), NetNs::current().ok());
-        let another = process.map(|process| FirstProcess { start_ticks: process.start_ticks + 1, ..process });
+        let another = process.map(|process| InitProcess { start_ticks: process.start_ticks + 1, ..process });
         assert_eq!(sandbox(path, another), None, "the id is another process's by now");
         // Look the process up through the engine's root directory, with this process acting as the engine.
-        let engine = FirstProcess::find(me, Some(me as i32)).unwrap();
+        let engine = InitProcess::find(me, Some(me as i32)).unwrap();
         assert!(engine.dir.starts_with(format!("/proc/{me}/root/proc")), "{engine:?}");
         assert_eq!(engine.namespace(), NetNs::current().ok());
     }

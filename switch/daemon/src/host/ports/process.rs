@@ -11,7 +11,7 @@ const LISTENS: &str = "0A";
 
 /// Describes the process whose socket conflicts with the address `at`. Returns `None` if the process cannot be identified, for
 /// example because it belongs to another user and vswitchd is not root. This scans all processes, so use it only on error paths.
-pub fn holder(protocol: Protocol, at: SocketAddr) -> Option<String> {
+pub fn port_user(protocol: Protocol, at: SocketAddr) -> Option<String> {
     let table = match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",
@@ -78,12 +78,12 @@ mod tests {
             let ip: IpAddr = ip.parse().unwrap();
             let listener = TcpListener::bind((ip, 0)).unwrap();
             let at = listener.local_addr().unwrap();
-            assert_eq!(holder(Protocol::Tcp, at).as_deref(), Some("vswitchd itself"), "{at}");
+            assert_eq!(port_user(Protocol::Tcp, at).as_deref(), Some("vswitchd itself"), "{at}");
             let socket = UdpSocket::bind((ip, 0)).unwrap();
             let at = socket.local_addr().unwrap();
-            assert_eq!(holder(Protocol::Udp, at).as_deref(), Some("vswitchd itself"), "{at}");
+            assert_eq!(port_user(Protocol::Udp, at).as_deref(), Some("vswitchd itself"), "{at}");
             drop(socket);
-            assert_eq!(holder(Protocol::Udp, at), None);
+            assert_eq!(port_user(Protocol::Udp, at), None);
         }
     }
 

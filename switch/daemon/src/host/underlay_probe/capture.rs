@@ -28,14 +28,14 @@ const BUFFER_BYTES: usize = 1 << 20;
 const FRAME_BYTES: usize = 256;
 
 /// Captures packets on the interface with the address `vtep` for the duration `limit`. Returns the nodes whose probes of the run
-/// `trial` were seen.
-pub fn senders(vtep: IpAddr, trial: u64, limit: Duration) -> io::Result<BTreeSet<NodeId>> {
+/// `run_id` were seen.
+pub fn senders(vtep: IpAddr, run_id: u64, limit: Duration) -> io::Result<BTreeSet<NodeId>> {
     let ethertype = if vtep.is_ipv6() { ETHERTYPE_IPV6 } else { ETHERTYPE_IPV4 };
     let (socket, ..) = open(vtep, ethertype)?;
     let mut found = BTreeSet::new();
     let deadline = Instant::now() + limit;
     while let Some(frame) = next(&socket, deadline)? {
-        let probe = probe_in(&frame).filter(|probe| probe.trial == trial);
+        let probe = probe_in(&frame).filter(|probe| probe.trial == run_id);
         found.extend(probe.map(|probe| probe.sender));
     }
     Ok(found)

@@ -33,7 +33,7 @@ use vswitch_state::Container;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between attempts to find a namespace.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub async fn publish(control: &Control, request: docker::ProgramConnectivity) -> Result<Answer, Error> {
     let endpoint = container_of(&request.endpoint);
@@ -158,7 +158,7 @@ async fn reserve_for(
     let reserve = || reserve(&control.daemon, publisher(), requests.to_vec());
     match reserve().await {
         Err(refusal) if refusal.kind == ErrorKind::Conflict => {
-            let ended = ended_holders(control, &held.id, requests).await;
+            let ended = exited_publishers(control, &held.id, requests).await;
             if ended.is_empty() {
                 return Err(refusal);
             }
@@ -211,19 +211,19 @@ fn binding(port: &PublishedPort) -> PortBinding {
 
 /// Returns the endpoints of exited containers that still occupy any of the requested ports. Such endpoints remain if the exit was
 /// never reported, because Docker Engine crashed or this daemon was down.
-async fn ended_holders(
+async fn exited_publishers(
     control: &Control,
     endpoint: &ContainerId,
     requests: &[PortRequest],
 ) -> Vec<ContainerId> {
     let state = control.state();
     let conflicts = |port: &PublishedPort| requests.iter().any(|request| overlap(request, port));
-    let holders = state.owned_endpoints().filter(|(other, _)| other.id != *endpoint);
+    let publishers = state.owned_endpoints().filter(|(other, _)| other.id != *endpoint);
     let until = Instant::now() + SEARCH_TIMEOUT;
     let mut ended = Vec::new();
-    for (holder, _) in holders.filter(|(holder, _)| holder.ports.iter().any(conflicts)) {
-        if has_ended(control, holder, until).await {
-            ended.push(holder.id);
+    for (publisher, _) in publishers.filter(|(publisher, _)| publisher.ports.iter().any(conflicts)) {
+        if has_ended(control, publisher, until).await {
+            ended.push(publisher.id);
         }
     }
     ended
@@ -240,12 +240,14 @@ fn overlap(request: &PortRequest, port: &PublishedPort) -> bool {
 
 /// Returns whether the Docker container that an endpoint belongs to has exited, judging by whether the container's network
 /// namespace still exists.
-async fn has_ended(control: &Control, holder: &Container, until: Instant) -> bool {
-    let Some(path) = holder.owner().and_then(|owner| owner.sandbox.clone()) else { return true };
-    let port =
-        control.state().endpoints_of(&holder.id).find_map(|endpoint| Some(endpoint.interface.as_ref()?.port));
+async fn has_ended(control: &Control, publisher: &Container, until: Instant) -> bool {
+    let Some(path) = publisher.owner().and_then(|owner| owner.sandbox.clone()) else { return true };
+    let port = control
+        .state()
+        .endpoints_of(&publisher.id)
+        .find_map(|endpoint| Some(endpoint.interface.as_ref()?.port));
     loop {
-        let sandbox = control.host.namespaces.first_processes.sandbox(&holder.id, path.clone());
+        let sandbox = control.host.namespaces.init_processes.sandbox(&publisher.id, path.clone());
         if blocking(move || sandbox.open().is_some()).await {
             return false;
         }
@@ -261,7 +263,7 @@ async fn has_ended(control: &Control, holder: &Container, until: Instant) -> boo
             };
             return control.daemon.blocking(is_waiting).await;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -21,7 +21,7 @@ use vswitch_proto::docker::{
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 
 use super::leased::{in_time, is_leased};
-use super::wire::make_room;
+use super::wire::free_wire_end;
 use super::{Docker, container_of, invalid, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
@@ -47,9 +47,9 @@ pub async fn create(
     let mut change = Change::new(control);
     // Docker may repeat the call, so the endpoint may already exist.
     if endpoint_in(control, &request.network, &request.endpoint)?.is_none() {
-        // `make_room` has its own timeout, so extend the deadline by the time that it takes.
+        // `free_wire_end` has its own timeout, so extend the deadline by the time that it takes.
         let begun = Instant::now();
-        make_room(docker, &request.network).await;
+        free_wire_end(docker, &request.network).await;
         lease_without_addresses(&mut change, &request, until + begun.elapsed()).await?;
     }
     in_turn(change, Some(Subject::Container(endpoint)), move |turn| async move {

@@ -33,7 +33,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 
-use crate::host::namespaces::sandbox::FirstProcess;
+use crate::host::namespaces::sandbox::InitProcess;
 use vswitch_sys::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -225,10 +225,10 @@ impl EngineClient {
         }
     }
 
-    pub async fn first_process(&self, container: &ContainerId) -> Result<Option<FirstProcess>, EngineError> {
+    pub async fn first_process(&self, container: &ContainerId) -> Result<Option<InitProcess>, EngineError> {
         let inspected = self.json::<InspectedState>(&format!("/containers/{container}/json")).await?;
         let engine = Some(self.process.load(Ordering::Relaxed)).filter(|pid| *pid > 0);
-        Ok(Some(inspected.state.pid).filter(|pid| *pid > 0).and_then(|pid| FirstProcess::find(pid, engine)))
+        Ok(Some(inspected.state.pid).filter(|pid| *pid > 0).and_then(|pid| InitProcess::find(pid, engine)))
     }
 
     async fn connect(&self) -> Result<Sender, EngineError> {

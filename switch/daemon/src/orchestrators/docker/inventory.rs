@@ -11,7 +11,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 use super::Docker;
 use super::aliases::AliasRetries;
 use super::engine::{EngineClient, EngineEndpoint, EngineError, EngineInventory, Signal};
-use super::orphans::{self, Leftover, Missing};
+use super::orphans::{self, Missing, Orphan};
 use crate::endpoints::owned::report_reclaimed;
 use crate::host::namespaces::sandbox::Sandbox;
 use crate::networks::reclaim::adjust;
@@ -81,7 +81,7 @@ pub async fn ask_engine(docker: &Docker, endpoints: Vec<ContainerId>) -> Vec<Con
     let lists = &daemon.engine_lists;
     let now = Instant::now();
     let missing = endpoints.into_iter().filter(|id| lists.listed_endpoint(id, now) == Listed::No);
-    let missing: Vec<Leftover> = missing.map(Leftover::Endpoint).collect();
+    let missing: Vec<Orphan> = missing.map(Orphan::Endpoint).collect();
     if missing.is_empty() || lists.is_away() {
         return Vec::new();
     }
@@ -148,11 +148,11 @@ async fn follow(
         tracing::warn!(endpoint = endpoint.short(), "cannot fetch a container's aliases from Docker Engine");
     }
     let starting = listed_by_networks(engine, &state, &due).await?;
-    for leftover in due {
-        if matches!(leftover, Leftover::Endpoint(id) if starting.contains(&EndpointId(id.0))) {
+    for orphan in due {
+        if matches!(orphan, Orphan::Endpoint(id) if starting.contains(&EndpointId(id.0))) {
             continue;
         }
-        take_away(docker, leftover).await;
+        take_away(docker, orphan).await;
     }
     find_processes(docker, engine, &inventory).await;
     // Record the names last, since these calls may block. `name_bindings` waits for the cluster.
@@ -162,9 +162,9 @@ async fn follow(
 }
 
 /// Removes an orphaned object that Docker Engine no longer lists, and reports the removal.
-pub async fn take_away(docker: &Docker, leftover: Leftover) {
-    if note(docker, leftover.removal()).await {
-        let (what, id) = leftover.label();
+pub async fn take_away(docker: &Docker, orphan: Orphan) {
+    if note(docker, orphan.removal()).await {
+        let (what, id) = orphan.label();
         report_reclaimed(&docker.control.daemon.feed, what, id);
     }
 }
@@ -173,7 +173,7 @@ pub async fn take_away(docker: &Docker, leftover: Leftover) {
 /// namespace can then be opened through that process. Failed lookups are retried the next time Docker's containers are listed.
 async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &EngineInventory) {
     let state = docker.control.state();
-    let found = &docker.control.host.namespaces.first_processes;
+    let found = &docker.control.host.namespaces.init_processes;
     found.retain(|endpoint| state.container(endpoint).is_some_and(|c| c.phase == Phase::Running));
     let joined = state.owned_endpoints().filter_map(|(endpoint, owner)| {
         Some((endpoint.id, found.sandbox(&endpoint.id, owner.sandbox.clone()?)))
@@ -201,10 +201,10 @@ async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &Engi
 async fn listed_by_networks(
     engine: &EngineClient,
     state: &State,
-    due: &[Leftover],
+    due: &[Orphan],
 ) -> Result<BTreeSet<EndpointId>, EngineError> {
-    let networks = due.iter().filter_map(|leftover| match leftover {
-        Leftover::Endpoint(id) => state.container(id)?.docker_network().copied(),
+    let networks = due.iter().filter_map(|orphan| match orphan {
+        Orphan::Endpoint(id) => state.container(id)?.docker_network().copied(),
         _ => None,
     });
     let networks: BTreeSet<NetworkId> = networks.collect();

@@ -300,7 +300,7 @@ async fn lease_address(
             // The lease was lost, so another endpoint may have the address by now.
             _ => {}
         }
-        give_back(docker, before.endpoint, until).await?;
+        return_to_host(docker, before.endpoint, until).await?;
     }
     match wanted {
         Some(IpAddr::V4(ip)) => attachment.ipv4 = Some(ip),
@@ -341,7 +341,7 @@ pub(super) fn is_leased(seen: &Snapshot, reservation: &Reservation) -> bool {
     lease.is_some_and(|lease| Some(lease.node) == seen.node && lease.addresses == reservation.addresses)
 }
 
-async fn give_back(docker: &Docker, endpoint: EndpointId, until: Instant) -> Result<(), Error> {
+async fn return_to_host(docker: &Docker, endpoint: EndpointId, until: Instant) -> Result<(), Error> {
     note(docker, DockerChange::Unreserve { endpoint }).await?;
     ask(docker, SharedChange::Release { endpoints: vec![endpoint] }, until).await.map(|_| ())
 }

@@ -52,10 +52,10 @@ impl Docker {
         Docker { control, planned: Arc::default(), calls: Arc::default() }
     }
 
-    /// Returns a copy of this handle for one connection to the plugin socket. The semaphore `places` limits how many changes the
+    /// Returns a copy of this handle for one connection to the plugin socket. The semaphore `permits` limits how many changes the
     /// connection can have in progress at once.
-    fn of(&self, places: Arc<Semaphore>) -> Docker {
-        Docker { control: self.control.of(places), ..self.clone() }
+    fn of(&self, permits: Arc<Semaphore>) -> Docker {
+        Docker { control: self.control.of(permits), ..self.clone() }
     }
 }
 

@@ -153,19 +153,19 @@ pub async fn take_subnets_from_forgotten(
         |pool: &Pool| wanted.iter().any(|other| other.contains(&pool.subnet) || pool.subnet.contains(other));
     let state = control.state();
     let now = std::time::Instant::now();
-    let in_the_way: Vec<NetworkId> = state
+    let conflicting: Vec<NetworkId> = state
         .networks()
         .filter(|network| state.belongs_to_docker(&network.id) && network.pools.iter().any(overlaps))
         .map(|network| network.id)
         .collect();
     let is_forgotten = |network| control.daemon.engine_lists.is_forgotten(network, now);
-    if in_the_way.is_empty() || !in_the_way.iter().all(is_forgotten) {
+    if conflicting.is_empty() || !conflicting.iter().all(is_forgotten) {
         return Ok(());
     }
     // Applying the change to an empty state reveals errors in the change itself.
-    let trial = Envelope { request_id: random_request_id(), at_ms: 0, command: change.clone().into() };
-    State::new().apply(&trial).map_err(|refusal| rejected(&refusal))?;
-    for network in in_the_way {
+    let dry_run = Envelope { request_id: random_request_id(), at_ms: 0, command: change.clone().into() };
+    State::new().apply(&dry_run).map_err(|refusal| rejected(&refusal))?;
+    for network in conflicting {
         remove_with_endpoints(control, &network, random_request_id()).await?;
         report_reclaimed(&control.daemon.feed, "network", network.to_string());
     }

@@ -19,7 +19,7 @@ use vswitch_state::{Interface, State};
 
 /// An orphaned object that Docker Engine no longer lists. The variants are in removal order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Leftover {
+pub enum Orphan {
     Endpoint(ContainerId),
     Reservation(EndpointId),
     Address(IpNet, IpAddr),
@@ -27,69 +27,69 @@ pub enum Leftover {
     Pool(IpNet),
 }
 
-impl Leftover {
+impl Orphan {
     pub fn removal(self) -> Command {
         match self {
-            Leftover::Endpoint(endpoint) => OwnedChange::Remove { endpoint }.into(),
-            Leftover::Reservation(endpoint) => DockerChange::Unreserve { endpoint }.into(),
-            Leftover::Address(subnet, address) => DockerChange::ReleaseAddress { subnet, address }.into(),
-            Leftover::Network(network) => DockerChange::RemoveNetwork { network }.into(),
-            Leftover::Pool(subnet) => DockerChange::ReclaimPool { subnet }.into(),
+            Orphan::Endpoint(endpoint) => OwnedChange::Remove { endpoint }.into(),
+            Orphan::Reservation(endpoint) => DockerChange::Unreserve { endpoint }.into(),
+            Orphan::Address(subnet, address) => DockerChange::ReleaseAddress { subnet, address }.into(),
+            Orphan::Network(network) => DockerChange::RemoveNetwork { network }.into(),
+            Orphan::Pool(subnet) => DockerChange::ReclaimPool { subnet }.into(),
         }
     }
 
     /// Returns the object's kind and ID, for the log and for events.
     pub fn label(self) -> (&'static str, String) {
         match self {
-            Leftover::Endpoint(id) => ("endpoint", id.to_string()),
-            Leftover::Reservation(id) => ("lease", id.to_string()),
-            Leftover::Address(_, address) => ("address", address.to_string()),
-            Leftover::Network(id) => ("network", id.to_string()),
-            Leftover::Pool(subnet) => ("pool", subnet.to_string()),
+            Orphan::Endpoint(id) => ("endpoint", id.to_string()),
+            Orphan::Reservation(id) => ("lease", id.to_string()),
+            Orphan::Address(_, address) => ("address", address.to_string()),
+            Orphan::Network(id) => ("network", id.to_string()),
+            Orphan::Pool(subnet) => ("pool", subnet.to_string()),
         }
     }
 }
 
 /// The orphaned objects, each with the time at which it was first missing.
 #[derive(Debug, Default)]
-pub struct Missing(BTreeMap<Leftover, Instant>);
+pub struct Missing(BTreeMap<Orphan, Instant>);
 
 impl Missing {
     /// Records which objects are currently missing, and returns those that have been missing for at least `grace`.
-    pub fn due(&mut self, now_missing: &BTreeSet<Leftover>, grace: Duration, now: Instant) -> Vec<Leftover> {
-        self.0.retain(|leftover, _| now_missing.contains(leftover));
-        for leftover in now_missing {
-            self.0.entry(*leftover).or_insert(now);
+    pub fn due(&mut self, now_missing: &BTreeSet<Orphan>, grace: Duration, now: Instant) -> Vec<Orphan> {
+        self.0.retain(|orphan, _| now_missing.contains(orphan));
+        for orphan in now_missing {
+            self.0.entry(*orphan).or_insert(now);
         }
         let due = self.0.iter().filter(|(_, since)| now.duration_since(**since) >= grace);
-        due.map(|(leftover, _)| *leftover).collect()
+        due.map(|(orphan, _)| *orphan).collect()
     }
 
     pub fn unlisted(&self) -> Unlisted {
         let mut unlisted = Unlisted::default();
-        for (leftover, since) in &self.0 {
-            match leftover {
-                Leftover::Network(id) => drop(unlisted.networks.insert(*id, *since)),
-                Leftover::Endpoint(id) => drop(unlisted.endpoints.insert(*id, *since)),
-                Leftover::Reservation(_) | Leftover::Address(..) | Leftover::Pool(_) => {}
+        for (orphan, since) in &self.0 {
+            match orphan {
+                Orphan::Network(id) => drop(unlisted.networks.insert(*id, *since)),
+                Orphan::Endpoint(id) => drop(unlisted.endpoints.insert(*id, *since)),
+                Orphan::Reservation(_) | Orphan::Address(..) | Orphan::Pool(_) => {}
             }
         }
         unlisted
     }
 }
 
-pub fn missing(state: &State, inventory: &EngineInventory) -> BTreeSet<Leftover> {
+pub fn missing(state: &State, inventory: &EngineInventory) -> BTreeSet<Orphan> {
     let mut missing = BTreeSet::new();
     let listed = |endpoint: &ContainerId| inventory.endpoints.contains_key(&EndpointId(endpoint.0));
     let endpoints = state.docker_endpoints().map(|(container, _)| container.id);
-    missing.extend(endpoints.filter(|id| !listed(id)).map(Leftover::Endpoint));
+    missing.extend(endpoints.filter(|id| !listed(id)).map(Orphan::Endpoint));
 
     let in_use: BTreeSet<IpAddr> =
         inventory.endpoints.values().flat_map(|e| e.addresses.iter().copied()).collect();
     let unused = state.reservations().filter(|r| {
         state.endpoint(&r.endpoint).is_none() && !r.addresses.ips().any(|ip| in_use.contains(&ip))
     });
-    missing.extend(unused.map(|r| Leftover::Reservation(r.endpoint)));
+    missing.extend(unused.map(|r| Orphan::Reservation(r.endpoint)));
 
     // The network list may be incomplete, so a network also counts as present if one of its endpoints is listed.
     let in_engine: BTreeSet<NetworkId> = state
@@ -100,7 +100,7 @@ pub fn missing(state: &State, inventory: &EngineInventory) -> BTreeSet<Leftover>
     let networks = state
         .docker_networks()
         .filter(|n| !inventory.networks.contains_key(&n.id) && !in_engine.contains(&n.id));
-    missing.extend(networks.map(|n| Leftover::Network(n.id)));
+    missing.extend(networks.map(|n| Orphan::Network(n.id)));
 
     let endpoints = state.docker_endpoints().flat_map(|(container, _)| state.endpoints_of(&container.id));
     let held: BTreeSet<IpAddr> =
@@ -109,13 +109,13 @@ pub fn missing(state: &State, inventory: &EngineInventory) -> BTreeSet<Leftover>
     for pool in state.pools() {
         let is_used = pool.addresses.keys().any(|address| in_use.contains(address));
         if !pools.contains(&pool.subnet) && !is_used {
-            missing.insert(Leftover::Pool(pool.subnet));
+            missing.insert(Orphan::Pool(pool.subnet));
             continue;
         }
         let interfaces = pool.addresses.iter().filter(|(_, h)| matches!(h, AddressHolder::Interface(_)));
         let unused =
             interfaces.map(|(address, _)| *address).filter(|ip| !in_use.contains(ip) && !held.contains(ip));
-        missing.extend(unused.map(|address| Leftover::Address(pool.subnet, address)));
+        missing.extend(unused.map(|address| Orphan::Address(pool.subnet, address)));
     }
     missing
 }
@@ -129,7 +129,7 @@ mod tests {
         let (mut missing, start) = (Missing::default(), Instant::now());
         let at = |s| start + Duration::from_secs(s);
         let grace = Duration::from_secs(60);
-        let (a, b) = (Leftover::Endpoint(ContainerId([1; 32])), Leftover::Network(NetworkId([2; 32])));
+        let (a, b) = (Orphan::Endpoint(ContainerId([1; 32])), Orphan::Network(NetworkId([2; 32])));
         let both = BTreeSet::from([a, b]);
         assert_eq!(missing.due(&both, grace, at(0)), []);
         assert_eq!(missing.due(&BTreeSet::from([b]), grace, at(30)), []);

@@ -38,7 +38,7 @@ use vswitch_proto::docker::{
 use super::Docker;
 use super::calls::call;
 use super::plugin::wait_for_leader;
-use crate::admission::containers::refuse_inside;
+use crate::admission::containers::refuse_container_client;
 use crate::admission::{Bounds, Class, Connection, Gate, SMALL_BODY_BYTES_MAX};
 use vswitch_sys::process;
 
@@ -84,7 +84,7 @@ pub async fn serve(listener: UnixListener, docker: Docker) {
         let (stream, admitted) = gate.accept(&listener).await;
         while connections.try_join_next().is_some() {}
         match admitted {
-            Ok(connection) => match refuse_inside(&docker.control, &stream) {
+            Ok(connection) => match refuse_container_client(&docker.control, &stream) {
                 Ok(()) => {
                     let docker = docker.of(connection.changes());
                     connections.spawn(serve_connection(stream, connection, docker));
@@ -105,7 +105,7 @@ fn turn_away(connections: &mut JoinSet<()>, gate: &Arc<Gate>, stream: UnixStream
 async fn serve_connection(stream: UnixStream, connection: Arc<Connection>, docker: Docker) {
     // A connection that has sent nothing may be one of Docker's spare connections, so it is not evicted.
     if has_sent(&stream).await {
-        connection.gives_way();
+        connection.allow_eviction();
     }
     let of_requests = Arc::clone(&connection);
     let service = service_fn(move |request: Request<Incoming>| {

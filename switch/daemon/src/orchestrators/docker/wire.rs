@@ -14,7 +14,7 @@ use vswitch_proto::id::NetworkId;
 
 use super::Docker;
 use super::inventory::{ask_engine, take_away};
-use super::orphans::Leftover;
+use super::orphans::Orphan;
 use crate::control::Control;
 use crate::shared::engine_lists::Listed;
 use vswitch_state::Container;
@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Removes orphaned endpoints from a wire whose two ends are both taken.
-pub async fn make_room(docker: &Docker, network: &NetworkId) {
+pub async fn free_wire_end(docker: &Docker, network: &NetworkId) {
     let seen = docker.control.snapshot();
     let Some((_, wire)) = seen.view().docker_network(network) else { return };
     if !seen.view().is_full_wire(wire) {
@@ -52,7 +52,7 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
             Listed::No | Listed::NotKnown => has_ended(&docker.control, end).await,
         };
         if is_forgotten {
-            take_away(docker, Leftover::Endpoint(end.id)).await;
+            take_away(docker, Orphan::Endpoint(end.id)).await;
         }
     }
 }

@@ -134,7 +134,7 @@ impl<A: Clone> WaitList<A> {
     }
 
     /// Makes the blocked actions that match `is_it` due for an immediate retry.
-    pub fn hasten(&mut self, is_it: impl Fn(&Wanted) -> bool, now: Instant) {
+    pub fn retry_now(&mut self, is_it: impl Fn(&Wanted) -> bool, now: Instant) {
         let waits = self.waits.iter_mut().filter(|(wanted, wait)| !wait.reason.is_empty() && is_it(wanted));
         for (_, wait) in waits {
             // Reset the backoff, since other resources that the action needs may also appear shortly.
@@ -253,7 +253,7 @@ mod tests {
         for (container, reason) in [(1, "no address"), (2, ""), (3, "no address")] {
             list.add(start(container), reason, PAUSES, 0, begin);
         }
-        list.hasten(|wanted| *wanted != start(3), begin);
+        list.retry_now(|wanted| *wanted != start(3), begin);
         let due: Vec<Wanted> = list.due(begin, 9).iter().map(|attempt| attempt.wanted).collect();
         assert_eq!(due, [start(1)]);
     }
