@@ -400,8 +400,8 @@ impl Config {
         }
     }
 
-    /// Loads the settings from the arguments, the environment and the configuration file. `user_paths` holds the default paths of a
-    /// rootless daemon.
+    /// Loads the settings from the arguments, the environment and the configuration file. `user_paths` holds the default paths of
+    /// a rootless daemon.
     pub fn load(
         arguments: Arguments,
         user_paths: Option<&UserPaths>,

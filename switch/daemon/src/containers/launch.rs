@@ -33,8 +33,8 @@ static CREATIONS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(available_parallelism().map_or(1, |processors| processors.get().div_ceil(2)))
 });
 
-/// Maximum time to wait for the `CREATIONS` semaphore, which limits concurrent container creation. After this time, the container is
-/// created anyway, since the other creations may be stuck on unresponsive file systems.
+/// Maximum time to wait for the `CREATIONS` semaphore, which limits concurrent container creation. After this time, the container
+/// is created anyway, since the other creations may be stuck on unresponsive file systems.
 const CREATION_WAIT: Duration = Duration::from_millis(500);
 
 /// Timeout for a killed process to exit.

@@ -99,7 +99,7 @@ pub async fn handle(control: &Control, id: ContainerId, event: Event<'_>) -> Res
         // A container started with --rm is removed automatically as soon as it is killed.
         (Remove { force: true, .. }, Err(_)) => {}
         (Remove { request, force: true }, Ok((container, Owned(_), _))) => {
-            reclaim(control, container, request).await?
+            reclaim(control, container, request).await?;
         }
         (Remove { force: false, .. }, Ok((container, kind, Phase::Running))) if kind.runtime().is_some() => {
             return Err(error(ErrorKind::Conflict, run_elsewhere(container)));

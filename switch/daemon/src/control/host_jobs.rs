@@ -214,7 +214,7 @@ impl HostWorker {
                 }
             }
             HostJob::Clean => {
-                orphans::remove_from_container(&self.daemon, &self.host.namespaces, &container).await
+                orphans::remove_from_container(&self.daemon, &self.host.namespaces, &container).await;
             }
             HostJob::FindNamespace => self.find_namespace(&container).await,
             HostJob::FindInterfaces => self.find_interfaces(&container).await,

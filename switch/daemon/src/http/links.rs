@@ -14,7 +14,7 @@ use crate::read::impairments::impairments;
 
 pub async fn list(State(control): State<Control>) -> Answer<Vec<Impaired>> {
     // This may block while a port is being changed.
-    Answer(control.daemon.blocking(move |daemon| impairments(daemon)).await)
+    Answer(control.daemon.blocking(impairments).await)
 }
 
 pub async fn impair(

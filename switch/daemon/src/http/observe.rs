@@ -55,7 +55,7 @@ pub async fn info(
 
 pub async fn ports(State(control): State<Control>) -> Answer<Vec<Port>> {
     // Reading the kernel's counters may block while a change is being applied.
-    Answer(control.daemon.blocking(move |daemon| switch::ports(daemon)).await)
+    Answer(control.daemon.blocking(switch::ports).await)
 }
 
 #[derive(Deserialize)]
@@ -137,7 +137,7 @@ pub async fn migrate(State(control): State<Control>, uri: Uri) -> JsonResult<Mig
 }
 
 pub async fn stats(State(control): State<Control>) -> Answer<Stats> {
-    Answer(control.daemon.blocking(move |daemon| switch::stats(daemon)).await)
+    Answer(control.daemon.blocking(switch::stats).await)
 }
 
 #[derive(Deserialize)]

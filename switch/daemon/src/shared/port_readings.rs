@@ -56,8 +56,8 @@ impl PortReadings {
         });
     }
 
-    /// Updates the cache by calling `read_batch`, which reads one batch of interfaces. `read_batch` takes the first port of the batch, and
-    /// returns the readings and the first port of the next batch.
+    /// Updates the cache by calling `read_batch`, which reads one batch of interfaces. `read_batch` takes the first port of the
+    /// batch, and returns the readings and the first port of the next batch.
     fn read_by(
         &self,
         now: Instant,

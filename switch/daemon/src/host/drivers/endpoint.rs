@@ -170,8 +170,8 @@ fn ids(of: &External) -> serde_json::Value {
     json!({ "NetworkID": of.network, "EndpointID": of.endpoint })
 }
 
-/// Moves the driver's interface into the container and configures it there. `passthrough` is `Some` if the interface already existed on
-/// the host.
+/// Moves the driver's interface into the container and configures it there. `passthrough` is `Some` if the interface already
+/// existed on the host.
 fn move_in(
     namespace: &NetNs,
     wanted: &External,
