@@ -59,6 +59,7 @@ mod ipam;
 mod ledger;
 mod lookup;
 mod memory;
+mod mismatch;
 #[cfg(test)]
 mod model;
 pub mod names;
@@ -78,13 +79,13 @@ mod snapshot;
 pub mod testing;
 #[cfg(test)]
 mod tests;
-mod unmet;
 mod view;
 
 pub use container::{Container, Phase};
 pub use endpoint::{Endpoint, Interface};
 pub use ipam::{Pool, default_gateway};
 pub use lookup::{LookupError, Object};
+pub use mismatch::{Difference, Mismatch};
 pub use network::{Network, gateway_mac};
 pub use ports::{NotUnpublished, Unpublished, of_cluster};
 pub use rejected::{Holder, NotAHost, Rejected, ReservedRange};
@@ -92,7 +93,6 @@ pub use routes::{ROUTES_MAX, RouteMistake};
 pub use sharded::Change;
 pub use shared::Shared;
 pub use snapshot::SnapshotError;
-pub use unmet::{Lack, Unmet};
 pub use view::{Snapshot, View};
 
 use containers::Containers;

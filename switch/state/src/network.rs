@@ -351,7 +351,7 @@ pub(super) fn check_options(request: &CreateNetwork) -> Result<(), Rejected> {
                 return Err(Rejected::InvalidBigTcp(value.clone()));
             }
             (GATEWAY_OPTION, _) if !["auto", "sockets"].contains(&value.as_str()) => {
-                return Err(Rejected::InvalidGatewayWay(value.clone()));
+                return Err(Rejected::InvalidGatewayMode(value.clone()));
             }
             (CHECKSUMS_OPTION, _) if !["on", "off"].contains(&value.as_str()) => {
                 return Err(Rejected::InvalidChecksums(value.clone()));

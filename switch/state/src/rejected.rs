@@ -336,7 +336,7 @@ pub enum Rejected {
     #[error("invalid {FASTPATH_OPTION} {0:?}: give 'on' (the default) or 'off'")]
     InvalidFastPath(String),
     #[error("invalid {GATEWAY_OPTION} {0:?}: give 'auto' or 'sockets'")]
-    InvalidGatewayWay(String),
+    InvalidGatewayMode(String),
     #[error("invalid {BIG_TCP_OPTION} {0:?}: give 'on' or 'off' (the default)")]
     InvalidBigTcp(String),
     #[error("invalid {CHECKSUMS_OPTION} {0:?}: give 'on' or 'off' (the default)")]
@@ -457,7 +457,7 @@ impl Rejected {
             | InvalidInnerVlan(_)
             | InvalidFastPath(_)
             | InvalidBigTcp(_)
-            | InvalidGatewayWay(_)
+            | InvalidGatewayMode(_)
             | InvalidChecksums(_)
             | InvalidRate(_)
             | InvalidRoute { .. }

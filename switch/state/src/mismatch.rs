@@ -19,14 +19,14 @@ use vswitch_datapath::gateway::egress::Egress;
 
 /// Error that names the first requested setting that the existing network `name` does not have.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the existing vswitch network {name} {lack}, or remove network {name} first")]
-pub struct Unmet {
+#[error("the existing vswitch network {name} {difference}, or remove network {name} first")]
+pub struct Mismatch {
     pub name: Name,
-    pub lack: Lack,
+    pub difference: Difference,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Lack {
+pub enum Difference {
     #[error("does not use the driver {0}: omit the driver")]
     Driver(String),
     #[error("was created without --internal: omit the flag")]
@@ -96,34 +96,34 @@ impl Effects {
 
 impl Network {
     /// Checks that this network has every setting in `request`. `mtu` is the MTU of the network's interfaces.
-    pub fn check_asked(&self, request: &NetworkCreate, mtu: u32) -> Result<(), Unmet> {
-        let unmet = |lack| Unmet { name: self.name.clone(), lack };
+    pub fn check_asked(&self, request: &NetworkCreate, mtu: u32) -> Result<(), Mismatch> {
+        let mismatch = |difference| Mismatch { name: self.name.clone(), difference };
         if let Some(driver) = request.driver.as_ref().filter(|driver| !self.has_driver(driver)) {
-            return Err(unmet(Lack::Driver(driver.clone())));
+            return Err(mismatch(Difference::Driver(driver.clone())));
         }
-        for (is_asked, lack) in [
-            (request.internal && !self.internal, Lack::Internal),
-            (request.ipv6 && !self.ipv6, Lack::Ipv6),
-            (request.wire && self.kind != NetworkKind::Wire, Lack::Wire),
+        for (is_asked, difference) in [
+            (request.internal && !self.internal, Difference::Internal),
+            (request.ipv6 && !self.ipv6, Difference::Ipv6),
+            (request.wire && self.kind != NetworkKind::Wire, Difference::Wire),
         ] {
             if is_asked {
-                return Err(unmet(lack));
+                return Err(mismatch(difference));
             }
         }
         for asked in &request.pools {
             let Some(pool) = self.pools.iter().find(|pool| pool.subnet == asked.subnet) else {
                 let has = self.pools.iter().map(|pool| pool.subnet).collect();
-                return Err(unmet(Lack::Subnet { has, asked: asked.subnet }));
+                return Err(mismatch(Difference::Subnet { has, asked: asked.subnet }));
             };
             let range = pool.ip_range.unwrap_or(pool.subnet);
             if let Some(asked) = asked.gateway.filter(|gateway| *gateway != pool.gateway) {
-                return Err(unmet(Lack::Gateway { has: pool.gateway, asked }));
+                return Err(mismatch(Difference::Gateway { has: pool.gateway, asked }));
             }
             if let Some(asked) = asked.ip_range.filter(|asked| asked.trunc() != range.trunc()) {
-                return Err(unmet(Lack::Range { has: range, asked }));
+                return Err(mismatch(Difference::Range { has: range, asked }));
             }
             if asked.aux_addresses.values().any(|asked| !pool.aux_addresses.values().any(|ip| ip == asked)) {
-                return Err(unmet(Lack::AuxAddresses));
+                return Err(mismatch(Difference::AuxAddresses));
             }
         }
         self.check_asked_options(request.options.iter(), mtu)
@@ -137,17 +137,18 @@ impl Network {
         &self,
         asked: impl Iterator<Item = (&'a String, &'a String)>,
         mtu: u32,
-    ) -> Result<(), Unmet> {
-        let unmet = |lack| Unmet { name: self.name.clone(), lack };
+    ) -> Result<(), Mismatch> {
+        let mismatch = |difference| Mismatch { name: self.name.clone(), difference };
         for (option, value) in asked.filter(|(option, value)| self.options.get(*option) != Some(*value)) {
             let mut with = self.clone();
             with.options.insert(option.clone(), value.clone());
             let is_own = self.external_driver().is_none() && !is_reserved(option);
             if is_own {
-                check_options(&only(&with, option)).map_err(|rejected| unmet(Lack::Invalid(rejected)))?;
+                check_options(&only(&with, option))
+                    .map_err(|rejected| mismatch(Difference::Invalid(rejected)))?;
             }
             if !is_own || Effects::of(&with, mtu) != Effects::of(self, mtu) {
-                return Err(unmet(Lack::Option { option: option.clone(), asked: value.clone() }));
+                return Err(mismatch(Difference::Option { option: option.clone(), asked: value.clone() }));
             }
         }
         Ok(())
@@ -195,7 +196,7 @@ mod tests {
     const MTU: u32 = 1500;
 
     /// Creates a network with these options and the subnet 10.5.0.0/24, and compares it with a request modified by `change`.
-    fn asked_of(made: &[(&str, &str)], change: impl FnOnce(&mut NetworkCreate)) -> Result<(), String> {
+    fn compare(made: &[(&str, &str)], change: impl FnOnce(&mut NetworkCreate)) -> Result<(), String> {
         let mut lab = Lab::new();
         let id = lab.create("blue", |request| {
             request.options = made.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
@@ -209,11 +210,11 @@ mod tests {
         let mut request = NetworkCreate::named("blue".parse().unwrap());
         change(&mut request);
         let asked = lab.state.network(&id.unwrap()).unwrap().check_asked(&request, MTU);
-        asked.map_err(|unmet| unmet.to_string())
+        asked.map_err(|mismatch| mismatch.to_string())
     }
 
     fn options(made: &[(&str, &str)], option: &str, value: &str) -> Result<(), String> {
-        asked_of(made, |request| drop(request.options.insert(option.into(), value.into())))
+        compare(made, |request| drop(request.options.insert(option.into(), value.into())))
     }
 
     #[test]
@@ -266,7 +267,7 @@ mod tests {
         let ask = |change: &dyn Fn(&mut Pool)| {
             let mut asked = pool("10.5.0.0/24");
             change(&mut asked);
-            asked_of(&[], |request| request.pools.push(asked))
+            compare(&[], |request| request.pools.push(asked))
         };
         assert_eq!(ask(&|_| ()), Ok(()));
         assert_eq!(ask(&|pool| pool.gateway = "10.5.0.1".parse().ok()), Ok(()));
@@ -281,7 +282,7 @@ mod tests {
         ] {
             assert!(refused.as_ref().unwrap_err().contains(told), "{refused:?}");
         }
-        let of = |change: fn(&mut NetworkCreate)| asked_of(&[], change);
+        let of = |change: fn(&mut NetworkCreate)| compare(&[], change);
         assert!(of(|request| request.internal = true).unwrap_err().contains("--internal"));
         assert!(of(|request| request.ipv6 = true).unwrap_err().contains("--ipv6"));
         assert!(of(|request| request.driver = Some("overlay".into())).unwrap_err().contains("overlay"));
