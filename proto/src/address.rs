@@ -1,12 +1,12 @@
-//! Parsing of the host, network and node addresses that users enter.
+//! Parsing and validation of the host, network and node addresses that users enter.
 
 use alloc::string::String;
 use core::fmt;
-use core::net::{AddrParseError, IpAddr, Ipv6Addr, SocketAddr};
+use core::net::{AddrParseError, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use core::str::FromStr;
 
-use ipnet::{IpNet, Ipv4Net};
-use serde::{Deserialize, Deserializer};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// Default port for connections between nodes.
 pub const NODE_PORT: u16 = 7946;
@@ -27,6 +27,65 @@ pub fn canonical(prefix: IpNet) -> IpNet {
     let IpNet::V6(net) = prefix else { return prefix };
     let mapped = net.addr().to_ipv4_mapped().zip(net.prefix_len().checked_sub(MAPPED_PREFIX_LEN));
     mapped.and_then(|(ip, len)| Ipv4Net::new(ip, len).ok()).map_or(prefix, IpNet::V4)
+}
+
+/// Purpose of an address range that networks and routes cannot use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum ReservedRange {
+    /// "This network", unspecified and IPv4-mapped addresses (RFC 1122 section 3.2.1.3, RFC 4291 section 2.5).
+    #[error("not usable for hosts")]
+    Unspecified,
+    #[error("reserved for loopback")]
+    Loopback,
+    #[error("reserved for link-local addresses")]
+    LinkLocal,
+    #[error("reserved for multicast")]
+    Multicast,
+    /// Addresses reserved for future use, 240.0.0.0/4 (RFC 1112 section 4).
+    #[error("reserved")]
+    Future,
+}
+
+/// Reserved address ranges that cannot contain a subnet, each with its purpose.
+const RESERVED: [(IpNet, ReservedRange); 8] = [
+    (v4([0, 0, 0, 0], 8), ReservedRange::Unspecified),
+    (v4([127, 0, 0, 0], 8), ReservedRange::Loopback),
+    (v4([169, 254, 0, 0], 16), ReservedRange::LinkLocal),
+    (v4([224, 0, 0, 0], 4), ReservedRange::Multicast),
+    (v4([240, 0, 0, 0], 4), ReservedRange::Future),
+    (v6(0, 8), ReservedRange::Unspecified),
+    (v6(0xfe80, 10), ReservedRange::LinkLocal),
+    (v6(0xff00, 8), ReservedRange::Multicast),
+];
+
+/// Returns an IPv4 prefix. Panics if the prefix length is above 32.
+pub const fn v4(octets: [u8; 4], prefix: u8) -> IpNet {
+    let [a, b, c, d] = octets;
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), prefix))
+}
+
+const fn v6(first: u16, prefix: u8) -> IpNet {
+    IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0), prefix))
+}
+
+/// Returns the reserved range that a prefix overlaps with, if any.
+pub fn reserved(prefix: IpNet) -> Option<(IpNet, ReservedRange)> {
+    RESERVED.iter().find(|(range, _)| overlap(*range, prefix)).copied()
+}
+
+/// Whether two prefixes have an address in common.
+pub fn overlap(a: IpNet, b: IpNet) -> bool {
+    a.contains(&b) || b.contains(&a)
+}
+
+/// Whether an address can be a tunnel endpoint: a unicast IPv4 or IPv6 address that is neither IPv4-mapped nor IPv6 link-local.
+pub fn is_vtep(ip: &IpAddr) -> bool {
+    let single = !ip.is_unspecified() && !ip.is_multicast() && ip.to_canonical() == *ip;
+    single
+        && match ip {
+            IpAddr::V4(ip) => !ip.is_broadcast(),
+            IpAddr::V6(ip) => !ip.is_unicast_link_local(),
+        }
 }
 
 /// A prefix in CIDR notation, as a user wrote it.

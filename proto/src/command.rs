@@ -16,7 +16,7 @@ use crate::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId
 mod docker;
 mod impairment;
 mod log;
-mod options;
+pub mod options;
 mod owner;
 mod ports;
 mod rate;
@@ -26,10 +26,8 @@ mod shared;
 pub use docker::{AddressHolder, DockerChange, DockerNetwork, Reservation};
 pub use impairment::{Impairment, ImpairmentError, Percent, Time, decimal, share_ppm, time_us};
 pub use log::LogLimits;
-pub use options::{
-    CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, GATEWAY_OPTION, ICC_OPTION, ISOLATE_OPTION, RATE_OPTION,
-    ROUTE_OPTION, option_level,
-};
+// TEMPORARY
+pub use options::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, ISOLATE_OPTION, RATE_OPTION, ROUTE_OPTION};
 pub use owner::{Orchestrator, OwnedChange, Owner, Runtime};
 pub use ports::{ContainerPort, PortRange, PortRequest, Protocol, PublishMode, PublishedPort};
 pub use rate::{Rate, RateError};

@@ -8,8 +8,8 @@ use std::{env, fs};
 
 use vswitch_datapath::forward::DropReason;
 use vswitch_proto::api::{Counter, GatewayStats, ImpairmentStats, PortCounters, TrafficStats, TunnelStats};
+use vswitch_proto::command::options::NetworkOption;
 use vswitch_proto::command::{Driver, NetworkKind};
-use vswitch_state::options::{NetworkOption, OPTIONS};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab, binary};
 
@@ -159,7 +159,7 @@ fn network_options_are_those_of_the_code() {
         [format!("`{}`", option.name), values.join(", "), text(option.help), drivers.into(), kinds]
     };
     let head = ["Option", "Values or example", "Description", "Drivers", "Also valid with"];
-    check("options.md", &[("options", table(head, OPTIONS.iter().map(row)))]);
+    check("options.md", &[("options", table(head, NetworkOption::listed().map(row)))]);
 }
 
 #[test]
@@ -167,16 +167,12 @@ fn options_of_networks_take_the_documented_values() {
     let lab = Lab::with(Host::new(), &["--listen=127.0.0.1"]);
     for (driver, name) in [(Driver::Bridge, "bridge"), (Driver::Overlay, "overlay")] {
         let mut accepted = BTreeSet::new();
-        for option in OPTIONS {
+        for option in NetworkOption::listed() {
             for value in option.values {
                 let given = format!("{}={value}", option.name);
                 let created =
                     lab.ctl(&["network", "create", "-d", name, "--subnet=10.1.0.0/24", "-o", &given, "net"]);
-                assert_eq!(
-                    created.code == 0,
-                    option.only.is_none_or(|only| only == driver),
-                    "{given}: {created:?}"
-                );
+                assert_eq!(created.code == 0, option.supports(driver), "{given}: {created:?}");
                 if created.code == 0 {
                     lab.ok(&["network", "rm", "net"]);
                     accepted.insert(option.name);
@@ -184,8 +180,8 @@ fn options_of_networks_take_the_documented_values() {
             }
         }
         let refusal = lab.ctl(&["network", "create", "-d", name, "-o", "none=1", "net"]).stderr;
-        let listed: BTreeSet<&str> =
-            refusal.split([' ', ',', ';']).filter(|word| word.contains('.')).collect();
+        let (_, names) = refusal.split_once("valid options are ").expect("the error lists the options");
+        let listed: BTreeSet<&str> = names.split(';').take(1).flat_map(|names| names.split(", ")).collect();
         assert_eq!(listed, accepted, "{refusal}");
     }
 }

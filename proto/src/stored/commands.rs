@@ -10,13 +10,14 @@ use ipnet::IpNet;
 
 use super::{Leveled, OLDEST};
 use crate::api::{Problem, ProblemArea, Severity};
+use crate::command::options::NetworkOption;
 use crate::command::{
     AddressHolder, Addresses, AdoptSpec, Attachment, Bind, Command, ContainerKind, ContainerPort,
     CreateContainer, CreateNetwork, Dns, DockerChange, DockerNetwork, Driver, Envelope, ExtraHost,
     Impairment, LabSpec, Limits, LogLimits, NetnsIdentity, NetnsSource, NewEndpoint, NodeInfo, NodeStart,
     Orchestrator, OwnedChange, Owner, PoolRequest, PortRange, PortRequest, Protocol, PublishMode,
     PublishedPort, Rate, Reservation, Reserve, RestartPolicy, Role, Runtime, Scope, Settings, SharedChange,
-    SharedCommand, TmpfsMount, Ulimit, option_level,
+    SharedCommand, TmpfsMount, Ulimit,
 };
 use crate::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId, NodeId, RequestId};
 use crate::record;
@@ -70,7 +71,7 @@ impl Leveled for CreateNetwork {
     /// Returns the protocol level that this command needs. Network options count too, because older versions reject unknown
     /// options.
     fn level(&self) -> u8 {
-        let levels = self.options.keys().map(|option| option_level(option));
+        let levels = NetworkOption::used_in(&self.options).map(|(option, _)| option.level);
         levels.fold(self.pools.level().max(self.last_level()), u8::max)
     }
 }

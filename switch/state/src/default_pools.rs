@@ -9,9 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
+use vswitch_proto::address::{overlap, v4};
 use vswitch_proto::id::NetworkId;
 
-use super::ipam::{self, default_ipv4, number, overlap, v4};
+use super::ipam::{self, default_ipv4, number};
 
 /// Address pool: a base prefix and the prefix length of the subnets that it is divided into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,59 +1,26 @@
 //! Network options that restrict outbound traffic (egress).
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
-use vswitch_datapath::gateway::egress::{self, Egress};
+use vswitch_datapath::gateway::egress::Egress;
 use vswitch_proto::address::{self, ParsePrefixError, Prefix};
-use vswitch_proto::command::ROUTE_OPTION;
+use vswitch_proto::command::options::{
+    EGRESS_ALLOW_OPTION, EGRESS_DENY_OPTION, ROUTE_OPTION, VXLAN_REMOTE_OPTION,
+};
 
-use super::{Network, Rejected, VXLAN_REMOTE_OPTION};
+use super::Network;
 
-/// Network option: `off` blocks all outbound traffic.
-pub const EGRESS_OPTION: &str = "vswitch.egress";
-/// Network option: comma-separated list of the only destinations that containers may reach.
-pub const EGRESS_ALLOW_OPTION: &str = "vswitch.egress.allow";
-/// Network option: comma-separated list of destinations that containers may not reach.
-pub const EGRESS_DENY_OPTION: &str = "vswitch.egress.deny";
-/// Network option: `on` lets containers reach services on the host's loopback interface through the gateway's address.
-pub const EGRESS_LOOPBACK_OPTION: &str = "vswitch.egress.loopback";
-
-/// Maximum number of prefixes in an allow or deny list.
-pub const PREFIXES_MAX: usize = 256;
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Mistake {
-    #[error("give 'on' or 'off'")]
-    NotASwitch,
-    #[error("{0:?} is neither an address nor a prefix, such as 192.0.2.1 or 10.0.0.0/8")]
-    NotAPrefix(String),
-    #[error("{prefix} has host bits set, did you mean {meant}?")]
-    HostBits { prefix: IpNet, meant: IpNet },
-    #[error("give at most {PREFIXES_MAX} prefixes")]
-    TooMany,
-    #[error(
-        "containers can never reach {0}; to reach services on the host's loopback interface, set {EGRESS_LOOPBACK_OPTION}=on"
-    )]
-    Unreachable(IpNet),
-}
+// TEMPORARY
+pub use vswitch_proto::command::options::prefix;
 
 impl Network {
     /// Returns the network's rules for outbound traffic.
     pub fn egress(&self) -> Egress {
-        let is = |option, value| self.options.get(option).is_some_and(|given| given == value);
         // Stored options may not have been normalized by `spell_alike`.
-        let list = |option| {
-            let list = self.options.get(option).and_then(|value| prefixes(value).ok());
-            list.map(|list| list.into_iter().map(address::canonical).collect::<Vec<_>>())
-        };
-        Egress::new(
-            self.internal || is(EGRESS_OPTION, "off"),
-            is(EGRESS_LOOPBACK_OPTION, "on"),
-            &list(EGRESS_ALLOW_OPTION).unwrap_or_default(),
-            &list(EGRESS_DENY_OPTION).unwrap_or_default(),
-        )
+        let canonical = |list: &[IpNet]| list.iter().copied().map(address::canonical).collect::<Vec<_>>();
+        let (allow, deny) = (canonical(&self.options.egress_allow), canonical(&self.options.egress_deny));
+        Egress::new(self.internal || !self.options.egress, self.options.egress_loopback, &allow, &deny)
     }
 }
 
@@ -80,7 +47,7 @@ pub fn check_prefix_options(options: &BTreeMap<String, String>) -> Result<(), St
     Ok(())
 }
 
-/// Checks that `text` is not a prefix with leading zeros. Other errors are left to [`prefix`].
+/// Checks that `text` is not a prefix with leading zeros. Other errors are left to the parser.
 pub fn check_no_leading_zeros(text: &str) -> Result<(), ParsePrefixError> {
     match text.trim().parse::<Prefix>() {
         Err(error @ ParsePrefixError::LeadingZeros(_)) => Err(error),
@@ -101,42 +68,9 @@ fn plain(text: &str) -> Option<String> {
     }
 }
 
-pub(super) fn is_option(option: &str) -> bool {
-    matches!(option, EGRESS_OPTION | EGRESS_ALLOW_OPTION | EGRESS_DENY_OPTION | EGRESS_LOOPBACK_OPTION)
-}
-
-pub(super) fn check(option: &str, value: &str) -> Result<(), Rejected> {
-    let checked = match option {
-        EGRESS_OPTION | EGRESS_LOOPBACK_OPTION if matches!(value, "on" | "off") => Ok(()),
-        EGRESS_OPTION | EGRESS_LOOPBACK_OPTION => Err(Mistake::NotASwitch),
-        EGRESS_ALLOW_OPTION => {
-            prefixes(value).and_then(|list| match list.into_iter().find(egress::is_never_reached) {
-                Some(prefix) => Err(Mistake::Unreachable(prefix)),
-                None => Ok(()),
-            })
-        }
-        _ => prefixes(value).map(drop),
-    };
-    let refused = |mistake| Rejected::InvalidEgress { option: option.into(), value: value.into(), mistake };
-    checked.map_err(refused)
-}
-
-/// Parses a comma-separated list of addresses and prefixes.
-pub fn prefixes(list: &str) -> Result<Vec<IpNet>, Mistake> {
-    let prefixes: Vec<IpNet> = list.split(',').map(|text| prefix(text.trim())).collect::<Result<_, _>>()?;
-    if prefixes.len() > PREFIXES_MAX { Err(Mistake::TooMany) } else { Ok(prefixes) }
-}
-
-pub fn prefix(text: &str) -> Result<IpNet, Mistake> {
-    let address = || text.parse::<IpAddr>().map(IpNet::from);
-    let prefix: IpNet = text.parse().or_else(|_| address()).map_err(|_| Mistake::NotAPrefix(text.into()))?;
-    let meant = prefix.trunc();
-    if prefix == meant { Ok(prefix) } else { Err(Mistake::HostBits { prefix, meant }) }
-}
-
 #[cfg(test)]
 mod tests {
-    use vswitch_datapath::gateway::egress::Egress;
+    use vswitch_proto::command::options::{EGRESS_LOOPBACK_OPTION, EGRESS_OPTION, PREFIXES_MAX};
 
     use super::super::testing::Lab;
     use super::*;

@@ -24,12 +24,13 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv6Net};
+use vswitch_proto::address::{overlap, reserved, v4};
 use vswitch_proto::command::{CreateNetwork, Driver, OVERLAY_POOL, OVERLAY_PREFIX_LEN, PoolRequest};
 use vswitch_proto::id::{Name, NetworkId};
 
 use super::default_pools::{self, DefaultPool};
-use super::rejected::{NotAHost, ReservedRange};
+use super::rejected::NotAHost;
 use super::{AUX_ADDRESSES_MAX, Rejected};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,27 +42,6 @@ pub struct Pool {
 }
 
 vswitch_proto::record!(unleveled Pool { subnet, gateway, ip_range, aux_addresses });
-
-/// Reserved address ranges that cannot contain a subnet, each with its purpose.
-const RESERVED: [(IpNet, ReservedRange); 8] = [
-    (v4([0, 0, 0, 0], 8), ReservedRange::Unspecified),
-    (v4([127, 0, 0, 0], 8), ReservedRange::Loopback),
-    (v4([169, 254, 0, 0], 16), ReservedRange::LinkLocal),
-    (v4([224, 0, 0, 0], 4), ReservedRange::Multicast),
-    (v4([240, 0, 0, 0], 4), ReservedRange::Future),
-    (v6(0, 8), ReservedRange::Unspecified),
-    (v6(0xfe80, 10), ReservedRange::LinkLocal),
-    (v6(0xff00, 8), ReservedRange::Multicast),
-];
-
-pub(super) const fn v4(octets: [u8; 4], prefix: u8) -> IpNet {
-    let [a, b, c, d] = octets;
-    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), prefix))
-}
-
-const fn v6(first: u16, prefix: u8) -> IpNet {
-    IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0), prefix))
-}
 
 /// Maximum number of unique local prefixes to try.
 const ULA_TRIES: u64 = 256;
@@ -170,11 +150,6 @@ pub(super) fn check_subnet(subnet: IpNet) -> Result<(), Rejected> {
         Some((reserved, what)) => Err(Rejected::SubnetReserved { subnet, reserved, what }),
         None => Ok(()),
     }
-}
-
-/// Returns the reserved range that a prefix overlaps with, if any.
-pub(super) fn reserved(prefix: IpNet) -> Option<(IpNet, ReservedRange)> {
-    RESERVED.iter().find(|(range, _)| overlap(*range, prefix)).copied()
 }
 
 pub(super) fn check_range(range: IpNet, subnet: IpNet) -> Result<(), Rejected> {
@@ -311,10 +286,6 @@ pub(super) fn predecessor(ip: IpAddr) -> Option<IpAddr> {
         IpAddr::V4(ip) => u32::from(ip).checked_sub(1).map(|n| IpAddr::V4(n.into())),
         IpAddr::V6(ip) => u128::from(ip).checked_sub(1).map(|n| IpAddr::V6(n.into())),
     }
-}
-
-pub(super) fn overlap(a: IpNet, b: IpNet) -> bool {
-    a.contains(&b) || b.contains(&a)
 }
 
 pub(super) fn number(ip: IpAddr) -> u128 {

@@ -64,7 +64,7 @@ mod mismatch;
 mod model;
 pub mod names;
 mod network;
-pub mod options;
+mod options;
 mod owned;
 pub mod plan;
 mod ports;
@@ -87,13 +87,15 @@ pub use ipam::{Pool, default_gateway};
 pub use lookup::{LookupError, Object};
 pub use mismatch::{Difference, Mismatch};
 pub use network::{Network, gateway_mac};
+pub use options::Options;
 pub use ports::{NotUnpublished, Unpublished, of_cluster};
-pub use rejected::{Holder, NotAHost, Rejected, ReservedRange};
-pub use routes::{ROUTES_MAX, RouteMistake};
+pub use rejected::{Holder, NotAHost, Rejected};
 pub use sharded::Change;
 pub use shared::Shared;
 pub use snapshot::SnapshotError;
 pub use view::{Snapshot, View};
+// TEMPORARY
+pub use vswitch_proto::command::options::{MTU_MIN, MTU_OPTION, PORT_SECURITY_OPTION, VXLAN_REMOTE_OPTION};
 
 use containers::Containers;
 use docker::Docker;
@@ -117,32 +119,6 @@ pub const AUX_ADDRESSES_MAX: usize = 256;
 /// Number of requests per generation of the request history, which holds 4,096 to 4,608 requests in total. That is enough because
 /// only this node sends requests, one at a time.
 const GENERATION: usize = 512;
-
-/// Maximum number of static tunnel endpoints per overlay network.
-pub const REMOTES_MAX: usize = 64;
-
-/// Network option: the MTU in bytes.
-pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-/// Overlay network option: the VNI.
-pub const VXLAN_ID_OPTION: &str = "vxlan.id";
-/// Overlay network option: comma-separated list of static VXLAN tunnel endpoints outside the cluster.
-pub const VXLAN_REMOTE_OPTION: &str = "vxlan.remote";
-/// Overlay network option: whether VLAN-tagged frames are exchanged with the static tunnel endpoints.
-pub const VXLAN_INNER_VLAN_OPTION: &str = "vxlan.inner-vlan";
-/// Network option: the [`PortSecurity`](vswitch_proto::security::PortSecurity) mode, which restricts the source addresses that
-/// containers may use.
-pub const PORT_SECURITY_OPTION: &str = "vswitch.port-security";
-/// Network option: the [`Servers`](vswitch_proto::security::Servers) that containers may run.
-pub const SERVERS_OPTION: &str = "vswitch.servers";
-/// Network option: `off` disables the kernel fast path, so that workers forward all frames.
-pub const FASTPATH_OPTION: &str = "vswitch.fastpath";
-/// Bridge network option: `on` enables BIG TCP, which lets containers send TCP frames larger than 64 KiB. Only the kernel fast
-/// path forwards such frames without splitting them.
-pub const BIG_TCP_OPTION: &str = "vswitch.big-tcp";
-/// Minimum MTU for IPv4 (RFC 791 section 3.2).
-pub const MTU_MIN: u32 = 68;
-/// Minimum MTU for IPv6 (RFC 8200 section 5).
-pub const IPV6_MTU_MIN: u32 = 1280;
 
 /// State of a node. See the module's documentation.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,15 +7,14 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use vswitch_proto::api::{NetworkCreate, Route};
-use vswitch_proto::command::{CreateNetwork, Driver, NetworkKind, Rate};
-use vswitch_proto::id::{Name, Vni};
-use vswitch_proto::security::{PortSecurity, Servers};
-
-use super::configuration::is_reserved;
-use super::network::{check_options, overlay_vni};
-use super::{Network, Rejected, VXLAN_ID_OPTION};
 use vswitch_datapath::gateway::egress::Egress;
+use vswitch_proto::api::NetworkCreate;
+use vswitch_proto::command::options::{OptionValues, is_reserved};
+use vswitch_proto::command::{Driver, NetworkKind};
+use vswitch_proto::id::Name;
+use vswitch_proto::stored::newest;
+
+use super::{Network, Rejected, options};
 
 /// Error that names the first requested setting that the existing network `name` does not have.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -53,45 +52,24 @@ fn list(subnets: &[IpNet]) -> String {
     subnets.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Effective settings that result from a network's options.
-#[derive(PartialEq)]
-struct Effects {
-    mtu: u32,
-    port_security: PortSecurity,
-    servers: Servers,
-    is_slow: bool,
-    has_big_tcp: bool,
-    has_checksums: bool,
-    egress: Egress,
-    vni: Option<Vni>,
-    vteps: Vec<IpAddr>,
-    inner_vlan: bool,
-    rate: Option<Rate>,
-    routes: Vec<Route>,
-    is_isolated: bool,
-    is_translated: Option<bool>,
-}
-
-impl Effects {
-    /// Computes the effective settings of a network. `mtu` is used if the network has no MTU option.
-    fn of(network: &Network, mtu: u32) -> Effects {
-        Effects {
-            mtu: network.mtu().unwrap_or(mtu),
-            port_security: network.port_security(),
-            servers: network.servers(),
-            is_slow: network.is_slow(),
-            has_big_tcp: network.has_big_tcp(),
-            has_checksums: network.has_checksums(),
-            egress: network.egress(),
-            vni: network.options.get(VXLAN_ID_OPTION).map_or(Some(network.vni), |value| overlay_vni(value)),
-            vteps: network.static_vteps(),
-            inner_vlan: network.inner_vlan(),
-            rate: network.rate().filter(|rate| rate.bits_per_s > 0),
-            routes: network.routes(),
-            is_isolated: network.is_isolated(),
-            is_translated: network.is_translated(),
-        }
-    }
+/// Returns a network's options in a form that is equal for networks that behave alike. `mtu` is used if the network has no MTU
+/// option. Only options that depend on other settings or have several equivalent values are listed here.
+fn effective(network: &Network, mtu: u32) -> (OptionValues, Egress) {
+    let values = OptionValues {
+        mtu: network.options.mtu.or(Some(mtu)),
+        vni: network.options.vni.or(Some(network.vni)),
+        rate: network.options.rate.filter(|rate| rate.bits_per_s > 0),
+        fast_path: !network.is_slow(),
+        gateway_offload: network.is_translated(),
+        isolate: network.is_isolated(),
+        icc: !network.is_isolated(),
+        // These options are compared as part of the `Egress` rules.
+        egress: true,
+        egress_allow: Vec::new(),
+        egress_deny: Vec::new(),
+        ..OptionValues::clone(&network.options)
+    };
+    (values, network.egress())
 }
 
 impl Network {
@@ -139,15 +117,19 @@ impl Network {
         mtu: u32,
     ) -> Result<(), Mismatch> {
         let mismatch = |difference| Mismatch { name: self.name.clone(), difference };
-        for (option, value) in asked.filter(|(option, value)| self.options.get(*option) != Some(*value)) {
-            let mut with = self.clone();
-            with.options.insert(option.clone(), value.clone());
+        for (option, value) in
+            asked.filter(|(option, value)| self.options.text().get(*option) != Some(*value))
+        {
+            let mut text = self.options.text().clone();
+            text.insert(option.clone(), value.clone());
+            let with = Network { options: text.into(), ..self.clone() };
             let is_own = self.external_driver().is_none() && !is_reserved(option);
             if is_own {
-                check_options(&only(&with, option))
+                let single = [(option.clone(), value.clone())].into();
+                options::check(&single, self.driver, self.kind, self.ipv6, newest())
                     .map_err(|rejected| mismatch(Difference::Invalid(rejected)))?;
             }
-            if !is_own || Effects::of(&with, mtu) != Effects::of(self, mtu) {
+            if !is_own || effective(&with, mtu) != effective(self, mtu) {
                 return Err(mismatch(Difference::Option { option: option.clone(), asked: value.clone() }));
             }
         }
@@ -162,25 +144,6 @@ impl Network {
             (None, Driver::None) => ["null", "none"].contains(&asked),
             (None, Driver::Host) => asked == "host",
         }
-    }
-}
-
-/// Returns a request to create `network` with only the given option, so that the option can be validated on its own.
-fn only(network: &Network, option: &str) -> CreateNetwork {
-    let mut options = network.options.clone();
-    options.retain(|key, _| key == option);
-    CreateNetwork {
-        id: network.id,
-        name: network.name.clone(),
-        driver: network.driver,
-        pools: Vec::new(),
-        internal: network.internal,
-        ipv6: network.ipv6,
-        options,
-        labels: Default::default(),
-        occupied: Vec::new(),
-        builtin: false,
-        kind: network.kind,
     }
 }
 

@@ -1,28 +1,20 @@
-//! Creation and removal of local networks, and validation of network options.
+//! Networks, and the creation and removal of local networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use vswitch_proto::command::{
-    Attachment, CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, CreateNetwork, Driver, GATEWAY_OPTION, ICC_OPTION,
-    ISOLATE_OPTION, NetworkKind, RATE_OPTION, ROUTE_OPTION, Rate,
-};
+use vswitch_proto::api::{NetworkCreate, Route};
+use vswitch_proto::command::options::{CHECKSUM_OFFLOAD_LABEL, CONFIG_ONLY_OPTION, is_reserved};
+use vswitch_proto::command::{Attachment, CreateNetwork, Driver, NetworkKind};
 use vswitch_proto::id::{MacAddr, Name, NetworkId, Vni};
-use vswitch_proto::security::{PortSecurity, Servers};
+use vswitch_proto::security::Servers;
 
-use super::configuration::{
-    ATTACHABLE_OPTION, CONFIG_FROM_OPTION, CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION,
-};
 use super::ipam::{self, Pool};
-use super::options::OPTIONS;
+use super::options::{self, Options};
 use super::rejected::Holder;
-use super::{
-    Applied, BIG_TCP_OPTION, Container, FASTPATH_OPTION, IPV6_MTU_MIN, MTU_MIN, MTU_OPTION, NETWORKS_MAX,
-    PORT_SECURITY_OPTION, REMOTES_MAX, Rejected, SERVERS_OPTION, State, VXLAN_ID_OPTION,
-    VXLAN_INNER_VLAN_OPTION, VXLAN_REMOTE_OPTION, egress, routes,
-};
+use super::{Applied, Container, NETWORKS_MAX, Rejected, State};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
@@ -34,7 +26,7 @@ pub struct Network {
     pub pools: Vec<Pool>,
     pub internal: bool,
     pub ipv6: bool,
-    pub options: BTreeMap<String, String>,
+    pub options: Options,
     pub labels: BTreeMap<String, String>,
     pub builtin: bool,
     pub created_at_ms: u64,
@@ -54,7 +46,7 @@ impl Network {
             // A network without addresses has no gateway, so it is always internal.
             internal: request.internal || !request.kind.has_addresses(),
             ipv6: request.ipv6,
-            options: request.options.clone(),
+            options: request.options.clone().into(),
             labels: request.labels.clone(),
             builtin: request.builtin,
             created_at_ms,
@@ -74,49 +66,31 @@ impl Network {
         self.pools.iter().find_map(|pool| if let IpAddr::V6(ip) = pool.gateway { Some(ip) } else { None })
     }
 
-    /// Returns the requested MTU in bytes, or `None` if the daemon's default applies.
-    pub fn mtu(&self) -> Option<u32> {
-        self.options.get(MTU_OPTION).and_then(|value| value.parse().ok())
-    }
-
-    pub fn port_security(&self) -> PortSecurity {
-        self.options.get(PORT_SECURITY_OPTION).and_then(|value| value.parse().ok()).unwrap_or_default()
-    }
-
     /// Returns whether containers may act as DHCP servers or IPv6 routers. In a network without addresses, both are always
     /// allowed.
     pub fn servers(&self) -> Servers {
         if !self.kind.has_addresses() {
             return Servers { dhcp: true, router: true };
         }
-        self.options.get(SERVERS_OPTION).and_then(|value| value.parse().ok()).unwrap_or_default()
+        self.options.servers
     }
 
     /// Whether the kernel fast path is disabled, so that workers handle all frames. This includes isolated networks, where
     /// workers must drop frames that the fast path would forward.
     pub fn is_slow(&self) -> bool {
-        let is_asked = self.options.get(FASTPATH_OPTION).is_some_and(|value| value == "off");
-        is_asked || self.has_checksums() || self.is_isolated() || self.kind == NetworkKind::Unaddressed
+        !self.options.fast_path
+            || self.options.checksums
+            || self.is_isolated()
+            || self.kind == NetworkKind::Unaddressed
     }
 
     /// Whether containers are isolated from each other and can reach only the gateway.
     pub fn is_isolated(&self) -> bool {
-        let is_open = self.options.get(ICC_OPTION).and_then(|value| docker_boolean(value));
-        is_open == Some(false) || self.options.get(ISOLATE_OPTION).is_some_and(|value| value == "on")
+        self.options.isolate || !self.options.icc
     }
 
     pub fn has_own_interfaces(&self) -> bool {
         matches!(self.driver, Driver::Bridge | Driver::Overlay) && self.external_driver().is_none()
-    }
-
-    /// Returns the default rate limit for each container, per direction. An attachment can override it.
-    pub fn rate(&self) -> Option<Rate> {
-        self.options.get(RATE_OPTION).and_then(|value| value.parse().ok())
-    }
-
-    /// Whether frames delivered to containers must have complete checksums. Only workers can complete them.
-    pub fn has_checksums(&self) -> bool {
-        self.options.get(CHECKSUMS_OPTION).is_some_and(|value| value == "on")
     }
 
     /// Whether checksum and segmentation offload are enabled on the containers' interfaces.
@@ -126,24 +100,33 @@ impl Network {
 
     /// Whether external connections may be offloaded to the kernel. `None` means that the daemon's default applies.
     pub fn is_translated(&self) -> Option<bool> {
-        let asked = self.options.get(GATEWAY_OPTION).map(|value| value == "auto");
         // Kernel NAT would have to segment BIG TCP frames, so it is disabled.
-        if self.has_big_tcp() { Some(false) } else { asked }
+        if self.options.big_tcp { Some(false) } else { self.options.gateway_offload }
     }
 
-    /// Whether BIG TCP is enabled, which lets containers send TCP frames larger than 64 KiB.
-    pub fn has_big_tcp(&self) -> bool {
-        self.options.get(BIG_TCP_OPTION).is_some_and(|value| value == "on")
+    /// Returns the static routes that the network's containers get in addition to the default route.
+    pub fn routes(&self) -> Vec<Route> {
+        let route = |&(destination, gateway)| Route { destination, gateway, metric: None };
+        self.options.routes.iter().map(route).collect()
     }
 
-    /// Returns the static tunnel endpoints outside the cluster, sorted and without duplicates.
-    pub fn static_vteps(&self) -> Vec<IpAddr> {
-        self.options.get(VXLAN_REMOTE_OPTION).and_then(|value| remotes(value)).unwrap_or_default()
+    pub fn is_config_only(&self) -> bool {
+        self.options.config_only.is_some()
     }
 
-    /// Whether VLAN-tagged frames are exchanged with the static tunnel endpoints outside the cluster.
-    pub fn inner_vlan(&self) -> bool {
-        self.options.get(VXLAN_INNER_VLAN_OPTION).is_some_and(|value| value == "true")
+    /// Returns the stored template if this is a configuration-only network.
+    pub fn configuration(&self) -> Option<NetworkCreate> {
+        serde_json::from_str(self.options.config_only.as_ref()?).ok()
+    }
+
+    /// Returns the name of the third-party driver that creates the network's interfaces, if any.
+    pub fn external_driver(&self) -> Option<&str> {
+        self.options.external_driver.as_deref()
+    }
+
+    /// Returns the options that the user gave, without the reserved ones.
+    pub fn driver_options(&self) -> BTreeMap<String, String> {
+        self.options.text().clone().into_iter().filter(|(name, _)| !is_reserved(name)).collect()
     }
 
     /// Checks that the requested addresses are valid for this network. It does not check whether they are in use.
@@ -183,6 +166,37 @@ impl Network {
         let ipv4_first = self.pools.first().is_some_and(|pool| !pool.is_ipv6());
         let shaped = ipv4_first && self.pools.iter().skip(1).all(Pool::is_ipv6) && self.pools.len() <= 2;
         self.pools.iter().all(Pool::is_sound) && (shaped || !has_interfaces)
+    }
+}
+
+// TEMPORARY
+impl Network {
+    pub fn mtu(&self) -> Option<u32> {
+        self.options.mtu
+    }
+    pub fn port_security(&self) -> vswitch_proto::security::PortSecurity {
+        self.options.port_security
+    }
+    pub fn rate(&self) -> Option<vswitch_proto::command::Rate> {
+        self.options.rate
+    }
+    pub fn has_checksums(&self) -> bool {
+        self.options.checksums
+    }
+    pub fn has_big_tcp(&self) -> bool {
+        self.options.big_tcp
+    }
+    pub fn static_vteps(&self) -> Vec<IpAddr> {
+        self.options.static_vteps.clone()
+    }
+    pub fn inner_vlan(&self) -> bool {
+        self.options.inner_vlan
+    }
+    pub fn config_from(&self) -> Option<&str> {
+        self.options.config_from.as_deref()
+    }
+    pub fn is_attachable(&self) -> bool {
+        self.options.attachable
     }
 }
 
@@ -255,7 +269,7 @@ impl State {
         }
         let pools = match request.driver {
             Driver::Bridge => {
-                check_options(request)?;
+                options::check(&request.options, request.driver, request.kind, request.ipv6, self.level)?;
                 ipam::pools(request, &subnets(self.networks().filter(|other| matters(other))), &[])?
             }
             Driver::None | Driver::Host => {
@@ -326,117 +340,4 @@ const _: () = assert!(NETWORKS_MAX < Vni::FIRST_OVERLAY as usize, "each network 
 /// Returns every subnet of these networks, each with its network's name.
 pub(super) fn subnets<'a>(networks: impl Iterator<Item = &'a Network>) -> Vec<(IpNet, Name)> {
     networks.flat_map(|n| n.pools.iter().map(|pool| (pool.subnet, n.name.clone()))).collect()
-}
-
-/// Checks that the driver supports the requested options and that each value is valid on its own.
-pub(super) fn check_options(request: &CreateNetwork) -> Result<(), Rejected> {
-    if request.options.contains_key(EXTERNAL_DRIVER_OPTION) {
-        // The third-party driver validates its own options.
-        return Ok(());
-    }
-    for (key, value) in &request.options {
-        match (key.as_str(), request.driver) {
-            (ATTACHABLE_OPTION | CONFIG_FROM_OPTION | EXTERNAL_IPAM_OPTION, Driver::Bridge) => {}
-            (MTU_OPTION, _) => check_mtu(value, request.ipv6)?,
-            (PORT_SECURITY_OPTION, _) if value.parse::<PortSecurity>().is_err() => {
-                return Err(Rejected::InvalidPortSecurity(value.clone()));
-            }
-            (SERVERS_OPTION, _) if value.parse::<Servers>().is_err() => {
-                return Err(Rejected::InvalidServers(value.clone()));
-            }
-            (FASTPATH_OPTION, _) if !["on", "off"].contains(&value.as_str()) => {
-                return Err(Rejected::InvalidFastPath(value.clone()));
-            }
-            (BIG_TCP_OPTION, Driver::Bridge) if !["on", "off"].contains(&value.as_str()) => {
-                return Err(Rejected::InvalidBigTcp(value.clone()));
-            }
-            (GATEWAY_OPTION, _) if !["auto", "sockets"].contains(&value.as_str()) => {
-                return Err(Rejected::InvalidGatewayMode(value.clone()));
-            }
-            (CHECKSUMS_OPTION, _) if !["on", "off"].contains(&value.as_str()) => {
-                return Err(Rejected::InvalidChecksums(value.clone()));
-            }
-            (RATE_OPTION, _) if value.parse::<Rate>().is_err() => {
-                return Err(Rejected::InvalidRate(value.clone()));
-            }
-            (ISOLATE_OPTION, _) if !["on", "off"].contains(&value.as_str()) => {
-                return Err(Rejected::InvalidIsolate(value.clone()));
-            }
-            (ICC_OPTION, _) if docker_boolean(value).is_none() => {
-                return Err(Rejected::InvalidIcc(value.clone()));
-            }
-            (PORT_SECURITY_OPTION | SERVERS_OPTION | FASTPATH_OPTION | CHECKSUMS_OPTION, _)
-            | (RATE_OPTION | ISOLATE_OPTION | ICC_OPTION | GATEWAY_OPTION, _)
-            | (BIG_TCP_OPTION, Driver::Bridge) => {}
-            (ROUTE_OPTION, _) => routes::check(value)?,
-            (option, _) if egress::is_option(option) => egress::check(option, value)?,
-            (VXLAN_ID_OPTION, Driver::Overlay) if overlay_vni(value).is_none() => {
-                return Err(Rejected::InvalidVni(value.clone()));
-            }
-            (VXLAN_REMOTE_OPTION, Driver::Overlay) if remotes(value).is_none() => {
-                return Err(Rejected::InvalidRemotes(value.clone()));
-            }
-            (VXLAN_INNER_VLAN_OPTION, Driver::Overlay) if value.parse::<bool>().is_err() => {
-                return Err(Rejected::InvalidInnerVlan(value.clone()));
-            }
-            (VXLAN_ID_OPTION | VXLAN_REMOTE_OPTION | VXLAN_INNER_VLAN_OPTION, Driver::Overlay) => {}
-            _ => return Err(Rejected::UnknownOption { option: key.clone(), driver: request.driver }),
-        }
-    }
-    match request.options.keys().find(|option| !has_effect(option, request.kind)) {
-        Some(option) => Err(Rejected::NeedsAddresses(option.clone())),
-        None => Ok(()),
-    }
-}
-
-/// Whether an option has any effect in this kind of network. Gateway options have no effect in a network without a gateway.
-fn has_effect(option: &str, kind: NetworkKind) -> bool {
-    kind == NetworkKind::Addressed
-        || [ATTACHABLE_OPTION, CONFIG_FROM_OPTION].contains(&option)
-        || OPTIONS.iter().any(|known| known.name == option && known.also_in.contains(&kind))
-}
-
-fn check_mtu(value: &str, ipv6: bool) -> Result<(), Rejected> {
-    let least = if ipv6 { IPV6_MTU_MIN } else { MTU_MIN };
-    let mtu: Option<u16> = if is_digits(value) { value.parse().ok() } else { None };
-    match mtu {
-        Some(mtu) if u32::from(mtu) >= least => Ok(()),
-        _ => Err(Rejected::InvalidMtu(value.into())),
-    }
-}
-
-/// Parses the value of the `vxlan.id` option.
-pub(super) fn overlay_vni(value: &str) -> Option<Vni> {
-    let vni = if is_digits(value) { value.parse().ok().and_then(Vni::new) } else { None };
-    vni.filter(|vni| vni.get() >= Vni::FIRST_OVERLAY)
-}
-
-/// Parses the value of the `vxlan.remote` option into at most [`REMOTES_MAX`] addresses, sorted and without duplicates.
-fn remotes(value: &str) -> Option<Vec<IpAddr>> {
-    let found: Option<BTreeSet<IpAddr>> =
-        value.split(',').map(|ip| ip.trim().parse().ok().filter(is_vtep)).collect();
-    found.filter(|found| found.len() <= REMOTES_MAX).map(|found| found.into_iter().collect())
-}
-
-/// Whether an address can be a tunnel endpoint: a unicast IPv4 or IPv6 address that is neither IPv4-mapped nor IPv6 link-local.
-pub(super) fn is_vtep(ip: &IpAddr) -> bool {
-    let single = !ip.is_unspecified() && !ip.is_multicast() && ip.to_canonical() == *ip;
-    single
-        && match ip {
-            IpAddr::V4(ip) => !ip.is_broadcast(),
-            IpAddr::V6(ip) => !ip.is_unicast_link_local(),
-        }
-}
-
-/// Parses a boolean as Docker does (Go's `strconv.ParseBool`).
-fn docker_boolean(value: &str) -> Option<bool> {
-    match value {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
-}
-
-fn is_digits(value: &str) -> bool {
-    !value.is_empty() && value.bytes().all(|b| b.is_ascii_digit())
 }

@@ -1,143 +1,133 @@
-//! The table of network options, from which the manual's reference page is generated.
+//! Storage and validation of a network's options, which are declared in [`vswitch_proto::command::options`].
 
-use vswitch_proto::command::{
-    CHECKSUMS_OPTION, Driver, GATEWAY_OPTION, ISOLATE_OPTION, NetworkKind, RATE_OPTION, ROUTE_OPTION,
-};
+use std::collections::BTreeMap;
+use std::ops::Deref;
 
-use crate::egress::{EGRESS_ALLOW_OPTION, EGRESS_DENY_OPTION, EGRESS_LOOPBACK_OPTION, EGRESS_OPTION};
-use crate::{
-    BIG_TCP_OPTION, FASTPATH_OPTION, MTU_OPTION, PORT_SECURITY_OPTION, SERVERS_OPTION, VXLAN_ID_OPTION,
-    VXLAN_INNER_VLAN_OPTION, VXLAN_REMOTE_OPTION,
-};
-use NetworkKind::{Unaddressed, Wire};
+use serde::{Deserialize, Serialize};
+use vswitch_datapath::gateway::egress::is_never_reached;
+use vswitch_proto::command::options::{self, EXTERNAL_DRIVER_OPTION, Mistake, NetworkOption, OptionValues};
+use vswitch_proto::command::{Driver, NetworkKind};
 
-/// An option that users can set with `network create -o`.
-#[derive(Debug, Clone, Copy)]
-pub struct NetworkOption {
-    pub name: &'static str,
-    /// All valid values, or examples if there are too many to list.
-    pub values: &'static [&'static str],
-    /// The only driver that accepts the option, or `None` if all drivers do.
-    pub only: Option<Driver>,
-    /// The kinds of network that accept this option even though they have no IP addresses, such as wires.
-    pub also_in: &'static [NetworkKind],
-    pub help: &'static str,
+use super::Rejected;
+
+/// Options up to this protocol level are accepted regardless of the state's level, because released versions accept them.
+const UNCONDITIONAL_LEVEL: u8 = 11;
+
+/// The options of a network. They are stored as text, and dereference to their parsed values.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "BTreeMap<String, String>")]
+pub struct Options {
+    text: BTreeMap<String, String>,
+    #[serde(skip)]
+    values: OptionValues,
 }
 
-impl NetworkOption {
-    const fn new(name: &'static str, values: &'static [&'static str], help: &'static str) -> NetworkOption {
-        NetworkOption { name, values, only: None, also_in: &[], help }
+impl Options {
+    /// Returns the options as they were given.
+    pub fn text(&self) -> &BTreeMap<String, String> {
+        &self.text
     }
 
-    const fn only(self, driver: Driver) -> NetworkOption {
-        NetworkOption { only: Some(driver), ..self }
+    // TEMPORARY
+    pub fn get(&self, name: &str) -> Option<&String> {
+        self.text.get(name)
     }
 
-    const fn also_in(self, also_in: &'static [NetworkKind]) -> NetworkOption {
-        NetworkOption { also_in, ..self }
+    // TEMPORARY
+    pub fn contains_key(&self, name: &str) -> bool {
+        self.text.contains_key(name)
     }
 }
 
-/// All documented network options.
-pub const OPTIONS: &[NetworkOption] = &[
-    NetworkOption::new(
-        MTU_OPTION,
-        &["1400"],
-        "MTU of the containers' interfaces. Bridge networks default to `vswitchd --mtu`. Overlay networks default to the MTU between \
-         the hosts minus 50 bytes (70 over IPv6), and minus 8 more if the network has no addresses.",
-    )
-    .also_in(&[Unaddressed, Wire]),
-    NetworkOption::new(
-        PORT_SECURITY_OPTION,
-        &["registered", "strict", "off"],
-        "Source addresses that a container may use. `registered` (default) allows any address that is not assigned to another \
-         container, `strict` allows only the container's own addresses, and `off` allows all.",
-    )
-    .also_in(&[Unaddressed]),
-    NetworkOption::new(
-        SERVERS_OPTION,
-        &["router", "dhcp", "router,dhcp"],
-        "Lets containers act as IPv6 routers (sending router advertisements and redirects) or as DHCP servers.",
-    ),
-    NetworkOption::new(
-        EGRESS_OPTION,
-        &["on", "off"],
-        "`off` blocks all outbound traffic, including traffic to the host. `--internal` implies `off` and also omits the default \
-         route. Default: `on`.",
-    ),
-    NetworkOption::new(
-        EGRESS_ALLOW_OPTION,
-        &["192.0.2.1,10.0.0.0/8"],
-        "Comma-separated addresses and prefixes. If set, containers can reach only these external destinations.",
-    ),
-    NetworkOption::new(
-        EGRESS_DENY_OPTION,
-        &["10.0.0.0/8"],
-        "Comma-separated addresses and prefixes that containers cannot reach. Takes precedence over the allow list.",
-    ),
-    NetworkOption::new(
-        EGRESS_LOOPBACK_OPTION,
-        &["on", "off"],
-        "`on` lets containers reach services on the host's loopback interface at the gateway's address. Default: `off`.",
-    ),
-    NetworkOption::new(
-        FASTPATH_OPTION,
-        &["on", "off"],
-        "`off` disables the eBPF fast path, so that `vswitchd` forwards every frame in userspace. Default: `on`.",
-    )
-    .also_in(&[Wire]),
-    NetworkOption::new(
-        CHECKSUMS_OPTION,
-        &["on", "off"],
-        "`on` delivers frames with complete checksums and no larger than the MTU, for programs that read raw frames. Default: `off`.",
-    )
-    .also_in(&[Unaddressed, Wire]),
-    NetworkOption::new(RATE_OPTION, &["100mbit"], "Rate limit for each container, applied separately in each direction.")
-        .also_in(&[Unaddressed, Wire]),
-    NetworkOption::new(
-        ROUTE_OPTION,
-        &["10.9.0.0/16=10.1.0.7"],
-        "Up to 64 comma-separated routes of the form `PREFIX=GATEWAY` that are added to each container.",
-    ),
-    NetworkOption::new(
-        ISOLATE_OPTION,
-        &["on", "off"],
-        "`on` blocks direct traffic between containers. They can still reach the gateway, external hosts and published ports. \
-         `com.docker.network.bridge.enable_icc=false` has the same effect. Default: `off`.",
-    ),
-    NetworkOption::new(
-        GATEWAY_OPTION,
-        &["auto", "sockets"],
-        "`auto` offloads external connections to the kernel where possible, and `sockets` proxies all of them through host sockets. \
-         Defaults to `vswitchd --gateway`.",
-    ),
-    NetworkOption::new(BIG_TCP_OPTION, &["on", "off"], "`on` enables BIG TCP, with frames of up to 192 KiB. Default: `off`.")
-        .only(Driver::Bridge),
-    NetworkOption::new(
-        VXLAN_ID_OPTION,
-        &["4096", "16777215"],
-        "VXLAN network identifier (VNI), from 4096 to 16777215. Defaults to the next free VNI.",
-    )
-    .only(Driver::Overlay)
-    .also_in(&[Unaddressed, Wire]),
-    NetworkOption::new(
-        VXLAN_REMOTE_OPTION,
-        &["192.0.2.7"],
-        "Up to 64 comma-separated addresses of VXLAN endpoints outside the cluster, such as Open vSwitch or a Linux VXLAN device.",
-    )
-    .only(Driver::Overlay)
-    .also_in(&[Unaddressed]),
-    NetworkOption::new(
-        VXLAN_INNER_VLAN_OPTION,
-        &["true", "false"],
-        "`true` allows VLAN-tagged frames to and from the endpoints in `vxlan.remote` (RFC 7348, section 6.1). Default: `false`.",
-    )
-    .only(Driver::Overlay)
-    .also_in(&[Unaddressed]),
-];
+impl From<BTreeMap<String, String>> for Options {
+    fn from(text: BTreeMap<String, String>) -> Options {
+        Options { values: OptionValues::parse(&text), text }
+    }
+}
 
-/// Returns the names of the options that a driver accepts, separated by commas.
-pub(crate) fn names(driver: Driver) -> String {
-    let accepted = OPTIONS.iter().filter(|option| option.only.is_none_or(|only| only == driver));
-    accepted.map(|option| option.name).collect::<Vec<_>>().join(", ")
+impl Deref for Options {
+    type Target = OptionValues;
+
+    fn deref(&self) -> &OptionValues {
+        &self.values
+    }
+}
+
+/// Checks that a new network accepts the requested options and that each value is valid on its own.
+///
+/// An option above the state's protocol `level` is unknown. An older node can propose such an option, and all nodes must reject
+/// it as that node does.
+pub(super) fn check(
+    text: &BTreeMap<String, String>,
+    driver: Driver,
+    kind: NetworkKind,
+    ipv6: bool,
+    level: u8,
+) -> Result<(), Rejected> {
+    if text.contains_key(EXTERNAL_DRIVER_OPTION) {
+        // The third-party driver validates its own options.
+        return Ok(());
+    }
+    let mut values = OptionValues::default();
+    let mut needs_addresses = None;
+    for (name, value) in text {
+        let option = NetworkOption::named(name)
+            .filter(|option| option.supports(driver) && option.level <= level.max(UNCONDITIONAL_LEVEL))
+            .ok_or_else(|| Rejected::UnknownOption { option: name.clone(), driver })?;
+        option.check(value, ipv6, &mut values).map_err(|mistake| invalid(name, value, mistake))?;
+        if let Some(prefix) = values.egress_allow.iter().copied().find(is_never_reached) {
+            return Err(invalid(name, value, Mistake::Unreachable(prefix)));
+        }
+        if !kind.has_addresses() && !option.also_in.contains(&kind) {
+            needs_addresses.get_or_insert(name);
+        }
+    }
+    needs_addresses.map_or(Ok(()), |name| Err(Rejected::NeedsAddresses(name.clone())))
+}
+
+/// Returns the error for an invalid value. Errors are part of the replicated state, so the options listed here must keep their
+/// own variants. A new option does not need one.
+fn invalid(name: &str, value: &str, mistake: Mistake) -> Rejected {
+    let value = value.to_owned();
+    match (name, mistake) {
+        (options::MTU_OPTION, _) => Rejected::InvalidMtu(value),
+        (options::PORT_SECURITY_OPTION, _) => Rejected::InvalidPortSecurity(value),
+        (options::SERVERS_OPTION, _) => Rejected::InvalidServers(value),
+        (options::FASTPATH_OPTION, _) => Rejected::InvalidFastPath(value),
+        (options::CHECKSUMS_OPTION, _) => Rejected::InvalidChecksums(value),
+        (options::RATE_OPTION, _) => Rejected::InvalidRate(value),
+        (options::ROUTE_OPTION, Mistake::Route(mistake)) => Rejected::InvalidRoute { value, mistake },
+        (options::ISOLATE_OPTION, _) => Rejected::InvalidIsolate(value),
+        (options::ICC_OPTION, _) => Rejected::InvalidIcc(value),
+        (options::GATEWAY_OPTION, _) => Rejected::InvalidGatewayMode(value),
+        (options::BIG_TCP_OPTION, _) => Rejected::InvalidBigTcp(value),
+        (options::VXLAN_ID_OPTION, _) => Rejected::InvalidVni(value),
+        (options::VXLAN_REMOTE_OPTION, _) => Rejected::InvalidRemotes(value),
+        (options::VXLAN_INNER_VLAN_OPTION, _) => Rejected::InvalidInnerVlan(value),
+        (_, mistake) => Rejected::InvalidOption { option: name.into(), value, mistake },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::State;
+    use super::super::testing::Lab;
+
+    #[test]
+    fn unvalidated_options_load_and_keep_their_meaning() {
+        let mut lab = Lab::new();
+        let given = [
+            ("vswitch.external-driver", "other"),
+            ("com.docker.network.driver.mtu", "+70000"),
+            ("vswitch.gateway", "neither"),
+            ("vswitch.egress", "no"),
+            ("vswitch.egress.allow", "127.0.0.0/8"),
+            ("parent", "eth0"),
+        ];
+        let id = lab.create("net", |r| r.options = given.map(|(k, v)| (k.into(), v.into())).into()).unwrap();
+        let loaded = State::from_bytes(&lab.state.to_bytes()).unwrap();
+        let options = &loaded.network(&id).unwrap().options;
+        assert_eq!((options.mtu, options.gateway_offload, options.egress), (Some(70000), Some(false), true));
+        assert_eq!((options.egress_allow.len(), options.text().len()), (1, given.len()));
+    }
 }

@@ -7,21 +7,22 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use vswitch_proto::address::ReservedRange;
 use vswitch_proto::api::ErrorKind;
-use vswitch_proto::command::{
-    CHECKSUMS_OPTION, Driver, GATEWAY_OPTION, ICC_OPTION, ISOLATE_OPTION, Orchestrator, RATE_OPTION,
-    ROUTE_OPTION, Rate,
+use vswitch_proto::command::options::{
+    BIG_TCP_OPTION, CHECKSUMS_OPTION, FASTPATH_OPTION, GATEWAY_OPTION, ICC_OPTION, IPV6_MTU_MIN,
+    ISOLATE_OPTION, MTU_MIN, MTU_OPTION, Mistake, NetworkOption, PORT_SECURITY_OPTION, RATE_OPTION,
+    REMOTES_MAX, ROUTE_OPTION, RouteMistake, SERVERS_OPTION, VXLAN_ID_OPTION, VXLAN_INNER_VLAN_OPTION,
+    VXLAN_REMOTE_OPTION,
 };
+use vswitch_proto::command::{Driver, Orchestrator, Rate};
 use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId, NodeId, Vni};
 
 use super::docker::POOLS_MAX;
-use super::routes::RouteMistake;
 use super::shared::{BINDINGS_MAX, LEASES_MAX, NODES_MAX, VERSION_BYTES_MAX, VOTERS_MAX};
 use super::{
-    ALIASES_MAX, AUX_ADDRESSES_MAX, BIG_TCP_OPTION, CONTAINERS_MAX, ENDPOINTS_MAX, FASTPATH_OPTION,
-    INTERFACES_MAX, IPV6_MTU_MIN, MTU_MIN, MTU_OPTION, NETWORKS_MAX, PORT_SECURITY_OPTION, PUBLISHED_MAX,
-    REMOTES_MAX, SERVERS_OPTION, VXLAN_ID_OPTION, VXLAN_INNER_VLAN_OPTION, VXLAN_REMOTE_OPTION, egress,
-    options,
+    ALIASES_MAX, AUX_ADDRESSES_MAX, CONTAINERS_MAX, ENDPOINTS_MAX, INTERFACES_MAX, NETWORKS_MAX,
+    PUBLISHED_MAX,
 };
 
 /// Reason why a command was rejected. A rejected command has no effect.
@@ -49,7 +50,7 @@ pub enum Rejected {
     OneInstance { driver: Driver, existing: Name },
     #[error("driver {} does not support subnets, options, --internal or --ipv6: omit them", driver_name(*.0))]
     DriverTakesNothing(Driver),
-    #[error("unknown driver option {option:?}: valid options are {}; use --label for custom metadata", options::names(*.driver))]
+    #[error("unknown driver option {option:?}: valid options are {}; use --label for custom metadata", option_names(*.driver))]
     UnknownOption { option: String, driver: Driver },
     #[error(
         "invalid {MTU_OPTION} {0:?}: give a number of bytes from {MTU_MIN} to 65535, at least {IPV6_MTU_MIN} with --ipv6"
@@ -329,8 +330,8 @@ pub enum Rejected {
     PortPublished { port: u16, holder: Holder },
     #[error("container {0} would have more than {PUBLISHED_MAX} published ports: publish fewer")]
     TooManyPorts(Name),
-    #[error("invalid {option} {value:?}: {mistake}")]
-    InvalidEgress { option: String, value: String, mistake: egress::Mistake },
+    #[error("invalid {option} {value:?}: {}", option_advice(.option, .mistake))]
+    InvalidOption { option: String, value: String, mistake: Mistake },
     #[error("container {container} already has an interface {interface}: choose another name")]
     InterfaceNameTaken { container: Name, interface: InterfaceName },
     #[error("invalid {FASTPATH_OPTION} {0:?}: give 'on' (the default) or 'off'")]
@@ -392,29 +393,6 @@ impl std::fmt::Display for Holder {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReservedRange {
-    /// "This network", unspecified and IPv4-mapped addresses (RFC 1122 section 3.2.1.3, RFC 4291 section 2.5).
-    Unspecified,
-    Loopback,
-    LinkLocal,
-    Multicast,
-    /// Addresses reserved for future use, 240.0.0.0/4 (RFC 1112 section 4).
-    Future,
-}
-
-impl std::fmt::Display for ReservedRange {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            ReservedRange::Unspecified => "not usable for hosts",
-            ReservedRange::Loopback => "reserved for loopback",
-            ReservedRange::LinkLocal => "reserved for link-local addresses",
-            ReservedRange::Multicast => "reserved for multicast",
-            ReservedRange::Future => "reserved",
-        })
-    }
-}
-
 /// Special address inside a subnet that cannot be assigned to an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotAHost {
@@ -463,7 +441,7 @@ impl Rejected {
             | InvalidRoute { .. }
             | InvalidIsolate(_)
             | InvalidIcc(_)
-            | InvalidEgress { .. }
+            | InvalidOption { .. }
             | DriverElsewhere(_)
             | LeaseMissing { .. }
             | LeaseUnwanted { .. }
@@ -505,6 +483,19 @@ fn driver_name(driver: Driver) -> &'static str {
         Driver::None => "null",
         Driver::Host => "host",
         Driver::Overlay => "overlay",
+    }
+}
+
+/// Returns the names of the options that a driver accepts, separated by commas.
+fn option_names(driver: Driver) -> String {
+    let accepted = NetworkOption::listed().filter(|option| option.supports(driver));
+    accepted.map(|option| option.name).collect::<Vec<_>>().join(", ")
+}
+
+fn option_advice(name: &str, mistake: &Mistake) -> String {
+    match NetworkOption::named(name).filter(|_| *mistake == Mistake::Malformed) {
+        Some(option) => format!("give a value such as '{}'", option.values.join("' or '")),
+        None => mistake.to_string(),
     }
 }
 

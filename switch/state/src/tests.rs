@@ -3,6 +3,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use vswitch_proto::api::ErrorKind;
+use vswitch_proto::command::options::{
+    FASTPATH_OPTION, MTU_OPTION, PORT_SECURITY_OPTION, SERVERS_OPTION, VXLAN_ID_OPTION,
+};
 use vswitch_proto::command::{Attachment, Command, ContainerKind, CreateNetwork, Driver, LabSpec, Start};
 use vswitch_proto::id::{MacAddr, NetworkId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};

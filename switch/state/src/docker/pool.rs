@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use vswitch_proto::address::overlap;
 use vswitch_proto::command::AddressHolder;
 use vswitch_proto::id::NetworkId;
 
@@ -130,7 +131,7 @@ impl State {
         let subnet = match subnet {
             Some(subnet) => {
                 ipam::check_subnet(subnet)?;
-                let other = pools().find(|other| **other != subnet && ipam::overlap(**other, subnet));
+                let other = pools().find(|other| **other != subnet && overlap(**other, subnet));
                 if let Some(other) = other {
                     return Err(Rejected::PoolOverlap { subnet, other: *other });
                 }
@@ -148,7 +149,7 @@ impl State {
                 let networks = self.networks().flat_map(|n| n.pools.iter().map(|pool| pool.subnet));
                 let taken: Vec<IpNet> =
                     networks.chain(pools().copied()).chain(occupied.iter().copied()).collect();
-                let is_free = |subnet: &IpNet| !taken.iter().any(|other| ipam::overlap(*other, *subnet));
+                let is_free = |subnet: &IpNet| !taken.iter().any(|other| overlap(*other, *subnet));
                 let found = if ipv6 {
                     ipam::unique_local(&NetworkId(*seed)).find(is_free)
                 } else {
@@ -202,7 +203,7 @@ impl State {
     /// pool.
     fn check_no_network_has(&self, subnet: IpNet) -> Result<(), Rejected> {
         for network in self.networks().filter(|network| self.belongs_to_docker(&network.id)) {
-            if let Some(other) = network.pools.iter().find(|pool| ipam::overlap(pool.subnet, subnet)) {
+            if let Some(other) = network.pools.iter().find(|pool| overlap(pool.subnet, subnet)) {
                 let network = network.name.clone();
                 return Err(Rejected::SubnetOverlap { subnet, other: other.subnet, network });
             }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
+use vswitch_proto::command::options::VXLAN_ID_OPTION;
 use vswitch_proto::command::{Addresses, Attachment, Reserve, Role, SharedChange, SharedEnvelope};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, NodeId, RequestId, Vni};
 
-use super::super::VXLAN_ID_OPTION;
 use super::super::testing::pool;
 use super::testing::{Fleet, info, into, overlay};
 use super::{Shared, SharedApplied, VOTERS_MAX};

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use vswitch_proto::command::options::OptionValues;
 use vswitch_proto::command::{CreateNetwork, Driver};
 use vswitch_proto::id::{Name, NetworkId, NodeId, Vni};
 
-use super::super::network::{check_options, in_use, overlay_vni, subnets};
+use super::super::network::{in_use, subnets};
 use super::super::rejected::Holder;
-use super::super::{NETWORKS_MAX, VXLAN_ID_OPTION, ipam};
+use super::super::{NETWORKS_MAX, ipam, options};
 use super::{Network, Rejected, Shared, SharedApplied};
 
 impl Shared {
@@ -30,13 +31,13 @@ impl Shared {
         if self.networks.len() >= NETWORKS_MAX {
             return Err(Rejected::TooManyNetworks);
         }
-        check_options(request)?;
+        options::check(&request.options, request.driver, request.kind, request.ipv6, self.level)?;
         let pools = ipam::pools(request, &subnets(self.networks()), &self.routed())?;
-        let asked = request.options.get(VXLAN_ID_OPTION).and_then(|value| overlay_vni(value));
+        let asked = OptionValues::parse(&request.options).vni;
         let vni = self.free_vni(asked)?;
         let network = Network::new(request, vni, pools, at_ms);
         network.check_routes()?;
-        network.static_vteps().into_iter().try_for_each(|remote| self.check_family(remote))?;
+        network.options.static_vteps.iter().try_for_each(|remote| self.check_family(*remote))?;
         if asked.is_none() {
             self.next_vni = vni.get() + 1;
         }

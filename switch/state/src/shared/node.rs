@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use vswitch_proto::address::is_vtep;
 use vswitch_proto::command::{NODE_PREFIXES_MAX, NodeInfo, Role};
 use vswitch_proto::id::{EndpointId, NodeId};
 
-use super::super::network::is_vtep;
 use super::{NODES_MAX, Rejected, Shared, SharedApplied, VERSION_BYTES_MAX, VOTERS_MAX};
 
 #[derive(Debug, Clone, PartialEq, Eq)]

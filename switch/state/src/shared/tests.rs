@@ -1,17 +1,17 @@
 use std::net::{IpAddr, SocketAddr};
 
 use vswitch_proto::api::ErrorKind;
+use vswitch_proto::command::options::{
+    EGRESS_OPTION, FASTPATH_OPTION, IPV6_MTU_MIN, MTU_OPTION, PORT_SECURITY_OPTION, SERVERS_OPTION,
+    VXLAN_ID_OPTION, VXLAN_INNER_VLAN_OPTION, VXLAN_REMOTE_OPTION,
+};
 use vswitch_proto::command::{Attachment, Driver, NodeInfo, Role, SharedChange};
 use vswitch_proto::id::{MacAddr, NetworkId, NodeId, Vni};
 use vswitch_proto::security::PortSecurity;
 use vswitch_proto::stored::NEWEST;
 
-use super::super::egress::EGRESS_OPTION;
 use super::super::testing::{Lab, bridge, pool};
-use super::super::{
-    FASTPATH_OPTION, IPV6_MTU_MIN, MTU_OPTION, PORT_SECURITY_OPTION, SERVERS_OPTION, SnapshotError, State,
-    VXLAN_ID_OPTION, VXLAN_INNER_VLAN_OPTION, VXLAN_REMOTE_OPTION,
-};
+use super::super::{SnapshotError, State};
 use super::testing::{Fleet, info, into, overlay};
 use super::*;
 
