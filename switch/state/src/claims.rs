@@ -16,14 +16,14 @@ use super::shared::{Binding, Lease};
 use super::{Endpoint, View};
 
 /// Maximum number of leases or bindings that one change releases.
-const GIVEN_UP_AT_ONCE: usize = 1024;
+const RELEASED_MAX: usize = 1024;
 
 /// Returns the changes that this node must propose, in order. Releases come first, so that their addresses can be reserved again.
 /// Leases in `held` are left unchanged, because their endpoints are still being created.
 pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     let is_free = |lease: &&Lease| !held.contains(&lease.endpoint);
     let stale: Vec<EndpointId> = view.stale_leases().filter(is_free).map(|lease| lease.endpoint).collect();
-    let releases = stale.chunks(GIVEN_UP_AT_ONCE);
+    let releases = stale.chunks(RELEASED_MAX);
     let mut claims: Vec<SharedChange> =
         releases.map(|endpoints| SharedChange::Release { endpoints: endpoints.to_vec() }).collect();
     let is_gone = |binding: &&Binding| {
@@ -32,7 +32,7 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     };
     let gone: Vec<NetworkId> =
         view.shared.bindings_of(view.me).filter(is_gone).map(|binding| binding.docker).collect();
-    let unbindings = gone.chunks(GIVEN_UP_AT_ONCE);
+    let unbindings = gone.chunks(RELEASED_MAX);
     claims.extend(unbindings.map(|docker| SharedChange::Unbind { docker: docker.to_vec() }));
     claims.extend(view.unleased_endpoints().filter_map(|endpoint| reservation(view, endpoint)));
     for lease in view.shared.leases_of(view.me).filter(is_free) {

@@ -191,7 +191,7 @@ impl State {
         let ledger = self.ledgers.get(&id).expect("every local network has a ledger");
         let pools: Vec<_> = network.pools.iter().filter_map(|p| self.address_pool(&p.subnet)).collect();
         let is_reserved = |ip: IpAddr| pools.iter().any(|pool| pool.addresses.contains_key(&ip));
-        let kept = self.kept_in(&id);
+        let kept = self.retained_in(&id);
         let is_kept = |ip: IpAddr| kept.has(ip);
         let search = if self.belongs_to_docker(&id) {
             // Docker's built-in IPAM driver allocates upward without informing vswitch, so search downward to avoid it.
@@ -199,7 +199,7 @@ impl State {
         } else {
             Search { is_kept: &is_kept, ..Search::ALONE }
         };
-        let again = self.as_before(&container.id, attachment);
+        let again = self.with_previous_addresses(&container.id, attachment);
         ledger.grant(network, &container.id, &again, search, &who).map(Some)
     }
 

@@ -27,12 +27,12 @@ vswitch_proto::record!(unleveled Memory { names, kept });
 
 /// Addresses of exited containers in one network. They are not reallocated while other addresses are free.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
+pub(super) struct RetainedAddresses {
     ips: BTreeSet<IpAddr>,
     macs: BTreeSet<MacAddr>,
 }
 
-impl Kept {
+impl RetainedAddresses {
     pub(super) fn has(&self, ip: IpAddr) -> bool {
         let mac = match ip {
             IpAddr::V4(ip) => MacAddr::from_ipv4(ip),
@@ -98,7 +98,7 @@ impl State {
     }
 
     /// Returns a copy of `wanted` that requests the container's previous addresses, if they are still free.
-    pub(super) fn as_before(&self, container: &ContainerId, wanted: &Attachment) -> Attachment {
+    pub(super) fn with_previous_addresses(&self, container: &ContainerId, wanted: &Attachment) -> Attachment {
         let mut again = wanted.clone();
         let Some(had) = self.remembered_addresses(container, &wanted.network) else { return again };
         let fits = wanted.ipv4.is_none_or(|ip| had.ipv4 == Some(ip))
@@ -111,8 +111,8 @@ impl State {
         again
     }
 
-    pub(super) fn kept_in(&self, network: &NetworkId) -> Kept {
-        let mut kept = Kept::default();
+    pub(super) fn retained_in(&self, network: &NetworkId) -> RetainedAddresses {
+        let mut kept = RetainedAddresses::default();
         let first = (*network, ContainerId([0; 32]));
         for (_, had) in self.memory.kept.range(first..).take_while(|((of, _), _)| of == network) {
             kept.ips.extend(had.ips());

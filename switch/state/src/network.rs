@@ -225,7 +225,7 @@ impl State {
             Some(old) if old.builtin && request.builtin && old.driver == Driver::Bridge => {
                 self.move_bridge(request)
             }
-            _ => self.make_network(request, at_ms, |_| true),
+            _ => self.add_local_network(request, at_ms, |_| true),
         }
     }
 
@@ -252,7 +252,7 @@ impl State {
     }
 
     /// Creates a network. Its subnets must not overlap with those of any existing network for which `matters` returns true.
-    pub(super) fn make_network(
+    pub(super) fn add_local_network(
         &mut self,
         request: &CreateNetwork,
         at_ms: u64,
@@ -295,10 +295,10 @@ impl State {
         if self.belongs_to_docker(id) {
             return Err(Rejected::NetworkOfDocker(network.name.clone()));
         }
-        self.take_network(id)
+        self.delete_network(id)
     }
 
-    pub(super) fn take_network(&mut self, id: &NetworkId) -> Result<Applied, Rejected> {
+    pub(super) fn delete_network(&mut self, id: &NetworkId) -> Result<Applied, Rejected> {
         let network = self.network(id).ok_or(Rejected::UnknownNetwork(*id))?;
         let holders: Vec<Holder> = self.endpoints_in(id).map(|endpoint| self.holder(endpoint)).collect();
         if !holders.is_empty() {

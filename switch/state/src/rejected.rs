@@ -317,9 +317,9 @@ pub enum Rejected {
 
     #[error(
         "the cluster cannot be upgraded to protocol level {level}, which is not supported by {}: upgrade or remove each \
-         listed node", unread(.nodes, *.more)
+         listed node", outdated_nodes(.nodes, *.more)
     )]
-    LevelUnread { level: u8, nodes: Vec<Unread>, more: usize },
+    LevelUnread { level: u8, nodes: Vec<OutdatedNode>, more: usize },
     #[error(
         "node {name} runs vswitchd {version}, which does not support the cluster's protocol level {level}: upgrade vswitchd \
          on that node"
@@ -370,7 +370,7 @@ pub enum Rejected {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unread {
+pub struct OutdatedNode {
     pub name: Name,
     pub version: String,
     pub newest: u8,
@@ -513,9 +513,10 @@ fn list(holders: &[Holder], more: usize) -> String {
     text
 }
 
-fn unread(nodes: &[Unread], more: usize) -> String {
-    let node =
-        |node: &Unread| format!("{} (vswitchd {}, up to level {})", node.name, node.version, node.newest);
+fn outdated_nodes(nodes: &[OutdatedNode], more: usize) -> String {
+    let node = |node: &OutdatedNode| {
+        format!("{} (vswitchd {}, up to level {})", node.name, node.version, node.newest)
+    };
     nodes.iter().map(node).collect::<Vec<_>>().join(", ") + &and_more(more)
 }
 

@@ -126,7 +126,7 @@ impl State {
         }
         if let Some(request) = local {
             let of_docker = self.docker.networks.clone();
-            self.make_network(request, at_ms, |other: &Network| of_docker.contains_key(&other.id))?;
+            self.add_local_network(request, at_ms, |other: &Network| of_docker.contains_key(&other.id))?;
         }
         self.docker_mut().networks.insert(network.id, network.clone());
         Ok(Applied::NetworkCreated { network: network.network })
@@ -140,7 +140,7 @@ impl State {
         let pools = self.network(id).map_or(&[][..], |network| &network.pools);
         let subnets: Vec<IpNet> = pools.iter().map(|pool| pool.subnet).collect();
         if network.scope == Scope::Local {
-            self.take_network(id)?;
+            self.delete_network(id)?;
         }
         self.docker_mut().networks.remove(id);
         self.drop_released_pools(&subnets);

@@ -51,7 +51,7 @@ impl AddressPool {
 
     /// Handles a repeated address request by returning the address that was already allocated. Fails if an endpoint is using that
     /// address, because the request then comes from a second endpoint with the same MAC address.
-    fn give_again(
+    fn repeat_allocation(
         &self,
         address: IpAddr,
         holder: AddressHolder,
@@ -91,12 +91,12 @@ impl AddressPool {
                 Some(held) if *held != holder => {
                     Err(Rejected::PoolAddressInUse { address, subnet: self.subnet })
                 }
-                Some(_) => self.give_again(address, holder, is_taken),
+                Some(_) => self.repeat_allocation(address, holder, is_taken),
                 None => self.check_has_none(holder).map(|()| address),
             };
         }
         if let Some(held) = self.held_by(holder) {
-            return self.give_again(held, holder, is_taken);
+            return self.repeat_allocation(held, holder, is_taken);
         }
         let (rules, cursor) = match holder {
             // The gateway gets the first free address of the whole subnet, ignoring the IP range.

@@ -2,16 +2,16 @@
 
 use vswitch_proto::command::NodeInfo;
 
-use super::super::rejected::Unread;
+use super::super::rejected::OutdatedNode;
 use super::{Node, Rejected, Shared, SharedApplied};
 
 /// Maximum number of nodes that an error message lists by name.
 const NAMED_MAX: usize = 8;
 
-impl Unread {
-    fn of(node: &Node) -> Unread {
+impl OutdatedNode {
+    fn of(node: &Node) -> OutdatedNode {
         let NodeInfo { name, version, levels, .. } = &node.info;
-        Unread { name: name.clone(), version: version.clone(), newest: levels.newest }
+        OutdatedNode { name: name.clone(), version: version.clone(), newest: levels.newest }
     }
 }
 
@@ -26,7 +26,7 @@ impl Shared {
     /// error.
     pub(super) fn raise_level(&mut self, level: u8) -> Result<SharedApplied, Rejected> {
         let is_behind = |node: &&Node| level > self.level && !node.info.levels.include(level);
-        let mut nodes: Vec<Unread> = self.nodes().filter(is_behind).map(Unread::of).collect();
+        let mut nodes: Vec<OutdatedNode> = self.nodes().filter(is_behind).map(OutdatedNode::of).collect();
         if !nodes.is_empty() {
             let more = nodes.len().saturating_sub(NAMED_MAX);
             nodes.truncate(NAMED_MAX);

@@ -189,7 +189,7 @@ impl Shared {
 
     fn apply_command(&mut self, command: &SharedCommand, at_ms: u64) -> Result<SharedApplied, Rejected> {
         let from = command.from;
-        self.check_asker(command)?;
+        self.check_sender(command)?;
         match &command.change {
             SharedChange::AddNode { info, role } => self.add_node(info, *role, at_ms),
             SharedChange::UpdateNode { node, info } => self.update_node(*node, info),
@@ -234,7 +234,7 @@ impl Shared {
         }
     }
 
-    fn check_asker(&self, command: &SharedCommand) -> Result<(), Rejected> {
+    fn check_sender(&self, command: &SharedCommand) -> Result<(), Rejected> {
         let first = self.last_node == 0 && matches!(command.change, SharedChange::AddNode { .. });
         match self.membership(command.from) {
             Membership::Member => Ok(()),
