@@ -26,7 +26,6 @@ mod shared;
 pub use docker::{AddressHolder, DockerChange, DockerNetwork, Reservation};
 pub use impairment::{Impairment, ImpairmentError, Percent, Time, decimal, share_ppm, time_us};
 pub use log::LogLimits;
-// TEMPORARY
 pub use options::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, ISOLATE_OPTION, RATE_OPTION, ROUTE_OPTION};
 pub use owner::{Orchestrator, OwnedChange, Owner, Runtime};
 pub use ports::{ContainerPort, PortRange, PortRequest, Protocol, PublishMode, PublishedPort};
