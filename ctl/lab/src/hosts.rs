@@ -31,11 +31,11 @@ impl FromStr for HostName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<HostName, String> {
-        let is_usual = |c: char| c.is_ascii_alphanumeric() || "._-@:".contains(c);
+        let has_default_subnets = |c: char| c.is_ascii_alphanumeric() || "._-@:".contains(c);
         // Also check the part after `USER@`, because ssh may pass it on as a separate argument.
         let mut parts = [text, text.rsplit('@').next().unwrap_or_default()].into_iter();
         let begins = parts.all(|part| part.starts_with(|c: char| c.is_ascii_alphanumeric() || c == ':'));
-        if begins && text.chars().all(is_usual) && text.len() <= HOST_BYTES_MAX {
+        if begins && text.chars().all(has_default_subnets) && text.len() <= HOST_BYTES_MAX {
             Ok(HostName(text.into()))
         } else {
             Err(format!(
@@ -78,17 +78,17 @@ impl Copies {
     /// Returns the path of this host's copy of a bind-mounted file or directory. `source` is its path on the host where `lab up`
     /// runs. Returns `None` if `source` is not one of the paths that are copied between hosts.
     pub fn place(&self, source: &str) -> Option<String> {
-        is_beside(&self.from, source).then(|| format!("{}{}", self.to, straight(source)))
+        is_in_directory(&self.from, source).then(|| format!("{}{}", self.to, normalize(source)))
     }
 }
 
 /// Whether a bind mount source was given as a relative path or is inside the topology file's directory.
-fn is_beside(directory: &str, source: &str) -> bool {
+fn is_in_directory(directory: &str, source: &str) -> bool {
     source.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
 }
 
 /// Normalizes an absolute path by resolving `.` and `..`.
-pub fn straight(path: &str) -> String {
+pub fn normalize(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
         if part == ".." {
@@ -155,7 +155,7 @@ impl Lab {
     pub fn copied(&self, host: &HostName, directory: &str) -> BTreeSet<&str> {
         let there = self.nodes.values().filter(|node| node.host.as_ref() == Some(host));
         let sources = there.flat_map(|node| &node.binds).map(|bind| bind.source.as_str());
-        sources.filter(|source| is_beside(directory, source)).collect()
+        sources.filter(|source| is_in_directory(directory, source)).collect()
     }
 
     /// Returns the path of a bind mount source on the host where the node runs.

@@ -8,7 +8,7 @@
 //! 3. [`levels`] checks the keys and merges inherited settings.
 //! 4. [`node`], [`links`] and [`topology`] interpret the nodes and links.
 //!
-//! [`words`] converts a node to arguments for `docker run`, `podman run` or `vswitchctl run`. [`limits`] defines the size limits
+//! [`run_args`] converts a node to arguments for `docker run`, `podman run` or `vswitchctl run`. [`limits`] defines the size limits
 //! for files.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
@@ -20,15 +20,15 @@ pub mod limits;
 pub mod links;
 pub mod node;
 pub mod plan;
+pub mod run_args;
 pub mod topology;
 pub mod variables;
-pub mod words;
 pub mod yaml;
 
 pub use hosts::{Copies, HostName};
 pub use links::{End, Network};
 pub use node::{HOST, Kind, NetworkMode, Node, Pull};
-pub use topology::{Lab, Management, Surroundings, digest, read};
+pub use topology::{Environment, Lab, Management, digest, read};
 
 use std::fmt::{self, Display};
 

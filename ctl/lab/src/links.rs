@@ -117,7 +117,7 @@ pub fn networks(
             }
         }
         let [one, other] = ends.map(|Endpoint { node, interface, mac, .. }| {
-            let mac = mac.unwrap_or_else(|| usual_mac(&format!("{lab} {node} {interface}")));
+            let mac = mac.unwrap_or_else(|| default_mac(&format!("{lab} {node} {interface}")));
             (node, End { interface, mac })
         });
         let is_bridge = |node: &str| nodes.get(node).is_some_and(|node| node.kind == Kind::Bridge);
@@ -158,7 +158,7 @@ pub fn networks(
 }
 
 /// Derives a stable MAC address for an interface. A recreated node keeps its address, so its neighbors can reach it immediately.
-fn usual_mac(interface: &str) -> MacAddr {
+fn default_mac(interface: &str) -> MacAddr {
     let digest = Sha256::digest(interface);
     let mut mac = [0; 6];
     mac.copy_from_slice(&digest[..6]);

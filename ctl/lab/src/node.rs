@@ -233,7 +233,7 @@ impl Node {
 }
 
 /// Maximum length of a node's container name. It leaves space for the suffix that marks a node as not ready.
-const CONTAINER_BYTES_MAX: usize = 63 - crate::plan::UNREADY.len();
+const CONTAINER_BYTES_MAX: usize = 63 - crate::plan::STARTING_SUFFIX.len();
 
 /// Parses an optional value, such as an address or a subnet. `what` describes the value in the error message.
 pub fn address<T: FromStr>(text: Option<&Text>, what: &str) -> Result<Option<T>, Problem> {

@@ -1,7 +1,7 @@
 //! Computes the steps that bring a running lab in line with its topology file.
 //!
 //! A node is recreated, with all of its links, if it differs from the file, has exited or has lost a link. Other nodes are left
-//! alone. While a node is being created, its container name in `vswitchd` has a [suffix](UNREADY), which is removed after its
+//! alone. While a node is being created, its container name in `vswitchd` has a [suffix](STARTING_SUFFIX), which is removed after its
 //! `exec` commands have run. A node whose start was interrupted at any point is therefore detected and also recreated.
 //!
 //! A multi-host lab has one plan per host, and all hosts finish a stage before any host starts the next. Only the first host,
@@ -18,7 +18,7 @@ use crate::node::{HOST, Kind, NetworkMode, Node};
 use crate::topology::Lab;
 
 /// Suffix of a node's container name in `vswitchd` until the node is ready.
-pub const UNREADY: &str = ".new";
+pub const STARTING_SUFFIX: &str = ".new";
 
 /// The nodes and networks of a lab that currently exist on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +40,8 @@ impl Found {
 pub struct FoundNode {
     /// Whether the container is external, so that only its links belong to the lab. The user may also have connected those links
     /// manually.
-    pub is_stranger: bool,
+    #[serde(rename = "is_stranger")]
+    pub is_external: bool,
     pub is_ready: bool,
     pub is_running: bool,
     /// [Digest](Lab::digest) of the settings that the node was created with.
@@ -100,7 +101,7 @@ pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
     // `exec` commands on the host and in external containers run whenever the lab as a whole starts, including after a reboot.
     let has_own = lab.nodes.values().any(|node| node.kind == Kind::Linux);
     let nodes = || found.values().flat_map(|found| found.nodes.values());
-    let has_ended = |node: &FoundNode| has_own && (node.is_stranger || !node.is_running);
+    let has_ended = |node: &FoundNode| has_own && (node.is_external || !node.is_running);
     let begins = nodes().all(has_ended) || nodes().any(|node| !node.is_ready);
     let plan = |host: &Option<HostName>, found: &Found| {
         let shared = |step: &Step| match step {
@@ -157,7 +158,7 @@ fn part(lab: &Lab, found: &Found, begins: bool) -> Plan {
         Some(node) => !keeps(node),
         // A container outside the lab keeps its links even if the file does not list it. The host keeps only links that are in
         // the file.
-        None => !there.is_stranger || name == HOST || there.links.keys().any(|network| !is_there(network)),
+        None => !there.is_external || name == HOST || there.links.keys().any(|network| !is_there(network)),
     };
     let gone = found.nodes.iter().filter(|(name, there)| goes(name, there)).map(|(name, _)| name);
     let gone: Vec<Step> = gone.cloned().map(Step::RemoveNode).collect();

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::words::{run_here, run_image, subnets};
+use crate::run_args::{run_builtin, run_image, subnets};
 
 /// Parses a topology file as if it were in `/srv/labs`, with `TAG` set in the environment.
 fn try_read(text: &str) -> Result<(Lab, Vec<String>), String> {
     let variable = |name: &str| (name == "TAG").then(|| "10.5.1".to_owned());
-    let surroundings = Surroundings { variable: &variable, directory: "/srv/labs", home: "/root", host: "" };
-    let (lab, warnings) = read(text, &surroundings).map_err(|problem| problem.to_string())?;
+    let environment = Environment { variable: &variable, directory: "/srv/labs", home: "/root", host: "" };
+    let (lab, warnings) = read(text, &environment).map_err(|problem| problem.to_string())?;
     Ok((lab, warnings.iter().map(Problem::to_string).collect()))
 }
 
@@ -122,7 +122,7 @@ fn a_node_with_an_image_forwards_unless_its_file_says_otherwise() {
 fn binds_have_containerlabs_directories() {
     let binds = "['__clabNodeDir__/config:/config', '__clabDir__/shared:/shared:ro']";
     let lab = lab(&format!("name: x\ntopology: {{nodes: {{r1: {{binds: {binds}}}}}}}\n"));
-    let words = run_here(&lab, &lab.nodes["r1"], "", None);
+    let words = run_builtin(&lab, &lab.nodes["r1"], "", None);
     for volume in ["/srv/labs/clab-x/r1/config:/config", "/srv/labs/clab-x/shared:/shared:ro"] {
         assert!(words.contains(&format!("--volume={volume}")), "no {volume} in {words:?}");
     }
@@ -130,11 +130,11 @@ fn binds_have_containerlabs_directories() {
 
 #[test]
 fn a_bind_below_a_directory_with_a_colon_is_refused() {
-    let surroundings = Surroundings { variable: &|_| None, directory: "/srv/10:30", home: "", host: "" };
+    let environment = Environment { variable: &|_| None, directory: "/srv/10:30", home: "", host: "" };
     let text = |bind: &str| format!("name: x\ntopology: {{nodes: {{a: {{binds: ['{bind}']}}}}}}\n");
-    let refused = read(&text("cfg:/cfg"), &surroundings).unwrap_err();
+    let refused = read(&text("cfg:/cfg"), &environment).unwrap_err();
     assert!(refused.message.contains("/srv/10:30/cfg, which contains a colon"), "{refused}");
-    assert!(read(&text("/etc:/cfg"), &surroundings).is_ok());
+    assert!(read(&text("/etc:/cfg"), &environment).is_ok());
 }
 
 const SWITCHED: &str = "
@@ -177,7 +177,7 @@ fn nodes_at_a_bridge_share_its_network() {
     assert_eq!(ends(&lab), wanted.into());
     assert_eq!(lab.networks["fair_queueing-AP"].summary(), "bridge 1400");
     assert_eq!(lab.management.ipv4, Some("198.51.100.0/24".parse().unwrap()));
-    let words = run_here(&lab, &lab.nodes["host_a"], "", None);
+    let words = run_builtin(&lab, &lab.nodes["host_a"], "", None);
     for word in [
         "--name=host_a.new",
         "--hostname=host-a",
@@ -201,11 +201,11 @@ fn nodes_at_a_bridge_share_its_network() {
     assert!(
         macs.iter().all(|mac| mac.is_unicast() && macs.iter().filter(|other| *other == mac).count() == 1)
     );
-    let words = run_here(&lab, &lab.nodes["host_b"], "", None);
+    let words = run_builtin(&lab, &lab.nodes["host_b"], "", None);
     assert_eq!(words[words.len() - 4..], ["--tty", "--", "--", "httpd"]);
     assert!(words.contains(&"--entrypoint=tini".into()) && words.contains(&"--restart=no".into()));
     assert!(!words.iter().any(|word| word.contains("name=fixed")), "{words:?}");
-    let words = run_here(&lab, &lab.nodes["side"], "", Some("host_a"));
+    let words = run_builtin(&lab, &lab.nodes["side"], "", Some("host_a"));
     assert!(words.contains(&"--network=container:host_a".into()), "{words:?}");
     assert!(!words.iter().any(|word| word.starts_with("--hostname")), "{words:?}");
 }
@@ -214,7 +214,7 @@ fn nodes_at_a_bridge_share_its_network() {
 fn a_name_with_a_comma_is_no_other_setting() {
     let links = r#"[{endpoints: ['a:eth1', 'b:up,rate="1']}]"#;
     let lab = lab(&format!("name: x\ntopology: {{nodes: {{a: {{}}, b: {{}}}}, links: {links}}}\n"));
-    let words = run_here(&lab, &lab.nodes["b"], "", None).join(" ");
+    let words = run_builtin(&lab, &lab.nodes["b"], "", None).join(" ");
     assert!(words.contains(r#"--network=name=x-a.eth1,"interface=up,rate=""1",mac-address="#), "{words}");
 }
 
@@ -436,7 +436,8 @@ fn other_settings_are_values_of_their_own_flags() {
     let maps =
         "env: {--bad: --bad}, sysctls: {--bad: --bad}, labels: {--bad: --bad, lab=y: z, lab.runtimes: z}";
     let lab = lab(&with_defaults(&format!("image: busybox, privileged: false, {texts}{lists}, {maps}"), 1));
-    for words in [run_image(&lab, &lab.nodes["n0"], "", None), run_here(&lab, &lab.nodes["n0"], "", None)] {
+    for words in [run_image(&lab, &lab.nodes["n0"], "", None), run_builtin(&lab, &lab.nodes["n0"], "", None)]
+    {
         assert!(!words.iter().any(|word| word.starts_with("--bad")), "{words:?}");
         let own = |word: &&String| word.starts_with("--label=lab=") || word.contains(labels::RUNTIMES);
         assert_eq!(words.iter().filter(own).collect::<Vec<_>>(), ["--label=lab=x"]);
@@ -446,8 +447,8 @@ fn other_settings_are_values_of_their_own_flags() {
 #[test]
 fn the_directory_of_the_file_stays_inside_its_argument() {
     let node = |directory: &str, settings: &str| {
-        let surroundings = Surroundings { variable: &|_| None, directory, home: "", host: "" };
-        read(&with_defaults(settings, 1), &surroundings).map(|(lab, _)| lab.nodes["n0"].clone())
+        let environment = Environment { variable: &|_| None, directory, home: "", host: "" };
+        read(&with_defaults(settings, 1), &environment).map(|(lab, _)| lab.nodes["n0"].clone())
     };
     let exec = node("/srv/Bob's labs -r", "exec: [ls __clabDir__/a]").unwrap().exec;
     assert_eq!(exec, [["ls", "/srv/Bob's labs -r/clab-x/a"]]);

@@ -34,7 +34,8 @@ pub struct Management {
     pub ipv4: Option<Ipv4Net>,
     pub ipv6: Option<Ipv6Net>,
     /// Whether the file specifies no subnets, in which case containerlab's default subnets apply.
-    pub is_usual: bool,
+    #[serde(rename = "is_usual")]
+    pub has_default_subnets: bool,
     pub has_ipv6: bool,
     pub mtu: Option<u32>,
 }
@@ -54,7 +55,7 @@ pub fn digest(bytes: &[u8]) -> String {
 }
 
 /// The external values that a topology file can refer to.
-pub struct Surroundings<'a> {
+pub struct Environment<'a> {
     /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
     /// Absolute path of the topology file's directory.
@@ -69,8 +70,8 @@ pub struct Surroundings<'a> {
 ///
 /// # Errors
 /// When the file is invalid, or describes a lab that vswitch does not support.
-pub fn read(text: &str, surroundings: &Surroundings<'_>) -> Result<(Lab, Vec<Problem>), Problem> {
-    let expanded = variables::expand(text, surroundings.variable)?;
+pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Problem>), Problem> {
+    let expanded = variables::expand(text, environment.variable)?;
     let mut warnings: Vec<Problem> = Vec::new();
     for name in expanded.unset {
         let message = format!("the variable {name} is not set, so ${{{name}}} is not expanded");
@@ -94,7 +95,7 @@ pub fn read(text: &str, surroundings: &Surroundings<'_>) -> Result<(Lab, Vec<Pro
         Some("__lab-name") => format!("{name}-"),
         Some(prefix) => format!("{prefix}-{name}-"),
     };
-    let Surroundings { directory, home, host, .. } = *surroundings;
+    let Environment { directory, home, host, .. } = *environment;
     let places = Places { before: &before, long_name: &long_name, directory, home, host };
     let mut nodes = file.topology.nodes(&places)?;
     let links = file.topology.links.into_iter().map(|yaml| link(yaml, &mut warnings));
@@ -157,7 +158,7 @@ impl Management {
                 warnings.push(unknown(place, &key, "mgmt", MANAGEMENT_KEYS.iter().copied()));
             }
         }
-        let is_usual = !texts.contains_key("ipv4-subnet") && !texts.contains_key("ipv6-subnet");
+        let has_default_subnets = !texts.contains_key("ipv4-subnet") && !texts.contains_key("ipv6-subnet");
         // With 'auto', vswitchd or the container engine chooses the subnet.
         let given = |key: &str| texts.get(key).filter(|text| text.text != "auto");
         let network = address(given("network"), "network name")?;
@@ -167,8 +168,8 @@ impl Management {
             network: network.unwrap_or_else(|| "clab".parse().expect("it is a name")),
             ipv4: address(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?,
             ipv6: address(given("ipv6-subnet"), "IPv6 subnet, such as 3fff:172:20:20::/64")?,
-            is_usual,
-            has_ipv6: is_usual || texts.contains_key("ipv6-subnet"),
+            has_default_subnets,
+            has_ipv6: has_default_subnets || texts.contains_key("ipv6-subnet"),
             mtu: address(given("mtu"), "MTU")?,
         })
     }

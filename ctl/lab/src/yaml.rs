@@ -233,7 +233,7 @@ impl Yaml {
         match self.value {
             Value::Map(entries) => Ok(entries),
             Value::Null => Ok(Vec::new()),
-            other => Err(unfit(self.place, what, "a map", &other)),
+            other => Err(wrong_type(self.place, what, "a map", &other)),
         }
     }
 
@@ -245,7 +245,7 @@ impl Yaml {
         match self.value {
             Value::List(values) => Ok(values),
             Value::Null => Ok(Vec::new()),
-            other => Err(unfit(self.place, what, "a list", &other)),
+            other => Err(wrong_type(self.place, what, "a list", &other)),
         }
     }
 
@@ -257,12 +257,12 @@ impl Yaml {
         match self.value {
             Value::Text(text) => Ok(text),
             Value::Null => Ok(String::new()),
-            other => Err(unfit(self.place, what, "a string", &other)),
+            other => Err(wrong_type(self.place, what, "a string", &other)),
         }
     }
 }
 
-fn unfit(place: Place, what: &str, wanted: &str, found: &Value) -> Problem {
+fn wrong_type(place: Place, what: &str, wanted: &str, found: &Value) -> Problem {
     Problem::at(place, format!("{what} is {}, but must be {wanted}", found.kind()))
 }
 

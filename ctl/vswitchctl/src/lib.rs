@@ -7,21 +7,17 @@
 
 mod age;
 mod args;
-mod client;
 mod commands;
 mod completion;
 mod detach;
-mod failure;
 mod filter;
 mod graph;
-mod interrupt;
 mod key_files;
 mod listing;
 mod moment;
 mod output;
 mod pools;
 mod ports;
-mod private_file;
 mod prune;
 mod session;
 mod table;
@@ -29,6 +25,8 @@ mod terminal;
 mod usage;
 
 use std::process::ExitCode;
+
+use vswitch_cli::{client, failure, interrupt, private_file};
 
 pub use args::Cli;
 use failure::{FAILED, Failure, complain};

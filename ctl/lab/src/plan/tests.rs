@@ -1,9 +1,9 @@
 use super::*;
-use crate::{Surroundings, read};
+use crate::{Environment, read};
 
 fn lab(text: &str) -> Lab {
-    let surroundings = Surroundings { variable: &|_| None, directory: "/srv", home: "", host: "h1" };
-    read(text, &surroundings).unwrap().0
+    let environment = Environment { variable: &|_| None, directory: "/srv", home: "", host: "h1" };
+    read(text, &environment).unwrap().0
 }
 
 /// Returns the plan for a single-host lab, without its empty stages.
@@ -50,9 +50,9 @@ fn apply(lab: &Lab, found: &mut Found, step: &Step) {
                 links.keys().all(|network| found.networks.contains_key(network)),
                 "{name} has no networks"
             );
-            let is_stranger = matches!(node.kind, Kind::ExtContainer | Kind::Host);
+            let is_external = matches!(node.kind, Kind::ExtContainer | Kind::Host);
             let digest = lab.digest(node);
-            let there = FoundNode { is_stranger, is_ready: is_stranger, is_running: true, digest, links };
+            let there = FoundNode { is_external, is_ready: is_external, is_running: true, digest, links };
             assert!(found.nodes.insert(name.clone(), there).is_none(), "{name} is there already");
         }
         Step::RemoveNode(name) => assert!(found.nodes.remove(name).is_some(), "{name}"),
@@ -169,7 +169,7 @@ fn a_container_that_the_user_has_connected_loses_only_a_network_that_goes() {
     do_all(&lab(LAB), &mut found);
     let links = [("x-sw".parse().unwrap(), "eth9".parse().unwrap())].into();
     let mine =
-        FoundNode { is_stranger: true, is_ready: true, is_running: true, links, ..FoundNode::default() };
+        FoundNode { is_external: true, is_ready: true, is_running: true, links, ..FoundNode::default() };
     found.nodes.insert("mine".into(), mine);
     assert_eq!(up(&lab(LAB), &found), Plan::new());
     let changed = lab(&LAB.replace("'sw:p1']", "'sw:p1']\n      mtu: 1400"));
@@ -187,7 +187,7 @@ fn the_host_has_the_links_of_the_file() {
     found.nodes.remove("host");
     assert_eq!(named(&do_all(&linked, &mut found)), "[AddNode(host)]");
     // A reboot stops all nodes, and removes the addresses from the host's interfaces.
-    found.nodes.values_mut().for_each(|node| node.is_running = node.is_stranger);
+    found.nodes.values_mut().for_each(|node| node.is_running = node.is_external);
     let steps = do_all(&linked, &mut found);
     assert!(steps.contains(&Step::AddNode("host".into())) && steps.contains(&Step::Exec("here".into())));
     assert_eq!(named(&do_all(&lab(LAB), &mut found)), "[RemoveNode(host)]");

@@ -3,8 +3,9 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
-use serde::{Deserialize, Serialize};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use vswitch_deploy::Runtime;
 use vswitch_proto::id::Name;
 
 use super::{GraphFormat, parse};
@@ -93,7 +94,7 @@ pub struct LabUpArgs {
     #[arg(long)]
     pub strict: bool,
     /// Container engine for nodes with an image [default: Docker if it is installed, otherwise Podman]
-    #[arg(long, value_name = "PROGRAM", env = "CLAB_RUNTIME")]
+    #[arg(long, value_name = "PROGRAM", env = "CLAB_RUNTIME", value_parser = runtime())]
     pub runtime: Option<Runtime>,
     /// Output format: table, 'table TEMPLATE', json or a Go template
     #[arg(short, long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
@@ -158,18 +159,7 @@ pub struct LabExecArgs {
     pub command: Vec<String>,
 }
 
-/// The container engine that runs nodes with an image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
-pub enum Runtime {
-    Docker,
-    Podman,
-}
-
-impl Runtime {
-    pub fn program(self) -> &'static str {
-        match self {
-            Runtime::Docker => "docker",
-            Runtime::Podman => "podman",
-        }
-    }
+fn runtime() -> impl TypedValueParser<Value = Runtime> {
+    let names = PossibleValuesParser::new(Runtime::ALL.map(Runtime::program));
+    names.map(|name| Runtime::named(&name).expect("clap has checked the name"))
 }

@@ -9,7 +9,7 @@ use vswitch_proto::text::shown;
 use vswitch_template::Lookup;
 
 use super::outcome::{Outcomes, each, print_created};
-use super::run::networks;
+use super::run::resolve_default;
 use crate::age::{ago, as_docker, now};
 use crate::args::{AdoptArgs, PsArgs, References, StopArgs};
 use crate::client::{ANSWER_TIMEOUT, Call, Client};
@@ -182,7 +182,7 @@ pub async fn wait(client: &Client, references: References) -> Result<u8, Failure
 }
 
 pub async fn adopt(client: &Client, args: AdoptArgs) -> Result<u8, Failure> {
-    let networks = networks(client, &args.network).await?;
+    let networks = resolve_default(client, args.network.attachments().map_err(Failure::usage)?).await?;
     let netns = match args.netns.map(std::path::absolute).transpose() {
         Ok(path) => path,
         Err(e) => return Err(Failure::usage(format_args!("--netns: {e}"))),

@@ -14,7 +14,7 @@ use vswitch_proto::api::{Container, Created, Exec, Exit, Network, RUN_PORTS_MAX,
 use vswitch_proto::text::{from_bytes, to_bytes};
 
 use super::outcome::print_created;
-use crate::args::{AttachArgs, ExecArgs, NetworkArgs, RunArgs, check_port_count};
+use crate::args::{AttachArgs, ExecArgs, RunArgs, check_port_count};
 use crate::client::{Call, Client};
 use crate::detach::DetachKeys;
 use crate::failure::{CONFLICT, FAILED, Failure, complain, warn};
@@ -95,12 +95,22 @@ pub async fn create(client: &Client, args: RunArgs) -> Result<u8, Failure> {
 }
 
 /// Builds the request from the flags and the files that they name.
-pub async fn request(client: &Client, args: RunArgs) -> Result<Run, Failure> {
+async fn request(client: &Client, args: RunArgs) -> Result<Run, Failure> {
+    let request = unresolved_request(args)?;
+    Ok(Run { networks: resolve_default(client, request.networks).await?, ..request })
+}
+
+/// Builds the request without contacting the daemon, so the network name `default` is not resolved.
+pub fn unresolved_request(args: RunArgs) -> Result<Run, Failure> {
     let settings = args.settings.settings();
     check_port_count(settings.publish.len() + settings.expose.len(), RUN_PORTS_MAX)
         .map_err(Failure::usage)?;
     let shared_with = args.network.shared_with().map_err(Failure::usage)?;
-    let networks = if shared_with.is_some() { Vec::new() } else { networks(client, &args.network).await? };
+    let networks = if shared_with.is_some() {
+        Vec::new()
+    } else {
+        args.network.attachments().map_err(Failure::usage)?
+    };
     let mut labels: BTreeMap<String, String> = BTreeMap::new();
     for path in &args.settings.label_files {
         let lines = key_files::read("label-file", path)?;
@@ -128,10 +138,12 @@ pub async fn request(client: &Client, args: RunArgs) -> Result<Run, Failure> {
     })
 }
 
-/// Returns the networks requested by the flags. As in Docker, `default` means `bridge`. If a network named `default` exists, that
-/// name is ambiguous and is rejected.
-pub async fn networks(client: &Client, args: &NetworkArgs) -> Result<Vec<RunNetwork>, Failure> {
-    let mut networks = args.attachments().map_err(Failure::usage)?;
+/// Resolves the network name `default`, which means `bridge` as in Docker. If a network named `default` exists, that name is
+/// ambiguous and is rejected.
+pub async fn resolve_default(
+    client: &Client,
+    mut networks: Vec<RunNetwork>,
+) -> Result<Vec<RunNetwork>, Failure> {
     for wanted in networks.iter_mut().filter(|wanted| wanted.network == "default") {
         match client.fetch::<Network>(Call::get(&["networks", "default"])).await {
             Err(failure) if failure.is_not_found() => wanted.network = "bridge".into(),

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use vswitch_deploy::LabFile;
 use vswitch_lab::{HostName, Kind, Lab, NetworkMode, Node};
 use vswitch_proto::id::Name;
 
-use super::file::LabFile;
 use crate::args::{GraphArgs, GraphFormat, LabGraphArgs};
 use crate::failure::{Failure, print};
 use crate::graph::{self, Diagram, Edge, Host};
@@ -83,7 +83,7 @@ fn shown(port: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use vswitch_lab::{Surroundings, read};
+    use vswitch_lab::{Environment, read};
 
     use super::*;
 
@@ -97,8 +97,8 @@ topology:
     - endpoints: ['a:eth1', 'b:eth1']
     - endpoints: ['b:eth2', 'sw:p1']
 ";
-        let surroundings = Surroundings { variable: &|_| None, directory: "/srv", home: "", host: "" };
-        let Diagram { hosts, networks } = diagram(&read(text, &surroundings).unwrap().0);
+        let environment = Environment { variable: &|_| None, directory: "/srv", home: "", host: "" };
+        let Diagram { hosts, networks } = diagram(&read(text, &environment).unwrap().0);
         let names: Vec<&str> = networks.iter().map(|network| network.name.as_str()).collect();
         assert_eq!(names, ["", "sw"]);
         let edges = |node: &graph::Node| -> Vec<(usize, String)> {

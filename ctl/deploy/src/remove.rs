@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use vswitch_cli::client::{Call, Client};
+use vswitch_cli::failure::{CONFLICT, Failure};
 use vswitch_lab::labels;
 use vswitch_lab::links::OVERLAY;
 use vswitch_lab::plan::Step;
 use vswitch_proto::api::{ContainerSummary, Disconnect, Network};
 use vswitch_proto::id::Name;
 
-use super::engine::Engine;
-use super::survey::{Member, Survey};
-use crate::args::Runtime;
-use crate::client::{Call, Client};
-use crate::failure::{CONFLICT, Failure};
+use crate::discovery::{Discovery, NodeStatus};
+use crate::engine::{Engine, Runtime};
 
 /// Maximum time to wait for the cluster to release the endpoints of removed lab nodes.
 const LEASES_MAX: Duration = Duration::from_secs(10);
@@ -22,26 +21,26 @@ const LEASES_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state needed to remove a lab: its existing nodes and networks, and the engines that run the nodes.
 #[derive(Debug)]
-pub struct Removal {
+pub struct Remover {
     client: Client,
     engines: Vec<Engine>,
     /// The nodes, by their name in the topology file.
-    members: BTreeMap<String, Member>,
+    statuses: BTreeMap<String, NodeStatus>,
     networks: BTreeMap<Name, String>,
 }
 
-impl Removal {
-    pub fn of(client: Client, survey: Survey) -> Removal {
-        let Survey { engines, members, networks } = survey;
-        let members = members.into_iter().map(|member| (member.node.clone(), member)).collect();
-        Removal { client, engines, members, networks }
+impl Remover {
+    pub fn of(client: Client, discovery: Discovery) -> Remover {
+        let Discovery { engines, statuses, networks } = discovery;
+        let statuses = statuses.into_iter().map(|status| (status.node.clone(), status)).collect();
+        Remover { client, engines, statuses, networks }
     }
 
     /// Runs a removal step. It succeeds if the object no longer exists. Objects that do not belong to the lab are never removed.
     pub async fn step(&self, step: &Step) -> Result<(), Failure> {
         match step {
-            Step::RemoveNode(name) => match self.members.get(name) {
-                Some(member) => self.remove(member).await,
+            Step::RemoveNode(name) => match self.statuses.get(name) {
+                Some(status) => self.remove(status).await,
                 None => Ok(()),
             },
             Step::RemoveNetwork(name) if self.networks.contains_key(name) => self.remove_network(name).await,
@@ -72,27 +71,27 @@ impl Removal {
         }
     }
 
-    async fn remove(&self, member: &Member) -> Result<(), Failure> {
-        if !member.is_own {
-            for network in member.links.keys() {
-                let request = Disconnect { container: member.container_id.clone(), force: true };
+    async fn remove(&self, status: &NodeStatus) -> Result<(), Failure> {
+        if !status.is_own {
+            for network in status.links.keys() {
+                let request = Disconnect { container: status.container_id.clone(), force: true };
                 self.perform(Call::post(&["networks", network.as_str(), "disconnect"]).body(&request))
                     .await?;
             }
             return Ok(());
         }
         let here =
-            if member.runtime.is_none() { Some(&member.container_id) } else { member.adopted.as_ref() };
+            if status.runtime.is_none() { Some(&status.container_id) } else { status.adopted.as_ref() };
         if let Some(id) = here {
             self.perform(Call::delete(&["containers", id]).query("force", "true")).await?;
         }
-        let Some(runtime) = member.runtime else { return Ok(()) };
+        let Some(runtime) = status.runtime else { return Ok(()) };
         // Podman refuses to remove a container while others share its network namespace, so remove the others first. Concurrent
         // removal steps may have already removed them.
-        let shares = |other: &&Member| {
-            runtime == Runtime::Podman && other.owner_of_network.as_ref() == Some(&member.container_id)
+        let shares = |other: &&NodeStatus| {
+            runtime == Runtime::Podman && other.owner_of_network.as_ref() == Some(&status.container_id)
         };
-        let all = self.members.values().filter(shares).chain([member]);
+        let all = self.statuses.values().filter(shares).chain([status]);
         let containers: Vec<&str> = all.map(|one| one.container_id.as_str()).collect();
         let words: &[&str] = match runtime {
             Runtime::Docker => &["rm", "--force", "--volumes"],

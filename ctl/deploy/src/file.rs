@@ -4,11 +4,10 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
+use vswitch_cli::failure::{FAILED, Failure, NOT_FOUND, warn};
 use vswitch_lab::limits::FILE_BYTES_MAX;
-use vswitch_lab::{Kind, Lab, Problem, Surroundings, read};
+use vswitch_lab::{Environment, Kind, Lab, Problem, read};
 use vswitch_proto::text::{decode, nearest};
-
-use crate::failure::{FAILED, Failure, NOT_FOUND, warn};
 
 /// File name suffixes of topology files.
 const ENDINGS: [&str; 2] = [".clab.yml", ".clab.yaml"];
@@ -45,9 +44,8 @@ impl LabFile {
         let variable = |name: &str| std::env::var(name).ok();
         let directory = self.directory();
         let home = std::env::var("HOME").unwrap_or_default();
-        let surroundings =
-            Surroundings { variable: &variable, directory: &directory, home: &home, host: here };
-        read(&text, &surroundings).map_err(|problem| failed(&problem))
+        let environment = Environment { variable: &variable, directory: &directory, home: &home, host: here };
+        read(&text, &environment).map_err(|problem| failed(&problem))
     }
 
     pub fn directory(&self) -> String {

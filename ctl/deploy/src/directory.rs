@@ -17,12 +17,11 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use nix::unistd::geteuid;
+use vswitch_cli::failure::{CONFLICT, FAILED, Failure, complain};
+use vswitch_cli::private_file;
 use vswitch_lab::{HostName, digest};
 use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
-
-use crate::failure::{CONFLICT, FAILED, Failure, complain};
-use crate::private_file;
 
 /// Name of the file that lists the lab's other hosts, one per line.
 const HOSTS: &str = "hosts";
@@ -108,7 +107,7 @@ impl Directory {
         self.path.join(FILES)
     }
 
-    /// Returns the file in which [`copying`](super::copying) records the digests of the copied files.
+    /// Returns the file in which [`transfer`](super::transfer) records the digests of the copied files.
     pub fn copied(&self) -> PathBuf {
         self.path.join(COPIED)
     }
@@ -120,7 +119,7 @@ impl Directory {
             if error.kind() != ErrorKind::PermissionDenied {
                 return Err(error);
             }
-            give_rights(&files)?;
+            make_writable(&files)?;
             fs::remove_dir_all(&files)
         });
         match removed {
@@ -142,12 +141,12 @@ impl Directory {
 }
 
 /// Recursively gives the owner full access to directories, so that their contents can be removed.
-fn give_rights(directory: &Path) -> io::Result<()> {
+fn make_writable(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, Permissions::from_mode(0o700))?;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            give_rights(&entry.path())?;
+            make_writable(&entry.path())?;
         }
     }
     Ok(())
@@ -165,7 +164,7 @@ async fn wait_for(name: &str, lab: &Name, limit: Duration) -> Result<File, Failu
     let failed = |error| Failure::new(FAILED, format_args!("cannot lock lab {lab}: {error}"));
     let address = SocketAddr::from_abstract_name(name).map_err(failed)?;
     let start = Instant::now();
-    let mut is_told = false;
+    let mut is_announced = false;
     loop {
         match UnixListener::bind_addr(&address) {
             Ok(lock) => return Ok(OwnedFd::from(lock).into()),
@@ -178,10 +177,10 @@ async fn wait_for(name: &str, lab: &Name, limit: Duration) -> Result<File, Failu
                 let message = format!("{holder} is working on lab {lab}; try again when it has finished");
                 return Err(Failure::new(CONFLICT, message));
             }
-            Err(_) if is_told => {}
+            Err(_) if is_announced => {}
             Err(_) => {
                 complain(format_args!("waiting for another command that is working on lab {lab}"));
-                is_told = true;
+                is_announced = true;
             }
         }
         tokio::time::sleep(LOCK_PAUSE).await;

@@ -8,13 +8,32 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use clap::ValueEnum;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+use vswitch_cli::failure::{CONFLICT, FAILED, Failure};
+use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::{Kind, Lab, Node, labels};
 
-use crate::args::Runtime;
-use crate::failure::{CONFLICT, FAILED, Failure};
-use crate::interrupt::{Stop, interrupted, stopped};
+/// The container engine that runs nodes with an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Runtime {
+    Docker,
+    Podman,
+}
+
+impl Runtime {
+    pub const ALL: [Runtime; 2] = [Runtime::Docker, Runtime::Podman];
+
+    pub fn named(name: &str) -> Option<Runtime> {
+        Runtime::ALL.into_iter().find(|runtime| runtime.program() == name)
+    }
+
+    pub fn program(self) -> &'static str {
+        match self {
+            Runtime::Docker => "docker",
+            Runtime::Podman => "podman",
+        }
+    }
+}
 
 /// A container engine, Docker or Podman.
 #[derive(Debug, Clone)]
@@ -107,23 +126,22 @@ pub fn installed() -> Vec<Runtime> {
     let is_installed = |runtime: &Runtime| {
         std::env::split_paths(&path).any(|directory| directory.join(runtime.program()).is_file())
     };
-    [Runtime::Docker, Runtime::Podman].into_iter().filter(is_installed).collect()
+    Runtime::ALL.into_iter().filter(is_installed).collect()
 }
 
-pub fn usual() -> Runtime {
+pub fn default_runtime() -> Runtime {
     installed().first().copied().unwrap_or(Runtime::Docker)
 }
 
 /// Returns the container engine for a node, or `None` if the node has no image.
-pub fn runtime_of(node: &Node, usual: Runtime) -> Option<Runtime> {
-    let named = Runtime::from_str(&node.runtime, false);
-    node.image.as_ref().map(|_| named.unwrap_or(usual))
+pub fn runtime_of(node: &Node, default_runtime: Runtime) -> Option<Runtime> {
+    node.image.as_ref().map(|_| Runtime::named(&node.runtime).unwrap_or(default_runtime))
 }
 
 /// Returns the container engines that a lab's nodes need.
-pub fn runtimes(lab: &Lab, usual: Runtime) -> BTreeSet<Runtime> {
+pub fn runtimes(lab: &Lab, default_runtime: Runtime) -> BTreeSet<Runtime> {
     let own = lab.nodes.values().filter(|node| node.kind == Kind::Linux);
-    own.filter_map(|node| runtime_of(node, usual)).collect()
+    own.filter_map(|node| runtime_of(node, default_runtime)).collect()
 }
 
 impl Engine {
@@ -176,8 +194,8 @@ impl Engine {
         let has_no_network = *verb == "run"
             && reason.contains("network")
             && reason.trim_end_matches('.').ends_with("not found");
-        let is_late = has_no_network || reason.contains("is already in use");
-        let code = if is_late { CONFLICT } else { FAILED };
+        let is_transient = has_no_network || reason.contains("is already in use");
+        let code = if is_transient { CONFLICT } else { FAILED };
         Err(Failure::new(code, format_args!("{program} {verb}: {reason}")))
     }
 

@@ -6,31 +6,30 @@ use std::process::Stdio;
 use std::sync::{Mutex, PoisonError};
 
 use ipnet::IpNet;
-use vswitch_lab::plan::{Step, UNREADY};
-use vswitch_lab::words::{IPV4, IPV6, labels as labels_of, run_here, run_image, subnets};
+use vswitch_cli::client::{Call, Client};
+use vswitch_cli::failure::{CONFLICT, FAILED, Failure, complain, warn};
+use vswitch_cli::interrupt::{Stop, interrupted, stopped};
+use vswitch_lab::plan::{STARTING_SUFFIX, Step};
+use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
 use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
 use vswitch_proto::api::stream::Frame;
 use vswitch_proto::api::{
-    Adopt, Connect, ContainerSummary, Created, EndpointConfig, Exec, Network, NetworkCreate, Run, RunNetwork,
+    Adopt, Connect, ContainerSummary, Created, EndpointConfig, Exec, Network, NetworkCreate, Pool, Run,
+    RunNetwork,
 };
 use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE};
 use vswitch_proto::id::Name;
 
-use super::about;
-use super::engine::{Engine, Inspected, is_of_container, runtime_of, runtimes};
-use super::removal::Removal;
-use crate::args::{Command, Runtime, Verb, parse_from};
-use crate::client::{Call, Client};
-use crate::commands::run;
-use crate::failure::{CONFLICT, FAILED, Failure, complain, warn};
-use crate::interrupt::{Stop, interrupted, stopped};
-use crate::pools::{Requested, assemble};
+use crate::RunParser;
+use crate::about;
+use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
+use crate::remove::Remover;
 
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// The state needed to create a lab's nodes and links on this host.
 #[derive(Debug)]
-pub struct Making {
+pub struct Creator {
     client: Client,
     pub lab: Lab,
     /// Value of the `lab.file` label on nodes, which identifies the topology file.
@@ -42,11 +41,12 @@ pub struct Making {
     /// The container engine for nodes that do not specify one.
     pub runtime: Runtime,
     stop: Stop,
-    /// Nodes that this command has started. Their container names still have the `UNREADY` suffix.
+    parse_run: RunParser,
+    /// Nodes that this command has started. Their container names still have the [`STARTING_SUFFIX`].
     started: Mutex<BTreeSet<String>>,
 }
 
-impl Making {
+impl Creator {
     pub fn new(
         client: Client,
         lab: Lab,
@@ -55,12 +55,13 @@ impl Making {
         lock: File,
         runtime: Runtime,
         stop: Stop,
-    ) -> Making {
-        Making { client, lab, file, shared_file, lock, runtime, stop, started: Mutex::default() }
+        parse_run: RunParser,
+    ) -> Creator {
+        Creator { client, lab, file, shared_file, lock, runtime, stop, parse_run, started: Mutex::default() }
     }
 
-    /// Runs one step of the plan. Removal steps are delegated to `removal`.
-    pub async fn step(&self, step: Step, removal: &Removal) -> Result<(), Failure> {
+    /// Runs one step of the plan. Removal steps are delegated to `remover`.
+    pub async fn step(&self, step: Step, remover: &Remover) -> Result<(), Failure> {
         let node = |name: &String| self.lab.nodes.get(name).expect("the plan has nodes of the lab");
         let (name, done) = match &step {
             Step::Fetch(name) => (name, self.fetch(node(name)).await),
@@ -70,7 +71,7 @@ impl Making {
             Step::AddNetwork(name) => return self.add_network(name).await,
             Step::AddManagement => return self.add_management().await,
             Step::RemoveNode(_) | Step::RemoveNetwork(_) | Step::RemoveManagement => {
-                return removal.step(&step).await;
+                return remover.step(&step).await;
             }
         };
         done.map_err(|failure| about(&format!("node {name}"), &failure))
@@ -128,9 +129,9 @@ impl Making {
             labels: own.into_iter().chain(file).collect(),
             ..NetworkCreate::named(name.clone())
         };
-        let made: Result<Created, Failure> =
+        let created: Result<Created, Failure> =
             self.client.fetch(Call::post(&["networks"]).body(&request)).await;
-        made.map(drop).map_err(|failure| about(&format!("link {name}"), &failure))
+        created.map(drop).map_err(|failure| about(&format!("link {name}"), &failure))
     }
 
     /// Creates the management network in vswitchd and in each container engine that needs it, unless another lab already has.
@@ -138,7 +139,7 @@ impl Making {
         let has_it = |node: &&Node| node.kind == Kind::Linux && node.network_mode == NetworkMode::Management;
         let nodes = || self.lab.nodes.values().filter(has_it);
         if nodes().any(|node| node.image.is_none()) {
-            self.add_management_here().await?;
+            self.add_builtin_management().await?;
         }
         let runtimes: BTreeSet<Runtime> = nodes().filter_map(|node| runtime_of(node, self.runtime)).collect();
         for runtime in runtimes {
@@ -159,16 +160,16 @@ impl Making {
             };
             words.extend(management.mtu.map(|mtu| format!("--opt={option}={mtu}")));
             words.push(name.into());
-            let made = self.call(&engine, &words).await;
+            let created = self.call(&engine, &words).await;
             // Another lab may have created the network in the meantime.
-            if made.is_err() && !is_there().await {
-                return made.map(drop);
+            if created.is_err() && !is_there().await {
+                return created.map(drop);
             }
         }
         Ok(())
     }
 
-    async fn add_management_here(&self) -> Result<(), Failure> {
+    async fn add_builtin_management(&self) -> Result<(), Failure> {
         let management = &self.lab.management;
         match self.client.fetch::<Network>(Call::get(&["networks", management.network.as_str()])).await {
             Err(failure) if failure.is_not_found() => {}
@@ -178,14 +179,14 @@ impl Making {
         let here = || self.lab.nodes.values().filter(|node| node.image.is_none());
         let has = |address: fn(&Node) -> bool| here().any(address);
         // If the file assigns no addresses, any free subnet will do.
-        let usual = |text: &str| text.parse::<IpNet>().expect("it is a subnet");
-        let ipv4 = management.ipv4.map(IpNet::V4).or(has(|node| node.ipv4.is_some()).then(|| usual(IPV4)));
-        let ipv6 = management.ipv6.map(IpNet::V6).or(has(|node| node.ipv6.is_some()).then(|| usual(IPV6)));
+        let subnet = |text: &str| text.parse::<IpNet>().expect("it is a subnet");
+        let ipv4 = management.ipv4.map(IpNet::V4).or(has(|node| node.ipv4.is_some()).then(|| subnet(IPV4)));
+        let ipv6 = management.ipv6.map(IpNet::V6).or(has(|node| node.ipv6.is_some()).then(|| subnet(IPV6)));
         let subnets: Vec<IpNet> = ipv4.into_iter().chain(ipv6).collect();
+        let pool = |subnet| Pool { subnet, gateway: None, ip_range: None, aux_addresses: [].into() };
         let request = NetworkCreate {
-            pools: assemble(&Requested { subnets: &subnets, ..Requested::default() })
-                .map_err(Failure::usage)?,
-            ipv6: ipv6.is_some() || management.has_ipv6 && !management.is_usual,
+            pools: subnets.iter().copied().map(pool).collect(),
+            ipv6: ipv6.is_some() || management.has_ipv6 && !management.has_default_subnets,
             labels: [(labels::MANAGEMENT.into(), String::new())].into(),
             options: management.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string())).into_iter().collect(),
             ..NetworkCreate::named(management.network.clone())
@@ -193,7 +194,7 @@ impl Making {
         match self.client.fetch::<Created>(Call::post(&["networks"]).body(&request)).await {
             // Another lab created the network in the meantime.
             Err(failure) if failure.code() == CONFLICT && subnets.is_empty() => Ok(()),
-            made => made.map(drop),
+            created => created.map(drop),
         }
     }
 
@@ -208,14 +209,14 @@ impl Making {
             mode => (None, *mode == NetworkMode::Host),
         };
         if node.image.is_none() {
-            let joined = joined.map(|other| self.name_here(other));
-            let mut words = run_here(&self.lab, node, &self.file, joined.as_deref());
+            let joined = joined.map(|other| self.current_name(other));
+            let mut words = run_builtin(&self.lab, node, &self.file, joined.as_deref());
             // Insert the label right after `run`. It lists the lab's container engines, so that later commands can find nodes
             // that are unknown to vswitchd.
             words.insert(1, format!("--label={}={}", labels::RUNTIMES, self.names_of_runtimes()));
-            let request = Run { start: true, ..self.request(words).await? };
-            let made: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
-            made.warnings.iter().for_each(warn);
+            let request = Run { start: true, ..(self.parse_run)(words)? };
+            let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
+            created.warnings.iter().for_each(warn);
             return Ok(());
         }
         let engine = self.engine(node);
@@ -231,34 +232,20 @@ impl Making {
                 return adopted;
             }
         }
-        let said = engine.call(&["logs", "--tail=1", &id], None).await.unwrap_or_default();
-        let said = if said.is_empty() { "it printed nothing".into() } else { said };
-        Err(Failure::new(FAILED, format_args!("its command exited immediately: {said}")))
+        let last_line = engine.call(&["logs", "--tail=1", &id], None).await.unwrap_or_default();
+        let last_line = if last_line.is_empty() { "it printed nothing".into() } else { last_line };
+        Err(Failure::new(FAILED, format_args!("its command exited immediately: {last_line}")))
     }
 
     /// Returns the current name of a node's container in `vswitchd`. The name of a container outside the lab is returned
     /// unchanged.
-    fn name_here(&self, name: &str) -> String {
+    fn current_name(&self, name: &str) -> String {
         let Some(node) = self.lab.nodes.get(name) else { return name.into() };
         let started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
         if started.contains(name) {
-            format!("{}{UNREADY}", node.container)
+            format!("{}{STARTING_SUFFIX}", node.container)
         } else {
             node.container.to_string()
-        }
-    }
-
-    /// Builds the request for a node by passing its arguments through the parser of `vswitchctl run`.
-    async fn request(&self, words: Vec<String>) -> Result<Run, Failure> {
-        let parsed = parse_from(std::iter::once("vswitchctl".to_owned()).chain(words));
-        match parsed.map(|cli| cli.command) {
-            Ok(Command::Verb(Verb::Run(args))) => run::request(&self.client, args).await,
-            Ok(_) => Err(Failure::usage("its settings cannot be converted to a run command")),
-            Err(error) => {
-                let message = error.to_string();
-                let first = message.lines().next().unwrap_or_default();
-                Err(Failure::usage(first.strip_prefix("error: ").unwrap_or(first)))
-            }
         }
     }
 
@@ -292,7 +279,7 @@ impl Making {
         let mut labels = labels_of(&self.lab, node, &self.file);
         labels.insert(labels::RUNTIMES.into(), self.names_of_runtimes());
         let request = Adopt {
-            name: self.name_here(&node.name).parse().expect("there is room for the mark"),
+            name: self.current_name(&node.name).parse().expect("there is room for the mark"),
             pid: Some(pid),
             netns: None,
             labels,
@@ -301,8 +288,8 @@ impl Making {
             id: None,
             runtime: None,
         };
-        let made: Created = self.client.fetch(Call::post(&["containers", "adopt"]).body(&request)).await?;
-        made.warnings.iter().for_each(warn);
+        let created: Created = self.client.fetch(Call::post(&["containers", "adopt"]).body(&request)).await?;
+        created.warnings.iter().for_each(warn);
         Ok(())
     }
 
@@ -313,7 +300,7 @@ impl Making {
             return self.connect(node, HOST_NAMESPACE).await;
         }
         match self.external(node).await? {
-            External::Here => self.connect(node, &node.name).await,
+            External::Builtin => self.connect(node, &node.name).await,
             External::Of(..) if self.links(node).is_empty() => Ok(()),
             External::Of(engine, pid, id) => self.adopt(node, &engine, pid, &id).await,
         }
@@ -338,9 +325,9 @@ impl Making {
             container.names == node.name && matches!(container.kind.as_str(), "lab" | "adopted")
         };
         if all.iter().any(is_here) {
-            return Ok(External::Here);
+            return Ok(External::Builtin);
         }
-        for engine in [Runtime::Docker, Runtime::Podman].map(Engine::new) {
+        for engine in Runtime::ALL.map(Engine::new) {
             let found = engine.inspect(&[&node.name]).await.unwrap_or_default();
             let runs = |container: &Inspected| {
                 container.state.pid > 0 && container.name.trim_start_matches('/') == node.name
@@ -354,7 +341,7 @@ impl Making {
 
     /// Runs a node's `exec` commands. As in containerlab, a failed command only causes a warning.
     async fn exec(&self, node: &Node) -> Result<(), Failure> {
-        let container = self.name_here(&node.name);
+        let container = self.current_name(&node.name);
         let external = match node.kind {
             Kind::ExtContainer => Some(self.external(node).await?),
             _ => None,
@@ -362,11 +349,13 @@ impl Making {
         for command in &node.exec {
             let done = async {
                 match (&external, &node.image) {
-                    _ if node.kind == Kind::Host => on_host(command).await,
-                    (Some(External::Of(engine, ..)), _) => inside(engine, &node.name, command).await,
-                    (Some(External::Here), _) => self.here(&node.name, command).await,
-                    (None, Some(_)) => inside(&self.engine(node), node.container.as_str(), command).await,
-                    (None, None) => self.here(&container, command).await,
+                    _ if node.kind == Kind::Host => exec_on_host(command).await,
+                    (Some(External::Of(engine, ..)), _) => exec_in_engine(engine, &node.name, command).await,
+                    (Some(External::Builtin), _) => self.exec_builtin(&node.name, command).await,
+                    (None, Some(_)) => {
+                        exec_in_engine(&self.engine(node), node.container.as_str(), command).await
+                    }
+                    (None, None) => self.exec_builtin(&container, command).await,
                 }
             };
             let done = tokio::select! {
@@ -381,7 +370,7 @@ impl Making {
     }
 
     /// Runs a command in a container that `vswitchd` manages.
-    async fn here(&self, container: &str, command: &[String]) -> Result<(), String> {
+    async fn exec_builtin(&self, container: &str, command: &[String]) -> Result<(), String> {
         let request = Exec { command: command.to_vec(), ..Exec::default() };
         let (mut stream, _) =
             self.client.exec(container, &request, None).await.map_err(|failure| failure.to_string())?;
@@ -402,10 +391,10 @@ impl Making {
         }
     }
 
-    /// Marks a node as ready by removing the `UNREADY` suffix from its container name. Does nothing for a Docker or Podman node
-    /// that shares another network namespace and has no links, because `vswitchd` has no container for it.
+    /// Marks a node as ready by removing the [`STARTING_SUFFIX`] from its container name. Does nothing for a Docker or Podman
+    /// node that shares another network namespace and has no links, because `vswitchd` has no container for it.
     async fn finish(&self, node: &Node) -> Result<(), Failure> {
-        let call = Call::post(&["containers", &self.name_here(&node.name), "rename"]);
+        let call = Call::post(&["containers", &self.current_name(&node.name), "rename"]);
         match self.client.perform(call.query("name", node.container.as_str())).await {
             Err(failure) if failure.is_not_found() && node.image.is_some() => Ok(()),
             finished => finished,
@@ -416,7 +405,7 @@ impl Making {
 /// Where an external container runs.
 enum External {
     /// The container runs in `vswitchd`.
-    Here,
+    Builtin,
     /// The container runs in an engine. The other fields are its PID and its container ID.
     Of(Engine, u32, String),
 }
@@ -431,13 +420,13 @@ fn failed(code: Option<i32>, output: &[u8]) -> String {
 }
 
 /// Runs a command in a Docker or Podman container.
-async fn inside(engine: &Engine, container: &str, command: &[String]) -> Result<(), String> {
+async fn exec_in_engine(engine: &Engine, container: &str, command: &[String]) -> Result<(), String> {
     let words: Vec<&str> =
         ["exec", container].into_iter().chain(command.iter().map(String::as_str)).collect();
     engine.call(&words, None).await.map(drop).map_err(|failure| failure.to_string())
 }
 
-async fn on_host(command: &[String]) -> Result<(), String> {
+async fn exec_on_host(command: &[String]) -> Result<(), String> {
     let (program, arguments) = command.split_first().ok_or("the command is empty")?;
     let mut command = tokio::process::Command::new(program);
     let output = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;

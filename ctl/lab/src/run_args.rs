@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::labels;
 use crate::node::{Bind, NetworkMode, Node};
-use crate::plan::UNREADY;
+use crate::plan::STARTING_SUFFIX;
 use crate::topology::{Lab, Management};
 
 /// containerlab's default IPv4 management subnet. Many topology files assign addresses from it.
@@ -38,7 +38,7 @@ pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
 
 /// Returns the subnet flags for creating the management network with `docker network create` or `podman network create`.
 pub fn subnets(management: &Management) -> Vec<String> {
-    let usual = |subnet: &str| management.is_usual.then(|| subnet.to_owned());
+    let usual = |subnet: &str| management.has_default_subnets.then(|| subnet.to_owned());
     let ipv4 = management.ipv4.map(|subnet| subnet.to_string()).or_else(|| usual(IPV4));
     let ipv6 = management.ipv6.map(|subnet| subnet.to_string()).or_else(|| usual(IPV6));
     let subnets = ipv4.into_iter().chain(ipv6).map(|subnet| format!("--subnet={subnet}"));
@@ -96,9 +96,9 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
 }
 
 /// Returns the arguments for `vswitchctl` that start a node with its links. See [`run_image`] for `joined`.
-pub fn run_here(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec<String> {
+pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec<String> {
     let mut words = common(lab, node, file, joined.is_some());
-    words.push(format!("--name={}{UNREADY}", node.container));
+    words.push(format!("--name={}{STARTING_SUFFIX}", node.container));
     words.extend(node.rootfs.as_ref().map(|rootfs| format!("--rootfs={rootfs}")));
     let links = lab.links_of(&node.name);
     match &node.network_mode {

@@ -10,14 +10,14 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use vswitch_cli::failure::{FAILED, Failure, UNREACHABLE, USAGE, complain};
+use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::HostName;
 use vswitch_proto::id::Name;
 use vswitch_proto::text;
 
-use super::about;
-use super::part::{Answer, Hello, Request, VERSION, line, receive};
-use crate::failure::{FAILED, Failure, UNREACHABLE, USAGE, complain};
-use crate::interrupt::{Stop, interrupted, stopped};
+use crate::about;
+use crate::agent::{Hello, Request, Response, VERSION, line, receive};
 
 /// Environment variable that overrides the `ssh` command. Its value is split into words as a shell would.
 const SSH: &str = "VSWITCH_SSH";
@@ -120,7 +120,7 @@ pub struct Remote {
     sending: JoinHandle<()>,
     output: BufReader<ChildStdout>,
     /// The last line that ssh printed to standard error.
-    said: Arc<Mutex<String>>,
+    last_line: Arc<Mutex<String>>,
     errors: JoinHandle<()>,
     pub hello: Hello,
 }
@@ -135,13 +135,13 @@ impl Remote {
         let mut child = command.spawn().map_err(|error| no_ssh(&error))?;
         let piped = "it was piped";
         let errors = child.stderr.take().expect(piped);
-        let said = Arc::new(Mutex::new(String::new()));
-        let errors = tokio::spawn(pass_on(host.clone(), errors, Arc::clone(&said)));
+        let last_line = Arc::new(Mutex::new(String::new()));
+        let errors = tokio::spawn(relay_errors(host.clone(), errors, Arc::clone(&last_line)));
         let (requests, to_send) = unbounded_channel();
         let sending = tokio::spawn(send(child.stdin.take().expect(piped), to_send));
         let output = BufReader::new(child.stdout.take().expect(piped));
         let hello = Hello::default();
-        let mut remote = Remote { host, child, requests, sending, output, said, errors, hello };
+        let mut remote = Remote { host, child, requests, sending, output, last_line, errors, hello };
         let host = remote.host.clone();
         let hello = async {
             let answer = remote.receive();
@@ -150,19 +150,19 @@ impl Remote {
                 return answer;
             }
             complain(format_args!("host {host} has not responded yet; {}", advice(&host)));
-            let silent =
+            let timed_out =
                 || Failure::new(UNREACHABLE, format_args!("host {host} does not respond; {}", advice(&host)));
-            timeout(SILENCE_MAX, answer).await.unwrap_or_else(|_| Err(silent()))
+            timeout(SILENCE_MAX, answer).await.unwrap_or_else(|_| Err(timed_out()))
         };
         match hello.await? {
-            Answer::Hello(hello) if hello.version == VERSION => remote.hello = hello,
+            Response::Hello(hello) if hello.version == VERSION => remote.hello = hello,
             _ => return Err(other_version(&host)),
         }
         Ok(remote)
     }
 
     /// Sends a request to the host and waits for the response. The request is aborted when `stop` becomes true.
-    pub async fn ask(&mut self, request: &Request, bytes: Vec<u8>, stop: &Stop) -> Result<Answer, Failure> {
+    pub async fn ask(&mut self, request: &Request, bytes: Vec<u8>, stop: &Stop) -> Result<Response, Failure> {
         let requests = self.requests.clone();
         // Send errors are ignored, because reading the response also fails on a closed connection.
         let send = |bytes| drop(requests.send(bytes));
@@ -187,20 +187,20 @@ impl Remote {
             return Err(interrupted());
         };
         match answer? {
-            Answer::Failed { code, message } => {
+            Response::Failed { code, message } => {
                 Err(about(&format!("host {}", self.host), &Failure::new(code, message)))
             }
             answer => Ok(answer),
         }
     }
 
-    async fn receive(&mut self) -> Result<Answer, Failure> {
+    async fn receive(&mut self) -> Result<Response, Failure> {
         match receive(&mut self.output).await {
             Ok(Some(answer)) => Ok(answer),
             Ok(None) => Err(self.end().await),
-            Err(said) => {
+            Err(last_line) => {
                 let message = format!(
-                    "host {} sent unexpected output '{said}'; its shell must print nothing when it runs a command over ssh",
+                    "host {} sent unexpected output '{last_line}'; its shell must print nothing when it runs a command over ssh",
                     self.host
                 );
                 Err(Failure::new(FAILED, message))
@@ -222,22 +222,22 @@ impl Remote {
         let ended = timeout(SILENCE, self.child.wait()).await;
         let code = ended.ok().and_then(Result::ok).and_then(|status| status.code());
         let _ = timeout(SILENCE, &mut self.errors).await;
-        let said = self.said.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let said = if said.is_empty() { String::new() } else { format!(": {said}") };
+        let last_line = self.last_line.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last_line = if last_line.is_empty() { String::new() } else { format!(": {last_line}") };
         match code {
             Some(SSH_FAILED) => Failure::new(
                 UNREACHABLE,
-                format_args!("host {host} does not respond{said}; {}", advice(host)),
+                format_args!("host {host} does not respond{last_line}; {}", advice(host)),
             ),
             Some(NO_COMMAND) => {
                 let what = "has no vswitchctl in the PATH that is used for ssh commands";
-                Failure::new(FAILED, format_args!("host {host} {what}{said}; {}", advice(host)))
+                Failure::new(FAILED, format_args!("host {host} {what}{last_line}; {}", advice(host)))
             }
             // A usage error means that the remote vswitchctl is too old to have `lab part`.
             Some(code) if code == i32::from(USAGE) => other_version(host),
             _ => Failure::new(
                 FAILED,
-                format_args!("host {host} closed the connection unexpectedly{said}; {}", advice(host)),
+                format_args!("host {host} closed the connection unexpectedly{last_line}; {}", advice(host)),
             ),
         }
     }
@@ -275,8 +275,8 @@ fn no_ssh(error: &std::io::Error) -> Failure {
 }
 
 /// Reads the standard error of ssh and prints the messages from the remote `vswitchctl`. Other lines are not printed; the last
-/// one is stored in `said` for use in an error message.
-async fn pass_on(host: HostName, errors: ChildStderr, said: Arc<Mutex<String>>) {
+/// one is stored in `last_line` for use in an error message.
+async fn relay_errors(host: HostName, errors: ChildStderr, last_line: Arc<Mutex<String>>) {
     let mut errors = BufReader::new(errors);
     let mut line = Vec::new();
     while (&mut errors).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await.is_ok_and(|read| read > 0) {
@@ -284,7 +284,7 @@ async fn pass_on(host: HostName, errors: ChildStderr, said: Arc<Mutex<String>>) 
         match text.strip_prefix("vswitchctl: ") {
             Some(message) => complain(format_args!("host {host}: {message}")),
             None if text.is_empty() => {}
-            None => *said.lock().unwrap_or_else(PoisonError::into_inner) = text,
+            None => *last_line.lock().unwrap_or_else(PoisonError::into_inner) = text,
         }
         line.clear();
     }

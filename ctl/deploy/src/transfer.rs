@@ -15,13 +15,12 @@ use nix::fcntl::{AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{Mode, SFlag, fstatat, mkdirat};
 use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
 use serde::{Deserialize, Serialize};
+use vswitch_cli::failure::{FAILED, Failure, warn};
+use vswitch_cli::private_file;
 use vswitch_lab::digest;
-use vswitch_lab::hosts::straight;
+use vswitch_lab::hosts::normalize;
 use vswitch_lab::limits::{COPIED_BYTES_MAX, COPIED_MAX};
 use vswitch_proto::text::{from_bytes, to_bytes};
-
-use crate::failure::{FAILED, Failure, warn};
-use crate::private_file;
 
 /// A file to copy to another host of a lab, identified by its path on the host where `lab up` runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +41,7 @@ enum Kind {
 
 /// A set of files to copy. `bytes` holds their contents, concatenated in the order of `entries`.
 #[derive(Debug, Default)]
-pub struct Copied {
+pub struct Archive {
     pub entries: Vec<Entry>,
     pub bytes: Vec<u8>,
 }
@@ -51,10 +50,10 @@ pub struct Copied {
 ///
 /// # Errors
 /// When there are too many files, they are too large, or one is a special file.
-pub fn read(sources: &BTreeSet<&str>) -> Result<Copied, Failure> {
-    let mut copied = Copied::default();
+pub fn read(sources: &BTreeSet<&str>) -> Result<Archive, Failure> {
+    let mut copied = Archive::default();
     for source in sources {
-        let target = straight(source);
+        let target = normalize(source);
         copied.add(Path::new(source), target.as_bytes(), true).map_err(|problem| {
             let message = format!("{source} cannot be copied to another host: {problem}");
             Failure::usage(format_args!(
@@ -65,7 +64,7 @@ pub fn read(sources: &BTreeSet<&str>) -> Result<Copied, Failure> {
     Ok(copied)
 }
 
-impl Copied {
+impl Archive {
     /// Adds a file, or a directory and its contents. A symbolic link is followed only if it is itself the source of a bind mount.
     fn add(&mut self, source: &Path, target: &[u8], is_bound: bool) -> Result<(), String> {
         let problem = |error: io::Error| format!("{}: {error}", source.display());
@@ -116,7 +115,7 @@ type Record = BTreeMap<String, String>;
 
 /// Writes the files below `root`, and their digests to `record`. Existing files are updated in place, because running nodes have
 /// them mounted. Files that a node has modified are left unchanged.
-pub fn write(root: &Path, record: &Path, Copied { entries, bytes }: &Copied) -> Result<(), Failure> {
+pub fn write(root: &Path, record: &Path, Archive { entries, bytes }: &Archive) -> Result<(), Failure> {
     let failed = |path: &Path, error: &dyn std::fmt::Display| {
         Failure::new(FAILED, format_args!("cannot write {}: {error}", path.display()))
     };

@@ -3,16 +3,15 @@
 use std::future::Future;
 
 use tokio::task::JoinSet;
+use vswitch_cli::failure::{FAILED, Failure};
+use vswitch_cli::interrupt::{Stop, interrupted};
 use vswitch_lab::plan::Step;
 
-use crate::failure::{FAILED, Failure};
-use crate::interrupt::{Stop, interrupted};
-
 /// Maximum number of steps of a lab's plan that run concurrently. A higher limit would not be faster.
-const AT_ONCE: usize = 8;
+const CONCURRENCY_MAX: usize = 8;
 
 /// Runs the steps in one stage of a lab's plan concurrently.
-pub async fn carry_out<F>(stage: Vec<Step>, stop: &Stop, step: impl Fn(Step) -> F) -> Result<(), Failure>
+pub async fn run_steps<F>(stage: Vec<Step>, stop: &Stop, step: impl Fn(Step) -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<(), Failure>> + Send + 'static,
 {
@@ -24,7 +23,7 @@ where
             result = Err(interrupted());
         }
         while result.is_ok()
-            && running.len() < AT_ONCE
+            && running.len() < CONCURRENCY_MAX
             && let Some(next) = steps.next()
         {
             running.spawn(step(next));

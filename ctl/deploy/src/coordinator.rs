@@ -5,32 +5,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use tokio::task::JoinSet;
+use vswitch_cli::client::{Call, Client};
+use vswitch_cli::failure::{CONFLICT, Failure};
+use vswitch_cli::interrupt::{Stop, interrupted, never, stopped};
 use vswitch_lab::HostName;
 use vswitch_lab::plan::{Found, Hosts, Plan, Step};
 use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 
-use super::directory::{Directory, labs};
-use super::part::{Answer, Hello, Part, Request, Seen};
-use super::remote::Remote;
-use super::survey::Member;
-use crate::client::{Call, Client};
-use crate::failure::{CONFLICT, Failure};
-use crate::interrupt::{Stop, interrupted, never, stopped};
+use crate::agent::{Agent, Hello, HostState, Request, Response};
+use crate::directory::labs;
+use crate::discovery::NodeStatus;
+use crate::remote::Remote;
 
 /// Information about the local host.
 #[derive(Debug)]
-pub struct Here {
+pub struct LocalHost {
     pub hello: Hello,
     pub info: Info,
     /// The directory that holds the state of this user's labs.
     pub labs: PathBuf,
 }
 
-impl Here {
-    pub async fn of(client: &Client) -> Result<Here, Failure> {
+impl LocalHost {
+    pub async fn of(client: &Client) -> Result<LocalHost, Failure> {
         let info: Info = client.fetch(Call::get(&["info"])).await?;
-        Ok(Here { hello: Hello::of(&info), labs: labs(&info)?, info })
+        Ok(LocalHost { hello: Hello::of(&info), labs: labs(&info)?, info })
     }
 
     /// Returns the value of the `lab.file` label for lab nodes on `host`: the topology file's path, prefixed with the local
@@ -47,38 +47,35 @@ impl Here {
 }
 
 #[derive(Debug)]
-enum Site {
-    Here(Box<Part>),
-    There(Box<Remote>),
+enum Connection {
+    Local(Box<Agent>),
+    Remote(Box<Remote>),
 }
 
 #[derive(Debug)]
-pub struct Sites {
-    sites: Hosts<Site>,
+pub struct Coordinator {
+    connections: Hosts<Connection>,
     /// The hosts named in the topology file, if a lab is being created.
     named: BTreeSet<HostName>,
     /// Hosts that are unreachable or have failed, with the error for each.
-    pub silent: BTreeMap<HostName, Failure>,
+    pub unreachable: BTreeMap<HostName, Failure>,
     /// Host names that turned out to reach an already connected host, each mapped to the name in use for that host. The value
     /// `None` means the local host.
-    doubles: BTreeMap<HostName, Option<HostName>>,
+    aliases: BTreeMap<HostName, Option<HostName>>,
 }
 
-impl Sites {
+impl Coordinator {
     /// Connects to the other hosts of a lab in parallel. `named` are the hosts in the topology file, and `known` are the hosts
-    /// recorded by earlier commands. `directory` is the lab's locked directory, if the lab is to be modified.
+    /// recorded by earlier commands.
     pub async fn connect(
-        client: &Client,
+        agent: Agent,
         here: &Hello,
-        directory: Option<Directory>,
         named: BTreeSet<HostName>,
         known: BTreeSet<HostName>,
         stop: &Stop,
-    ) -> Sites {
-        let mut part = Part::new(client.clone());
-        part.directory = directory;
-        let sites = [(None, Site::Here(Box::new(part)))].into();
-        let mut silent = BTreeMap::new();
+    ) -> Coordinator {
+        let connections = [(None, Connection::Local(Box::new(agent)))].into();
+        let mut unreachable = BTreeMap::new();
         let mut connecting = JoinSet::new();
         for host in named.union(&known).cloned() {
             let stop = stop.clone();
@@ -94,30 +91,36 @@ impl Sites {
         while let Some(done) = connecting.join_next().await {
             match done.expect("it does not panic") {
                 (host, Ok(remote)) => remotes.push((!named.contains(&host), host, remote)),
-                (host, Err(failure)) => drop(silent.insert(host, failure)),
+                (host, Err(failure)) => drop(unreachable.insert(host, failure)),
             }
         }
         // If a host is reachable under several names, prefer the name in the topology file.
         remotes.sort_by(|(one, host, _), (two, other, _)| (one, host).cmp(&(two, other)));
-        let mut sites = Sites { sites, named, silent, doubles: BTreeMap::new() };
+        let mut coordinator = Coordinator { connections, named, unreachable, aliases: BTreeMap::new() };
         let mut nodes: BTreeMap<String, Option<HostName>> = [(here.node.clone(), None)].into();
         for (_, host, remote) in remotes {
             let node = remote.hello.node.clone();
             match nodes.get(&node).filter(|_| !node.is_empty()) {
-                Some(same) => drop(sites.doubles.insert(host, same.clone())),
+                Some(same) => drop(coordinator.aliases.insert(host, same.clone())),
                 None => {
                     nodes.insert(node, Some(host.clone()));
-                    sites.sites.insert(Some(host), Site::There(Box::new(remote)));
+                    coordinator.connections.insert(Some(host), Connection::Remote(Box::new(remote)));
                 }
             }
         }
-        sites
+        coordinator
+    }
+
+    /// Connects to `hosts` for a command that changes nothing.
+    pub async fn for_queries(client: &Client, here: &Hello, hosts: BTreeSet<HostName>) -> Coordinator {
+        Coordinator::connect(Agent::new(client.clone(), None, None), here, BTreeSet::new(), hosts, &never())
+            .await
     }
 
     /// Checks that the hosts in the topology file are distinct members of the same cluster, which links between hosts require.
     pub fn check_cluster(&self, here: &Hello) -> Result<(), Failure> {
         for host in &self.named {
-            match self.doubles.get(host) {
+            match self.aliases.get(host) {
                 Some(None) => {
                     let message =
                         format!("host {host} is the local host; omit it, or use the name {}", here.name);
@@ -130,7 +133,9 @@ impl Sites {
                 }
                 None => {}
             }
-            let Some(Site::There(remote)) = self.sites.get(&Some(host.clone())) else { continue };
+            let Some(Connection::Remote(remote)) = self.connections.get(&Some(host.clone())) else {
+                continue;
+            };
             let cluster = &remote.hello.cluster;
             if cluster.is_empty() || *cluster != here.cluster {
                 let message = format!(
@@ -145,24 +150,27 @@ impl Sites {
 
     /// The [largest MTU](Hello::tunnel_mtu) of each host that reports one.
     pub fn tunnel_mtus(&self, here: &Hello) -> Hosts<u32> {
-        let mtu = |site: &Site| match site {
-            Site::Here(_) => here.tunnel_mtu,
-            Site::There(remote) => remote.hello.tunnel_mtu,
+        let mtu = |connection: &Connection| match connection {
+            Connection::Local(_) => here.tunnel_mtu,
+            Connection::Remote(remote) => remote.hello.tunnel_mtu,
         };
-        self.sites.iter().filter_map(|(host, site)| Some((host.clone(), mtu(site)?))).collect()
+        self.connections
+            .iter()
+            .filter_map(|(host, connection)| Some((host.clone(), mtu(connection)?)))
+            .collect()
     }
 
-    /// Returns the hosts that may still have nodes or networks of a lab. These are the hosts that reported some in `seen`, plus
+    /// Returns the hosts that may still have nodes or networks of a lab. These are the hosts that reported some in `state`, plus
     /// the `known` hosts that could not be queried.
-    pub fn occupied(&self, seen: &Hosts<Seen>, known: BTreeSet<HostName>) -> BTreeSet<HostName> {
+    pub fn occupied(&self, state: &Hosts<HostState>, known: BTreeSet<HostName>) -> BTreeSet<HostName> {
         let is_unseen =
-            |host: &HostName| !seen.contains_key(&Some(host.clone())) && !self.doubles.contains_key(host);
-        occupied(seen).into_iter().chain(known.into_iter().filter(is_unseen)).collect()
+            |host: &HostName| !state.contains_key(&Some(host.clone())) && !self.aliases.contains_key(host);
+        occupied(state).into_iter().chain(known.into_iter().filter(is_unseen)).collect()
     }
 
     /// Returns the other hosts that are connected.
     pub fn others(&self) -> impl Iterator<Item = &HostName> {
-        self.sites.keys().flatten()
+        self.connections.keys().flatten()
     }
 
     /// Sends each host its request and payload in parallel, and returns each host's result.
@@ -170,23 +178,23 @@ impl Sites {
         &mut self,
         requests: Hosts<(Request, Vec<u8>)>,
         stop: &Stop,
-    ) -> Hosts<Result<Answer, Failure>> {
+    ) -> Hosts<Result<Response, Failure>> {
         let mut asked = JoinSet::new();
         for (host, (request, bytes)) in requests {
-            let Some(mut site) = self.sites.remove(&host) else { continue };
+            let Some(mut connection) = self.connections.remove(&host) else { continue };
             let stop = stop.clone();
             asked.spawn(async move {
-                let answer = match &mut site {
-                    Site::Here(part) => part.answer(request, bytes, &stop).await,
-                    Site::There(remote) => remote.ask(&request, bytes, &stop).await,
+                let answer = match &mut connection {
+                    Connection::Local(agent) => agent.answer(request, bytes, &stop).await,
+                    Connection::Remote(remote) => remote.ask(&request, bytes, &stop).await,
                 };
-                (host, site, answer)
+                (host, connection, answer)
             });
         }
         let mut answers = Hosts::new();
         while let Some(done) = asked.join_next().await {
-            let (host, site, answer) = done.expect("it does not panic");
-            self.sites.insert(host.clone(), site);
+            let (host, connection, answer) = done.expect("it does not panic");
+            self.connections.insert(host.clone(), connection);
             answers.insert(host, answer);
         }
         answers
@@ -201,64 +209,64 @@ impl Sites {
     }
 
     /// Queries the connected hosts for the existing nodes and networks of one lab, or of all labs. A remote host that fails is
-    /// moved to `silent`.
-    pub async fn look(
+    /// moved to `unreachable`.
+    pub async fn discover(
         &mut self,
         lab: Option<&Name>,
         here: &Hello,
         stop: &Stop,
-    ) -> Result<Hosts<Seen>, Failure> {
-        let look = || Request::Look { lab: lab.cloned(), first: here.name.clone() };
-        let request = |host: &Option<HostName>| (host.clone(), (look(), Vec::new()));
-        let requests = self.sites.keys().map(request).collect();
+    ) -> Result<Hosts<HostState>, Failure> {
+        let discover = || Request::Discover { lab: lab.cloned(), first: here.name.clone() };
+        let request = |host: &Option<HostName>| (host.clone(), (discover(), Vec::new()));
+        let requests = self.connections.keys().map(request).collect();
         let mut all = Hosts::new();
         for (host, answer) in self.try_ask(requests, stop).await {
-            let mut seen = match (answer, &host) {
-                (Ok(Answer::Seen(seen)), _) => seen,
-                (Ok(_), _) => Seen::default(),
+            let mut state = match (answer, &host) {
+                (Ok(Response::State(state)), _) => state,
+                (Ok(_), _) => HostState::default(),
                 (Err(failure), Some(host)) => {
-                    self.sites.remove(&Some(host.clone()));
-                    self.silent.insert(host.clone(), failure);
+                    self.connections.remove(&Some(host.clone()));
+                    self.unreachable.insert(host.clone(), failure);
                     continue;
                 }
                 (Err(failure), None) => return Err(failure),
             };
-            for member in &mut seen.members {
-                member.host = host.as_ref().map_or(here.name.as_str(), HostName::as_str).into();
-                member.is_own = !member.file.is_empty();
+            for status in &mut state.statuses {
+                status.host = host.as_ref().map_or(here.name.as_str(), HostName::as_str).into();
+                status.is_own = !status.file.is_empty();
             }
             // Another host may have an unrelated lab with the same name, started either there or from a third host.
-            let is_foreign = |member: &Member| {
-                member.is_own
-                    && member.file.strip_prefix(&here.name).is_none_or(|file| !file.starts_with(':'))
+            let is_foreign = |status: &NodeStatus| {
+                status.is_own
+                    && status.file.strip_prefix(&here.name).is_none_or(|file| !file.starts_with(':'))
             };
             if let Some(host) = &host
                 && lab.is_some()
-                && seen.members.iter().any(is_foreign)
+                && state.statuses.iter().any(is_foreign)
             {
-                seen.found = Found::default();
+                state.found = Found::default();
                 // If the topology file uses that host, keep the other lab's nodes in the result, so that the conflict error can
                 // name the other lab's topology file.
                 if !self.named.contains(host) {
-                    seen.members.clear();
+                    state.statuses.clear();
                 }
             }
-            all.insert(host, seen);
+            all.insert(host, state);
         }
         Ok(all)
     }
 
-    /// Runs the plans of all hosts, one stage at a time. The steps of every stage that was started are added to `begun`, even if
+    /// Runs the plans of all hosts, one stage at a time. The steps of every stage that was started are added to `started`, even if
     /// the stage fails.
-    pub async fn carry_out(
+    pub async fn run_steps(
         &mut self,
         plans: &Hosts<Plan>,
-        begun: &mut Hosts<Vec<Step>>,
+        started: &mut Hosts<Vec<Step>>,
         stop: &Stop,
     ) -> Result<(), Failure> {
         for stage in stages(plans) {
             for (host, steps) in &stage {
-                begun.entry(host.clone()).or_default().extend(steps.iter().cloned());
+                started.entry(host.clone()).or_default().extend(steps.iter().cloned());
             }
             self.ask(requests(stage), stop).await?;
         }
@@ -278,10 +286,10 @@ impl Sites {
     pub async fn close(self, lab: &Name) -> Result<(), Failure> {
         let mut closing = JoinSet::new();
         let mut result = Ok(());
-        for site in self.sites.into_values() {
-            match site {
-                Site::Here(mut part) => result = part.end(lab).await,
-                Site::There(remote) => drop(closing.spawn(remote.close())),
+        for connection in self.connections.into_values() {
+            match connection {
+                Connection::Local(mut agent) => result = agent.end(lab).await,
+                Connection::Remote(remote) => drop(closing.spawn(remote.close())),
             }
         }
         closing.join_all().await;
@@ -303,28 +311,28 @@ fn stages(plans: &Hosts<Plan>) -> Vec<Hosts<Vec<Step>>> {
 }
 
 fn requests(stage: Hosts<Vec<Step>>) -> Hosts<(Request, Vec<u8>)> {
-    stage.into_iter().map(|(host, steps)| (host, (Request::Do(steps), Vec::new()))).collect()
+    stage.into_iter().map(|(host, steps)| (host, (Request::Run(steps), Vec::new()))).collect()
 }
 
 /// Returns the existing nodes and networks of each host, in the form that the planner uses.
-pub fn found(seen: &Hosts<Seen>) -> Hosts<Found> {
-    seen.iter().map(|(host, seen)| (host.clone(), seen.found.clone())).collect()
+pub fn found(state: &Hosts<HostState>) -> Hosts<Found> {
+    state.iter().map(|(host, state)| (host.clone(), state.found.clone())).collect()
 }
 
 /// Returns the other hosts that hold part of a lab.
-fn occupied(seen: &Hosts<Seen>) -> BTreeSet<HostName> {
-    let has_some = |Seen { found, .. }: &Seen| {
+fn occupied(state: &Hosts<HostState>) -> BTreeSet<HostName> {
+    let has_some = |HostState { found, .. }: &HostState| {
         !found.nodes.is_empty() || found.networks.keys().any(|name| !found.is_overlay(name))
     };
-    seen.iter().filter(|(_, seen)| has_some(seen)).filter_map(|(host, _)| host.clone()).collect()
+    state.iter().filter(|(_, state)| has_some(state)).filter_map(|(host, _)| host.clone()).collect()
 }
 
 /// Checks that the existing lab was created from this topology file. Applying a different file would remove its nodes.
-pub fn check(seen: &Hosts<Seen>, lab: &Name, here: &Here, file: &str) -> Result<(), Failure> {
-    for (host, Seen { members, .. }) in seen {
+pub fn check(state: &Hosts<HostState>, lab: &Name, here: &LocalHost, file: &str) -> Result<(), Failure> {
+    for (host, HostState { statuses, .. }) in state {
         let own = here.label(host.as_ref(), file);
-        let is_other = |member: &&Member| member.is_own && member.file != own;
-        let Some(Member { file: other, .. }) = members.iter().find(is_other) else { continue };
+        let is_other = |status: &&NodeStatus| status.is_own && status.file != own;
+        let Some(NodeStatus { file: other, .. }) = statuses.iter().find(is_other) else { continue };
         let place = host.as_ref().map(|host| format!("host {host}: ")).unwrap_or_default();
         let message = format!(
             "{place}a lab named {lab} already exists, created from {other}; rename your lab, or remove the existing one with \

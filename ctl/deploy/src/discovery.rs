@@ -2,24 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use vswitch_lab::plan::{Found, FoundNode, UNREADY};
+use vswitch_cli::client::{Call, Client};
+use vswitch_cli::failure::{Failure, warn};
+use vswitch_lab::plan::{Found, FoundNode, STARTING_SUFFIX};
 use vswitch_lab::{HOST, Kind, labels};
 use vswitch_proto::api::{ContainerSummary, Network, Port};
 use vswitch_proto::id::{InterfaceName, Name};
 
-use super::engine::{Engine, Inspected};
-use crate::args::Runtime;
-use crate::client::{Call, Client};
-use crate::failure::{Failure, warn};
+use crate::engine::{Engine, Inspected, Runtime};
 
 /// State of a node whose container no longer exists, but whose network namespace does.
 const GONE: &str = "gone";
 
 /// An existing lab node. The fields have containerlab's names where containerlab has an equivalent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Member {
+pub struct NodeStatus {
     pub lab_name: String,
     pub node: String,
     /// Name of the container.
@@ -57,22 +55,22 @@ pub struct Member {
     pub is_own: bool,
 }
 
-impl Member {
+impl NodeStatus {
     pub fn is_running(&self) -> bool {
         self.state == "running"
     }
 }
 
 #[derive(Debug, Default)]
-pub struct Survey {
+pub struct Discovery {
     /// The container engines that responded.
     pub engines: Vec<Engine>,
-    pub members: Vec<Member>,
+    pub statuses: Vec<NodeStatus>,
     /// The networks for links and bridges, with their summaries.
     pub networks: BTreeMap<Name, String>,
 }
 
-impl Survey {
+impl Discovery {
     /// Finds the nodes and networks of one lab, or of all labs. It searches `vswitchd`, the `wanted` container engines, and the
     /// engines that the lab was created with. Networks that span hosts are visible throughout the cluster, so they are included
     /// only if they were created by the host named in `first`.
@@ -84,9 +82,9 @@ impl Survey {
         lab: Option<&Name>,
         first: &str,
         wanted: impl IntoIterator<Item = Runtime>,
-    ) -> Result<Survey, Failure> {
+    ) -> Result<Discovery, Failure> {
         let lab = lab.map(Name::as_str);
-        let is_meant = |found: &BTreeMap<String, String>| {
+        let is_selected = |found: &BTreeMap<String, String>| {
             found.get(labels::LAB).is_some_and(|name| lab.is_none_or(|lab| lab == name))
         };
         let all: Vec<ContainerSummary> =
@@ -94,8 +92,8 @@ impl Survey {
         let ports: Vec<Port> = client.fetch(Call::get(&["ports"])).await?;
         let networks: Vec<Network> = client.fetch(Call::get(&["networks"])).await?;
         let networks: Vec<Network> =
-            networks.into_iter().filter(|network| is_meant(&network.labels)).collect();
-        let containers = all.iter().map(|container| &container.labels).filter(|labels| is_meant(labels));
+            networks.into_iter().filter(|network| is_selected(&network.labels)).collect();
+        let containers = all.iter().map(|container| &container.labels).filter(|labels| is_selected(labels));
         let named = runtimes(networks.iter().map(|network| &network.labels).chain(containers));
         let asked: BTreeSet<Runtime> = named.iter().copied().chain(wanted).collect();
         let summary = |network: &Network| {
@@ -107,14 +105,14 @@ impl Survey {
             file.is_none_or(|file| file.strip_prefix(first).is_some_and(|file| file.starts_with(':')))
         };
         let networks: BTreeMap<Name, String> = networks.iter().filter(is_own).filter_map(summary).collect();
-        let mut members: BTreeMap<(String, String), Member> = BTreeMap::new();
+        let mut statuses: BTreeMap<(String, String), NodeStatus> = BTreeMap::new();
         let mut ports_of = BTreeMap::<String, Vec<&Port>>::new();
         ports.iter().for_each(|port| ports_of.entry(port.container_id.to_string()).or_default().push(port));
         for container in all {
-            if is_meant(&container.labels) && container.labels.contains_key(labels::NODE) {
+            if is_selected(&container.labels) && container.labels.contains_key(labels::NODE) {
                 let own = ports_of.remove(&container.id).unwrap_or_default();
-                let member = Member::here(container, &own, &links);
-                members.insert((member.lab_name.clone(), member.node.clone()), member);
+                let status = NodeStatus::of_daemon(container, &own, &links);
+                statuses.insert((status.lab_name.clone(), status.node.clone()), status);
             }
         }
         let mut engines = Vec::new();
@@ -132,47 +130,47 @@ impl Survey {
             };
             for container in containers {
                 let is_joined = container.is_joined();
-                let member = Member::of_engine(engine.runtime, container);
-                let key = (member.lab_name.clone(), member.node.clone());
-                let known = members.remove(&key).unwrap_or_default();
+                let status = NodeStatus::of_engine(engine.runtime, container);
+                let key = (status.lab_name.clone(), status.node.clone());
+                let known = statuses.remove(&key).unwrap_or_default();
                 // A restarted container has a new network namespace, even if vswitchd has not noticed yet.
-                let is_same = member.namespace == known.namespace;
-                let member = Member {
+                let is_same = status.namespace == known.namespace;
+                let status = NodeStatus {
                     // vswitchd does not know about a container that shares another network namespace.
                     is_ready: if known.adopted.is_some() { is_same && known.is_ready } else { is_joined },
                     links: if is_same { known.links } else { BTreeMap::new() },
                     adopted: known.adopted,
-                    ..member
+                    ..status
                 };
-                members.insert(key, member);
+                statuses.insert(key, status);
             }
             engines.push(engine);
         }
-        let mut members: Vec<Member> = members.into_values().collect();
-        members.extend(strangers(lab.unwrap_or_default(), &ports, &networks, &members));
-        Ok(Survey { engines, members, networks })
+        let mut statuses: Vec<NodeStatus> = statuses.into_values().collect();
+        statuses.extend(external_nodes(lab.unwrap_or_default(), &ports, &networks, &statuses));
+        Ok(Discovery { engines, statuses, networks })
     }
 
     /// Returns the nodes and networks in the form that the planner uses.
     pub fn found(&self) -> Found {
-        let node = |member: &Member| {
+        let node = |status: &NodeStatus| {
             let there = FoundNode {
-                is_stranger: !member.is_own,
-                is_ready: member.is_ready,
-                is_running: member.is_running(),
-                digest: member.digest.clone(),
-                links: member.links.clone(),
+                is_external: !status.is_own,
+                is_ready: status.is_ready,
+                is_running: status.is_running(),
+                digest: status.digest.clone(),
+                links: status.links.clone(),
             };
-            (member.node.clone(), there)
+            (status.node.clone(), there)
         };
-        Found { nodes: self.members.iter().map(node).collect(), networks: self.networks.clone() }
+        Found { nodes: self.statuses.iter().map(node).collect(), networks: self.networks.clone() }
     }
 }
 
 /// Returns the container engines that are recorded in the given labels.
 fn runtimes<'a>(labels: impl Iterator<Item = &'a BTreeMap<String, String>>) -> BTreeSet<Runtime> {
     let names = labels.filter_map(|labels| labels.get(labels::RUNTIMES)).flat_map(|names| names.split(','));
-    names.filter_map(|name| Runtime::from_str(name, false).ok()).collect()
+    names.filter_map(Runtime::named).collect()
 }
 
 /// The node kind of an external container.
@@ -182,22 +180,26 @@ fn label(labels: &BTreeMap<String, String>, key: &str) -> String {
     labels.get(key).cloned().unwrap_or_default()
 }
 
-impl Member {
-    fn labeled(labels: &BTreeMap<String, String>) -> Member {
-        Member {
+impl NodeStatus {
+    fn labeled(labels: &BTreeMap<String, String>) -> NodeStatus {
+        NodeStatus {
             lab_name: label(labels, labels::LAB),
             node: label(labels, labels::NODE),
             kind: label(labels, labels::KIND),
             file: label(labels, labels::FILE),
             digest: label(labels, labels::DIGEST),
             is_own: true,
-            ..Member::default()
+            ..NodeStatus::default()
         }
     }
 
     /// Builds the description of a lab node from its container in `vswitchd`. For a Docker or Podman node, that container
     /// represents the network namespace that `vswitchd` adopted.
-    fn here(container: ContainerSummary, ports: &[&Port], networks: &BTreeMap<Name, String>) -> Member {
+    fn of_daemon(
+        container: ContainerSummary,
+        ports: &[&Port],
+        networks: &BTreeMap<Name, String>,
+    ) -> NodeStatus {
         let own = || ports.iter().copied();
         let link = |port: &Port| Some((port.network.clone(), port.interface.parse().ok()?));
         let is_link = |port: &&Port| networks.contains_key(&port.network);
@@ -205,28 +207,28 @@ impl Member {
         let management = own().find(|port| !is_link(port));
         let is_adopted = container.kind == "adopted";
         let is_external = container.labels.get(labels::KIND).is_some_and(|kind| kind == EXTERNAL);
-        Member {
+        NodeStatus {
             links: own().filter(is_link).filter_map(link).collect(),
             ipv4_address: address(management.and_then(|port| Some(port.ipv4?.to_string()))),
             ipv6_address: address(management.and_then(|port| Some(port.ipv6?.to_string()))),
             adopted: is_adopted.then(|| container.id.clone()),
             state: if is_adopted && !is_external { GONE.into() } else { container.state },
-            is_ready: !container.names.ends_with(UNREADY),
+            is_ready: !container.names.ends_with(STARTING_SUFFIX),
             name: container.names,
             container_id: container.id,
             // For an adopted container, the command field holds the path of its network namespace.
             namespace: container.command,
-            ..Member::labeled(&container.labels)
+            ..NodeStatus::labeled(&container.labels)
         }
     }
 
-    fn of_engine(runtime: Runtime, container: Inspected) -> Member {
+    fn of_engine(runtime: Runtime, container: Inspected) -> NodeStatus {
         let owner_of_network = container.owner_of_network().map(String::from);
         let endpoints = container.network_settings.networks.unwrap_or_default();
         let first = |address: fn(&super::engine::InspectedEndpoint) -> &String| {
             endpoints.values().map(address).find(|address| !address.is_empty()).cloned().unwrap_or_default()
         };
-        Member {
+        NodeStatus {
             owner_of_network,
             name: container.name.trim_start_matches('/').into(),
             container_id: container.id,
@@ -236,21 +238,21 @@ impl Member {
             ipv4_address: first(|endpoint| &endpoint.ipv4),
             ipv6_address: first(|endpoint| &endpoint.ipv6),
             runtime: Some(runtime),
-            ..Member::labeled(&container.config.labels.unwrap_or_default())
+            ..NodeStatus::labeled(&container.config.labels.unwrap_or_default())
         }
     }
 }
 
 /// Finds the outsiders that are connected to a lab's links: the host itself, and `vswitchd` containers that are not lab nodes.
-fn strangers(
+fn external_nodes(
     lab: &str,
     ports: &[Port],
     networks: &BTreeMap<Name, String>,
-    members: &[Member],
-) -> Vec<Member> {
-    let mut found: BTreeMap<String, Member> = BTreeMap::new();
+    statuses: &[NodeStatus],
+) -> Vec<NodeStatus> {
+    let mut found: BTreeMap<String, NodeStatus> = BTreeMap::new();
     let ids: BTreeSet<&String> =
-        members.iter().flat_map(|member| member.adopted.iter().chain([&member.container_id])).collect();
+        statuses.iter().flat_map(|status| status.adopted.iter().chain([&status.container_id])).collect();
     for port in ports.iter().filter(|port| networks.contains_key(&port.network)) {
         let id = port.container_id.to_string();
         if ids.contains(&id) {
@@ -260,8 +262,8 @@ fn strangers(
         let is_host = port.owner == Kind::Host.as_str();
         let name = if is_host { HOST.into() } else { port.container.to_string() };
         // A node of the lab may have the same name.
-        let is_taken = !is_host && name == HOST || members.iter().any(|member| member.node == name);
-        let member = found.entry(id.clone()).or_insert_with(|| Member {
+        let is_taken = !is_host && name == HOST || statuses.iter().any(|status| status.node == name);
+        let status = found.entry(id.clone()).or_insert_with(|| NodeStatus {
             lab_name: lab.into(),
             node: if is_taken { id.clone() } else { name.clone() },
             name,
@@ -269,9 +271,9 @@ fn strangers(
             kind: if is_host { Kind::Host.as_str() } else { EXTERNAL }.into(),
             state: "running".into(),
             is_ready: true,
-            ..Member::default()
+            ..NodeStatus::default()
         });
-        member.links.insert(port.network.clone(), interface);
+        status.links.insert(port.network.clone(), interface);
     }
     found.into_values().collect()
 }

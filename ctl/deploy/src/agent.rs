@@ -1,4 +1,4 @@
-//! One host's part of a lab.
+//! The agent, which manages one host's part of a lab, and the protocol that controls it.
 //!
 //! The first host, where the user runs the command, sends the same [requests](Request) to itself and to the other hosts. On the
 //! other hosts, `vswitchctl lab part -` reads them in [`serve`].
@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
+use vswitch_cli::client::{Call, Client};
+use vswitch_cli::failure::{FAILED, Failure, print};
+use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::limits::COPIED_BYTES_MAX;
 use vswitch_lab::plan::{Found, Step};
 use vswitch_lab::{Copies, Lab};
@@ -20,18 +23,15 @@ use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 use vswitch_proto::wire::vxlan::overhead_bytes;
 
-use super::copying::{self, Copied, Entry};
-use super::directory::Directory;
-use super::engine::{installed, usual};
-use super::file::check;
-use super::making::Making;
-use super::removal::Removal;
-use super::stages::carry_out;
-use super::survey::{Member, Survey};
-use crate::args::Runtime;
-use crate::client::{Call, Client};
-use crate::failure::{FAILED, Failure, print};
-use crate::interrupt::{Stop, interrupted, stopped};
+use crate::RunParser;
+use crate::create::Creator;
+use crate::directory::Directory;
+use crate::discovery::{Discovery, NodeStatus};
+use crate::engine::{Runtime, default_runtime, installed};
+use crate::file::check;
+use crate::remove::Remover;
+use crate::stages::run_steps;
+use crate::transfer::{self, Archive, Entry};
 
 /// Version of the protocol between the hosts of a lab. Hosts with different versions refuse to work together.
 pub const VERSION: u32 = 1;
@@ -46,24 +46,29 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Size of each read from standard input, in bytes.
 const CHUNK_BYTES: usize = 1 << 16;
 
+/// A request to an agent. The serialized names are part of the protocol and must not change.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Lock a lab for exclusive use.
-    Begin(Name),
+    #[serde(rename = "Begin")]
+    Lock(Name),
     /// Store files. Their contents follow the request.
     Copy(Vec<Entry>),
     /// Set the lab definition from which later steps create nodes.
-    Make(Box<Make>),
+    #[serde(rename = "Make")]
+    Define(Box<Definition>),
     /// Report the existing nodes and networks of one lab, or of all labs. `first` names the host where the user runs the command.
-    Look { lab: Option<Name>, first: String },
+    #[serde(rename = "Look")]
+    Discover { lab: Option<Name>, first: String },
     /// Run the given steps of the lab's plan.
-    Do(Vec<Step>),
+    #[serde(rename = "Do")]
+    Run(Vec<Step>),
     /// Abort the current request.
     Stop,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Make {
+pub struct Definition {
     pub lab: Lab,
     /// Value of the `lab.file` label on nodes, which identifies the topology file.
     pub file: String,
@@ -76,11 +81,15 @@ pub struct Make {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Response {
     Hello(Hello),
     Done,
-    Seen(Seen),
-    Failed { code: u8, message: String },
+    #[serde(rename = "Seen")]
+    State(HostState),
+    Failed {
+        code: u8,
+        message: String,
+    },
 }
 
 /// The greeting that a host sends before it receives any request.
@@ -111,23 +120,26 @@ impl Hello {
 
 /// The nodes and networks of a lab that exist on one host.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Seen {
-    pub members: Vec<Member>,
+pub struct HostState {
+    #[serde(rename = "members")]
+    pub statuses: Vec<NodeStatus>,
     pub found: Found,
 }
 
 /// The part of a lab on this host.
 #[derive(Debug)]
-pub struct Part {
+pub struct Agent {
     client: Client,
-    pub directory: Option<Directory>,
-    making: Option<Arc<Making>>,
-    removal: Option<Arc<Removal>>,
+    directory: Option<Directory>,
+    /// Needed only by a command that creates nodes.
+    parse_run: Option<RunParser>,
+    creator: Option<Arc<Creator>>,
+    remover: Option<Arc<Remover>>,
 }
 
-impl Part {
-    pub fn new(client: Client) -> Part {
-        Part { client, directory: None, making: None, removal: None }
+impl Agent {
+    pub fn new(client: Client, directory: Option<Directory>, parse_run: Option<RunParser>) -> Agent {
+        Agent { client, directory, parse_run, creator: None, remover: None }
     }
 
     /// Handles one request. The request is aborted when `stop` becomes true.
@@ -136,10 +148,10 @@ impl Part {
         request: Request,
         copied: Vec<u8>,
         stop: &Stop,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Response, Failure> {
         match request {
-            Request::Do(steps) => self.carry_out(steps, stop).await.map(|()| Answer::Done),
-            Request::Stop => Ok(Answer::Done),
+            Request::Run(steps) => self.run_steps(steps, stop).await.map(|()| Response::Done),
+            Request::Stop => Ok(Response::Done),
             _ => tokio::select! {
                 answer = self.prepare(request, copied, stop) => answer,
                 () = stopped(stop.clone()) => Err(interrupted()),
@@ -147,21 +159,23 @@ impl Part {
         }
     }
 
-    async fn prepare(&mut self, request: Request, bytes: Vec<u8>, stop: &Stop) -> Result<Answer, Failure> {
+    async fn prepare(&mut self, request: Request, bytes: Vec<u8>, stop: &Stop) -> Result<Response, Failure> {
         match request {
-            Request::Begin(lab) => {
+            Request::Lock(lab) => {
                 let info: Info = self.client.fetch(Call::get(&["info"])).await?;
                 self.directory = Some(Directory::lock(&info, &lab).await?);
             }
             Request::Copy(entries) => {
                 let directory = self.locked()?;
-                copying::write(&directory.files(), &directory.copied(), &Copied { entries, bytes })?;
+                transfer::write(&directory.files(), &directory.copied(), &Archive { entries, bytes })?;
             }
-            Request::Make(make) => self.make(*make, stop)?,
-            Request::Look { lab, first } => return self.look(lab.as_ref(), &first).await.map(Answer::Seen),
-            Request::Do(_) | Request::Stop => {}
+            Request::Define(definition) => self.define(*definition, stop)?,
+            Request::Discover { lab, first } => {
+                return self.discover(lab.as_ref(), &first).await.map(Response::State);
+            }
+            Request::Run(_) | Request::Stop => {}
         }
-        Ok(Answer::Done)
+        Ok(Response::Done)
     }
 
     fn locked(&self) -> Result<&Directory, Failure> {
@@ -170,8 +184,8 @@ impl Part {
             .ok_or_else(|| Failure::usage("protocol error: received a request before the lab was opened"))
     }
 
-    fn make(&mut self, make: Make, stop: &Stop) -> Result<(), Failure> {
-        let Make { mut lab, file, shared_file, directory, runtime } = make;
+    fn define(&mut self, definition: Definition, stop: &Stop) -> Result<(), Failure> {
+        let Definition { mut lab, file, shared_file, directory, runtime } = definition;
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
         if is_elsewhere && own.files().exists() {
@@ -185,39 +199,43 @@ impl Part {
                 format_args!("cannot duplicate the file descriptor of the lab's lock: {error}"),
             )
         })?;
-        let runtime = runtime.unwrap_or_else(usual);
-        let making = Making::new(self.client.clone(), lab, file, shared_file, lock, runtime, stop.clone());
-        self.making = Some(Arc::new(making));
+        let runtime = runtime.unwrap_or_else(default_runtime);
+        let parse_run = self.parse_run.expect("commands that create nodes pass a parser");
+        let creator =
+            Creator::new(self.client.clone(), lab, file, shared_file, lock, runtime, stop.clone(), parse_run);
+        self.creator = Some(Arc::new(creator));
         Ok(())
     }
 
-    async fn look(&mut self, lab: Option<&Name>, first: &str) -> Result<Seen, Failure> {
+    async fn discover(&mut self, lab: Option<&Name>, first: &str) -> Result<HostState, Failure> {
         // Containers that use the host's network are unknown to vswitchd, so they must be looked up in the container engines.
-        let (wanted, is_all) = match &self.making {
-            Some(making) if !making.lab.nodes.is_empty() => (making.runtimes().into_iter().collect(), true),
+        let (wanted, is_all) = match &self.creator {
+            Some(creator) if !creator.lab.nodes.is_empty() => {
+                (creator.runtimes().into_iter().collect(), true)
+            }
             None if lab.is_some() => (Vec::new(), false),
             _ => (installed(), true),
         };
-        let mut survey = Survey::of(&self.client, lab, first, wanted).await?;
+        let mut discovery = Discovery::of(&self.client, lab, first, wanted).await?;
         // A node whose start was interrupted may be known only to its engine.
-        if !is_all && !survey.members.iter().any(|member| member.is_own) {
-            survey = Survey::of(&self.client, lab, first, installed()).await?;
+        if !is_all && !discovery.statuses.iter().any(|status| status.is_own) {
+            discovery = Discovery::of(&self.client, lab, first, installed()).await?;
         }
-        let seen = Seen { found: survey.found(), members: survey.members.clone() };
-        self.removal = Some(Arc::new(Removal::of(self.client.clone(), survey)));
-        Ok(seen)
+        let state = HostState { found: discovery.found(), statuses: discovery.statuses.clone() };
+        self.remover = Some(Arc::new(Remover::of(self.client.clone(), discovery)));
+        Ok(state)
     }
 
-    async fn carry_out(&self, steps: Vec<Step>, stop: &Stop) -> Result<(), Failure> {
-        let unseen = || Failure::usage("protocol error: received a request before the lab was opened");
-        let removal = self.removal.as_ref().ok_or_else(unseen)?;
-        carry_out(steps, stop, |step| {
-            let making = self.making.clone();
-            let removal = Arc::clone(removal);
+    async fn run_steps(&self, steps: Vec<Step>, stop: &Stop) -> Result<(), Failure> {
+        let out_of_order = || Failure::usage("protocol error: received a request before the lab was opened");
+        let remover = self.remover.as_ref().ok_or_else(out_of_order)?;
+        run_steps(steps, stop, |step| {
+            let creator = self.creator.clone();
+            let remover = Arc::clone(remover);
             async move {
-                match making {
-                    Some(making) => making.step(step, &removal).await,
-                    None => removal.step(&step).await,
+                match creator {
+                    Some(creator) => creator.step(step, &remover).await,
+                    None => remover.step(&step).await,
                 }
             }
         })
@@ -228,7 +246,7 @@ impl Part {
     pub async fn end(&mut self, lab: &Name) -> Result<(), Failure> {
         let Some(directory) = &self.directory else { return Ok(()) };
         if directory.files().exists()
-            && Survey::of(&self.client, Some(lab), "", installed()).await?.members.is_empty()
+            && Discovery::of(&self.client, Some(lab), "", installed()).await?.statuses.is_empty()
         {
             directory.remove_files()?;
         }
@@ -283,9 +301,9 @@ fn listen(mut input: File, silence_max: Duration) -> DuplexStream {
 
 /// Runs on a remote host of a lab, and serves the requests that the coordinating host sends to standard input. Any work in
 /// progress is aborted when standard input is closed.
-pub async fn serve(client: Client) -> Result<u8, Failure> {
+pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> {
     let info: Info = client.fetch(Call::get(&["info"])).await?;
-    print(line(&Answer::Hello(Hello::of(&info))))?;
+    print(line(&Response::Hello(Hello::of(&info))))?;
     let input = std::io::stdin().as_fd().try_clone_to_owned().map(File::from);
     let input =
         input.map_err(|error| Failure::new(FAILED, format_args!("cannot read standard input: {error}")))?;
@@ -294,7 +312,7 @@ pub async fn serve(client: Client) -> Result<u8, Failure> {
     tokio::spawn(async move {
         let mut input = BufReader::new(listen(input, SILENCE_MAX));
         while let Ok(Some(request)) = receive::<Request>(&mut input).await {
-            let size = if let Request::Copy(entries) = &request { copying::size(entries) } else { 0 };
+            let size = if let Request::Copy(entries) = &request { transfer::size(entries) } else { 0 };
             let mut bytes = vec![0; size.min(COPIED_BYTES_MAX)];
             if input.read_exact(&mut bytes).await.is_err() {
                 break;
@@ -311,15 +329,15 @@ pub async fn serve(client: Client) -> Result<u8, Failure> {
         // Keep the channel open until the end, so that running steps notice the interrupt.
         stopper.closed().await;
     });
-    let mut part = Part::new(client);
+    let mut agent = Agent::new(client, None, Some(parse_run));
     let mut lab = None;
     while let Some((request, bytes)) = requests.recv().await {
-        if let Request::Begin(name) = &request {
+        if let Request::Lock(name) = &request {
             lab = Some(name.clone());
         }
-        let answer = match part.answer(request, bytes, &stop).await {
+        let answer = match agent.answer(request, bytes, &stop).await {
             Ok(answer) => answer,
-            Err(failure) => Answer::Failed { code: failure.code(), message: failure.to_string() },
+            Err(failure) => Response::Failed { code: failure.code(), message: failure.to_string() },
         };
         // Even if the first host no longer reads, the cleanup below must still run.
         if print(line(&answer)).is_err() {
@@ -327,7 +345,7 @@ pub async fn serve(client: Client) -> Result<u8, Failure> {
         }
     }
     if let Some(lab) = lab {
-        part.end(&lab).await?;
+        agent.end(&lab).await?;
     }
     Ok(0)
 }

@@ -1,0 +1,66 @@
+//! `vswitchctl lab down`: removes a lab from all of its hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use vswitch_cli::client::Client;
+use vswitch_cli::failure::{Failure, complain, warn};
+use vswitch_cli::interrupt::never;
+use vswitch_lab::HostName;
+use vswitch_lab::plan::{self, Hosts, Plan};
+use vswitch_proto::id::Name;
+
+use crate::agent::{Agent, HostState, Request};
+use crate::coordinator::{Coordinator, LocalHost, check};
+use crate::directory::{Directory, hosts_of, set_hosts};
+use crate::query::{SelectedLab, Selector, no_lab};
+
+/// Removes a lab and returns its name. With `force`, unreachable hosts are skipped and no longer tracked.
+pub async fn down(client: Client, selector: &Selector, force: bool) -> Result<Name, Failure> {
+    let here = LocalHost::of(&client).await?;
+    let SelectedLab { name: lab, .. } = SelectedLab::of(&here, selector)?;
+    let directory = Directory::lock(&here.info, &lab).await?;
+    // Read the lab again, because another command may have changed it while this one waited for the lock.
+    let SelectedLab { file, hosts, .. } = SelectedLab::of(&here, selector)?;
+    let agent = Agent::new(client, Some(directory), None);
+    let mut coordinator = Coordinator::connect(agent, &here.hello, BTreeSet::new(), hosts, &never()).await;
+    let forgotten = if force { std::mem::take(&mut coordinator.unreachable) } else { BTreeMap::new() };
+    forgotten.values().for_each(warn);
+    let lock = |host: &HostName| (Some(host.clone()), (Request::Lock(lab.clone()), Vec::new()));
+    let locks = coordinator.others().map(lock).collect();
+    coordinator.ask(locks, &never()).await?;
+    let state = coordinator.discover(Some(&lab), &here.hello, &never()).await?;
+    if let Some(file) = file {
+        check(&state, &lab, &here, &file)?;
+    }
+    let is_empty = |state: &HostState| state.found.nodes.is_empty() && state.found.networks.is_empty();
+    if state.values().all(is_empty) && coordinator.unreachable.is_empty() {
+        set_hosts(&here.labs, &lab, &[].into())?;
+        if forgotten.is_empty() {
+            return Err(no_lab(&lab));
+        }
+    }
+    // Keep the networks that span hosts if any host is unreachable, because they are still in use there.
+    let is_whole = coordinator.unreachable.is_empty();
+    let plan = |(host, state): (&Option<HostName>, &HostState)| {
+        (host.clone(), plan::down(&state.found, host.is_none() && is_whole))
+    };
+    let plans: Hosts<Plan> = state.iter().map(plan).collect();
+    let removed = coordinator.remove(&plans).await;
+    let mut left = coordinator.occupied(&state, hosts_of(&here.labs, &lab));
+    left.retain(|host| {
+        coordinator.unreachable.contains_key(host) || removed.is_err() && !forgotten.contains_key(host)
+    });
+    set_hosts(&here.labs, &lab, &left)?;
+    let unreachable = std::mem::take(&mut coordinator.unreachable);
+    let closed = coordinator.close(&lab).await;
+    removed.and(closed)?;
+    let mut unreachable = unreachable.into_values();
+    if let Some(last) = unreachable.next_back() {
+        unreachable.for_each(complain);
+        return Err(Failure::new(
+            last.code(),
+            format_args!("{last}; run lab down again later to remove the nodes on that host"),
+        ));
+    }
+    Ok(lab)
+}

@@ -1,0 +1,43 @@
+//! Deploys labs: runs the plans that `vswitch_lab` computes, on one host or on several.
+//!
+//! `up` and `down` implement the commands that make changes, and `query` those that do not. `file` finds the topology file, and
+//! `directory` locks the lab.
+//!
+//! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
+//! of each stage, and `engine` calls `docker` and `podman`. The `coordinator` sends requests to all agents. It reaches other
+//! hosts over ssh through `remote`, and `transfer` copies the nodes' files to them.
+#![forbid(unsafe_code)]
+
+mod agent;
+mod coordinator;
+mod create;
+mod directory;
+mod discovery;
+mod down;
+mod engine;
+mod file;
+mod query;
+mod remote;
+mod remove;
+mod stages;
+mod transfer;
+mod up;
+
+pub use agent::serve;
+pub use discovery::NodeStatus;
+pub use down::down;
+pub use engine::{Engine, Runtime};
+pub use file::LabFile;
+pub use query::{LabRow, Selector, inspect, list, locate};
+pub use remote::{decode, exec as exec_over_ssh};
+pub use up::{UpOptions, up};
+
+use vswitch_cli::failure::{FAILED, Failure};
+
+/// Converts the arguments of `vswitchctl run` to a request. Nodes without an image are described by such arguments.
+pub type RunParser = fn(Vec<String>) -> Result<vswitch_proto::api::Run, Failure>;
+
+/// Prefixes a failure's message with the name of the object that it concerns.
+fn about(what: &str, failure: &Failure) -> Failure {
+    Failure::new(failure.code().max(FAILED), format_args!("{what}: {failure}"))
+}

@@ -1,0 +1,136 @@
+//! Finds running labs and their nodes, without changing anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use serde::Serialize;
+use vswitch_cli::client::Client;
+use vswitch_cli::failure::{Failure, NOT_FOUND, warn};
+use vswitch_cli::interrupt::never;
+use vswitch_lab::HostName;
+use vswitch_proto::id::Name;
+use vswitch_proto::text::natural_key;
+
+use crate::coordinator::{Coordinator, LocalHost, check};
+use crate::directory::{hosts_of, hosts_of_all};
+use crate::discovery::NodeStatus;
+use crate::file::LabFile;
+
+/// Selects a lab by its name, or else by its topology file. The default is the only topology file in the current directory.
+pub struct Selector {
+    pub name: Option<Name>,
+    pub file: Option<PathBuf>,
+}
+
+/// A row of `lab ls`.
+#[derive(Debug, Default, Serialize)]
+pub struct LabRow {
+    name: String,
+    nodes: usize,
+    running: usize,
+    file: String,
+}
+
+/// The lab that a command operates on.
+pub struct SelectedLab {
+    pub name: Name,
+    /// Absolute path of the topology file, or `None` if the lab was selected by name.
+    pub file: Option<String>,
+    /// Other hosts on which the lab may have nodes.
+    pub hosts: BTreeSet<HostName>,
+}
+
+impl SelectedLab {
+    pub fn of(here: &LocalHost, Selector { name, file }: &Selector) -> Result<SelectedLab, Failure> {
+        if let Some(name) = name {
+            return Ok(SelectedLab { name: name.clone(), file: None, hosts: hosts_of(&here.labs, name) });
+        }
+        let file = LabFile::find(file.as_ref())?;
+        let (lab, _) = file.read(&here.hello.name)?;
+        let hosts = hosts_of(&here.labs, &lab.name).into_iter().chain(lab.hosts()).collect();
+        Ok(SelectedLab { name: lab.name, file: Some(file.shown()), hosts })
+    }
+
+    /// Returns the lab's nodes on this host and on `hosts`. Fails if there are none.
+    async fn statuses(
+        &self,
+        client: &Client,
+        here: &LocalHost,
+        hosts: BTreeSet<HostName>,
+    ) -> Result<Vec<NodeStatus>, Failure> {
+        let mut coordinator = Coordinator::for_queries(client, &here.hello, hosts).await;
+        let state = coordinator.discover(Some(&self.name), &here.hello, &never()).await?;
+        if let Some(file) = &self.file {
+            check(&state, &self.name, here, file)?;
+        }
+        let mut statuses: Vec<NodeStatus> = state.into_values().flat_map(|state| state.statuses).collect();
+        statuses.sort_by_cached_key(|status| (!status.is_own, natural_key(&status.node)));
+        match coordinator.unreachable.into_values().next() {
+            Some(failure) if statuses.is_empty() => Err(failure),
+            None if statuses.is_empty() => Err(no_lab(&self.name)),
+            failure => {
+                failure.iter().for_each(warn);
+                Ok(statuses)
+            }
+        }
+    }
+}
+
+/// Returns the nodes of a lab on all of its hosts.
+pub async fn inspect(client: &Client, selector: &Selector) -> Result<Vec<NodeStatus>, Failure> {
+    let here = LocalHost::of(client).await?;
+    let lab = SelectedLab::of(&here, selector)?;
+    lab.statuses(client, &here, lab.hosts.clone()).await
+}
+
+/// Lists the labs that were started from this host.
+pub async fn list(client: &Client) -> Result<Vec<LabRow>, Failure> {
+    let here = LocalHost::of(client).await?;
+    let elsewhere: BTreeMap<Name, BTreeSet<HostName>> = hosts_of_all(&here.labs).into_iter().collect();
+    let hosts: BTreeSet<HostName> = elsewhere.values().flatten().cloned().collect();
+    let mut coordinator = Coordinator::for_queries(client, &here.hello, hosts).await;
+    let state = coordinator.discover(None, &here.hello, &never()).await?;
+    coordinator.unreachable.values().for_each(warn);
+    let mut labs: BTreeMap<String, LabRow> = BTreeMap::new();
+    for (host, state) in state {
+        let own = here.label(host.as_ref(), "");
+        for status in state.statuses.into_iter().filter(|status| status.is_own) {
+            // Skip labs that were started from another host.
+            let Some(file) = status.file.strip_prefix(&own) else { continue };
+            let row = labs.entry(status.lab_name.clone()).or_default();
+            row.nodes += 1;
+            row.running += usize::from(status.is_running());
+            (row.name, row.file) = (status.lab_name.clone(), file.into());
+        }
+    }
+    let mut labs: Vec<LabRow> = labs.into_values().collect();
+    labs.sort_by_cached_key(|lab| natural_key(&lab.name));
+    Ok(labs)
+}
+
+/// Finds a node. Returns the lab's name, the node, and the node's host if that is not the local host.
+pub async fn locate(
+    client: &Client,
+    selector: &Selector,
+    node: &str,
+) -> Result<(Name, NodeStatus, Option<HostName>), Failure> {
+    let here = LocalHost::of(client).await?;
+    let lab = SelectedLab::of(&here, selector)?;
+    let is_node = |status: &NodeStatus| status.node == node;
+    let mut statuses = lab.statuses(client, &here, BTreeSet::new()).await;
+    if !lab.hosts.is_empty() && !statuses.as_ref().is_ok_and(|statuses| statuses.iter().any(is_node)) {
+        statuses = lab.statuses(client, &here, lab.hosts.clone()).await;
+    }
+    let statuses = statuses?;
+    let Some(status) = statuses.iter().find(|status| is_node(status)) else {
+        let nodes: Vec<&str> = statuses.iter().map(|status| status.node.as_str()).collect();
+        let message = format!("lab {} has no node {node}; its nodes are {}", lab.name, nodes.join(", "));
+        return Err(Failure::new(NOT_FOUND, message));
+    };
+    let host = lab.hosts.into_iter().find(|host| host.as_str() == status.host);
+    Ok((lab.name, status.clone(), host))
+}
+
+pub fn no_lab(name: &Name) -> Failure {
+    Failure::new(NOT_FOUND, format_args!("there is no lab {name}; see vswitchctl lab ls"))
+}

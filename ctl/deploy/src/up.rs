@@ -1,0 +1,181 @@
+//! `vswitchctl lab up`: creates the missing parts of a lab on all of its hosts.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use vswitch_cli::client::Client;
+use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, complain, warn};
+use vswitch_cli::interrupt::{Stop, catch_signals, never};
+use vswitch_lab::plan::{self, Hosts, Plan};
+use vswitch_lab::{HostName, Lab, Problem};
+
+use crate::RunParser;
+use crate::agent::{Agent, Definition, HostState, Request};
+use crate::coordinator::{Coordinator, LocalHost, check, found};
+use crate::directory::{Directory, hosts_of, set_hosts};
+use crate::discovery::NodeStatus;
+use crate::engine::Runtime;
+use crate::file::{LabFile, check_path};
+use crate::query::no_lab;
+use crate::transfer::{self, Archive};
+
+/// The state of one `lab up` command.
+struct Up {
+    here: LocalHost,
+    file: LabFile,
+    lab: Lab,
+    runtime: Option<Runtime>,
+    stop: Stop,
+}
+
+/// The options of `lab up`.
+pub struct UpOptions {
+    /// The topology file, or the directory that contains it.
+    pub file: Option<PathBuf>,
+    /// Whether a warning about the file is an error.
+    pub strict: bool,
+    /// The container engine for nodes that do not specify one.
+    pub runtime: Option<Runtime>,
+    pub parse_run: RunParser,
+}
+
+/// Creates, updates or repairs a lab, and returns its nodes.
+pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Failure> {
+    let file = LabFile::find(args.file.as_ref())?;
+    let here = LocalHost::of(&client).await?;
+    let (directory, mut lab, warnings) = lock(&file, &here).await?;
+    if let Some(first) = warnings.first().filter(|_| args.strict) {
+        return Err(Failure::usage(format_args!("{}: {first}", file.shown())));
+    }
+    warnings.iter().for_each(|warning| warn(format_args!("{}: {warning}", file.shown())));
+    let stop = catch_signals()?;
+    let known = hosts_of(&here.labs, &lab.name);
+    let agent = Agent::new(client, Some(directory), Some(args.parse_run));
+    let mut coordinator = Coordinator::connect(agent, &here.hello, lab.hosts(), known, &stop).await;
+    lab.fit_mtus(&coordinator.tunnel_mtus(&here.hello)).iter().for_each(warn);
+    let up = Up { here, file, lab, runtime: args.runtime, stop };
+    let result = up.deploy(&mut coordinator).await;
+    let state = coordinator.discover(Some(&up.lab.name), &up.here.hello, &never()).await;
+    if let Ok(state) = &state {
+        // An unreachable host may still have its part of the lab.
+        let hosts = coordinator.occupied(state, hosts_of(&up.here.labs, &up.lab.name));
+        set_hosts(&up.here.labs, &up.lab.name, &hosts)?;
+    }
+    let closed = coordinator.close(&up.lab.name).await;
+    result.and(closed)?;
+    let mut statuses: Vec<NodeStatus> = state?.into_values().flat_map(|state| state.statuses).collect();
+    if statuses.is_empty() {
+        return Err(no_lab(&up.lab.name));
+    }
+    statuses.sort_by_cached_key(|status| (!status.is_own, vswitch_proto::text::natural_key(&status.node)));
+    Ok(statuses)
+}
+
+/// Locks the lab that a topology file names, then reads the file again, because it may have changed during the wait.
+async fn lock(file: &LabFile, here: &LocalHost) -> Result<(Directory, Lab, Vec<Problem>), Failure> {
+    loop {
+        let (before, _) = file.read(&here.hello.name)?;
+        let directory = Directory::lock(&here.info, &before.name).await?;
+        let (lab, warnings) = file.read(&here.hello.name)?;
+        if lab.name == before.name {
+            return Ok((directory, lab, warnings));
+        }
+    }
+}
+
+impl Up {
+    async fn deploy(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
+        self.check_reachable(coordinator)?;
+        coordinator.unreachable.values().for_each(warn);
+        coordinator.check_cluster(&self.here.hello)?;
+        let hosts: BTreeSet<HostName> =
+            coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
+        set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
+        self.prepare(coordinator).await?;
+        let result = self.apply(coordinator).await;
+        // Retry once on a conflict or a missing object. The cause may be a concurrent command for another lab, or an operation
+        // still in progress from a killed command.
+        let is_transient = matches!(&result, Err(failure) if matches!(failure.code(), CONFLICT | NOT_FOUND));
+        if is_transient { self.apply(coordinator).await } else { result }
+    }
+
+    /// Checks that all hosts in the topology file are reachable. A host that was removed from the file may be unreachable; a
+    /// later run cleans it up.
+    fn check_reachable(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
+        let unreachable = self.lab.hosts().into_iter().find_map(|host| coordinator.unreachable.remove(&host));
+        unreachable.map_or(Ok(()), Err)
+    }
+
+    /// Sends each host its part of the lab and the files that its nodes need.
+    async fn prepare(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
+        let lab = &self.lab;
+        let directory = self.file.directory();
+        let mut copies = Hosts::new();
+        for host in lab.hosts() {
+            let sources = lab.copied(&host, &directory);
+            for node in lab.nodes.values().filter(|node| node.host.as_ref() == Some(&host)) {
+                let copied = node.binds.iter().filter(|bind| sources.contains(bind.source.as_str()));
+                copied.into_iter().try_for_each(|bind| check_path(&node.name, &bind.source))?;
+            }
+            let Archive { entries, bytes } = transfer::read(&sources)?;
+            if !entries.is_empty() {
+                copies.insert(Some(host), (Request::Copy(entries), bytes));
+            }
+        }
+        let others = || coordinator.others().cloned().map(Some).collect::<Vec<Option<HostName>>>();
+        let lock = |host| (host, (Request::Lock(lab.name.clone()), Vec::new()));
+        let define = |host: Option<HostName>| {
+            let definition = Definition {
+                lab: lab.part(host.as_ref()),
+                file: self.here.label(host.as_ref(), &self.file.shown()),
+                shared_file: self.here.shared_label(&self.file.shown()),
+                directory: directory.clone(),
+                runtime: self.runtime,
+            };
+            (host, (Request::Define(Box::new(definition)), Vec::new()))
+        };
+        let locks = others().into_iter().map(lock).collect();
+        let definitions = others().into_iter().chain([None]).map(define).collect();
+        coordinator.ask(locks, &self.stop).await?;
+        if !copies.is_empty() {
+            // Check for another lab with the same name first, because the copies would overwrite its files.
+            self.discover(coordinator).await?;
+        }
+        for requests in [copies, definitions] {
+            coordinator.ask(requests, &self.stop).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the existing nodes and networks of the lab on each host.
+    ///
+    /// # Errors
+    /// When the existing lab was created from a different topology file.
+    async fn discover(&self, coordinator: &mut Coordinator) -> Result<Hosts<HostState>, Failure> {
+        let state = coordinator.discover(Some(&self.lab.name), &self.here.hello, &self.stop).await?;
+        self.check_reachable(coordinator)?;
+        check(&state, &self.lab.name, &self.here, &self.file.shown())?;
+        Ok(state)
+    }
+
+    /// Creates the missing parts of the lab. On failure, removes what it created.
+    async fn apply(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
+        let state = self.discover(coordinator).await?;
+        let plans = plan::up(&self.lab, &found(&state));
+        let mut started = Hosts::new();
+        let Err(failure) = coordinator.run_steps(&plans, &mut started, &self.stop).await else {
+            return Ok(());
+        };
+        // Steps that were started but did not finish may also have created something.
+        let undone = async {
+            coordinator.discover(Some(&self.lab.name), &self.here.hello, &never()).await?;
+            let plans: Hosts<Plan> =
+                started.iter().map(|(host, steps)| (host.clone(), plan::undo(steps))).collect();
+            coordinator.remove(&plans).await
+        };
+        if let Err(other) = undone.await {
+            complain(format_args!("{other}; run vswitchctl lab down to remove what is left"));
+        }
+        Err(failure)
+    }
+}
