@@ -17,6 +17,7 @@ use vswitch_proto::api::{
     Adopt, Connect, ContainerSummary, Created, EndpointConfig, Exec, Network, NetworkCreate, Pool, Run,
     RunNetwork,
 };
+use vswitch_proto::command::options::MTU_OPTION;
 use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE};
 use vswitch_proto::id::Name;
 
@@ -24,8 +25,6 @@ use crate::RunParser;
 use crate::about;
 use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
 use crate::remove::Remover;
-
-const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// The state needed to create a lab's nodes and links on this host.
 #[derive(Debug)]

@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use vswitch_client::Error;
 use vswitch_proto::address;
 use vswitch_proto::api::{EndpointConfig, Interface, IpamConfig, NetworkCreate, Pool, Route};
+use vswitch_proto::command::options::MTU_OPTION;
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, RATE_OPTION, Rate, Runtime};
 use vswitch_proto::id::{InterfaceName, Name};
 
@@ -36,7 +37,7 @@ const NETWORK_OPTION: &str = "vswitch.network";
 /// Option that selects the driver when the vswitch network has to be created.
 const DRIVER_OPTION: &str = "vswitch.driver";
 /// The names of the MTU option in Podman and in vswitchd.
-const MTU_OPTIONS: [&str; 2] = ["mtu", "com.docker.network.driver.mtu"];
+const MTU_OPTIONS: [&str; 2] = ["mtu", MTU_OPTION];
 
 /// The fields of a Podman network that this plugin uses.
 #[derive(Deserialize)]

@@ -511,7 +511,7 @@ fn golden_bytes_of_all_levels_are_read() {
 fn check_state(state: &State) {
     let network = state.network(&NetworkId([10; 32])).unwrap();
     assert_eq!((network.internal, network.ipv6, network.builtin), (true, false, false));
-    assert_eq!((network.mtu(), network.labels["zone"].as_str()), (Some(1400), "a"));
+    assert_eq!((network.options.mtu, network.labels["zone"].as_str()), (Some(1400), "a"));
     let pool = &network.pools[0];
     assert_eq!((pool.gateway, pool.aux_addresses["router"]), ([10, 10, 0, 9].into(), [10, 10, 0, 7].into()));
     let container = state.container(&ContainerId([1; 32])).unwrap();
@@ -537,7 +537,10 @@ fn check_state_of_7(state: &State) {
 
 fn check_state_of_9(state: &State) {
     let [joined, isolated] = [14, 15].map(|id| state.network(&NetworkId([id; 32])).unwrap());
-    assert_eq!((joined.rate().map(|rate| rate.bits_per_s), joined.routes().len()), (Some(10_000_000), 1));
+    assert_eq!(
+        (joined.options.rate.map(|rate| rate.bits_per_s), joined.routes().len()),
+        (Some(10_000_000), 1)
+    );
     assert!(isolated.is_isolated() && !joined.is_isolated());
     let pod = state.container(&ContainerId([4; 32])).unwrap();
     assert_eq!(pod.ports.iter().map(|port| port.host_port).collect::<Vec<_>>(), [8005, 8006]);

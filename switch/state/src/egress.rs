@@ -11,13 +11,10 @@ use vswitch_proto::command::options::{
 
 use super::Network;
 
-// TEMPORARY
-pub use vswitch_proto::command::options::prefix;
-
 impl Network {
     /// Returns the network's rules for outbound traffic.
     pub fn egress(&self) -> Egress {
-        // Stored options may not have been normalized by `spell_alike`.
+        // Stored options may not have been normalized by `normalize_options`.
         let canonical = |list: &[IpNet]| list.iter().copied().map(address::canonical).collect::<Vec<_>>();
         let (allow, deny) = (canonical(&self.options.egress_allow), canonical(&self.options.egress_deny));
         Egress::new(self.internal || !self.options.egress, self.options.egress_loopback, &allow, &deny)
@@ -26,7 +23,7 @@ impl Network {
 
 /// Rewrites IPv4-mapped IPv6 addresses, such as `::ffff:192.0.2.1`, to plain IPv4 in the options of a new network. Call this
 /// before the options are written to a log, so that all nodes interpret them the same way.
-pub fn spell_alike(options: &mut BTreeMap<String, String>) {
+pub fn normalize_options(options: &mut BTreeMap<String, String>) {
     for option in [EGRESS_ALLOW_OPTION, EGRESS_DENY_OPTION, VXLAN_REMOTE_OPTION] {
         let Some(list) = options.get_mut(option) else { continue };
         *list = list
@@ -117,7 +114,7 @@ mod tests {
             (VXLAN_REMOTE_OPTION.into(), "::ffff:10.8.0.1".into()),
             ("other".into(), given.into()),
         ]);
-        spell_alike(&mut options);
+        normalize_options(&mut options);
         assert_eq!(options[EGRESS_DENY_OPTION], "192.0.2.77,10.0.0.0/8");
         assert_eq!(options[EGRESS_ALLOW_OPTION], "2001:DB8::1, x", "other text stays");
         assert_eq!((&*options[VXLAN_REMOTE_OPTION], &*options["other"]), ("10.8.0.1", given));

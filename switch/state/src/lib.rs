@@ -48,7 +48,6 @@ use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, RequestId};
 use vswitch_proto::stored::{Leveled as _, OLDEST};
 
 pub mod claims;
-pub mod configuration;
 mod container;
 mod containers;
 pub mod default_pools;
@@ -94,8 +93,6 @@ pub use sharded::Change;
 pub use shared::Shared;
 pub use snapshot::SnapshotError;
 pub use view::{Snapshot, View};
-// TEMPORARY
-pub use vswitch_proto::command::options::{MTU_MIN, MTU_OPTION, PORT_SECURITY_OPTION, VXLAN_REMOTE_OPTION};
 
 use containers::Containers;
 use docker::Docker;

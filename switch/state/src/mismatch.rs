@@ -74,7 +74,7 @@ fn effective(network: &Network, mtu: u32) -> (OptionValues, Egress) {
 
 impl Network {
     /// Checks that this network has every setting in `request`. `mtu` is the MTU of the network's interfaces.
-    pub fn check_asked(&self, request: &NetworkCreate, mtu: u32) -> Result<(), Mismatch> {
+    pub fn check_matches(&self, request: &NetworkCreate, mtu: u32) -> Result<(), Mismatch> {
         let mismatch = |difference| Mismatch { name: self.name.clone(), difference };
         if let Some(driver) = request.driver.as_ref().filter(|driver| !self.has_driver(driver)) {
             return Err(mismatch(Difference::Driver(driver.clone())));
@@ -104,14 +104,14 @@ impl Network {
                 return Err(mismatch(Difference::AuxAddresses));
             }
         }
-        self.check_asked_options(request.options.iter(), mtu)
+        self.check_has_options(request.options.iter(), mtu)
     }
 
     /// Checks that this network has the requested driver options. `mtu` is the MTU of the network's interfaces.
     ///
     /// # Errors
     /// Reports the first option that is invalid or that the network does not have.
-    pub fn check_asked_options<'a>(
+    pub fn check_has_options<'a>(
         &self,
         asked: impl Iterator<Item = (&'a String, &'a String)>,
         mtu: u32,
@@ -172,7 +172,7 @@ mod tests {
         });
         let mut request = NetworkCreate::named("blue".parse().unwrap());
         change(&mut request);
-        let asked = lab.state.network(&id.unwrap()).unwrap().check_asked(&request, MTU);
+        let asked = lab.state.network(&id.unwrap()).unwrap().check_matches(&request, MTU);
         asked.map_err(|mismatch| mismatch.to_string())
     }
 

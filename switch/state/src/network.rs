@@ -169,37 +169,6 @@ impl Network {
     }
 }
 
-// TEMPORARY
-impl Network {
-    pub fn mtu(&self) -> Option<u32> {
-        self.options.mtu
-    }
-    pub fn port_security(&self) -> vswitch_proto::security::PortSecurity {
-        self.options.port_security
-    }
-    pub fn rate(&self) -> Option<vswitch_proto::command::Rate> {
-        self.options.rate
-    }
-    pub fn has_checksums(&self) -> bool {
-        self.options.checksums
-    }
-    pub fn has_big_tcp(&self) -> bool {
-        self.options.big_tcp
-    }
-    pub fn static_vteps(&self) -> Vec<IpAddr> {
-        self.options.static_vteps.clone()
-    }
-    pub fn inner_vlan(&self) -> bool {
-        self.options.inner_vlan
-    }
-    pub fn config_from(&self) -> Option<&str> {
-        self.options.config_from.as_deref()
-    }
-    pub fn is_attachable(&self) -> bool {
-        self.options.attachable
-    }
-}
-
 /// Returns the MAC address of the network's gateway.
 pub fn gateway_mac(network: &Network) -> Option<MacAddr> {
     network.ipv4_gateway().map(MacAddr::from_ipv4).or_else(|| network.ipv6_gateway().map(MacAddr::from_ipv6))

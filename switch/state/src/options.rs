@@ -27,16 +27,6 @@ impl Options {
     pub fn text(&self) -> &BTreeMap<String, String> {
         &self.text
     }
-
-    // TEMPORARY
-    pub fn get(&self, name: &str) -> Option<&String> {
-        self.text.get(name)
-    }
-
-    // TEMPORARY
-    pub fn contains_key(&self, name: &str) -> bool {
-        self.text.contains_key(name)
-    }
 }
 
 impl From<BTreeMap<String, String>> for Options {

@@ -41,9 +41,10 @@ use vswitch_proto::command::{Driver, PublishedPort};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
 use crate::names::{self, HostsFiles, name_server};
-use crate::{Container, Endpoint, Interface, MTU_MIN, Network, View};
+use crate::{Container, Endpoint, Interface, Network, View};
 use vswitch_datapath::forward::tables::Tables;
 use vswitch_datapath::link::LinkSettings;
+use vswitch_proto::command::options::MTU_MIN;
 
 mod announcements;
 mod external;
@@ -69,7 +70,7 @@ pub struct Settings {
 impl Settings {
     /// Returns the MTU in bytes of a network's interfaces on this node.
     pub fn mtu_of(&self, view: View<'_>, network: &Network) -> u32 {
-        network.mtu().unwrap_or_else(|| self.default_mtu(view, network.driver))
+        network.options.mtu.unwrap_or_else(|| self.default_mtu(view, network.driver))
     }
 
     /// Returns the default MTU in bytes for networks with this driver.
@@ -323,8 +324,8 @@ fn attach(
         mac: interface.mac,
         mtu: settings.mtu_of(new, network),
         is_overlay: network.driver == Driver::Overlay,
-        has_big_tcp: network.has_big_tcp(),
-        has_checksums: network.has_checksums() || !network.has_checksum_offload(),
+        has_big_tcp: network.options.big_tcp,
+        has_checksums: network.options.checksums || !network.has_checksum_offload(),
         has_checksum_offload: network.has_checksum_offload(),
         addresses: interface.addresses().map(|address| with_prefix(network, address)).collect(),
         interface: name,

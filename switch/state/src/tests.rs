@@ -419,13 +419,13 @@ fn options_and_hostnames_are_checked() {
     }
     let id = with(MTU_OPTION, "1280", true).unwrap();
     let network = lab.state.network(&id).unwrap();
-    assert_eq!((network.mtu(), network.port_security()), (Some(1280), PortSecurity::Registered));
+    assert_eq!((network.options.mtu, network.options.port_security), (Some(1280), PortSecurity::Registered));
     let strict = lab.create("strict", |r| {
         r.options.insert(PORT_SECURITY_OPTION.into(), "strict".into());
         r.options.insert(SERVERS_OPTION.into(), "dhcp".into());
     });
     let network = lab.state.network(&strict.unwrap()).unwrap();
-    assert_eq!(network.port_security(), PortSecurity::Strict);
+    assert_eq!(network.options.port_security, PortSecurity::Strict);
     assert_eq!(network.servers(), Servers { dhcp: true, router: false });
     for hostname in ["", "a b", "a\n127.0.0.1\tbank.example", "-a", "a.", &"x".repeat(64)] {
         let spec = LabSpec { hostname: Some(hostname.into()), ..LabSpec::default() };

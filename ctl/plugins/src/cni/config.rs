@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use vswitch_proto::address::{self, Prefix};
 use vswitch_proto::api::{NetworkCreate, Pool};
+use vswitch_proto::command::options::MTU_OPTION;
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, Rate};
 use vswitch_proto::id::{MacAddr, Name};
 
@@ -21,8 +22,6 @@ use crate::switch::value;
 
 /// Names under which this plugin is installed.
 const OWN_TYPES: [&str; 2] = ["vswitch", "vswitch-cni"];
-
-const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// A validated network configuration.
 pub(super) struct Config {

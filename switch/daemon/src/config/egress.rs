@@ -5,6 +5,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::Deserialize;
 use vswitch_proto::address::canonical;
+use vswitch_proto::command::options;
 use vswitch_state::egress;
 
 /// A denied destination: an IP address or a prefix.
@@ -17,7 +18,7 @@ impl FromStr for Destination {
 
     fn from_str(text: &str) -> Result<Destination, String> {
         egress::check_no_leading_zeros(text).map_err(|error| error.to_string())?;
-        egress::prefix(text).map(|prefix| Destination(canonical(prefix))).map_err(|error| error.to_string())
+        options::prefix(text).map(|prefix| Destination(canonical(prefix))).map_err(|error| error.to_string())
     }
 }
 

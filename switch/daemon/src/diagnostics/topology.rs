@@ -101,7 +101,7 @@ fn describe(network: &Network) -> TopologyNetwork {
         name: network.name.clone(),
         driver: network.external_driver().unwrap_or(driver_name(network.driver)).into(),
         subnets: network.pools.iter().map(|pool| pool.subnet).collect(),
-        remotes: network.static_vteps(),
+        remotes: network.options.static_vteps.clone(),
     }
 }
 

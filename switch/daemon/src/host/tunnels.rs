@@ -74,7 +74,7 @@ impl Tunnels {
         let me = now.node.and_then(|node| now.shared.node(node)).map(|node| node.info.vtep);
         let me = me.map(|announced| self.local_address(announced, daemon));
         let has_peers = now.shared.nodes().nth(1).is_some();
-        let has_remotes = || now.shared.networks().any(|network| !network.static_vteps().is_empty());
+        let has_remotes = || now.shared.networks().any(|network| !network.options.static_vteps.is_empty());
         self.wanted = me.filter(|_| has_peers || has_remotes());
         if let Some(vtep) = me.filter(|vtep| self.measured.is_none_or(|(measured, _)| measured != *vtep)) {
             // A loopback address cannot reach other hosts, so the interface that the tunnels will use is not known yet.

@@ -35,7 +35,7 @@ pub async fn compare(At(control, reference): At, Json(request): Json<NetworkCrea
     let snapshot = control.snapshot();
     let network = snapshot.view().find_network_here_first(&reference).map_err(lookup_failed)?;
     let mtu = control.daemon.settings().mtu_of(snapshot.view(), network);
-    network.check_asked(&request, mtu).map_err(|unmet| invalid(unmet.to_string()))?;
+    network.check_matches(&request, mtu).map_err(|mismatch| invalid(mismatch.to_string()))?;
     Ok(StatusCode::NO_CONTENT)
 }
 

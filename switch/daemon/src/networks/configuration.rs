@@ -3,7 +3,9 @@
 use vswitch_proto::api::{Error, ErrorKind, NetworkCreate, NetworkPrune};
 
 use crate::shared::error;
-use vswitch_state::configuration::{ATTACHABLE_OPTION, CONFIG_FROM_OPTION, CONFIG_ONLY_OPTION, is_reserved};
+use vswitch_proto::command::options::{
+    ATTACHABLE_OPTION, CONFIG_FROM_OPTION, CONFIG_ONLY_OPTION, is_reserved,
+};
 use vswitch_state::{Network, State};
 
 fn invalid(message: impl Into<String>) -> Error {
@@ -93,9 +95,9 @@ fn attachable(mut request: NetworkCreate) -> NetworkCreate {
 /// # Errors
 /// Fails while any network created from this configuration exists.
 pub(super) fn check_removal(network: &Network, state: &State) -> Result<(), Error> {
-    let made = state
-        .networks()
-        .filter(|other| network.is_config_only() && other.config_from() == Some(network.name.as_str()));
+    let made = state.networks().filter(|other| {
+        network.is_config_only() && other.options.config_from.as_deref() == Some(network.name.as_str())
+    });
     let made: Vec<&str> = made.map(|other| other.name.as_str()).collect();
     if made.is_empty() {
         return Ok(());

@@ -13,8 +13,8 @@ use crate::control::order::Subject;
 use crate::host::drivers;
 use crate::host::drivers::ipam::Allocator;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
-use vswitch_state::configuration::{CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION};
-use vswitch_state::egress::{check_prefix_options, spell_alike};
+use vswitch_proto::command::options::{CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION};
+use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::{Rejected, default_pools};
 
 /// Maximum number of attempts to choose a subnet when the request specifies none.
@@ -24,7 +24,7 @@ pub async fn create(change: Change<'_>, request: NetworkCreate) -> Result<Create
     let control = change.control;
     check_prefix_options(&request.options).map_err(|message| error(ErrorKind::Invalid, message))?;
     let mut request = configuration::resolve(request, &control.state())?;
-    spell_alike(&mut request.options);
+    normalize_options(&mut request.options);
     let kind = kind(&request)?;
     let has_allocator = request.ipam_driver.is_some() && kind.has_addresses();
     if request.driver.as_deref() == Some("overlay") {

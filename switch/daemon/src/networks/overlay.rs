@@ -17,8 +17,9 @@ use crate::shared::unanswered::Asked;
 use crate::shared::{cluster_failed, random_bytes, rejected};
 use vswitch_consensus::service::ClusterError;
 use vswitch_datapath::frame::headers::VLAN_TAG_BYTES;
+use vswitch_proto::command::options::{MTU_MIN, MTU_OPTION};
+use vswitch_state::Rejected;
 use vswitch_state::shared::SharedApplied;
-use vswitch_state::{MTU_MIN, MTU_OPTION, Network, Rejected};
 
 /// Creates an overlay network. A node that is not in a cluster first creates a single-node cluster.
 pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) -> Result<Created, Error> {
@@ -92,7 +93,7 @@ fn store_mtu(control: &Control, command: &mut CreateNetwork) {
 /// Returns a warning if the network's MTU does not fit into this node's VXLAN packets.
 fn oversized_mtu(control: &Control, network: &NetworkId) -> Option<String> {
     let seen = control.snapshot();
-    let mtu = seen.shared.network(network)?.mtu()?;
+    let mtu = seen.shared.network(network)?.options.mtu?;
     let limit = control.daemon.settings().default_mtu(seen.view(), Driver::Overlay);
     let has_other_hosts = seen.shared.nodes().nth(1).is_some();
     (has_other_hosts && mtu > limit).then(|| {
@@ -109,7 +110,8 @@ fn unreachable_remotes(control: &Control, network: &NetworkId) -> Option<String>
     let seen = control.snapshot();
     let vtep = seen.node.and_then(|node| seen.shared.node(node)).map(|node| node.info.vtep);
     let vtep = vtep.filter(IpAddr::is_loopback)?;
-    let remotes = seen.shared.network(network).map(Network::static_vteps).unwrap_or_default();
+    let remotes =
+        seen.shared.network(network).map(|network| network.options.static_vteps.clone()).unwrap_or_default();
     remotes.iter().any(|remote| !remote.is_loopback()).then(|| {
         format!(
             "this node's tunnel endpoint {vtep} is a loopback address and cannot reach remote VTEPs: start vswitchd with --vtep IP"

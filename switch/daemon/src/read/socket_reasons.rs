@@ -56,7 +56,7 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
         return policy.tcp[0].obstacle.as_ref().map(|obstacle| obstacle.reason);
     }
     Some(match network.is_translated() {
-        _ if network.has_big_tcp() => SocketReason::BigTcp,
+        _ if network.options.big_tcp => SocketReason::BigTcp,
         Some(false) => SocketReason::NetworkOption,
         None if daemon.config.gateway == Gateway::Sockets => SocketReason::DaemonOption,
         _ if fabric.path(port, &tables) != Some(PortPath::Fast) => SocketReason::SlowPath,

@@ -37,9 +37,11 @@ pub fn network(view: View<'_>, network: &Network) -> api::Network {
         enable_ipv6: network.ipv6,
         ipam: ipam(network),
         internal: network.internal,
-        attachable: is_shared || network.is_attachable(),
+        attachable: is_shared || network.options.attachable,
         ingress: false,
-        config_from: api::ConfigFrom { network: network.config_from().unwrap_or_default().into() },
+        config_from: api::ConfigFrom {
+            network: network.options.config_from.as_deref().unwrap_or_default().into(),
+        },
         config_only: false,
         wire: network.kind == NetworkKind::Wire,
         containers,

@@ -7,7 +7,6 @@ use vswitch_proto::command::Attachment;
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId};
 
 use super::{Action, with_prefix};
-use crate::configuration::EXTERNAL_IPAM_OPTION;
 use crate::{Endpoint, View};
 
 /// Interface that a third-party driver creates and that is then moved into a container.
@@ -56,9 +55,7 @@ pub(super) fn releases(old: View<'_>, new: View<'_>) -> Vec<Action> {
         for attachment in &before.attachments {
             let network = old.local.network(&attachment.network);
             let is_kept = change.after.is_some_and(|after| after.attachment(&attachment.network).is_some());
-            if let Some(network) =
-                network.filter(|n| !is_kept && n.options.contains_key(EXTERNAL_IPAM_OPTION))
-            {
+            if let Some(network) = network.filter(|n| !is_kept && n.options.external_ipam.is_some()) {
                 let addresses = [attachment.ipv4.map(IpAddr::V4), attachment.ipv6.map(IpAddr::V6)];
                 let container = before.id;
                 let network = Box::new(network.clone());
@@ -101,8 +98,8 @@ mod tests {
     use super::super::{Settings, actions};
     use super::*;
     use crate::State;
-    use crate::configuration::EXTERNAL_DRIVER_OPTION;
     use crate::testing::{Lab, to};
+    use vswitch_proto::command::options::EXTERNAL_DRIVER_OPTION;
 
     #[test]
     fn a_driver_makes_the_interfaces_of_its_network() {

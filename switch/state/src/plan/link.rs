@@ -11,7 +11,7 @@ use vswitch_datapath::link::{LinkSettings, Rates};
 
 /// Returns the rate limits of an attachment. Its own limits take precedence over the network's.
 pub fn rates(network: &Network, attachment: Option<&Attachment>) -> Rates {
-    let limit = |own: Option<Rate>| own.or_else(|| network.rate()).filter(|rate| rate.bits_per_s > 0);
+    let limit = |own: Option<Rate>| own.or_else(|| network.options.rate).filter(|rate| rate.bits_per_s > 0);
     Rates {
         to_container: limit(attachment.and_then(|attachment| attachment.ingress)),
         from_container: limit(attachment.and_then(|attachment| attachment.egress)),

@@ -8,7 +8,6 @@ use vswitch_datapath::gateway::egress::Outside;
 use vswitch_proto::id::MacAddr;
 
 use super::View;
-use crate::Network;
 
 /// Information about this host that is not part of the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,7 +44,7 @@ pub fn outside(
     }
     let others = new.shared.nodes().filter(|node| node.id != new.me);
     let nodes = others.flat_map(|node| [node.info.vtep, node.info.address.ip()]);
-    let static_vteps = new.networks().flat_map(Network::static_vteps);
+    let static_vteps = new.networks().flat_map(|network| network.options.static_vteps.clone());
     let mut own_ports = here.own_ports.clone();
     own_ports.extend(new.shared.nodes().map(|node| node.info.address.port()));
     own_ports.sort_unstable();
@@ -76,9 +75,9 @@ mod tests {
     use vswitch_proto::id::NodeId;
 
     use super::*;
-    use crate::VXLAN_REMOTE_OPTION;
     use crate::shared::testing::{Fleet, into};
     use crate::testing::{Lab, pool, to};
+    use vswitch_proto::command::options::VXLAN_REMOTE_OPTION;
 
     const ME: NodeId = NodeId(1);
 

@@ -213,7 +213,7 @@ fn build(
         ipv6: network.ipv6_gateway(),
     });
     let names = names(view, network, docker);
-    let security = network.port_security();
+    let security = network.options.port_security;
     let servers = network.servers();
     let egress = network.egress();
     let is_slow = network.is_slow();
@@ -324,7 +324,7 @@ fn overlay(view: View<'_>, network: &Network, mine: IpAddr) -> Overlay {
             }
         }
     }
-    let mut static_vteps = network.static_vteps();
+    let mut static_vteps = network.options.static_vteps.clone();
     static_vteps.retain(|vtep| *vtep != mine);
     flood_vteps.extend(&static_vteps);
     Overlay {
@@ -333,6 +333,6 @@ fn overlay(view: View<'_>, network: &Network, mine: IpAddr) -> Overlay {
         remote_ports: Map::default(),
         flood_vteps: flood_vteps.into_iter().collect(),
         static_vteps,
-        inner_vlan: network.inner_vlan(),
+        inner_vlan: network.options.inner_vlan,
     }
 }

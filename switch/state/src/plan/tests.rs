@@ -10,7 +10,8 @@ mod overlay;
 
 use super::*;
 use crate::testing::{Lab, adopted, host, pool, to};
-use crate::{MTU_OPTION, PORT_SECURITY_OPTION, Rejected, State};
+use crate::{Rejected, State};
+use vswitch_proto::command::options::{MTU_OPTION, PORT_SECURITY_OPTION};
 
 const SETTINGS: Settings = Settings { mtu: 1500, underlay_mtu: 1600 };
 

@@ -228,17 +228,20 @@ fn options_of_overlay_networks_are_checked() {
         }
         found.map_err(Clone::clone)
     };
-    let remotes =
-        with(VXLAN_REMOTE_OPTION, "198.51.100.2, 198.51.100.1,198.51.100.2").unwrap().static_vteps();
+    let remotes = with(VXLAN_REMOTE_OPTION, "198.51.100.2, 198.51.100.1,198.51.100.2")
+        .unwrap()
+        .options
+        .static_vteps
+        .clone();
     assert_eq!(remotes, [IpAddr::from([198, 51, 100, 1]), IpAddr::from([198, 51, 100, 2])]);
     for bad in ["", "x", "1.2.3.4,", "0.0.0.0", "239.0.0.1", "1.2.3.4:4789", "fe80::1"] {
         assert_eq!(with(VXLAN_REMOTE_OPTION, bad), Err(Rejected::InvalidRemotes(bad.into())));
     }
     let many = |n: u8| (1..=n).map(|i| format!("198.51.100.{i}")).collect::<Vec<_>>().join(",");
-    assert_eq!(with(VXLAN_REMOTE_OPTION, &many(64)).unwrap().static_vteps().len(), 64);
+    assert_eq!(with(VXLAN_REMOTE_OPTION, &many(64)).unwrap().options.static_vteps.len(), 64);
     assert!(line(with(VXLAN_REMOTE_OPTION, &many(65))).contains("up to 64 IP addresses"));
     assert!(line(with(VXLAN_REMOTE_OPTION, "2001:db8::1")).contains("is IPv6, but the cluster uses IPv4"));
-    assert_eq!(with(MTU_OPTION, "9000").unwrap().mtu(), Some(9000));
+    assert_eq!(with(MTU_OPTION, "9000").unwrap().options.mtu, Some(9000));
     assert_eq!(with(MTU_OPTION, "67"), Err(Rejected::InvalidMtu("67".into())));
     let all = [
         MTU_OPTION,
@@ -253,10 +256,10 @@ fn options_of_overlay_networks_are_checked() {
     for option in all {
         assert!(line(with("encrypted", "")).contains(option));
     }
-    assert!(with(VXLAN_INNER_VLAN_OPTION, "true").unwrap().inner_vlan());
-    assert!(!with(VXLAN_INNER_VLAN_OPTION, "false").unwrap().inner_vlan());
+    assert!(with(VXLAN_INNER_VLAN_OPTION, "true").unwrap().options.inner_vlan);
+    assert!(!with(VXLAN_INNER_VLAN_OPTION, "false").unwrap().options.inner_vlan);
     assert!(line(with(VXLAN_INNER_VLAN_OPTION, "yes")).contains("give 'true' or 'false'"));
-    assert_eq!(with(PORT_SECURITY_OPTION, "strict").unwrap().port_security(), PortSecurity::Strict);
+    assert_eq!(with(PORT_SECURITY_OPTION, "strict").unwrap().options.port_security, PortSecurity::Strict);
     assert_eq!(with(PORT_SECURITY_OPTION, "none"), Err(Rejected::InvalidPortSecurity("none".into())));
     assert!(with(FASTPATH_OPTION, "off").unwrap().is_slow());
     assert!(!with(FASTPATH_OPTION, "on").unwrap().is_slow());

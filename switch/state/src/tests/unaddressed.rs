@@ -72,7 +72,7 @@ fn options_that_need_addresses_are_refused_in_a_network_without() {
     let jumbo = with(NetworkKind::Wire, MTU_OPTION, "9500").unwrap();
     let asked = with(NetworkKind::Wire, FASTPATH_OPTION, "off").unwrap();
     let [strict, jumbo, asked] = [strict, jumbo, asked].map(|id| lab.state.network(&id).unwrap());
-    assert_eq!((strict.port_security(), jumbo.mtu()), (PortSecurity::Strict, Some(9500)));
+    assert_eq!((strict.options.port_security, jumbo.options.mtu), (PortSecurity::Strict, Some(9500)));
     assert_eq!(strict.servers(), Servers { dhcp: true, router: true });
     assert!(strict.internal && strict.is_slow() && asked.is_slow() && !jumbo.is_slow());
 

@@ -11,7 +11,6 @@ use vswitch_proto::api::NetworkCreate;
 use vswitch_proto::command::PoolRequest;
 use vswitch_proto::id::MacAddr;
 use vswitch_state::Network;
-use vswitch_state::configuration::EXTERNAL_IPAM_OPTION;
 
 /// Name of the IPAM request option that carries the interface's MAC address.
 const MAC: &str = "com.docker.network.endpoint.macaddress";
@@ -36,7 +35,7 @@ struct DriverPool {
 impl Allocator {
     /// Returns a network's third-party IPAM driver, or `None` if vswitch assigns the addresses.
     pub fn of(network: &Network) -> Option<Allocator> {
-        serde_json::from_str(network.options.get(EXTERNAL_IPAM_OPTION)?).ok()
+        serde_json::from_str(network.options.external_ipam.as_ref()?).ok()
     }
 
     /// Requests the subnets of a new network from the driver, which chooses or confirms them. They replace the pools in

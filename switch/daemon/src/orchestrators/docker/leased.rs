@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::time::{Instant, timeout_at};
+use vswitch_proto::address::overlap;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Attachment, DockerChange, Reservation, Reserve, Scope, SharedChange};
 use vswitch_proto::docker::{self, Answer, Pool};
@@ -117,10 +118,6 @@ fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]
         ));
     }
     Ok(subnet)
-}
-
-fn overlap(a: IpNet, b: IpNet) -> bool {
-    a.contains(&b) || b.contains(&a)
 }
 
 async fn plan_shared_pool(

@@ -25,7 +25,7 @@ use crate::control::order::Subject;
 use crate::endpoints::owned::report_reclaimed;
 use crate::networks::reclaim::remove_with_endpoints;
 use crate::shared::{random_request_id, rejected};
-use vswitch_state::egress::{check_prefix_options, spell_alike};
+use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::plan::Settings;
 use vswitch_state::{Network, Pool, Snapshot, State};
 
@@ -37,7 +37,7 @@ pub async fn create(
     until: Instant,
 ) -> Result<Answer, Error> {
     check_prefix_options(&request.options.generic).map_err(invalid)?;
-    spell_alike(&mut request.options.generic);
+    normalize_options(&mut request.options.generic);
     let kind = take_kind(&mut request)?;
     let bound = request.options.generic.get(NETWORK_OPTION).map(|name| parse_name(name)).transpose()?;
     let made = match &bound {
@@ -243,8 +243,8 @@ fn bind(
         check_kind(&name, network, kind)?
     };
     let options = request.options.generic.iter().filter(|(key, _)| *key != NETWORK_OPTION);
-    let asked = network.check_asked_options(options, settings.mtu_of(seen.view(), network));
-    asked.map_err(|unmet| invalid(unmet.to_string()))?;
+    let asked = network.check_has_options(options, settings.mtu_of(seen.view(), network));
+    asked.map_err(|mismatch| invalid(mismatch.to_string()))?;
     let internal = request.options.internal;
     Ok(DockerNetwork { id: request.network, network: network.id, scope: Scope::Cluster, internal })
 }

@@ -7,10 +7,11 @@ use vswitch_proto::command::{NetworkKind, NodeInfo, SharedChange};
 use vswitch_proto::id::NodeId;
 
 use super::*;
+use crate::Shared;
 use crate::shared::testing::{info, into};
 use crate::testing::cluster_node::{ClusterNode, ME, node_step, take};
-use crate::{Shared, VXLAN_REMOTE_OPTION};
 use vswitch_datapath::forward::tables::Map;
+use vswitch_proto::command::options::VXLAN_REMOTE_OPTION;
 
 /// Returns the states of a node that has never been in a cluster.
 fn nothing() -> (State, Shared) {

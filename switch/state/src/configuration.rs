@@ -1,5 +1,0 @@
-// TEMPORARY
-pub use vswitch_proto::command::options::{
-    ATTACHABLE_OPTION, CONFIG_FROM_OPTION, CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION,
-    is_reserved,
-};
