@@ -11,7 +11,7 @@
 pub mod counters;
 pub mod drop_notes;
 pub mod host_policy;
-pub mod netlink;
+pub use vswitch_netlink as netlink; // TEMPORARY
 pub mod probe_notes;
 pub mod publish;
 pub mod tap;

@@ -16,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use vswitch_datapath::forward::tables::{Network, Overlay, Port, Tables};
-use vswitch_dataplane::netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure};
+use vswitch_netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineError, EngineKind};

@@ -12,7 +12,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use vswitch_proto::id::{MacAddr, Vni};
 
 use super::*;
-use crate::netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure, delete_link, links};
+use vswitch_netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure, delete_link, links};
 use crate::tap::{Offloads, Tap, TapConfig};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::tables::{Gateway, Network, Port};

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::netlink::disable_ipv6;
+use vswitch_netlink::disable_ipv6;
 use vswitch_datapath::forward::tables::Overlay;
 use vswitch_datapath::forward::trace::{Outcome, first_packet, trace};
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Ingress, Verdict};

@@ -8,7 +8,7 @@ use rtnetlink::{LinkMessageBuilder, LinkVxlan};
 use super::{NetlinkError, request, visit};
 use vswitch_sys::netns::NetNs;
 
-/// Range of UDP source ports for outgoing packets. It includes the range that [`crate::underlay`] uses.
+/// Range of UDP source ports for outgoing packets. It includes the range that the workers use.
 const SOURCE_PORTS: (u16, u16) = (49_152, 65_535);
 
 /// Creates a VXLAN device in `ns` and brings it up. The device runs in external (collect metadata) mode: eBPF programs set the

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use nix::ifaddrs::getifaddrs;
 
 use super::*;
-use crate::tap::{Tap, TapConfig};
+use vswitch_dataplane::tap::{Tap, TapConfig};
 
 fn eth0() -> LinkConfig {
     LinkConfig {

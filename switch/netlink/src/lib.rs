@@ -7,6 +7,7 @@
 //!
 //! # Errors
 //! Functions return a [`NetlinkError`] that names the failed request and the kernel's error.
+#![forbid(unsafe_code)]
 
 use std::io;
 use std::net::IpAddr;
