@@ -7,10 +7,9 @@ use vswitch_datapath::forward::tables::Map;
 use vswitch_proto::api::GatewayCounter;
 use vswitch_proto::id::PortId;
 
-use super::{CLOSED_AT_ONCE, FlowKey, Uplink};
-
-/// Maximum number of flows per container.
-const FLOWS_PER_PORT_MAX: u32 = 16_384;
+use crate::flow::FLOWS_PER_PORT_MAX;
+use crate::gateway::CLOSED_AT_ONCE;
+use crate::{FlowKey, Gateway};
 
 /// Time to wait after an unsuccessful search for evictable flows before searching again for the same container. A search scans
 /// all flows.
@@ -18,11 +17,11 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
 /// Number of connections evicted at once when a flow limit is reached, unless more must be evicted to make space. The number is
 /// small because the kernel caches only a few freed entries for reuse by new connections.
-const DISPLACED_AT_ONCE: usize = 8;
+const EVICTED_AT_ONCE: usize = 8;
 
 /// Cached candidates for eviction.
 #[derive(Debug, Default)]
-pub(super) struct Displaceable {
+pub(crate) struct EvictionCandidates {
     /// Eviction candidates from the last search, keyed by the container that was searched, or by `None` for a search of all
     /// containers. The last flow in each list is evicted first.
     keys: Map<Option<PortId>, Vec<FlowKey>>,
@@ -30,71 +29,63 @@ pub(super) struct Displaceable {
     exhausted: Map<PortId, Instant>,
 }
 
-impl Displaceable {
-    pub(super) fn forget(&mut self, port: PortId) {
+impl EvictionCandidates {
+    pub fn remove_port(&mut self, port: PortId) {
         self.keys.remove(&Some(port));
         self.exhausted.remove(&port);
     }
 }
 
-impl Uplink {
+impl Gateway {
     /// Checks whether a container may open another flow. At the limit, it first tries to evict closed or idle connections.
-    pub(super) fn admit(&mut self, port: PortId) -> Result<(), DropReason> {
-        if !self.has_room(port) {
-            self.displace(port, Instant::now());
+    pub(crate) fn admit(&mut self, port: PortId) -> Result<(), DropReason> {
+        if !self.flows.has_capacity(port) {
+            self.evict(port, Instant::now());
         }
-        if self.has_room(port) { Ok(()) } else { Err(DropReason::EgressFlows) }
-    }
-
-    fn has_room(&self, port: PortId) -> bool {
-        let count = self.counts.get(&port).copied().unwrap_or(0);
-        // A container gets another flow only while it has fewer flows than the worker has left. This keeps capacity for other
-        // containers.
-        let left = self.flows_max.saturating_sub(self.flows.len());
-        count < FLOWS_PER_PORT_MAX && (count as usize) < left
+        if self.flows.has_capacity(port) { Ok(()) } else { Err(DropReason::EgressFlows) }
     }
 
     /// Evicts connections to make space for a container. If the container is at its own limit, only its own connections are
     /// evicted. Otherwise, any container's connections can be evicted.
-    fn displace(&mut self, port: PortId, now: Instant) {
-        let exhausted = self.displaceable.exhausted.get(&port);
+    fn evict(&mut self, port: PortId, now: Instant) {
+        let exhausted = self.eviction.exhausted.get(&port);
         if exhausted.is_some_and(|at| now.saturating_duration_since(*at) < SEARCH_PAUSE) {
             return;
         }
-        let is_own = self.counts.get(&port).is_some_and(|count| *count >= FLOWS_PER_PORT_MAX);
+        let is_own = self.flows.counts.get(port) >= FLOWS_PER_PORT_MAX;
         let of = is_own.then_some(port);
-        if self.displace_found(port, of, now) {
+        if self.evict_candidates(port, of, now) {
             return;
         }
-        let found = self.find_displaceable(of, now);
-        self.displaceable.keys.insert(of, found);
-        if !self.displace_found(port, of, now) {
-            self.displaceable.exhausted.insert(port, now);
+        let found = self.find_candidates(of, now);
+        self.eviction.keys.insert(of, found);
+        if !self.evict_candidates(port, of, now) {
+            self.eviction.exhausted.insert(port, now);
         }
     }
 
     /// Evicts some candidates from the last search to make space for `port`. Returns whether any were evicted.
-    fn displace_found(&mut self, port: PortId, of: Option<PortId>, now: Instant) -> bool {
+    fn evict_candidates(&mut self, port: PortId, of: Option<PortId>, now: Instant) -> bool {
         let mut count = 0;
-        while (count < DISPLACED_AT_ONCE || count < CLOSED_AT_ONCE && !self.has_room(port))
-            && let Some(key) = self.displaceable.keys.get_mut(&of).and_then(Vec::pop)
+        while (count < EVICTED_AT_ONCE || count < CLOSED_AT_ONCE && !self.flows.has_capacity(port))
+            && let Some(key) = self.eviction.keys.get_mut(&of).and_then(Vec::pop)
         {
             // The connection may have been removed or reopened since the search.
-            if self.flows.get(key).is_some_and(|flow| flow.yields(now).is_some()) {
+            if self.flows.get(key).is_some_and(|flow| flow.eviction_rank(now).is_some()) {
                 self.retire(key);
                 count += 1;
             }
         }
-        self.io.cells().add(GatewayCounter::DisplacedFlows, count as u64);
+        self.io.count(GatewayCounter::DisplacedFlows, count as u64);
         count > 0
     }
 
     /// Lists the connections that may be evicted, in reverse order of eviction. The list holds all closed connections or, if
     /// there are none, a few idle connections.
-    fn find_displaceable(&self, of: Option<PortId>, now: Instant) -> Vec<FlowKey> {
+    fn find_candidates(&self, of: Option<PortId>, now: Instant) -> Vec<FlowKey> {
         let found = self.flows.iter().filter_map(|(key, flow)| {
             let is_wanted = of.is_none_or(|port| flow.tuple().port == port);
-            Some((flow.yields(now).filter(|_| is_wanted)?, key))
+            Some((flow.eviction_rank(now).filter(|_| is_wanted)?, key))
         });
         let mut found: Vec<((bool, Instant), FlowKey)> = found.collect();
         found.sort_unstable_by(|a, b| b.cmp(a));

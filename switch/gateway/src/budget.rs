@@ -27,46 +27,63 @@ const DATAGRAM: u64 = 2048;
 const ANSWER: u64 = 8192;
 
 /// Budget that each `Account` receives per round. It equals the cost of forwarding 128 frames of 1,500 bytes between two ports.
-pub(super) const QUANTUM: u64 = 128 * (FRAME + OUTPUT + 1500);
+pub const QUANTUM: u64 = 128 * (FRAME + OUTPUT + 1500);
+
+/// Whether an input of a worker, such as a VXLAN socket or the NAT gateway, has more to process after its turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    Ready,
+    /// Nothing is left to process for now. New work will trigger a new event.
+    Drained,
+}
+
+impl Readiness {
+    /// Returns [`Readiness::Ready`] if `has_more` is true, and `self` otherwise.
+    pub fn or_ready_if(self, has_more: bool) -> Readiness {
+        if has_more { Readiness::Ready } else { self }
+    }
+}
 
 /// The cost of processing a frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Cost {
-    pub(super) units: u64,
+pub struct Cost {
+    pub units: u64,
     /// Number of frames and datagrams written as a result of the frame.
-    pub(super) outputs: u64,
+    pub outputs: u64,
 }
 
 impl Cost {
     /// Cost of reading a frame, without any output.
-    pub(super) const READ: Cost = Cost { units: FRAME, outputs: 0 };
+    pub const READ: Cost = Cost { units: FRAME, outputs: 0 };
     /// Cost of handling a frame addressed to the gateway, whether or not it gets a reply.
-    pub(super) const ASKED: Cost = Cost { units: ANSWER, outputs: 0 };
+    pub const REQUEST: Cost = Cost { units: ANSWER, outputs: 0 };
 
     /// Returns the cost of writing one frame to a device.
-    pub(super) fn written(bytes: usize) -> Cost {
+    #[inline]
+    pub fn written(bytes: usize) -> Cost {
         Cost { units: OUTPUT + bytes as u64, outputs: 1 }
     }
 
     /// Returns the cost of reading a frame and holding it for impairment. This equals the cost of forwarding it, so that frames
     /// are not queued faster than they can be released.
-    pub(super) fn held(bytes: usize) -> Cost {
+    pub fn held(bytes: usize) -> Cost {
         Cost { units: FRAME + OUTPUT + bytes as u64, outputs: 0 }
     }
 
     /// Returns the cost of sending datagrams to another host in one call.
-    pub(super) fn sent(datagrams: usize, bytes: usize) -> Cost {
+    pub fn sent(datagrams: usize, bytes: usize) -> Cost {
         let units = OUTPUT + datagrams.saturating_sub(1) as u64 * DATAGRAM + bytes as u64;
         Cost { units, outputs: datagrams as u64 }
     }
 
     /// Returns the cost of receiving datagrams from another host in one message.
-    pub(super) fn received(datagrams: usize, bytes: usize) -> Cost {
+    pub fn received(datagrams: usize, bytes: usize) -> Cost {
         Cost { units: datagrams as u64 * DATAGRAM + bytes as u64, outputs: 0 }
     }
 
     /// Returns the cost in excess of the fixed cost of one read and one write.
-    pub(super) fn beyond_plain(self) -> usize {
+    #[inline]
+    pub fn beyond_plain(self) -> usize {
         self.units.saturating_sub(FRAME + OUTPUT) as usize
     }
 }
@@ -74,12 +91,14 @@ impl Cost {
 impl Add for Cost {
     type Output = Cost;
 
+    #[inline]
     fn add(self, other: Cost) -> Cost {
         Cost { units: self.units + other.units, outputs: self.outputs + other.outputs }
     }
 }
 
 impl AddAssign for Cost {
+    #[inline]
     fn add_assign(&mut self, other: Cost) {
         *self = *self + other;
     }
@@ -88,24 +107,26 @@ impl AddAssign for Cost {
 /// The processing budget of one port, VXLAN socket or impairment queue, or of one container's flows in the NAT gateway. The
 /// budget for elapsed rounds is added when the account is next used, rather than in every round.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Account {
+pub struct Account {
     balance: i64,
     round: u64,
 }
 
 impl Account {
-    pub(super) fn new(round: u64) -> Account {
+    pub fn new(round: u64) -> Account {
         Account { balance: QUANTUM as i64, round }
     }
 
     /// Charges a cost to the account. Returns true if this charge takes the account over budget.
-    pub(super) fn charge(&mut self, cost: Cost, round: u64) -> bool {
+    #[inline]
+    pub fn charge(&mut self, cost: Cost, round: u64) -> bool {
         let was_in_debt = self.is_in_debt(round);
         self.balance -= cost.units as i64;
         self.balance < 0 && !was_in_debt
     }
 
-    pub(super) fn is_in_debt(&mut self, round: u64) -> bool {
+    #[inline]
+    pub fn is_in_debt(&mut self, round: u64) -> bool {
         if self.round != round {
             let missed = round.saturating_sub(self.round).min(i64::MAX as u64 / QUANTUM);
             self.balance = self.balance.saturating_add((missed * QUANTUM) as i64).min(QUANTUM as i64);

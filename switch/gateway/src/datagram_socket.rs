@@ -8,7 +8,6 @@ use nix::sys::socket::sockopt::{Ipv6V6Only, RcvBuf, RcvBufForce};
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, getsockname, getsockopt, setsockopt, socket,
 };
-
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::frame::{DATAGRAMS_MAX, SEND_BYTES_MAX};
 use vswitch_datapath::gateway::packet::{HOPS, Packet};
@@ -21,30 +20,30 @@ const BUFFER_BYTES: usize = 1 << 20;
 const FAILURES_MAX: usize = 64;
 
 /// Maximum number of payload bytes quoted in an ICMP error to a container.
-pub(super) const QUOTED_BYTES: usize = 512;
+pub(crate) const QUOTED_BYTES: usize = 512;
 
 /// Summary of the errors read from a socket's error queue.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Failures {
+pub(crate) struct Failures {
     count: usize,
     /// The path MTU, if the host rejected a datagram as too large.
-    pub(super) mtu: Option<u32>,
+    pub(crate) mtu: Option<u32>,
 }
 
 impl Failures {
     /// Whether any errors were read. If so, retrying the failed socket call may succeed.
-    pub(super) fn are_some(self) -> bool {
+    pub fn any(self) -> bool {
         self.count > 0
     }
 
     /// Whether the read limit was reached, so more errors may be queued.
-    pub(super) fn are_cut(self) -> bool {
+    pub fn is_truncated(self) -> bool {
         self.count == FAILURES_MAX
     }
 }
 
 /// Maps a send error of a host socket to a drop reason.
-pub(super) fn refusal(error: &io::Error) -> DropReason {
+pub(crate) fn refusal(error: &io::Error) -> DropReason {
     match error.raw_os_error() {
         Some(libc::EAGAIN | libc::ENOBUFS) => DropReason::EgressFull,
         // The host's firewall blocked the datagram, or the destination is a broadcast address of a host network.
@@ -55,7 +54,7 @@ pub(super) fn refusal(error: &io::Error) -> DropReason {
 
 /// A host socket that sends a container's datagrams. Its TTL and Don't Fragment options are derived from the most recent packet
 /// that the container sent.
-pub(super) struct DatagramSocket {
+pub(crate) struct DatagramSocket {
     fd: OwnedFd,
     is_ipv6: bool,
     /// Whether this is a dual-stack IPv6 socket, which also handles IPv4.
@@ -71,10 +70,7 @@ pub(super) struct DatagramSocket {
 
 impl DatagramSocket {
     /// Opens a UDP socket on the first free port in `ports`, or on an ephemeral port if none is free.
-    pub(super) fn open_udp(
-        is_ipv6: bool,
-        ports: impl IntoIterator<Item = u16>,
-    ) -> io::Result<DatagramSocket> {
+    pub fn open_udp(is_ipv6: bool, ports: impl IntoIterator<Item = u16>) -> io::Result<DatagramSocket> {
         let family = if is_ipv6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(family, SockType::Datagram, flags, None)?;
@@ -92,7 +88,7 @@ impl DatagramSocket {
     }
 
     /// Wraps the socket of a published UDP port.
-    pub(super) fn published(socket: UdpSocket) -> io::Result<DatagramSocket> {
+    pub fn published(socket: UdpSocket) -> io::Result<DatagramSocket> {
         socket.set_nonblocking(true)?;
         let local = socket.local_addr()?;
         udp::report_local_addresses(&socket, local.is_ipv6())?;
@@ -119,7 +115,7 @@ impl DatagramSocket {
     }
 
     /// Wraps a non-blocking datagram socket.
-    pub(super) fn new(socket: OwnedFd, is_ipv6: bool) -> io::Result<DatagramSocket> {
+    pub fn new(socket: OwnedFd, is_ipv6: bool) -> io::Result<DatagramSocket> {
         udp::keep_failures(&socket, is_ipv6)?;
         Ok(DatagramSocket {
             fd: socket,
@@ -133,28 +129,28 @@ impl DatagramSocket {
     }
 
     /// Returns the socket's local address. The IP address is unspecified unless the socket is bound to one.
-    pub(super) fn local_address(&self) -> Option<SocketAddr> {
+    pub fn local_address(&self) -> Option<SocketAddr> {
         let name = getsockname::<SockaddrStorage>(self.fd.as_raw_fd()).ok()?;
         let ipv4 = name.as_sockaddr_in().map(|name| SocketAddr::V4((*name).into()));
         ipv4.or_else(|| name.as_sockaddr_in6().map(|name| SocketAddr::V6((*name).into())))
     }
 
-    pub(super) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.port
     }
 
-    pub(super) fn is_ipv6(&self) -> bool {
+    pub fn is_ipv6(&self) -> bool {
         self.is_ipv6
     }
 
     /// Whether the socket can send to this address.
-    pub(super) fn reaches(&self, ip: IpAddr) -> bool {
+    pub fn reaches(&self, ip: IpAddr) -> bool {
         (self.is_ipv6 == ip.is_ipv6() || self.is_dual) && (!self.is_loopback || ip.is_loopback())
     }
 
     /// Applies the hop limit and the Don't Fragment setting of a container's packet to subsequent datagrams. The gateway counts
     /// as one hop.
-    pub(super) fn adopt_ip_options(&mut self, packet: &Packet<'_>) {
+    pub fn adopt_ip_options(&mut self, packet: &Packet<'_>) {
         let hops = if packet.hops == HOPS { HOPS } else { packet.hops.saturating_sub(1).max(1) };
         // Errors are not expected, because every socket has these options and the values are valid.
         let is_ipv6 = self.is_ipv6 && !(self.is_dual && packet.destination.is_ipv4());
@@ -174,7 +170,7 @@ impl DatagramSocket {
 
     /// Sends one datagram, or several datagrams of `segment_bytes` bytes each. If `from` is `None`, the kernel chooses the source
     /// address.
-    pub(super) fn send(
+    pub fn send(
         &self,
         from: Option<IpAddr>,
         to: SocketAddr,
@@ -216,7 +212,7 @@ impl DatagramSocket {
     }
 
     /// Reads the socket's error queue. Calls `relay` for each ICMP error, with the start of the datagram that caused it.
-    pub(super) fn take_failures(&self, mut relay: impl FnMut(&Failure, &[u8])) -> Failures {
+    pub fn read_errors(&self, mut relay: impl FnMut(&Failure, &[u8])) -> Failures {
         let mut failures = Failures::default();
         let mut quoted = [0; QUOTED_BYTES];
         while failures.count < FAILURES_MAX
@@ -233,7 +229,7 @@ impl DatagramSocket {
     }
 
     /// Sends an ICMP message to the host that the socket is connected to.
-    pub(super) fn send_message(&self, message: &[IoSlice<'_>]) -> io::Result<()> {
+    pub fn send_message(&self, message: &[IoSlice<'_>]) -> io::Result<()> {
         udp::send_connected(&self.fd, message)
     }
 }

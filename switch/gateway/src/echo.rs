@@ -12,22 +12,23 @@ use std::time::Instant;
 
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{SockaddrStorage, connect};
-use vswitch_proto::api::SocketReason;
-use vswitch_proto::id::MacAddr;
-use vswitch_proto::wire::checksum::Sum;
-
-use super::container_writer::ContainerWriter;
-use super::datagram_socket::{DatagramSocket, Failures, refusal};
-use super::icmp_errors::relayed;
-use super::mappings::MappingUsage;
-use super::{After, ContainerSide, Flow, FlowInfo, FlowKey, FlowTuple, Io, TxContext, Uplink};
-use crate::worker::share::Cost;
 use vswitch_datapath::forward::tables::Network;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::gateway::egress::{self, Service};
 use vswitch_datapath::gateway::icmp::Problem;
 use vswitch_datapath::gateway::packet::{Envelope, PROTOCOL_ICMP, Packet, pseudo_header};
+use vswitch_proto::api::SocketReason;
+use vswitch_proto::id::MacAddr;
+use vswitch_proto::wire::checksum::Sum;
 use vswitch_sys::icmp::{self, EchoSocketKind};
+
+use crate::budget::Cost;
+use crate::container_writer::ContainerWriter;
+use crate::datagram_socket::{DatagramSocket, Failures, refusal};
+use crate::icmp_errors::relayed;
+use crate::mappings::MappingUsage;
+use crate::receive_buffer::ReceiveBuffer;
+use crate::{After, ContainerSide, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
 
 /// Length of an echo header: type, code, checksum, identifier and sequence number.
 const HEADER_BYTES: usize = 8;
@@ -38,17 +39,17 @@ const REPLY: u8 = 0;
 const REPLY_V6: u8 = 129;
 
 /// Maps a container's echo identifier and one destination to a host socket.
-pub(in super::super) struct EchoMapping {
+pub(crate) struct EchoMapping {
     /// The flow's addresses. The echo identifier is stored as the container's port number.
-    tuple: FlowTuple,
+    pub(crate) tuple: FlowTuple,
     mac: MacAddr,
-    socket: DatagramSocket,
+    pub(crate) socket: DatagramSocket,
     kind: EchoSocketKind,
     /// Echo identifier used on the wire if the socket is a raw socket.
     id: u16,
     /// Address that the socket is connected to.
     host: IpAddr,
-    usage: MappingUsage,
+    pub(crate) usage: MappingUsage,
 }
 
 /// An echo request.
@@ -93,30 +94,30 @@ impl<'a> Request<'a> {
 }
 
 /// Handles an ICMP echo request from a container.
-pub(super) fn take(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+pub(crate) fn handle_request(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     entry: &EntryPoint<'_>,
     side: ContainerSide,
     packet: &Packet<'_>,
 ) -> Result<(), DropReason> {
     let request = Request::parse(packet).ok_or(DropReason::EgressInvalid)?;
     if entry.network.gateway.is_some_and(|gateway| gateway.has(packet.destination)) {
-        return answer_large(&mut uplink.io, tx, entry.network, side, packet);
+        return answer_large(&mut gateway.io, cx, entry.network, side, packet);
     }
     let container = SocketAddr::new(packet.source, u16::from_be_bytes(request.id));
     let remote = Some(SocketAddr::new(packet.destination, 0));
     let tuple = FlowTuple { port: side.port, protocol: packet.protocol, container, remote };
-    let key = match uplink.find(&tuple) {
+    let key = match gateway.flows.find(&tuple) {
         Some((key, ..)) => key,
         None => {
-            let host = egress::reach(tx.tables, entry.network, packet.destination, Service::Echo)?;
-            let mapping = EchoMapping::open(tuple, side.mac, host, tx.now).map_err(|e| refuse(&e))?;
-            uplink.add_mapping(tx, tuple, Flow::Echo(Box::new(mapping)))?
+            let host = egress::reach(cx.tables, entry.network, packet.destination, Service::Echo)?;
+            let mapping = EchoMapping::open(tuple, side.mac, host, cx.now).map_err(|e| refuse(&e))?;
+            gateway.add_mapping(cx, Flow::Echo(Box::new(mapping)))?
         }
     };
-    match uplink.flow(key) {
-        Some((Flow::Echo(mapping), io)) => mapping.send(io, tx, packet, &request),
+    match gateway.flows.get_mut(key) {
+        Some(Flow::Echo(mapping)) => mapping.send(&mut gateway.io, cx, packet, &request),
         _ => Err(DropReason::EgressUnknown),
     }
 }
@@ -127,7 +128,7 @@ pub(super) fn take(
 /// [`gateway::answer`]: vswitch_datapath::gateway::answer
 fn answer_large(
     io: &mut Io,
-    tx: &TxContext<'_>,
+    cx: &Context<'_>,
     network: &Network,
     side: ContainerSide,
     packet: &Packet<'_>,
@@ -141,8 +142,8 @@ fn answer_large(
     let message = packet.transport.split_first_chunk::<HEADER_BYTES>();
     let (header, data) = message.ok_or(DropReason::EgressInvalid)?;
     let header = reply(&envelope, packet.protocol, *header, data);
-    let mtu = tx.tables.ports.get(&side.port).map_or(0, |port| port.mtu as usize);
-    let mut writer = ContainerWriter { tx, port: side.port, mtu, envelope, next_id: &mut io.next_id };
+    let mtu = cx.tables.ports.get(&side.port).map_or(0, |port| port.mtu as usize);
+    let mut writer = ContainerWriter { cx, port: side.port, mtu, envelope, next_id: &mut io.next_id };
     io.cost += writer.write_message(packet.protocol, &header, data);
     Ok(())
 }
@@ -186,14 +187,14 @@ impl EchoMapping {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let mut usage = MappingUsage::new(now);
         // Pings have no port.
-        usage.note_peer_port(0);
+        usage.record_peer_port(0);
         Ok(EchoMapping { tuple, mac, socket, kind, id, host, usage })
     }
 
     fn send(
         &mut self,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         packet: &Packet<'_>,
         request: &Request<'_>,
     ) -> Result<(), DropReason> {
@@ -206,16 +207,16 @@ impl EchoMapping {
         loop {
             let Err(error) = self.socket.send_message(&message) else {
                 io.count_sent(1, packet.transport.len());
-                self.usage.send(packet.transport.len(), tx.now);
+                self.usage.send(packet.transport.len(), cx.now);
                 return Ok(());
             };
-            let failures = self.take_failures(io, tx);
+            let failures = self.read_errors(io, cx);
             if let Some(mtu) = failures.mtu {
-                io.report(tx, self.tuple.port, packet, None, Problem::TooBig { mtu });
+                io.report(cx, self.tuple.port, packet, None, Problem::TooBig { mtu });
                 return Err(DropReason::EgressTooBig);
             }
             // The error may belong to an earlier request, so retry once.
-            if is_repeated || !failures.are_some() {
+            if is_repeated || !failures.any() {
                 return Err(refusal(&error));
             }
             is_repeated = true;
@@ -223,33 +224,33 @@ impl EchoMapping {
     }
 
     /// Returns the MAC and IP addresses for packets to the container.
-    fn answer(&self, tx: &TxContext<'_>) -> Option<Envelope> {
-        let (_, network) = tx.tables.port(self.tuple.port)?;
+    fn envelope(&self, cx: &Context<'_>) -> Option<Envelope> {
+        let (_, network) = cx.tables.port(self.tuple.port)?;
         let source = self.tuple.remote?.ip();
         let destination = self.tuple.container.ip();
         Some(Envelope { gateway: network.gateway?.mac, container: self.mac, source, destination })
     }
 
     /// Forwards received echo replies to the container. Returns whether more may be waiting.
-    fn receive(&mut self, io: &mut Io, tx: &TxContext<'_>) -> bool {
-        if let Err(error) = io.receive_buffer.fill(&self.socket) {
+    fn receive(&mut self, io: &mut Io, receive_buffer: &mut ReceiveBuffer, cx: &Context<'_>) -> bool {
+        if let Err(error) = receive_buffer.fill(&self.socket) {
             return error.kind() != io::ErrorKind::WouldBlock;
         }
-        let (Some(envelope), Some(port)) = (self.answer(tx), tx.tables.ports.get(&self.tuple.port)) else {
+        let (Some(envelope), Some(port)) = (self.envelope(cx), cx.tables.ports.get(&self.tuple.port)) else {
             return false;
         };
-        for index in 0..io.receive_buffer.len() {
-            let (received, bytes) = io.receive_buffer.message(index);
+        for index in 0..receive_buffer.len() {
+            let (received, bytes) = receive_buffer.message(index);
             io.cost += Cost::received(1, received.bytes);
             let Some((header, data)) = self.read(&envelope, bytes) else { continue };
             let mtu = port.mtu as usize;
             let next_id = &mut io.next_id;
-            let mut writer = ContainerWriter { tx, port: self.tuple.port, mtu, envelope, next_id };
+            let mut writer = ContainerWriter { cx, port: self.tuple.port, mtu, envelope, next_id };
             io.cost += writer.write_message(self.tuple.protocol, &header, data);
             io.count_received(1, received.bytes);
-            self.usage.receive(received.bytes, tx.now);
+            self.usage.receive(received.bytes, cx.now);
         }
-        io.receive_buffer.is_full()
+        receive_buffer.is_full()
     }
 
     /// Parses a received message, and returns the header and data of the echo reply for the container. Returns `None` if the
@@ -268,9 +269,9 @@ impl EchoMapping {
     }
 
     /// Reads the socket's error queue, and relays ICMP errors from other hosts to the container.
-    fn take_failures(&self, io: &mut Io, tx: &TxContext<'_>) -> Failures {
-        let answer = self.answer(tx);
-        self.socket.take_failures(|failure, message| {
+    fn read_errors(&self, io: &mut Io, cx: &Context<'_>) -> Failures {
+        let answer = self.envelope(cx);
+        self.socket.read_errors(|failure, message| {
             let (Some(problem), Some(report), Some(answer)) = (relayed(failure), failure.report, answer)
             else {
                 return;
@@ -285,52 +286,32 @@ impl EchoMapping {
             let mut memory = [0; 128];
             let packet = Packet::recall(&answer, self.tuple.protocol, &header, &mut memory);
             let reporter = if report.reporter == self.host { answer.source } else { report.reporter };
-            io.report(tx, self.tuple.port, &packet, Some(reporter), problem);
+            io.report(cx, self.tuple.port, &packet, Some(reporter), problem);
         })
     }
 
-    pub(super) fn tuple(&self) -> FlowTuple {
-        self.tuple
-    }
-
-    pub(super) fn socket(&self) -> &DatagramSocket {
-        &self.socket
-    }
-
-    pub(super) fn last_use(&self) -> Instant {
-        self.usage.last
-    }
-
-    pub(super) fn info(&self, now: Instant) -> FlowInfo {
+    pub fn info(&self, now: Instant) -> FlowInfo {
         self.usage.info(self.tuple, self.socket.local_address(), Some(SocketReason::Ping), now)
     }
 
-    pub(super) fn serve(
+    pub fn serve(
         &mut self,
         key: FlowKey,
         events: EpollFlags,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        receive_buffer: &mut ReceiveBuffer,
+        cx: &Context<'_>,
     ) -> After {
         let mut left = EpollFlags::empty();
-        if events.contains(EpollFlags::EPOLLERR) && self.take_failures(io, tx).are_cut() {
+        if events.contains(EpollFlags::EPOLLERR) && self.read_errors(io, cx).is_truncated() {
             left |= EpollFlags::EPOLLERR;
         }
-        if self.receive(io, tx) {
+        if self.receive(io, receive_buffer, cx) {
             left |= EpollFlags::EPOLLIN;
         }
         if !left.is_empty() {
-            io.reschedule(key, left);
+            io.scheduler.schedule(key, left);
         }
-        After::Keep
-    }
-
-    pub(super) fn expire(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        let ends_at = self.usage.ends_at();
-        if tx.now >= ends_at {
-            return After::End;
-        }
-        io.wake_at(key, ends_at);
         After::Keep
     }
 }

@@ -13,18 +13,18 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard};
 
-use vswitch_proto::id::Vni;
-
-use super::TxContext;
 use vswitch_datapath::forward::tables::{Map, Set};
 use vswitch_datapath::forward::{Decision, EntryPoint};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::headers::{Headers, PROTOCOL_TCP};
 use vswitch_datapath::gateway::clients::LocalClient;
+use vswitch_proto::id::Vni;
+
+use crate::Context;
 
 /// The connections between local containers that go through published ports. All workers share this table.
 #[derive(Debug, Default)]
-pub(in super::super) struct HairpinTable {
+pub(crate) struct HairpinTable {
     sockets: Mutex<Map<HairpinSocket, LocalClient>>,
     replies: RwLock<Set<HairpinFlow>>,
     /// Number of entries in `replies`. While it is zero, frames between containers are not inspected.
@@ -64,7 +64,7 @@ struct HairpinFlow {
 
 /// A guard that removes its entry from the hairpin table when it is dropped.
 #[derive(Debug)]
-pub(super) struct HairpinGuard {
+pub(crate) struct HairpinGuard {
     hairpins: Arc<HairpinTable>,
     entry: HairpinEntry,
 }
@@ -81,7 +81,7 @@ fn plain(address: SocketAddr) -> SocketAddr {
 }
 
 impl HairpinTable {
-    pub(super) fn new(divert: Option<Divert>) -> HairpinTable {
+    pub fn new(divert: Option<Divert>) -> HairpinTable {
         HairpinTable { divert, ..HairpinTable::default() }
     }
 
@@ -98,7 +98,7 @@ impl HairpinTable {
     }
 
     /// Calls `connect` to start a container's connection to a service on this host, and registers the new socket.
-    pub(super) fn connect(
+    pub fn connect(
         self: &Arc<Self>,
         client: LocalClient,
         to: SocketAddr,
@@ -114,7 +114,7 @@ impl HairpinTable {
     }
 
     /// Registers the host port from which a container sends UDP datagrams to services on this host.
-    pub(super) fn add_datagram_socket(self: &Arc<Self>, client: LocalClient, port: u16) -> Box<HairpinGuard> {
+    pub fn add_datagram_socket(self: &Arc<Self>, client: LocalClient, port: u16) -> Box<HairpinGuard> {
         let socket = HairpinSocket::Udp { port, is_ipv6: client.address.is_ipv6() };
         self.sockets().insert(socket, client);
         self.guard(HairpinEntry::Socket(socket, client))
@@ -122,13 +122,13 @@ impl HairpinTable {
 
     /// Returns the local container behind a connection to a published TCP port, or `None` if the client is not a local container.
     /// `host` returns the address that the client connected to.
-    pub(super) fn client(
+    pub fn client(
         &self,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         client: SocketAddr,
         host: impl FnOnce() -> Option<SocketAddr>,
     ) -> Option<LocalClient> {
-        if !tx.tables.outside.is_host(client.ip()) {
+        if !cx.tables.outside.is_host(client.ip()) {
             return None;
         }
         let socket = HairpinSocket::Tcp(client, plain(host()?));
@@ -136,9 +136,9 @@ impl HairpinTable {
     }
 
     /// Returns the local container that sent a UDP datagram, if any.
-    pub(super) fn sender(&self, tx: &TxContext<'_>, sender: SocketAddr) -> Option<LocalClient> {
+    pub fn sender(&self, cx: &Context<'_>, sender: SocketAddr) -> Option<LocalClient> {
         let sender = plain(sender);
-        if !tx.tables.outside.is_host(sender.ip()) {
+        if !cx.tables.outside.is_host(sender.ip()) {
             return None;
         }
         self.sockets().get(&HairpinSocket::Udp { port: sender.port(), is_ipv6: sender.is_ipv6() }).copied()
@@ -149,7 +149,7 @@ impl HairpinTable {
     ///
     /// # Errors
     /// Fails if the replies cannot be diverted from the fast path.
-    pub(super) fn expect(
+    pub fn expect(
         self: &Arc<Self>,
         vni: Vni,
         container: SocketAddr,
@@ -172,7 +172,7 @@ impl HairpinTable {
 
     /// Whether a frame between two containers is a reply in a hairpin connection, and so must go through the NAT gateway.
     #[inline]
-    pub(in super::super) fn is_hairpinned_reply(&self, decision: &Decision<'_>, frame: &Frame<'_>) -> bool {
+    pub fn is_hairpinned_reply(&self, decision: &Decision<'_>, frame: &Frame<'_>) -> bool {
         self.reply_count.load(Ordering::Relaxed) > 0
             && decision.entry.is_some_and(|entry| self.expects(&entry, frame))
     }
@@ -197,7 +197,7 @@ impl HairpinTable {
 impl HairpinGuard {
     /// Whether this guard's hairpin table entry maps a host socket to a client container. The other kind of entry diverts a
     /// server's replies.
-    pub(super) fn is_of_socket(&self) -> bool {
+    pub fn is_of_socket(&self) -> bool {
         matches!(self.entry, HairpinEntry::Socket(..))
     }
 }

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use vswitch_proto::api::{GatewayCounter, SocketReason};
-use vswitch_proto::id::PortId;
-
-use super::super::share::Cost;
-use super::{Flow, FlowInfo, FlowKey, FlowTuple, TxContext, Uplink};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::gateway::dns;
+use vswitch_proto::api::{GatewayCounter, SocketReason};
+use vswitch_proto::id::PortId;
+
+use crate::budget::Cost;
+use crate::{After, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
 
 /// Maximum number of mappings per container.
 const MAPPINGS_PER_PORT_MAX: usize = 2048;
@@ -35,47 +35,45 @@ const TIMEOUT_QUERIES: Duration = Duration::from_secs(30);
 
 /// Usage statistics of a mapping.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct MappingUsage {
-    pub(super) began: Instant,
-    pub(super) last: Instant,
-    pub(super) sent_bytes: u64,
-    pub(super) received_bytes: u64,
+pub(crate) struct MappingUsage {
+    pub(crate) began: Instant,
+    pub(crate) last: Instant,
+    pub(crate) sent_bytes: u64,
+    pub(crate) received_bytes: u64,
     is_answered: bool,
     /// Whether the mapping has sent to any port other than the DNS port.
     has_other_peers: bool,
 }
 
 impl MappingUsage {
-    pub(super) fn new(now: Instant) -> MappingUsage {
-        let sent_bytes = 0;
-        let received_bytes = 0;
+    pub fn new(now: Instant) -> MappingUsage {
         MappingUsage {
             began: now,
             last: now,
-            sent_bytes,
-            received_bytes,
+            sent_bytes: 0,
+            received_bytes: 0,
             is_answered: false,
             has_other_peers: false,
         }
     }
 
     /// Records a destination port that the mapping sends to.
-    pub(super) fn note_peer_port(&mut self, port: u16) {
+    pub fn record_peer_port(&mut self, port: u16) {
         self.has_other_peers |= port != dns::PORT;
     }
 
-    pub(super) fn send(&mut self, bytes: usize, now: Instant) {
+    pub fn send(&mut self, bytes: usize, now: Instant) {
         self.last = now;
         self.sent_bytes += bytes as u64;
     }
 
-    pub(super) fn receive(&mut self, bytes: usize, now: Instant) {
+    pub fn receive(&mut self, bytes: usize, now: Instant) {
         (self.last, self.is_answered) = (now, true);
         self.received_bytes += bytes as u64;
     }
 
     /// Returns the time at which the mapping expires if it stays idle.
-    pub(super) fn ends_at(&self) -> Instant {
+    fn ends_at(&self) -> Instant {
         self.last
             + match (self.has_other_peers, self.is_answered) {
                 (false, _) => TIMEOUT_QUERIES,
@@ -84,7 +82,16 @@ impl MappingUsage {
             }
     }
 
-    pub(super) fn info(
+    /// Handles the mapping's timer: ends the mapping if it has expired, and sets the timer again otherwise.
+    pub fn expire(&self, key: FlowKey, io: &mut Io, now: Instant) -> After {
+        if now >= self.ends_at() {
+            return After::End;
+        }
+        io.scheduler.wake_at(key, self.ends_at());
+        After::Keep
+    }
+
+    pub fn info(
         &self,
         tuple: FlowTuple,
         host: Option<SocketAddr>,
@@ -109,7 +116,7 @@ impl MappingUsage {
 
 /// The eviction queues for the mappings of all containers.
 #[derive(Debug, Default)]
-pub(super) struct Mappings {
+pub(crate) struct Mappings {
     queues: Map<PortId, MappingQueue>,
     count: usize,
 }
@@ -126,7 +133,7 @@ impl Mappings {
     /// Returns the container that must lose a NAT mapping before the container on `port` can get a new one. This is `port` itself
     /// if it is at its own limit, or the container with the most mappings if the worker is at its limit. Returns `None` if
     /// neither limit is reached.
-    fn debtor(&self, port: PortId) -> Option<PortId> {
+    fn port_to_evict(&self, port: PortId) -> Option<PortId> {
         if self.queues.get(&port).is_some_and(|queue| queue.count >= MAPPINGS_PER_PORT_MAX) {
             return Some(port);
         }
@@ -149,7 +156,7 @@ impl Mappings {
     }
 
     /// Records that one of a container's mappings was removed.
-    pub(super) fn remove(&mut self, port: PortId) {
+    pub fn remove(&mut self, port: PortId) {
         let Some(queue) = self.queues.get_mut(&port) else { return };
         queue.count -= 1;
         self.count -= 1;
@@ -179,29 +186,25 @@ impl Mappings {
     }
 }
 
-impl Uplink {
+impl Gateway {
     /// Adds a mapping, and evicts another mapping if a limit is reached.
-    pub(super) fn add_mapping(
-        &mut self,
-        tx: &TxContext<'_>,
-        tuple: FlowTuple,
-        flow: Flow,
-    ) -> Result<FlowKey, DropReason> {
-        while let Some(port) = self.mappings.debtor(tuple.port) {
+    pub(crate) fn add_mapping(&mut self, cx: &Context<'_>, flow: Flow) -> Result<FlowKey, DropReason> {
+        let tuple = flow.tuple();
+        while let Some(port) = self.mappings.port_to_evict(tuple.port) {
             let flows = &self.flows;
             let last_use = |key| flows.get(key).and_then(Flow::last_use);
             let Some(key) = self.mappings.least_used(port, last_use) else {
                 return Err(DropReason::EgressFlows);
             };
             self.remove(key);
-            self.io.cells().add(GatewayCounter::DisplacedFlows, 1);
+            self.io.count(GatewayCounter::DisplacedFlows, 1);
         }
-        let key = self.add(tuple, flow)?;
+        let key = self.add(flow)?;
         let flows = &self.flows;
         self.mappings.add(tuple.port, key, |key| flows.get(key).and_then(Flow::last_use));
-        self.io.wake_at(key, tx.now + TIMEOUT_QUERIES);
+        self.io.scheduler.wake_at(key, cx.now + TIMEOUT_QUERIES);
         // Charge for opening a socket and possibly closing another.
-        self.io.cost += Cost::ASKED;
+        self.io.cost += Cost::REQUEST;
         Ok(key)
     }
 }
@@ -215,36 +218,34 @@ mod tests {
     use super::*;
 
     /// A minimal stand-in for the NAT gateway: mappings and their times of last use.
-    struct TestUplink {
+    struct TestGateway {
         mappings: Mappings,
         flows: SlotMap<FlowKey, (PortId, Instant)>,
         now: Instant,
     }
 
-    impl TestUplink {
-        fn new() -> TestUplink {
-            TestUplink { mappings: Mappings::default(), flows: SlotMap::with_key(), now: Instant::now() }
+    impl TestGateway {
+        fn new() -> TestGateway {
+            TestGateway { mappings: Mappings::default(), flows: SlotMap::with_key(), now: Instant::now() }
         }
-
         /// Adds a mapping for a port. Returns its key, and the port whose mapping was evicted, if any.
         fn add(&mut self, port: u32) -> (FlowKey, Option<PortId>) {
             self.now += Duration::from_millis(1);
             let flows = &self.flows;
             let last_use = |key| flows.get(key).map(|(_, last)| *last);
-            let debtor = self.mappings.debtor(PortId(port));
-            let given = debtor.and_then(|debtor| self.mappings.least_used(debtor, last_use));
+            let port_to_evict = self.mappings.port_to_evict(PortId(port));
+            let given =
+                port_to_evict.and_then(|port_to_evict| self.mappings.least_used(port_to_evict, last_use));
             given.into_iter().for_each(|key| self.remove(key));
             let key = self.flows.insert((PortId(port), self.now));
             let flows = &self.flows;
             self.mappings.add(PortId(port), key, |key| flows.get(key).map(|(_, last)| *last));
-            (key, debtor)
+            (key, port_to_evict)
         }
-
         fn remove(&mut self, key: FlowKey) {
             let (port, _) = self.flows.remove(key).unwrap();
             self.mappings.remove(port);
         }
-
         fn counts(&self) -> HashMap<PortId, usize> {
             let mut counts = HashMap::new();
             self.flows.values().for_each(|(port, _)| *counts.entry(*port).or_default() += 1);
@@ -254,43 +255,43 @@ mod tests {
 
     #[test]
     fn full_container_loses_its_least_used_mapping() {
-        let mut uplink = TestUplink::new();
-        let (used, _) = uplink.add(1);
+        let mut gateway = TestGateway::new();
+        let (used, _) = gateway.add(1);
         for _ in 0..3 * MAPPINGS_PER_PORT_MAX {
-            uplink.now += Duration::from_millis(1);
-            uplink.flows[used].1 = uplink.now;
-            uplink.add(1);
+            gateway.now += Duration::from_millis(1);
+            gateway.flows[used].1 = gateway.now;
+            gateway.add(1);
         }
-        assert_eq!(uplink.flows.len(), MAPPINGS_PER_PORT_MAX);
-        assert!(uplink.flows.contains_key(used));
+        assert_eq!(gateway.flows.len(), MAPPINGS_PER_PORT_MAX);
+        assert!(gateway.flows.contains_key(used));
     }
 
     #[test]
     fn container_with_few_mappings_keeps_them() {
-        let mut uplink = TestUplink::new();
-        let few: Vec<FlowKey> = (0..10).map(|_| uplink.add(99).0).collect();
+        let mut gateway = TestGateway::new();
+        let few: Vec<FlowKey> = (0..10).map(|_| gateway.add(99).0).collect();
         let ports = 1..=8;
         for port in ports.clone().cycle().take(30_000) {
-            let (_, debtor) = uplink.add(port);
-            assert_ne!(debtor, Some(PortId(99)));
+            let (_, port_to_evict) = gateway.add(port);
+            assert_ne!(port_to_evict, Some(PortId(99)));
         }
-        assert_eq!(uplink.flows.len(), MAPPINGS_MAX);
-        assert!(few.iter().all(|key| uplink.flows.contains_key(*key)));
-        let counts = uplink.counts();
+        assert_eq!(gateway.flows.len(), MAPPINGS_MAX);
+        assert!(few.iter().all(|key| gateway.flows.contains_key(*key)));
+        let counts = gateway.counts();
         assert!(ports.into_iter().all(|port| counts[&PortId(port)] > 1000), "{counts:?}");
     }
 
     #[test]
     fn ended_mapping_frees_its_place() {
-        let mut uplink = TestUplink::new();
-        let (kept, _) = uplink.add(1);
+        let mut gateway = TestGateway::new();
+        let (kept, _) = gateway.add(1);
         for _ in 0..10_000 {
-            let (key, _) = uplink.add(1);
-            uplink.remove(key);
+            let (key, _) = gateway.add(1);
+            gateway.remove(key);
         }
-        assert!(uplink.mappings.queues[&PortId(1)].order.len() < 10);
-        uplink.remove(kept);
-        assert_eq!((uplink.mappings.queues.len(), uplink.mappings.count), (0, 0));
+        assert!(gateway.mappings.queues[&PortId(1)].order.len() < 10);
+        gateway.remove(kept);
+        assert_eq!((gateway.mappings.queues.len(), gateway.mappings.count), (0, 0));
     }
 
     #[test]
@@ -299,7 +300,7 @@ mod tests {
         for (ports, unanswered, answered) in [(&[53][..], 30, 30), (&[123], 120, 300), (&[53, 443], 120, 300)]
         {
             let mut usage = MappingUsage::new(now);
-            ports.iter().for_each(|port| usage.note_peer_port(*port));
+            ports.iter().for_each(|port| usage.record_peer_port(*port));
             usage.send(10, now);
             assert_eq!(usage.ends_at(), now + Duration::from_secs(unanswered), "{ports:?}");
             usage.receive(10, now + Duration::from_secs(1));

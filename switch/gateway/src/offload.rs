@@ -1,12 +1,15 @@
-//! The state and kernel handles shared by all kernel NAT flows of a worker.
+//! Kernel NAT: the state and kernel handles shared by all offloaded flows of a worker. The flows themselves are in [`tcp`] and in
+//! the `offloaded` module of [`crate::udp`].
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use vswitch_datapath::forward::tables::Map;
+use nix::sys::epoll::EpollFlags;
+use vswitch_datapath::forward::tables::{Map, Tables};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP, TCP_HEADER_BYTES_MIN};
+use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::packet::{Envelope, HOPS, Packet};
 use vswitch_datapath::gateway::tcp::segment::{Seq, TcpAddresses, mss};
 use vswitch_fastpath::Unsupported;
@@ -20,12 +23,24 @@ use vswitch_proto::wire::{ethernet, vnet_hdr};
 use vswitch_sys::conntrack::{self, Tracking};
 use vswitch_sys::ip::PacketSender;
 
-use super::super::{FlowTuple, TxContext};
-use super::clients::ServedSocket;
-use super::destination_notes::DestinationNotes;
-use super::not_ready;
-use super::reservations::{Filters, Reservation, Reservations};
-use super::uplink_routes::{UplinkRoute, UplinkRoutes};
+use crate::flow::FlowTable;
+use crate::flow_io::FIRST_PACKETS;
+use crate::offload::tcp::ProxyFallback;
+use crate::scheduler::FlowScheduler;
+use crate::{Context, Flow, FlowTuple, Io};
+use destination_cache::DestinationCache;
+use half_open::HalfOpen;
+use reservations::{Filters, Reservation, Reservations};
+use routes::{UplinkRoute, UplinkRoutes};
+use rules::CheckedRules;
+use tcp::inbound::ServedSocket;
+
+mod destination_cache;
+mod half_open;
+mod reservations;
+pub(crate) mod routes;
+mod rules;
+pub(crate) mod tcp;
 
 /// Time for which the worker caches whether the host uses conntrack. The query costs a tenth as much as setting up a connection.
 const TRACKING_FOR: Duration = Duration::from_millis(10);
@@ -33,49 +48,157 @@ const TRACKING_FOR: Duration = Duration::from_millis(10);
 /// The IP header fields that are preserved when a container's packet is translated. Multipath routers hash the flow label, so all
 /// packets of a connection must have the same label.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct IpFields {
+pub(crate) struct IpFields {
     hops: u8,
     /// The start of the header, with the DSCP, the ECN bits and the flow label.
     first_word: [u8; 4],
 }
 
 impl IpFields {
-    pub(super) const DEFAULT: IpFields = IpFields { hops: HOPS, first_word: [0x60, 0, 0, 0] };
+    pub(crate) const DEFAULT: IpFields = IpFields { hops: HOPS, first_word: [0x60, 0, 0, 0] };
 
-    pub(super) fn of(packet: &Packet<'_>) -> IpFields {
+    pub fn of(packet: &Packet<'_>) -> IpFields {
         let first_word = packet.bytes.first_chunk().copied().unwrap_or(IpFields::DEFAULT.first_word);
         IpFields { hops: packet.hops.saturating_sub(1), first_word }
     }
 }
 
+/// A worker's access to kernel NAT. The sockets that kernel NAT needs are opened on first use, because a worker that only proxies
+/// flows does not need them.
+pub(crate) struct Offload {
+    /// Handle to kernel NAT. It is held here only until `kernel` is opened, which then owns it.
+    unopened: Option<Nat>,
+    pub(crate) kernel: Option<KernelNat>,
+    flows_max: usize,
+    /// Whether packets that socket filters have passed to the worker, such as client SYNs, may be waiting.
+    pub(crate) has_queued_packets: bool,
+    /// The rules against which each port's offloaded flows were last checked.
+    checked: Map<PortId, CheckedRules>,
+    /// The [epoch](Nat::epoch) of the host's routes and firewall at the last check.
+    checked_epoch: u64,
+}
+
+impl Offload {
+    pub fn new(unopened: Option<Nat>, flows_max: usize) -> Offload {
+        let (kernel, has_queued_packets, checked, checked_epoch) = Default::default();
+        Offload { unopened, kernel, flows_max, has_queued_packets, checked, checked_epoch }
+    }
+
+    pub fn nat(&self) -> Option<&Nat> {
+        self.kernel.as_ref().map(|kernel| &kernel.nat).or(self.unopened.as_ref())
+    }
+
+    /// Returns the current [epoch](Nat::epoch) of the host's routes and firewall.
+    pub fn epoch(&self) -> u64 {
+        self.nat().map_or(0, Nat::epoch)
+    }
+
+    /// Returns the kernel NAT state, and opens it on first use.
+    pub fn open(&mut self, io: &Io) -> Option<&mut KernelNat> {
+        if let Some(nat) = self.unopened.take() {
+            self.kernel = KernelNat::open(nat, self.flows_max, io);
+        }
+        self.kernel.as_mut()
+    }
+
+    /// Like [`Offload::open`], but returns `None` while the daemon has not enabled kernel NAT for new flows.
+    fn open_if_enabled(&mut self, io: &Io) -> Option<&mut KernelNat> {
+        if self.nat()?.is_open() { self.open(io) } else { None }
+    }
+
+    /// Schedules the flows that must be checked because the tables or the host's configuration have changed.
+    pub fn schedule_checks(&mut self, flows: &FlowTable, scheduler: &mut FlowScheduler, cx: &Context<'_>) {
+        let (nat, epoch) = (self.nat().cloned(), self.epoch());
+        let is_host_changed = std::mem::replace(&mut self.checked_epoch, epoch) != epoch;
+        // Drain the queue, which may hold packets that were accepted by the previous firewall rules.
+        self.has_queued_packets |= is_host_changed;
+        let mut are_changed: Map<PortId, bool> = Map::default();
+        for (key, flow) in flows.iter() {
+            let is_due = match (flow, &self.kernel) {
+                (Flow::Offloaded(flow), Some(kernel)) => {
+                    let port = flow.tuple.port;
+                    let is_changed = are_changed.entry(port).or_insert_with(|| {
+                        let rules = CheckedRules::of(port, cx.tables, nat.as_ref());
+                        let before = self.checked.remove(&port);
+                        let is_same =
+                            rules.as_ref().zip(before).is_some_and(|(now, old)| now.allow_the_same(&old));
+                        self.checked.extend(rules.map(|rules| (port, rules)));
+                        !is_same
+                    });
+                    is_host_changed || *is_changed && !flow.is_allowed(kernel, cx)
+                }
+                (Flow::Udp(flow), _) if flow.has_offloaded_flows() => {
+                    scheduler.wake_at(key, cx.now);
+                    false
+                }
+                // The listener must decide again whether new clients are offloaded or proxied.
+                (Flow::Listen(_), _) => true,
+                _ => false,
+            };
+            if is_due {
+                scheduler.schedule(key, EpollFlags::empty());
+            }
+        }
+        // Drop the cached rules of ports without flows, because their next flow may start under different rules.
+        self.checked.retain(|port, _| are_changed.contains_key(port));
+    }
+
+    pub fn remove_port(&mut self, port: PortId) {
+        self.checked.remove(&port);
+        self.kernel.iter_mut().for_each(|kernel| kernel.half_open.remove_port(port));
+    }
+}
+
+/// Whether the tables still have the addresses with which a flow was offloaded: the MAC addresses of the container and its
+/// gateway and, for a published port, the client's address as the container sees it.
+pub(crate) fn has_same_addresses(connection: &Connection, tables: &Tables) -> bool {
+    let Connection { port: id, container, remote, gateway_mac, container_mac, is_published, .. } =
+        *connection;
+    let Some((port, network)) = tables.port(id) else { return false };
+    let seen = ClientAddresses { client: remote.ip(), container: container.ip() };
+    network.gateway.is_some_and(|gateway| gateway.mac == gateway_mac)
+        && port.mac == container_mac
+        && (!is_published || ClientAddresses::new(remote.ip(), id, tables) == Some(seen))
+}
+
+/// Converts any error from setting up kernel NAT to `SocketReason::NotReady`, which is then shown as the reason why the flow is
+/// proxied.
+pub(crate) fn not_ready<E>(_: E) -> SocketReason {
+    SocketReason::NotReady
+}
+
 /// The state that a worker needs to set up and monitor kernel NAT flows.
-pub(in super::super) struct Translator {
-    pub(super) nat: Nat,
-    pub(super) sender: PacketSender,
+pub(crate) struct KernelNat {
+    pub(crate) nat: Nat,
+    sender: PacketSender,
     routes: UplinkRoutes,
     policy: Arc<HostPolicy>,
     /// The version ([epoch](Nat::epoch)) of the host's routes and firewall for which `routes` and `policy` are valid.
     epoch: u64,
     /// The version (*generation*) of the host's firewall rules that was current when the `first_packets` queue was last empty.
-    pub(super) drained_generation: u64,
+    drained_generation: u64,
     /// Destinations whose connections must be proxied, with the reason.
-    pub(super) unfit: DestinationNotes<SocketReason>,
+    proxied: DestinationCache<SocketReason>,
     /// Destinations that have recently replied to a kernel NAT connection.
-    pub(super) answering: DestinationNotes<()>,
-    pub(super) reservations: Reservations,
-    pub(super) tracking: Tracking,
+    answering: DestinationCache<()>,
+    reservations: Reservations,
+    tracking: Tracking,
     /// Cached result of checking whether the host uses conntrack, with the time of the check.
     is_tracking: (Instant, bool),
     /// Queue of packets that socket filters pass to the worker, such as client SYNs. If `None`, all inbound connections are
     /// proxied.
-    pub(in super::super) first_packets: Option<FirstPackets>,
+    pub(crate) first_packets: Option<FirstPackets>,
     /// The sockets that pass packets to the worker, by socket cookie.
-    pub(super) served: Map<u64, ServedSocket>,
+    served: Map<u64, ServedSocket>,
+    half_open: HalfOpen,
+    /// Connections that cannot use kernel NAT and must be restarted as proxied connections.
+    pub(crate) fallbacks: Vec<ProxyFallback>,
 }
 
-impl Translator {
-    /// Opens the translator. Returns `None` if that fails, for example without root privileges in the host's network namespace.
-    pub(in super::super) fn open(nat: Nat) -> Option<Translator> {
+impl KernelNat {
+    /// Opens the sockets that kernel NAT needs. Returns `None` if that fails, for example without root privileges in the host's
+    /// network namespace.
+    fn open(nat: Nat, flows_max: usize, io: &Io) -> Option<KernelNat> {
         let opened = PacketSender::open().map_err(Unsupported::from);
         let opened = opened.and_then(|sender| {
             let first_packets = FirstPackets::open();
@@ -92,30 +215,32 @@ impl Translator {
             Ok((sender, UplinkRoutes::open()?, Reservations::open(filters)?, first_packets))
         });
         let opened = opened.inspect_err(|error| tracing::info!(%error, "cannot offload NAT to the kernel"));
-        let (sender, routes, reservations, first_packets) = opened.ok()?;
-        Some(Translator {
+        let (sender, routes, reservations, mut first_packets) = opened.ok()?;
+        if let Some(Err(error)) = first_packets.as_ref().map(|queue| io.poll(queue, FIRST_PACKETS)) {
+            tracing::info!(%error, "cannot offload published ports");
+            first_packets = None;
+        }
+        Some(KernelNat {
             epoch: nat.epoch(),
             policy: nat.policy(),
             drained_generation: 0,
             nat,
             sender,
             routes,
-            unfit: DestinationNotes::default(),
-            answering: DestinationNotes::default(),
+            proxied: DestinationCache::default(),
+            answering: DestinationCache::default(),
             reservations,
             tracking: Tracking::open(),
             is_tracking: (Instant::now(), conntrack::is_used()),
             first_packets,
             served: Map::default(),
+            half_open: HalfOpen::new(flows_max),
+            fallbacks: Vec::new(),
         })
     }
 
-    pub(in super::super) fn nat(&self) -> &Nat {
-        &self.nat
-    }
-
     /// Returns the current host policy. If the policy has changed, the route cache is cleared.
-    pub(super) fn policy(&mut self) -> &HostPolicy {
+    fn policy(&mut self) -> &HostPolicy {
         let epoch = self.nat.epoch();
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
             self.policy = self.nat.policy();
@@ -125,7 +250,7 @@ impl Translator {
     }
 
     /// Returns the next packet that a socket filter has passed to the worker.
-    pub(super) fn receive(&mut self) -> Option<Received> {
+    fn receive(&mut self) -> Option<Received> {
         let generation = self.policy().firewall_generation;
         let received = self.first_packets.as_mut().and_then(FirstPackets::take);
         if received.is_none() {
@@ -138,27 +263,22 @@ impl Translator {
     ///
     /// # Errors
     /// The reason why they must be proxied instead.
-    pub(in super::super) fn check(
-        &self,
-        tx: &TxContext<'_>,
-        port: PortId,
-        remote: SocketAddr,
-    ) -> Result<(), SocketReason> {
+    pub fn check(&self, cx: &Context<'_>, port: PortId, remote: SocketAddr) -> Result<(), SocketReason> {
         if !self.nat.admits(port) {
             return Err(SocketReason::NotReady);
         }
-        if tx.tables.outside.is_host(remote.ip()) { Err(SocketReason::Host) } else { Ok(()) }
+        if cx.tables.outside.is_host(remote.ip()) { Err(SocketReason::Host) } else { Ok(()) }
     }
 
     /// Whether the host's own NAT already uses these addresses for another machine's connection. `ends` holds the host's address,
     /// then the remote address.
-    pub(in super::super) fn is_taken(&mut self, protocol: u8, ends: [SocketAddr; 2], now: Instant) -> bool {
+    pub fn is_taken(&mut self, protocol: u8, ends: [SocketAddr; 2], now: Instant) -> bool {
         self.tracking(now).is_some_and(|tracking| tracking.is_translated(protocol, ends))
     }
 
     /// Returns the handle to the host's conntrack table, or `None` if conntrack is not in use. Without conntrack, the host
     /// performs no NAT.
-    pub(super) fn tracking(&mut self, now: Instant) -> Option<&mut Tracking> {
+    fn tracking(&mut self, now: Instant) -> Option<&mut Tracking> {
         if now.saturating_duration_since(self.is_tracking.0) > TRACKING_FOR {
             self.is_tracking = (now, conntrack::is_used());
         }
@@ -167,9 +287,9 @@ impl Translator {
 
     /// Records that a host socket reached a destination that did not reply through kernel NAT. New connections to that
     /// destination are proxied until the record expires.
-    pub(in super::super) fn note_reached(&mut self, remote: SocketAddr, now: Instant) {
-        if self.unfit.find(remote, now).is_none() {
-            self.unfit.add(remote, SocketReason::Unanswered, now);
+    pub fn record_reached(&mut self, remote: SocketAddr, now: Instant) {
+        if self.proxied.find(remote, now).is_none() {
+            self.proxied.add(remote, SocketReason::Unanswered, now);
         }
     }
 
@@ -178,7 +298,7 @@ impl Translator {
     ///
     /// # Errors
     /// The reason why the connection must be proxied instead.
-    pub(super) fn translate(
+    fn translate(
         &mut self,
         tuple: &FlowTuple,
         addresses: &TcpAddresses,
@@ -207,7 +327,7 @@ impl Translator {
     ///
     /// # Errors
     /// The reason why the connection must be proxied instead.
-    pub(super) fn add(
+    fn add(
         &mut self,
         tuple: &FlowTuple,
         addresses: &TcpAddresses,
@@ -238,12 +358,8 @@ impl Translator {
     /// Updates an offloaded UDP flow to use the host's current route.
     ///
     /// # Errors
-    /// Returns the same errors as [`Translator::route`].
-    pub(in super::super) fn follow_route(
-        &mut self,
-        translation: &mut Translation,
-        now: Instant,
-    ) -> Result<(), SocketReason> {
+    /// Returns the same errors as [`KernelNat::route`].
+    pub fn follow_route(&mut self, translation: &mut Translation, now: Instant) -> Result<(), SocketReason> {
         let Connection { host, remote, .. } = *translation.connection();
         let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_UDP, [host, remote], now)?;
         translation.set_way(uplink, mtu).map_err(not_ready)
@@ -253,7 +369,7 @@ impl Translator {
     ///
     /// # Errors
     /// The reason why the flow cannot be offloaded.
-    pub(in super::super) fn route(
+    pub fn route(
         &mut self,
         protocol: u8,
         [host, remote]: [SocketAddr; 2],
@@ -267,7 +383,7 @@ impl Translator {
     ///
     /// # Errors
     /// Returns the same errors as [`UplinkRoutes::find`].
-    pub(super) fn find_route(
+    fn find_route(
         &mut self,
         protocol: u8,
         ends: [SocketAddr; 2],
@@ -282,12 +398,7 @@ impl Translator {
 
     /// Returns why a flow with this route cannot be offloaded. The reason is [`SocketReason::NotReady`] while the outgoing
     /// interface is waiting for its eBPF program.
-    pub(super) fn obstacle(
-        &self,
-        protocol: u8,
-        remote: SocketAddr,
-        route: UplinkRoute,
-    ) -> Option<SocketReason> {
+    fn obstacle(&self, protocol: u8, remote: SocketAddr, route: UplinkRoute) -> Option<SocketReason> {
         let policy = &self.policy;
         let assessment =
             if protocol == PROTOCOL_TCP { policy.for_tcp(remote) } else { policy.for_udp(remote) };
@@ -301,17 +412,17 @@ impl Translator {
     }
 
     /// Whether the host has a route to `remote` from any source address.
-    pub(super) fn reaches(&mut self, remote: SocketAddr, now: Instant) -> bool {
+    fn reaches(&mut self, remote: SocketAddr, now: Instant) -> bool {
         self.find_route(PROTOCOL_TCP, [SocketAddr::new(any_like(remote), 0), remote], now).is_ok()
     }
 
     /// Translates a container's segment to the host's address, and sends it to the remote peer through a raw socket.
-    pub(super) fn send(
+    fn send(
         &self,
         connection: &Connection,
         fields: IpFields,
         transport: &[u8],
-        room: &mut [u8],
+        buffer: &mut [u8],
     ) -> io::Result<()> {
         let gateway = connection.gateway_mac;
         let container = connection.container_mac;
@@ -319,14 +430,14 @@ impl Translator {
         let destination = connection.remote.ip();
         let ends = Envelope { gateway, container, source, destination };
         let at = ends.transport_at();
-        let room = room.get_mut(..at + transport.len()).ok_or(ErrorKind::InvalidInput)?;
-        let segment = &mut room[at..];
+        let buffer = buffer.get_mut(..at + transport.len()).ok_or(ErrorKind::InvalidInput)?;
+        let segment = &mut buffer[at..];
         segment.copy_from_slice(transport);
         segment[..2].copy_from_slice(&connection.host.port().to_be_bytes());
         limit_mss(segment, mss(connection.mtu, destination.is_ipv6()));
         write_checksum(segment, ends.pseudo_header(PROTOCOL_TCP, transport.len()));
-        ends.write(room, PROTOCOL_TCP, fields.hops, transport.len());
-        let packet = &mut room[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..];
+        ends.write(buffer, PROTOCOL_TCP, fields.hops, transport.len());
+        let packet = &mut buffer[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..];
         if destination.is_ipv6() {
             packet[..4].copy_from_slice(&fields.first_word);
         } else {
@@ -336,21 +447,21 @@ impl Translator {
     }
 
     /// Sends a segment without payload to the remote peer. Errors are ignored.
-    pub(super) fn send_empty(
+    fn send_empty(
         &self,
         connection: &Connection,
         fields: IpFields,
         seq: u32,
         acknowledged: u32,
         flags: u8,
-        room: &mut [u8],
+        buffer: &mut [u8],
     ) {
         let mut segment = [0; TCP_HEADER_BYTES_MIN];
         segment[2..4].copy_from_slice(&connection.remote.port().to_be_bytes());
         segment[4..8].copy_from_slice(&seq.to_be_bytes());
         segment[8..12].copy_from_slice(&acknowledged.to_be_bytes());
         (segment[12], segment[13]) = ((TCP_HEADER_BYTES_MIN as u8 / 4) << 4, flags);
-        let _ = self.send(connection, fields, &segment, room);
+        let _ = self.send(connection, fields, &segment, buffer);
     }
 }
 
@@ -360,14 +471,14 @@ fn any_like(remote: SocketAddr) -> IpAddr {
 }
 
 /// Computes and writes the checksum of a TCP segment, given the sum of its pseudo-header.
-pub(super) fn write_checksum(segment: &mut [u8], pseudo_header: Sum) {
+fn write_checksum(segment: &mut [u8], pseudo_header: Sum) {
     segment[16..18].fill(0);
     let checksum = pseudo_header.bytes(segment).checksum();
     segment[16..18].copy_from_slice(&checksum.to_be_bytes());
 }
 
 /// Clamps the MSS option of a SYN to `mss`, as the host does for its own connections.
-pub(super) fn limit_mss(segment: &mut [u8], mss: u16) {
+fn limit_mss(segment: &mut [u8], mss: u16) {
     const END: u8 = 0;
     const NO_OPERATION: u8 = 1;
     const LARGEST_SEGMENT: u8 = 2;

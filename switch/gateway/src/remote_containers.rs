@@ -6,56 +6,55 @@
 //!
 //! Likewise, other hosts serve the published ports of this host's containers. A container must never see two different clients
 //! with the same address. Each connection therefore claims its addresses in a table that all workers share
-//! ([`Uplink::claim_client`]).
+//! ([`Gateway::claim_client`]).
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use vswitch_proto::id::{PortId, Vni};
-
-use super::super::engine::Wake;
-use super::hairpin::{Divert, HairpinTable};
-use super::{Flow, FlowTuple, TxContext, Uplink};
+use nix::sys::eventfd::EventFd;
 use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_datapath::forward::{ClientClaim, DropReason, EntryPoint, Ingress, Side, Tunnel};
 use vswitch_datapath::frame::Frame;
+use vswitch_proto::id::{PortId, Vni};
+
+use crate::budget::Readiness;
+use crate::{Context, Flow, FlowTuple, Gateway};
 
 /// Maximum number of frames queued for a worker. Further frames are dropped.
 const QUEUED_MAX: usize = 256;
 
 /// A frame from a tunnel, preceded by its virtio-net header, that is queued for another worker.
-pub(in super::super) struct QueuedFrame {
+pub(crate) struct QueuedFrame {
     tunnel: Tunnel,
     raw: Box<[u8]>,
 }
 
 /// The queues that connect a worker to the other workers.
-pub(in super::super) struct PeerWorkers {
+pub(crate) struct PeerWorkers {
     /// Index of this worker.
-    pub(super) index: usize,
-    to: Vec<(SyncSender<QueuedFrame>, Wake)>,
+    index: usize,
+    to: Vec<(SyncSender<QueuedFrame>, Arc<EventFd>)>,
     from: Receiver<QueuedFrame>,
-    pub(super) hairpins: Arc<HairpinTable>,
 }
 
 impl PeerWorkers {
     /// Creates the queues between all workers. `wakes` has one entry per worker.
-    pub(in super::super) fn connect(wakes: &[Wake], divert: Option<&Divert>) -> Vec<PeerWorkers> {
+    pub fn connect(wakes: &[Arc<EventFd>]) -> Vec<PeerWorkers> {
         let (to, from): (Vec<_>, Vec<_>) = wakes.iter().map(|_| sync_channel(QUEUED_MAX)).unzip();
         let to: Vec<_> = to.into_iter().zip(wakes.iter().cloned()).collect();
-        let hairpins = Arc::new(HairpinTable::new(divert.cloned()));
-        let peer =
-            |(index, from)| PeerWorkers { index, to: to.clone(), from, hairpins: Arc::clone(&hairpins) };
-        from.into_iter().enumerate().map(peer).collect()
+        from.into_iter()
+            .enumerate()
+            .map(|(index, from)| PeerWorkers { index, to: to.clone(), from })
+            .collect()
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.to.len()
     }
 
     /// Queues a frame from a tunnel for the worker that handles the NAT flows of the switch port `port`. Returns false if the
     /// calling worker should handle the frame itself.
-    fn pass_on(&self, port: PortId, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<bool, DropReason> {
+    fn hand_over(&self, port: PortId, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<bool, DropReason> {
         let owner = port.0 as usize % self.count();
         let Side::Tunnel(vtep) = entry.side else { return Ok(false) };
         if owner == self.index {
@@ -73,44 +72,40 @@ impl PeerWorkers {
 
 /// Returns the network of a local container if it is an overlay network, where other nodes can also publish the container's
 /// ports.
-pub(super) fn shared_network(tx: &TxContext<'_>, port: PortId) -> Option<Vni> {
-    let (found, network) = tx.tables.port(port)?;
+pub(crate) fn shared_network(cx: &Context<'_>, port: PortId) -> Option<Vni> {
+    let (found, network) = cx.tables.port(port)?;
     (port.0 < FIRST_REMOTE_PORT && network.overlay.is_some()).then_some(found.vni)
 }
 
-impl Uplink {
+impl Gateway {
     /// Reserves the client address and port of a TCP connection to a published port, so that no client that connects through
     /// another node appears to the container with the same pair. Returns `None` if the container cannot be reached through other
     /// nodes, so no reservation is needed.
     ///
     /// # Errors
     /// Fails if a connection through another node already uses the addresses.
-    pub(super) fn claim_client(
+    pub(crate) fn claim_client(
         &self,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         tuple: &FlowTuple,
     ) -> Result<Option<ClientClaim>, DropReason> {
-        let Some((vni, client)) = shared_network(tx, tuple.port).zip(tuple.remote) else { return Ok(None) };
-        let claim = self.io.fdb.claim_tcp_client(vni, tuple.container, client, tx.now);
+        let Some((vni, client)) = shared_network(cx, tuple.port).zip(tuple.remote) else { return Ok(None) };
+        let claim = self.io.fdb.claim_tcp_client(vni, tuple.container, client, cx.now);
         claim.map(Some).ok_or(DropReason::EgressFlows)
-    }
-
-    /// Keeps a client's address reserved until the flow with this tuple is removed.
-    pub(super) fn keep_claim(&mut self, tuple: FlowTuple, claim: Option<ClientClaim>) {
-        self.claims.extend(claim.map(|claim| (tuple, claim)));
     }
 
     /// Reserves the client addresses of a container's kernel NAT connections that survived a restart of the daemon. See
     /// `claim_client`.
-    pub(super) fn claim_taken_over(&mut self, tx: &TxContext<'_>, port: PortId) {
-        if shared_network(tx, port).is_none() {
+    pub(crate) fn claim_taken_over(&mut self, cx: &Context<'_>, port: PortId) {
+        if shared_network(cx, port).is_none() {
             return;
         }
-        let translated = self.flows.values().filter(|flow| matches!(flow, Flow::Translated(_)));
-        let tuples: Vec<FlowTuple> = translated.map(Flow::tuple).filter(|tuple| tuple.port == port).collect();
+        let offloaded =
+            self.flows.iter().map(|(_, flow)| flow).filter(|flow| matches!(flow, Flow::Offloaded(_)));
+        let tuples: Vec<FlowTuple> = offloaded.map(Flow::tuple).filter(|tuple| tuple.port == port).collect();
         for tuple in tuples {
-            let claim = self.claim_client(tx, &tuple).unwrap_or_default();
-            self.keep_claim(tuple, claim);
+            let claim = self.claim_client(cx, &tuple).unwrap_or_default();
+            self.flows.keep_claim(tuple, claim);
         }
     }
 
@@ -119,7 +114,7 @@ impl Uplink {
     ///
     /// # Errors
     /// The drop reason, if the packet is dropped.
-    pub(super) fn port_of(
+    pub(crate) fn port_of(
         &self,
         entry: &EntryPoint<'_>,
         frame: &Frame<'_>,
@@ -130,24 +125,31 @@ impl Uplink {
         let overlay = entry.network.overlay.as_ref();
         let port = overlay.and_then(|overlay| overlay.remote_ports.get(&frame.ethernet().source()));
         let port = *port.ok_or(DropReason::GatewayUnhandled)?;
-        let is_passed_on = self.peers.pass_on(port, entry, frame)?;
-        Ok((!is_passed_on).then_some(port))
+        let is_handed_over = self.peers.hand_over(port, entry, frame)?;
+        Ok((!is_handed_over).then_some(port))
     }
 
-    /// Handles the packets that other workers have queued for this worker, and returns their number.
-    pub(in super::super) fn take_queued(&mut self, tx: &TxContext<'_>) -> usize {
+    /// Handles the packets that other workers have queued for this worker.
+    pub fn serve_queued(&mut self, cx: &Context<'_>, round: u64) {
         let mut count = 0;
         while let Ok(QueuedFrame { tunnel, raw }) = self.peers.from.try_recv() {
-            let taken = match (EntryPoint::find(tx.tables, Ingress::Tunnel(tunnel)), Frame::parse(&raw)) {
-                (Ok(entry), Ok(frame)) => self.take(tx, &entry, &frame).map(drop),
+            let handled = match (EntryPoint::find(cx.tables, Ingress::Tunnel(tunnel)), Frame::parse(&raw)) {
+                (Ok(entry), Ok(frame)) => self.handle_packet(cx, &entry, &frame),
                 (Err(reason), _) => Err(reason),
                 (_, Err(_)) => Err(DropReason::EgressInvalid),
             };
-            if let Err(reason) = taken {
-                tx.output.cells().dropped(None, reason);
+            if let Err(reason) = handled {
+                cx.switch.count_drop(None, reason);
             }
             count += 1;
         }
-        count
+        if count == 0 {
+            return;
+        }
+        self.end_burst(cx);
+        // Arm the timer if work remains. The next round may sleep, and no other event would wake it.
+        if self.has_work() && self.serve_ready(cx, round) == Readiness::Ready {
+            self.io.scheduler.fire_timer();
+        }
     }
 }

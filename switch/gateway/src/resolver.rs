@@ -7,9 +7,6 @@ use std::io::IoSlice;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use vswitch_proto::id::PortId;
-
-use super::{ContainerSide, Flow, FlowKey, Io, TxContext, Uplink};
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::gateway::dns::{
@@ -17,12 +14,16 @@ use vswitch_datapath::gateway::dns::{
 };
 use vswitch_datapath::gateway::packet::{Envelope, Packet};
 use vswitch_datapath::gateway::udp::{Datagram, HEADERS_MAX, Ports};
+use vswitch_proto::id::PortId;
 
-pub(super) use lookup::{Lookup, repeat};
-pub(super) use stream::Stream;
+use crate::port_counts::PortCounts;
+use crate::{ContainerSide, Context, Flow, FlowKey, Gateway, Io};
+
+pub(crate) use lookup::{Lookup, repeat};
+pub(crate) use stream::Stream;
 
 mod lookup;
-pub(super) mod stream;
+pub(crate) mod stream;
 
 /// The host's upstream DNS servers.
 pub type NameServers = Arc<ArcSwap<Servers>>;
@@ -31,14 +32,14 @@ pub type NameServers = Arc<ArcSwap<Servers>>;
 const CLIENTS_MAX: usize = 1024;
 
 /// DNS state shared by all lookups and TCP streams of a worker.
-pub(super) struct Resolver {
+pub(crate) struct Resolver {
     servers: NameServers,
     cache: dns::Cache,
     silent: Silent,
     lookups: Map<(PortId, Arc<QuestionKey>), FlowKey>,
     /// Number of active lookups for each container.
-    asking: Map<PortId, u32>,
-    streams: stream::StreamTable,
+    asking: PortCounts,
+    pub(crate) streams: stream::StreamTable,
 }
 
 /// A DNS client in a container that is waiting for the response to its query.
@@ -57,42 +58,17 @@ enum ResponsePath {
 }
 
 impl Resolver {
-    pub(super) fn new(servers: NameServers) -> Resolver {
+    pub fn new(servers: NameServers) -> Resolver {
         let (cache, silent, lookups, asking, streams) = Default::default();
         Resolver { servers, cache, silent, lookups, asking, streams }
-    }
-
-    /// Closes the resolver's internal TCP listener if it uses this host port.
-    pub(super) fn leave(&mut self, port: u16) {
-        self.streams.leave(port);
-    }
-
-    /// Removes the resolver's state for a flow that was closed.
-    pub(super) fn forget(&mut self, key: FlowKey, flow: &Flow) {
-        match flow {
-            Flow::Lookup(lookup) => {
-                // Remove the entry only if it refers to this lookup. While a finished lookup waits for late responses, a new
-                // lookup for the same question can replace its entry.
-                if self.lookups.get(&lookup.name) == Some(&key) {
-                    self.lookups.remove(&lookup.name);
-                }
-                let port = lookup.name.0;
-                match self.asking.get_mut(&port) {
-                    Some(count) if *count > 1 => *count -= 1,
-                    _ => _ = self.asking.remove(&port),
-                }
-            }
-            Flow::Stream(stream) => self.streams.forget(key, stream.tuple().port),
-            Flow::Tcp(_) | Flow::Translated(_) | Flow::Udp(_) | Flow::Echo(_) | Flow::Listen(_) => {}
-        }
     }
 }
 
 /// Handles a UDP datagram if it is a DNS query that the gateway should answer. Returns `None` if the packet should be handled
 /// like any other.
-pub(super) fn take(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+pub(crate) fn handle_query(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     entry: &EntryPoint<'_>,
     side: ContainerSide,
     packet: &Packet<'_>,
@@ -100,97 +76,110 @@ pub(super) fn take(
     if packet.transport.get(2..4)? != dns::PORT.to_be_bytes() || packet.segment_bytes.is_some() {
         return None;
     }
-    let gateway = entry.network.gateway?;
+    let router = entry.network.gateway?;
     let datagram = Datagram::parse(packet)?;
-    let server = if gateway.has(packet.destination) { Server::Gateway } else { Server::Elsewhere };
+    let server = if router.has(packet.destination) { Server::Gateway } else { Server::Elsewhere };
     let source = packet.destination;
     let destination = packet.source;
-    let envelope = Envelope { gateway: gateway.mac, container: side.mac, source, destination };
+    let envelope = Envelope { gateway: router.mac, container: side.mac, source, destination };
     let ports = Ports { source: datagram.destination, destination: datagram.source };
     let reply_to = ResponsePath::Datagram(envelope, ports);
     let query =
         dns::Query { transport: Transport::Udp, source_port: datagram.source, message: datagram.payload };
-    answer(uplink, tx, entry, side.port, reply_to, server, query)
+    answer(gateway, cx, entry, side.port, reply_to, server, query)
 }
 
 /// Answers a query, or starts an upstream lookup for it. Returns `None` if the gateway does not handle the query.
 fn answer(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     entry: &EntryPoint<'_>,
     port: PortId,
     reply_to: ResponsePath,
     server: Server,
     query: dns::Query<'_>,
 ) -> Option<Result<(), DropReason>> {
-    match dns::answer(&Scope::new(tx.tables, entry, server), query)? {
+    match dns::answer(&Scope::new(cx.tables, entry, server), query)? {
         Answer::Response(response) => {
-            reply_to.send(&mut uplink.io, tx, port, &response);
+            reply_to.send(&mut gateway.io, &mut gateway.resolver, cx, port, &response);
             Some(Ok(()))
         }
         Answer::Foreign { .. } if server == Server::Elsewhere => None,
         Answer::Foreign { is_alias } => {
             let (question, asker) = dns::Question::parse(query.message)?;
             let asker = if is_alias { asker.of_alias() } else { asker };
-            let servers = dns::servers(tx.tables, entry, &uplink.io.names.servers.load());
+            let servers = dns::servers(cx.tables, entry, &gateway.resolver.servers.load());
             let key = QuestionKey { question, servers, transport: query.transport };
-            Some(ask(uplink, tx, key, WaitingClient { asker, port, reply_to }))
+            Some(ask(gateway, cx, key, WaitingClient { asker, port, reply_to }))
         }
     }
 }
 
 /// Answers a client from the cache, or queues it for an upstream lookup.
 fn ask(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     key: QuestionKey,
     client: WaitingClient,
 ) -> Result<(), DropReason> {
-    if let Some(response) = uplink.io.names.cache.get(&key, tx.now) {
-        client.tell(&mut uplink.io, tx, &key, response);
+    if let Some(response) = gateway.resolver.cache.get(&key, cx.now) {
+        client.respond(&mut gateway.io, &mut gateway.resolver, cx, &key, response);
         return Ok(());
     }
-    wait(uplink, tx, (client.port, Arc::new(key)), client)
+    wait(gateway, cx, (client.port, Arc::new(key)), client)
 }
 
 /// Adds a DNS client to the upstream lookup for its question, and starts that lookup if there is none. On failure, the client
 /// gets an error response.
 fn wait(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     name: (PortId, Arc<QuestionKey>),
     client: WaitingClient,
 ) -> Result<(), DropReason> {
-    let flow = uplink.io.names.lookups.get(&name).copied();
-    if let Some(Flow::Lookup(lookup)) = flow.and_then(|flow| uplink.flows.get_mut(flow)) {
+    let flow = gateway.resolver.lookups.get(&name).copied();
+    if let Some(Flow::Lookup(lookup)) = flow.and_then(|flow| gateway.flows.get_mut(flow)) {
         if !lookup.join(client.clone()) {
-            client.tell(&mut uplink.io, tx, &name.1, name.1.question.failure());
+            client.respond(&mut gateway.io, &mut gateway.resolver, cx, &name.1, name.1.question.failure());
         }
         return Ok(());
     }
-    let begun = lookup::begin(uplink, tx, name.clone(), client.clone());
+    let begun = lookup::begin(gateway, cx, name.clone(), client.clone());
     if begun.is_err() {
-        client.tell(&mut uplink.io, tx, &name.1, name.1.question.failure());
+        client.respond(&mut gateway.io, &mut gateway.resolver, cx, &name.1, name.1.question.failure());
     }
     begun
 }
 
 impl WaitingClient {
     /// Sends a response to the client.
-    fn tell(&self, io: &mut Io, tx: &TxContext<'_>, key: &QuestionKey, response: Vec<u8>) {
-        self.reply_to.send(io, tx, self.port, &self.asker.address(&key.question, response, key.transport));
+    fn respond(
+        &self,
+        io: &mut Io,
+        resolver: &mut Resolver,
+        cx: &Context<'_>,
+        key: &QuestionKey,
+        response: Vec<u8>,
+    ) {
+        self.reply_to.send(
+            io,
+            resolver,
+            cx,
+            self.port,
+            &self.asker.address(&key.question, response, key.transport),
+        );
     }
 }
 
 impl ResponsePath {
-    fn send(&self, io: &mut Io, tx: &TxContext<'_>, port: PortId, message: &[u8]) {
+    fn send(&self, io: &mut Io, resolver: &mut Resolver, cx: &Context<'_>, port: PortId, message: &[u8]) {
         match self {
             ResponsePath::Datagram(envelope, ports) => {
                 let mut headers = [0; HEADERS_MAX];
                 let length = ports.write_headers(envelope, message.len(), None, &mut headers);
-                io.cost += tx.write(port, &[IoSlice::new(&headers[..length]), IoSlice::new(message)]);
+                io.cost += cx.write(port, &[IoSlice::new(&headers[..length]), IoSlice::new(message)]);
             }
-            ResponsePath::Stream(key) => stream::deliver(io, *key, message),
+            ResponsePath::Stream(key) => stream::deliver(io, resolver, *key, message),
         }
     }
 }

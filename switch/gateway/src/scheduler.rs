@@ -1,8 +1,8 @@
 //! Schedules the order in which a worker serves the NAT gateway's flows.
 //!
 //! Containers with pending work are served round-robin. Each container gets the same budget per round, regardless of how many
-//! flows it has ([`share`](super::super::share)). A flow has at most one timer. Flows extend their deadlines with almost every
-//! packet, so the timer is allowed to fire early and is then set again.
+//! flows it has (see [`Account`]). A flow has at most one timer. Flows extend their deadlines with almost every packet, so the
+//! timer is allowed to fire early and is then set again.
 //!
 //! A flow that only needs to acknowledge data delays its ACK until a round brings no more data, or until a lot of data has
 //! accumulated.
@@ -15,11 +15,11 @@ use nix::sys::epoll::EpollFlags;
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use slotmap::SecondaryMap;
+use vswitch_datapath::forward::tables::Map;
 use vswitch_proto::id::PortId;
 
-use super::super::share::{Account, Cost};
-use super::FlowKey;
-use vswitch_datapath::forward::tables::Map;
+use crate::FlowKey;
+use crate::budget::{Account, Cost};
 
 /// Minimum timer duration for a deadline in the future. Flows that become due within this time share one wakeup.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// twice. A timer event costs as much as setting up a connection, so these checks share wakeups.
 const TICK: Duration = Duration::from_millis(6);
 
-pub(super) struct FlowScheduler {
+pub(crate) struct FlowScheduler {
     flows: SecondaryMap<FlowKey, ScheduledFlow>,
     queues: Map<PortId, ContainerQueue>,
     /// Containers that have ready flows, without duplicates.
@@ -36,7 +36,7 @@ pub(super) struct FlowScheduler {
     /// Flows with a delayed ACK, without duplicates. Each sends its ACK after the first round that brings it no data.
     delayed_acks: Vec<FlowKey>,
     timers: BTreeSet<(Instant, FlowKey)>,
-    pub(super) timer: TimerFd,
+    pub(crate) timer: TimerFd,
     /// The time at which `timer` will fire.
     set_for: Option<Instant>,
     first_tick: Instant,
@@ -69,7 +69,7 @@ struct ContainerQueue {
 }
 
 impl FlowScheduler {
-    pub(super) fn new() -> io::Result<FlowScheduler> {
+    pub fn new() -> io::Result<FlowScheduler> {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
         Ok(FlowScheduler {
             flows: SecondaryMap::new(),
@@ -84,14 +84,14 @@ impl FlowScheduler {
     }
 
     /// Adds a flow of a container.
-    pub(super) fn add_flow(&mut self, key: FlowKey, port: PortId) {
+    pub fn add_flow(&mut self, key: FlowKey, port: PortId) {
         let events = EpollFlags::empty();
         let flow =
             ScheduledFlow { port, events, is_ready: false, delayed_ack: DelayedAck::None, wakes_at: None };
         self.flows.insert(key, flow);
     }
 
-    pub(super) fn remove_flow(&mut self, key: FlowKey) {
+    pub fn remove_flow(&mut self, key: FlowKey) {
         // The flow's entry in the ready queue is left in place and skipped later.
         if let Some(at) = self.flows.remove(key).and_then(|flow| flow.wakes_at) {
             self.timers.remove(&(at, key));
@@ -99,13 +99,13 @@ impl FlowScheduler {
     }
 
     /// Removes a container's queue after its flows have been removed.
-    pub(super) fn forget(&mut self, port: PortId) {
+    pub fn remove_port(&mut self, port: PortId) {
         self.queues.remove(&port);
         self.containers.retain(|&other| other != port);
     }
 
     /// Marks a flow as ready. It is served after the container's other ready flows.
-    pub(super) fn schedule(&mut self, key: FlowKey, events: EpollFlags) {
+    pub fn schedule(&mut self, key: FlowKey, events: EpollFlags) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         flow.events |= events;
         if std::mem::replace(&mut flow.is_ready, true) {
@@ -120,7 +120,7 @@ impl FlowScheduler {
     }
 
     /// Delays a flow's ACK until the first round that brings it no more data.
-    pub(super) fn delay_ack(&mut self, key: FlowKey) {
+    pub fn delay_ack(&mut self, key: FlowKey) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         if std::mem::replace(&mut flow.delayed_ack, DelayedAck::Fresh) == DelayedAck::None {
             self.delayed_acks.push(key);
@@ -128,12 +128,12 @@ impl FlowScheduler {
     }
 
     /// Whether any flow has a delayed ACK pending. If so, the worker must not sleep.
-    pub(super) fn has_delayed_acks(&self) -> bool {
+    pub fn has_delayed_acks(&self) -> bool {
         !self.delayed_acks.is_empty()
     }
 
     /// Marks the end of a round's read phase. Flows with a delayed ACK that received no data in this round become ready.
-    pub(super) fn end_reading(&mut self) {
+    pub fn end_reading(&mut self) {
         let mut delayed_acks = std::mem::take(&mut self.delayed_acks);
         delayed_acks.retain(|&key| {
             let Some(flow) = self.flows.get_mut(key) else { return false };
@@ -147,18 +147,18 @@ impl FlowScheduler {
         self.delayed_acks = delayed_acks;
     }
 
-    pub(super) fn has_ready(&self) -> bool {
+    pub fn has_ready(&self) -> bool {
         !self.containers.is_empty()
     }
 
     /// Whether the timer must be set, because it is unarmed or would fire after the earliest deadline.
-    pub(super) fn needs_timer(&self) -> bool {
+    pub fn needs_timer(&self) -> bool {
         let first = self.timers.first();
         first.is_some_and(|(at, _)| self.set_for.is_none_or(|set_for| *at < set_for))
     }
 
     /// Returns the next ready flow and its events. Containers that have used up their budget for this round are skipped.
-    pub(super) fn next(&mut self, round: u64) -> Option<(FlowKey, EpollFlags)> {
+    pub fn next(&mut self, round: u64) -> Option<(FlowKey, EpollFlags)> {
         let mut passed_over = 0;
         while passed_over < self.containers.len() {
             let port = self.containers.pop_front()?;
@@ -181,14 +181,14 @@ impl FlowScheduler {
     }
 
     /// Charges a container for the work done on one of its flows.
-    pub(super) fn charge(&mut self, port: PortId, cost: Cost, round: u64) {
+    pub fn charge(&mut self, port: PortId, cost: Cost, round: u64) {
         if let Some(queue) = self.queues.get_mut(&port) {
             queue.account.charge(cost, round);
         }
     }
 
     /// Schedules a flow's timer for this time, unless it is already set for an earlier time.
-    pub(super) fn wake_at(&mut self, key: FlowKey, at: Instant) {
+    pub fn wake_at(&mut self, key: FlowKey, at: Instant) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         match flow.wakes_at {
             Some(earlier) if earlier <= at => return,
@@ -199,14 +199,19 @@ impl FlowScheduler {
         self.timers.insert((at, key));
     }
 
+    /// Like [`FlowScheduler::wake_at`], but rounds the time up by a few milliseconds so that several flows share one wakeup.
+    pub fn wake_about(&mut self, key: FlowKey, at: Instant) {
+        self.wake_at(key, self.next_tick(at));
+    }
+
     /// Returns the first multiple of [`TICK`] after this time.
-    pub(super) fn next_tick(&self, at: Instant) -> Instant {
+    fn next_tick(&self, at: Instant) -> Instant {
         let past = at.saturating_duration_since(self.first_tick).as_nanos() % TICK.as_nanos();
         at + (TICK - Duration::from_nanos(past as u64))
     }
 
     /// Removes one flow deadline that has passed, and returns the flow's key.
-    pub(super) fn next_expired(&mut self, now: Instant) -> Option<FlowKey> {
+    pub fn next_expired(&mut self, now: Instant) -> Option<FlowKey> {
         let &(at, key) = self.timers.first().filter(|(at, _)| *at <= now)?;
         self.timers.remove(&(at, key));
         if let Some(flow) = self.flows.get_mut(key) {
@@ -216,7 +221,7 @@ impl FlowScheduler {
     }
 
     /// Fires the timer immediately, to wake the worker for work that has no event of its own.
-    pub(super) fn fire_timer(&mut self) {
+    pub fn fire_timer(&mut self) {
         self.set_for = Some(Instant::now());
         // Setting a valid time cannot fail.
         let soon = Expiration::OneShot(TimeSpec::from_duration(Duration::from_micros(1)));
@@ -224,14 +229,14 @@ impl FlowScheduler {
     }
 
     /// Resets the timer after it has fired.
-    pub(super) fn timer_fired(&mut self) {
+    pub fn timer_fired(&mut self) {
         // The timer is non-blocking, and its expiration count does not matter.
         let _ = self.timer.wait();
         self.set_for = None;
     }
 
     /// Sets the timer for the earliest deadline, unless it is already set to fire sooner.
-    pub(super) fn set_timer(&mut self, now: Instant) {
+    pub fn set_timer(&mut self, now: Instant) {
         let Some(&(at, _)) = self.timers.first().filter(|_| self.needs_timer()) else { return };
         self.set_for = Some(at);
         let rest = Expiration::OneShot(TimeSpec::from_duration(time_to_wait(at, now)));
@@ -251,8 +256,8 @@ fn time_to_wait(deadline: Instant, now: Instant) -> Duration {
 mod tests {
     use slotmap::SlotMap;
 
-    use super::super::super::share::QUANTUM;
     use super::*;
+    use crate::budget::QUANTUM;
 
     const NONE: EpollFlags = EpollFlags::empty();
 
@@ -295,7 +300,7 @@ mod tests {
         assert_eq!(scheduler.next(1), None);
         assert!(!scheduler.has_ready());
         scheduler.schedule(a, NONE);
-        scheduler.forget(PortId(0));
+        scheduler.remove_port(PortId(0));
         assert_eq!(scheduler.next(1), None);
     }
 

@@ -12,34 +12,40 @@ use std::ops::Range;
 use std::time::Instant;
 
 use nix::sys::epoll::EpollFlags;
-use vswitch_proto::api::{GatewayCounter, SocketReason};
-use vswitch_proto::id::PortId;
-
-use super::super::share::Cost;
-use super::hairpin::HairpinGuard;
-use super::published_tcp::{AcceptedConnection, ReservedEnds, screening};
-use super::translated_tcp::{self, UnfitFlow};
-use super::{
-    After, ContainerSide, Flow, FlowInfo, FlowKey, FlowTuple, Io, TxContext, Uplink, names, peer_liveness,
-};
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::LocalClient;
 use vswitch_datapath::gateway::egress::{Service, reach, source_for};
 use vswitch_datapath::gateway::icmp::Problem;
-use vswitch_datapath::gateway::packet::{Envelope, Packet};
+use vswitch_datapath::gateway::packet::Packet;
 use vswitch_datapath::gateway::tcp::reorder::ReorderQueue;
 use vswitch_datapath::gateway::tcp::segment::{
     ACK, HEADERS_BYTES_MAX, RST, SYN, Segment, Seq, TcpAddresses, mss,
 };
 use vswitch_datapath::gateway::tcp::{Action, Drained, Machine, Taken};
+use vswitch_proto::api::{GatewayCounter, SocketReason};
+use vswitch_proto::id::PortId;
 use vswitch_sys::tcp;
+
+use crate::budget::Cost;
+use crate::hairpin::HairpinGuard;
+use crate::offload::Offload;
+use crate::offload::tcp::ProxyFallback;
+use crate::port_counts::PortCounts;
+use crate::tcp::published::{AcceptedConnection, ReservedAddresses};
+use crate::{
+    After, ContainerSide, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io, offload, resolver,
+};
+use published::probe;
+
+mod peer_liveness;
+pub(crate) mod published;
 
 /// Maximum number of data frames written to a container before other flows are served.
 const BURST: usize = 8;
 
 /// Maximum number of outbound connections per container that are still in the handshake.
-const OPENING_MAX: u32 = 1024;
+const OPENING_MAX: usize = 1024;
 
 /// Maximum number of bytes buffered for all flows of a container, including out-of-order segments.
 const HELD_BYTES_MAX: usize = 32 << 20;
@@ -48,13 +54,32 @@ const HELD_BYTES_MAX: usize = 32 << 20;
 /// unacknowledged data again on every read.
 const OUTSTANDING_MAX: u32 = 128 << 10;
 
+/// The state shared by all proxied TCP connections of a worker.
+pub(crate) struct TcpProxy {
+    /// Bytes buffered for each container because its host sockets could not accept them yet.
+    pub(crate) held: PortCounts,
+    /// Whether IPv4 and IPv6 sockets support a peek offset. See [`tcp::can_peek_from`].
+    can_peek_from: [bool; 2],
+    /// Buffer that receives unwanted bytes when the kernel cannot peek at an offset into a socket's receive queue. The bytes
+    /// before the offset must then be read too.
+    scratch: Box<[u8]>,
+}
+
+impl TcpProxy {
+    pub fn new() -> TcpProxy {
+        let can_peek_from = tcp::can_peek_from();
+        let scratch = vec![0; if can_peek_from == [true; 2] { 0 } else { 1 << 16 }].into();
+        TcpProxy { held: PortCounts::default(), can_peek_from, scratch }
+    }
+}
+
 /// A TCP connection that is proxied through a host socket.
-pub(in super::super) struct Connection {
-    tuple: FlowTuple,
+pub(crate) struct ProxiedConnection {
+    pub(crate) tuple: FlowTuple,
     addresses: TcpAddresses,
     /// The host socket. `None` once both directions are closed and the flow remains only to answer retransmissions from the
     /// container.
-    socket: Option<TcpStream>,
+    pub(crate) socket: Option<TcpStream>,
     machine: Machine,
     /// Whether the connection counts against [`OPENING_MAX`].
     is_opening: bool,
@@ -77,18 +102,18 @@ pub(in super::super) struct Connection {
 }
 
 /// The result of handling a TCP segment from a container.
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Flow(After),
     /// The segment starts a new connection with the same addresses and ports.
     Renewed,
     /// The connection cannot use kernel NAT and must be restarted as a proxied connection.
-    Unfit(UnfitFlow),
+    Fallback(ProxyFallback),
 }
 
 /// Handles a TCP segment from a container.
-pub(super) fn take(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+pub(crate) fn handle_segment(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     entry: &EntryPoint<'_>,
     side: ContainerSide,
     packet: &Packet<'_>,
@@ -103,64 +128,57 @@ pub(super) fn take(
         remote: Some(SocketAddr::new(packet.destination, port_at(2))),
     };
     if segment.has(RST)
-        && let Some((_, Flow::Tcp(flow), _)) = uplink.find(&tuple)
+        && let Some((_, Flow::Proxied(flow))) = gateway.flows.find(&tuple)
         && let Some(listener) = flow.waiting_listener()
     {
-        screening::note_refusal(uplink, listener);
+        probe::record_refusal(gateway, listener);
     }
-    if let Some((key, flow, io)) = uplink.find(&tuple) {
+    if let Some((key, flow)) = gateway.flows.find(&tuple) {
+        let io = &mut gateway.io;
         let parts = packet.segment_bytes.map_or(1, |bytes| payload.len().div_ceil(bytes.into()));
-        let outcome = match flow {
-            Flow::Tcp(flow) => flow.take(&segment, payload, parts, key, io, tx),
-            Flow::Translated(flow) => flow.take(&segment, payload, packet, io, tx),
+        let outcome = match (flow, &mut gateway.offload.kernel) {
+            (Flow::Proxied(flow), _) => {
+                flow.handle_segment(&segment, payload, parts, key, io, &mut gateway.proxy, cx)
+            }
+            (Flow::Offloaded(flow), Some(kernel)) => {
+                flow.handle_segment(&segment, payload, packet, io, kernel, cx)
+            }
             // No other kind of flow can match a packet with valid addresses.
             _ => return Err(DropReason::EgressInvalid),
         };
         match outcome {
             Outcome::Flow(After::Keep) => return Ok(()),
             Outcome::Flow(After::End) => {
-                uplink.remove(key);
+                gateway.remove(key);
                 return Ok(());
             }
-            Outcome::Renewed => uplink.remove(key),
-            Outcome::Unfit(flow) => {
-                uplink.remove(key);
-                return begin_anew(uplink, tx, flow);
+            Outcome::Renewed => gateway.remove(key),
+            Outcome::Fallback(flow) => {
+                gateway.remove(key);
+                return restart_proxied(gateway, cx, flow);
             }
         }
     }
-    if screening::take_answer(uplink, tx, tuple, &segment) {
+    if probe::handle_response(gateway, cx, tuple, &segment) {
         return Ok(());
     }
-    let Some(addresses) = addresses(entry, side, &tuple) else { return Err(DropReason::EgressInvalid) };
+    let addresses = entry.network.gateway.and_then(|gateway| tuple.tcp_addresses(gateway.mac, side.mac));
+    let addresses = addresses.ok_or(DropReason::EgressInvalid)?;
     // Only local containers may open connections. A container on another host uses that host's gateway.
     if segment.flags & (SYN | ACK | RST) == SYN && entry.port().is_some() {
-        return begin(uplink, tx, entry, tuple, addresses, packet, &segment);
+        return open_outbound(gateway, cx, entry, tuple, addresses, packet, &segment);
     }
     // The connection is unknown: it predates a restart of the daemon, or it has timed out.
     if let Some(refusal) = segment.refusal(payload.len()) {
-        uplink.io.write_segment(tx, tuple.port, &addresses, &refusal);
+        gateway.io.write_segment(cx, tuple.port, &addresses, &refusal);
     }
     Err(DropReason::EgressUnknown)
 }
 
-/// Returns the addresses for packets to a flow's container, or `None` if the network has no gateway.
-fn addresses(entry: &EntryPoint<'_>, side: ContainerSide, tuple: &FlowTuple) -> Option<TcpAddresses> {
-    let gateway = entry.network.gateway?;
-    let remote = tuple.remote?;
-    let envelope = Envelope {
-        gateway: gateway.mac,
-        container: side.mac,
-        source: remote.ip(),
-        destination: tuple.container.ip(),
-    };
-    Some(TcpAddresses { envelope, source_port: remote.port(), destination_port: tuple.container.port() })
-}
-
 /// Opens an outbound connection in response to a container's SYN. It uses kernel NAT if possible, and a host socket otherwise.
-fn begin(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+fn open_outbound(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     entry: &EntryPoint<'_>,
     tuple: FlowTuple,
     addresses: TcpAddresses,
@@ -169,41 +187,45 @@ fn begin(
 ) -> Result<(), DropReason> {
     let ip = addresses.envelope.source;
     let port = addresses.source_port;
-    let is_resolver = names::stream::is_for(entry, ip, port);
+    let is_resolver = resolver::stream::is_for(entry, ip, port);
     let ip = if is_resolver {
         Ipv4Addr::LOCALHOST.into()
     } else {
-        reach(tx.tables, entry.network, ip, Service::Tcp(port))?
+        reach(cx.tables, entry.network, ip, Service::Tcp(port))?
     };
-    uplink.admit(tuple.port)?;
-    if uplink.io.opening.get(&tuple.port).is_some_and(|opening| *opening >= OPENING_MAX) {
+    gateway.admit(tuple.port)?;
+    if gateway.io.handshakes.get(tuple.port) >= OPENING_MAX {
         return Err(DropReason::EgressFlows);
     }
     // If `reach` changed the destination, the container is connecting to the host through the gateway's address.
     let begun = match ip == addresses.envelope.source {
-        true => translated_tcp::begin(uplink, tx, tuple, addresses, packet, syn),
+        true => offload::tcp::open_outbound(gateway, cx, tuple, addresses, packet, syn),
         false => Err(SocketReason::Host),
     };
-    begun.or_else(|reason| connect(uplink, tx, tuple, addresses, syn, ip, is_resolver, reason))
+    begun.or_else(|reason| connect(gateway, cx, tuple, addresses, syn, ip, is_resolver, reason))
 }
 
 /// Restarts a connection that cannot use kernel NAT as a proxied connection.
 ///
 /// # Errors
 /// The drop reason, if the connection cannot be opened.
-pub(super) fn begin_anew(uplink: &mut Uplink, tx: &TxContext<'_>, flow: UnfitFlow) -> Result<(), DropReason> {
-    let UnfitFlow { tuple, addresses, syn, reason } = flow;
+pub(crate) fn restart_proxied(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
+    flow: ProxyFallback,
+) -> Result<(), DropReason> {
+    let ProxyFallback { tuple, addresses, syn, reason } = flow;
     let ip = addresses.envelope.source;
     let service = Service::Tcp(addresses.source_port);
-    let Some((_, network)) = tx.tables.port(tuple.port) else { return Err(DropReason::UnknownPort) };
-    let ip = reach(tx.tables, network, ip, service)?;
-    connect(uplink, tx, tuple, addresses, &syn, ip, false, reason)
+    let Some((_, network)) = cx.tables.port(tuple.port) else { return Err(DropReason::UnknownPort) };
+    let ip = reach(cx.tables, network, ip, service)?;
+    connect(gateway, cx, tuple, addresses, &syn, ip, false, reason)
 }
 
 /// Opens a proxied connection. Its socket connects to `ip`, or to the gateway's DNS resolver if `is_resolver` is true.
 fn connect(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     tuple: FlowTuple,
     addresses: TcpAddresses,
     syn: &Segment,
@@ -214,34 +236,36 @@ fn connect(
     let to = SocketAddr::new(ip, addresses.source_port);
     let from = source_for(ip);
     let connected = if is_resolver {
-        names::stream::connect(uplink, tx, tuple.port).map(|socket| (socket, None))
-    } else if tx.tables.outside.is_host(ip) {
+        resolver::stream::connect(gateway, cx, tuple.port).map(|socket| (socket, None))
+    } else if cx.tables.outside.is_host(ip) {
         let client = LocalClient { port: tuple.port, address: tuple.container };
-        let Io { hairpins, ports, .. } = &mut uplink.io;
-        hairpins
-            .connect(client, to, || ports.connect(to, from))
-            .map(|(socket, hairpin)| (socket, Some(hairpin)))
+        let connected = gateway.io.hairpins.connect(client, to, || gateway.ports.connect(to, from));
+        connected.map(|(socket, hairpin)| (socket, Some(hairpin)))
     } else {
-        uplink.io.ports.connect(to, from).map(|socket| (socket, None))
+        gateway.ports.connect(to, from).map(|socket| (socket, None))
     };
     let (socket, hairpin) = match connected {
         Ok(connected) => connected,
         Err(e) => {
-            uplink.io.cells().add(GatewayCounter::FailedConnects, 1);
+            gateway.io.count(GatewayCounter::FailedConnects, 1);
             let refusal = syn.refusal(0).filter(|_| e.kind() == ErrorKind::ConnectionRefused);
             let Some(refusal) = refusal else { return Err(DropReason::EgressUnreachable) };
-            uplink.io.write_segment(tx, tuple.port, &addresses, &refusal);
+            gateway.io.write_segment(cx, tuple.port, &addresses, &refusal);
             return Ok(());
         }
     };
-    let mtu = tx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu);
-    let machine =
-        Machine::from_container(syn, first(&tuple, tx.now), mss(mtu, tuple.container.is_ipv6()), tx.now);
-    let can_peek_from = uplink.io.can_peek_from[usize::from(ip.is_ipv6())];
-    let mut flow = Connection::new(tuple, addresses, socket, can_peek_from, machine, reason, tx.now);
+    let mtu = cx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu);
+    let machine = Machine::from_container(
+        syn,
+        initial_seq(&tuple, cx.now),
+        mss(mtu, tuple.container.is_ipv6()),
+        cx.now,
+    );
+    let can_peek_from = gateway.proxy.can_peek_from[usize::from(ip.is_ipv6())];
+    let mut flow = ProxiedConnection::new(tuple, addresses, socket, can_peek_from, machine, reason, cx.now);
     (flow.is_opening, flow.hairpin) = (true, hairpin);
-    uplink.add(tuple, Flow::Tcp(Box::new(flow)))?;
-    *uplink.io.opening.entry(tuple.port).or_default() += 1;
+    gateway.add(Flow::Proxied(Box::new(flow)))?;
+    gateway.io.handshakes.add(tuple.port, 1);
     Ok(())
 }
 
@@ -249,32 +273,33 @@ fn connect(
 ///
 /// # Errors
 /// The drop reason, if the connection cannot be opened. The client's connection is then reset.
-pub(super) fn open(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+pub(crate) fn open_inbound(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     accepted: AcceptedConnection,
 ) -> Result<(), DropReason> {
     let AcceptedConnection { mut ends, listener, socket, reason } = accepted;
-    let reserved = uplink.admit(ends.port).and_then(|()| ends.reserve(uplink, tx));
-    let ReservedEnds { tuple, hairpin, claim } = reserved.inspect_err(|_| {
+    let reserved = gateway.admit(ends.port).and_then(|()| ends.reserve(gateway, cx));
+    let ReservedAddresses { tuple, hairpin, claim } = reserved.inspect_err(|_| {
         // Reset the connection, because a normal close would look to the client as if it had been served.
         let _ = tcp::reset_on_close(&socket);
     })?;
-    let mtu = tx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu);
+    let mtu = cx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu);
     let mss = mss(mtu, tuple.container.is_ipv6());
-    let machine = Machine::to_container(first(&tuple, tx.now), mss, tx.now);
-    let can_peek_from = uplink.io.can_peek_from == [true; 2];
-    let mut flow = Connection::new(tuple, ends.addresses, socket, can_peek_from, machine, reason, tx.now);
+    let machine = Machine::to_container(initial_seq(&tuple, cx.now), mss, cx.now);
+    let can_peek_from = gateway.proxy.can_peek_from == [true; 2];
+    let mut flow =
+        ProxiedConnection::new(tuple, ends.addresses, socket, can_peek_from, machine, reason, cx.now);
     (flow.hairpin, flow.listener) = (hairpin, Some(listener));
-    let key = uplink.add(tuple, Flow::Tcp(Box::new(flow)))?;
-    uplink.keep_claim(tuple, claim);
-    uplink.io.reschedule(key, EpollFlags::empty());
+    let key = gateway.add(Flow::Proxied(Box::new(flow)))?;
+    gateway.flows.keep_claim(tuple, claim);
+    gateway.io.scheduler.schedule(key, EpollFlags::empty());
     Ok(())
 }
 
 /// Returns the initial sequence number for a connection (RFC 6528). Other hosts cannot guess it, and it increases between
 /// successive connections with the same addresses.
-fn first(tuple: &FlowTuple, now: Instant) -> Seq {
+fn initial_seq(tuple: &FlowTuple, now: Instant) -> Seq {
     static KEY: std::sync::OnceLock<(RandomState, Instant)> = std::sync::OnceLock::new();
     let (key, begin) = KEY.get_or_init(|| (RandomState::new(), now));
     // Use the same 64 ns clock as Linux (net/core/secure_seq.c).
@@ -283,32 +308,10 @@ fn first(tuple: &FlowTuple, now: Instant) -> Seq {
 }
 
 impl Io {
-    /// Stops counting one of a container's connections against [`OPENING_MAX`].
-    pub(super) fn settle(&mut self, port: PortId) {
-        if let Some(opening) = self.opening.get_mut(&port) {
-            *opening = opening.saturating_sub(1);
-        }
-    }
-
-    /// Subtracts a removed connection from its container's handshake count and buffered bytes.
-    pub(super) fn forget(&mut self, flow: &Connection) {
-        if flow.is_opening {
-            self.settle(flow.tuple.port);
-        }
-        self.release(flow.tuple.port, flow.held.len() + flow.reorder.bytes());
-    }
-
-    /// Subtracts `bytes` from the amount of data buffered for a container.
-    fn release(&mut self, port: PortId, bytes: usize) {
-        if let Some(held) = self.held.get_mut(&port) {
-            *held = held.saturating_sub(bytes);
-        }
-    }
-
     /// Sends a container an ICMP error about its SYN with the sequence number `seq`.
-    pub(super) fn report_syn(
+    pub fn report_syn(
         &mut self,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         port: PortId,
         addresses: &TcpAddresses,
         seq: Seq,
@@ -319,26 +322,26 @@ impl Io {
         syn[..2].copy_from_slice(&addresses.destination_port.to_be_bytes());
         syn[2..4].copy_from_slice(&addresses.source_port.to_be_bytes());
         syn[4..].copy_from_slice(&seq.0.to_be_bytes());
-        let mut room = [0; HEADERS_BYTES_MAX];
-        let packet = Packet::recall(&addresses.envelope, PROTOCOL_TCP, &syn, &mut room);
-        self.report(tx, port, &packet, None, problem);
+        let mut buffer = [0; HEADERS_BYTES_MAX];
+        let packet = Packet::recall(&addresses.envelope, PROTOCOL_TCP, &syn, &mut buffer);
+        self.report(cx, port, &packet, None, problem);
     }
 
     /// Writes a segment without payload to a container.
-    pub(super) fn write_segment(
+    pub fn write_segment(
         &mut self,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         port: PortId,
         addresses: &TcpAddresses,
         segment: &Segment,
     ) {
         let length = addresses.payload_at(segment);
-        addresses.write(segment, 0, u16::MAX, &mut self.room);
-        self.cost += tx.write(port, &[IoSlice::new(&self.room[..length])]);
+        addresses.write(segment, 0, u16::MAX, &mut self.buffer);
+        self.cost += cx.write(port, &[IoSlice::new(&self.buffer[..length])]);
     }
 }
 
-impl Connection {
+impl ProxiedConnection {
     /// Creates a proxied TCP connection. `can_peek_from` is true if the kernel can peek at an offset into the socket's receive
     /// queue ([`tcp::can_peek_from`]).
     fn new(
@@ -349,11 +352,11 @@ impl Connection {
         mut machine: Machine,
         reason: SocketReason,
         now: Instant,
-    ) -> Connection {
+    ) -> ProxiedConnection {
         if !can_peek_from {
             machine.limit(OUTSTANDING_MAX);
         }
-        Connection {
+        ProxiedConnection {
             tuple,
             addresses,
             socket: Some(socket),
@@ -372,100 +375,99 @@ impl Connection {
         }
     }
 
-    pub(super) fn tuple(&self) -> FlowTuple {
-        self.tuple
-    }
-
-    pub(super) fn socket(&self) -> Option<&TcpStream> {
-        self.socket.as_ref()
+    /// Subtracts a removed connection from its container's handshake count and buffered bytes.
+    pub fn unregister(&self, io: &mut Io, proxy: &mut TcpProxy) {
+        io.handshakes.subtract(self.tuple.port, usize::from(self.is_opening));
+        proxy.held.subtract(self.tuple.port, self.held.len() + self.reorder.bytes());
     }
 
     /// Returns the listener that accepted this connection, if the container has not answered the SYN yet.
-    pub(super) fn waiting_listener(&self) -> Option<FlowKey> {
+    pub fn waiting_listener(&self) -> Option<FlowKey> {
         self.listener.filter(|_| self.machine.is_opening())
     }
 
     /// Lowers the MSS to fit an MTU that the container has reported.
-    pub(super) fn lower_mtu(&mut self, mtu: u32, key: FlowKey, io: &mut Io) {
+    pub fn lower_mtu(&mut self, mtu: u32, key: FlowKey, io: &mut Io) {
         self.machine.lower_mss(mss(mtu, self.tuple.container.is_ipv6()));
-        io.reschedule(key, EpollFlags::empty());
+        io.scheduler.schedule(key, EpollFlags::empty());
     }
 
     /// Handles a TCP segment from the container, and then any buffered out-of-order segments that are now in sequence. `parts` is
     /// the number of segments in the GSO frame.
-    fn take(
+    fn handle_segment(
         &mut self,
         segment: &Segment,
         payload: &[u8],
         parts: usize,
         key: FlowKey,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        proxy: &mut TcpProxy,
+        cx: &Context<'_>,
     ) -> Outcome {
-        let held = io.held.get(&self.tuple.port).copied().unwrap_or(0);
+        let held = proxy.held.get(self.tuple.port);
         let may_wait = !self.machine.is_opening() && held + payload.len() <= HELD_BYTES_MAX;
         let before = self.reorder.bytes();
-        let waits = may_wait && self.reorder.keep(segment, payload, parts, self.machine.position().0, tx.now);
-        if self.reorder.bytes() > before {
-            *io.held.entry(self.tuple.port).or_default() += self.reorder.bytes() - before;
-        }
+        let waits = may_wait && self.reorder.keep(segment, payload, parts, self.machine.position().0, cx.now);
+        proxy.held.add(self.tuple.port, self.reorder.bytes().saturating_sub(before));
         if waits {
             self.set_timer(key, io);
             return Outcome::Flow(After::Keep);
         }
-        let mut outcome = self.take_next(segment, payload, parts, key, io, tx);
+        let mut outcome = self.handle_in_order(segment, payload, parts, key, io, proxy, cx);
         let mut before = self.reorder.bytes();
         while let Outcome::Flow(After::Keep) = outcome
             && let Some(queued) = self.reorder.next(self.machine.position().0)
         {
-            io.release(self.tuple.port, before - self.reorder.bytes());
+            proxy.held.subtract(self.tuple.port, before - self.reorder.bytes());
             before = self.reorder.bytes();
-            outcome = self.take_next(&queued.segment, &queued.payload, queued.parts, key, io, tx);
+            outcome =
+                self.handle_in_order(&queued.segment, &queued.payload, queued.parts, key, io, proxy, cx);
         }
         outcome
     }
 
-    fn take_next(
+    fn handle_in_order(
         &mut self,
         segment: &Segment,
         payload: &[u8],
         parts: usize,
         key: FlowKey,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        proxy: &mut TcpProxy,
+        cx: &Context<'_>,
     ) -> Outcome {
-        match self.machine.take(segment, payload.len(), parts, tx.now) {
+        match self.machine.take(segment, payload.len(), parts, cx.now) {
             Taken::Payload(range) if range.is_empty() => {}
-            Taken::Payload(range) => self.give(&payload[range], io),
-            Taken::Refused(refusal) => io.write_segment(tx, self.tuple.port, &self.addresses, &refusal),
+            Taken::Payload(range) => self.write_or_buffer(&payload[range], io, proxy),
+            Taken::Refused(refusal) => io.write_segment(cx, self.tuple.port, &self.addresses, &refusal),
             Taken::Renewed => return Outcome::Renewed,
         }
         if self.machine.is_urgent() {
-            return Outcome::Flow(self.proceed(key, io, tx));
+            return Outcome::Flow(self.proceed(key, io, proxy, cx));
         }
         // Delay the ACK only for GSO frames. A single segment is probably a request, and its sender may be waiting for the ACK.
         if parts > 1 && self.machine.may_delay_ack() {
             io.scheduler.delay_ack(key);
         } else {
-            io.reschedule(key, EpollFlags::empty());
+            io.scheduler.schedule(key, EpollFlags::empty());
         }
         Outcome::Flow(After::Keep)
     }
 
     /// Writes data to the socket, and buffers whatever the socket does not accept.
-    fn give(&mut self, data: &[u8], io: &mut Io) {
+    fn write_or_buffer(&mut self, data: &[u8], io: &mut Io, proxy: &mut TcpProxy) {
         let taken = if self.held.is_empty() { self.send(data, io) } else { Ok(0) };
         match taken {
             Ok(taken) => {
                 let rest = &data[taken..];
-                let held = io.held.entry(self.tuple.port).or_default();
+                let held = proxy.held.get(self.tuple.port);
                 // Data over the buffer limit is not acknowledged, so the container will retransmit it.
-                let accepted = if *held + rest.len() > HELD_BYTES_MAX { taken } else { data.len() };
+                let accepted = if held + rest.len() > HELD_BYTES_MAX { taken } else { data.len() };
                 let rest = &rest[..accepted - taken];
-                *held += rest.len();
+                proxy.held.add(self.tuple.port, rest.len());
                 self.held.extend_from_slice(rest);
                 self.sent_bytes += accepted as u64;
-                io.cells().add(GatewayCounter::SentBytes, accepted as u64);
+                io.count(GatewayCounter::SentBytes, accepted as u64);
                 self.machine.accept(accepted, !self.held.is_empty());
             }
             // The socket has failed, but it may still hold data from the remote peer that must be delivered first.
@@ -484,23 +486,25 @@ impl Connection {
         Ok(sent)
     }
 
-    pub(super) fn serve(
+    pub fn serve(
         &mut self,
         key: FlowKey,
         events: EpollFlags,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        proxy: &mut TcpProxy,
+        offload: &mut Offload,
+        cx: &Context<'_>,
     ) -> After {
         let is_broken = events.intersects(EpollFlags::EPOLLERR);
         if self.machine.is_connecting() && (is_broken || events.contains(EpollFlags::EPOLLOUT)) {
             if is_broken {
-                self.refuse(io, tx);
+                self.refuse(io, cx);
             } else {
                 self.machine.connected();
-                if let (SocketReason::Unanswered, Some(remote), Some(translator)) =
-                    (self.reason, self.tuple.remote, &mut io.translator)
+                if let (SocketReason::Unanswered, Some(remote), Some(kernel)) =
+                    (self.reason, self.tuple.remote, &mut offload.kernel)
                 {
-                    translator.note_reached(remote, tx.now);
+                    kernel.record_reached(remote, cx.now);
                 }
             }
         }
@@ -509,14 +513,14 @@ impl Connection {
             self.machine.note_readable(is_final, is_broken);
         }
         if events.contains(EpollFlags::EPOLLOUT) && !self.held.is_empty() {
-            self.flush(io, tx.now);
+            self.flush(io, proxy, cx.now);
         }
-        self.proceed(key, io, tx)
+        self.proceed(key, io, proxy, cx)
     }
 
     /// Reports a failed connection attempt to the container, with an ICMP error or a reset.
-    fn refuse(&mut self, io: &mut Io, tx: &TxContext<'_>) {
-        io.cells().add(GatewayCounter::FailedConnects, 1);
+    fn refuse(&mut self, io: &mut Io, cx: &Context<'_>) {
+        io.count(GatewayCounter::FailedConnects, 1);
         let error = self.socket.as_ref().and_then(|socket| socket.take_error().ok().flatten());
         let problem = match error.and_then(|error| error.raw_os_error()) {
             Some(libc::ENETUNREACH) => Problem::NetUnreachable,
@@ -524,21 +528,21 @@ impl Connection {
             Some(libc::EACCES | libc::EPERM) => Problem::Prohibited,
             _ => return self.machine.fail(),
         };
-        io.report_syn(tx, self.tuple.port, &self.addresses, self.machine.syn(), problem);
+        io.report_syn(cx, self.tuple.port, &self.addresses, self.machine.syn(), problem);
         self.machine.abandon();
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.machine.is_closed()
     }
 
-    /// See [`Flow::yields`].
-    pub(super) fn yields(&self, now: Instant) -> Option<(bool, Instant)> {
+    /// See [`Flow::eviction_rank`].
+    pub fn eviction_rank(&self, now: Instant) -> Option<(bool, Instant)> {
         self.machine.may_yield(now).then(|| (!self.machine.is_closed(), self.machine.active_at()))
     }
 
     /// Describes the connection for `vswitchctl flow ls`.
-    pub(super) fn info(&self, now: Instant) -> FlowInfo {
+    pub fn info(&self, now: Instant) -> FlowInfo {
         FlowInfo {
             port: self.tuple.port,
             protocol: self.tuple.protocol,
@@ -555,11 +559,11 @@ impl Connection {
     }
 
     /// Writes buffered data to the socket.
-    fn flush(&mut self, io: &mut Io, now: Instant) {
+    fn flush(&mut self, io: &mut Io, proxy: &mut TcpProxy, now: Instant) {
         match self.send(&self.held, io) {
             Ok(sent) => {
                 self.held.drain(..sent);
-                io.release(self.tuple.port, sent);
+                proxy.held.subtract(self.tuple.port, sent);
             }
             Err(_) => self.machine.note_readable(false, true),
         }
@@ -569,25 +573,25 @@ impl Connection {
         }
     }
 
-    pub(super) fn expire(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        self.machine.expire(tx.now);
-        if self.reorder.expire(tx.now) {
+    pub fn expire(&mut self, key: FlowKey, io: &mut Io, cx: &Context<'_>) -> After {
+        self.machine.expire(cx.now);
+        if self.reorder.expire(cx.now) {
             self.machine.report_gap();
         }
         // Send from the scheduler, so that the work is charged to the container's budget.
-        io.reschedule(key, EpollFlags::empty());
+        io.scheduler.schedule(key, EpollFlags::empty());
         After::Keep
     }
 
     /// Executes the state machine's pending actions, up to one burst.
-    fn proceed(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
+    fn proceed(&mut self, key: FlowKey, io: &mut Io, proxy: &mut TcpProxy, cx: &Context<'_>) -> After {
         if self.is_opening && !self.machine.is_opening() {
             self.is_opening = false;
-            io.settle(self.tuple.port);
+            io.handshakes.subtract(self.tuple.port, 1);
         }
         let mut copies = 0;
         while copies < BURST {
-            match self.machine.next(tx.now) {
+            match self.machine.next(cx.now) {
                 Action::Wait => {
                     self.set_timer(key, io);
                     return After::Keep;
@@ -596,10 +600,10 @@ impl Connection {
                     if segment.flags == ACK && self.machine.permits_sack() {
                         segment.sack = self.reorder.sack_blocks(self.machine.position().0);
                     }
-                    io.write_segment(tx, self.tuple.port, &self.addresses, &segment);
+                    io.write_segment(cx, self.tuple.port, &self.addresses, &segment);
                 }
                 Action::Copy { segment, offset, bytes } => {
-                    self.copy(segment, offset, bytes as usize, io, tx);
+                    self.copy(segment, offset, bytes as usize, io, proxy, cx);
                     copies += 1;
                 }
                 Action::Discard(bytes) => self.discard(bytes),
@@ -609,7 +613,7 @@ impl Connection {
                     let answer = self
                         .socket
                         .as_ref()
-                        .map(|socket| peer_liveness::has_responded(socket, &check, tx.now));
+                        .map(|socket| peer_liveness::has_responded(socket, &check, cx.now));
                     // Ignore errors here, because they also trigger a socket event.
                     if matches!(answer, Some(Ok(true))) {
                         self.machine.peer_responded();
@@ -628,30 +632,38 @@ impl Connection {
             }
         }
         self.set_timer(key, io);
-        io.reschedule(key, EpollFlags::empty());
+        io.scheduler.schedule(key, EpollFlags::empty());
         After::Keep
     }
 
     fn set_timer(&self, key: FlowKey, io: &mut Io) {
         if let Some(deadline) = self.machine.deadline().into_iter().chain(self.reorder.deadline()).min() {
-            io.wake_at(key, deadline);
+            io.scheduler.wake_at(key, deadline);
         }
     }
 
     /// Sends part of the socket's receive queue to the container. The data stays queued until the container acknowledges it.
-    fn copy(&mut self, mut segment: Segment, offset: u32, bytes: usize, io: &mut Io, tx: &TxContext<'_>) {
+    fn copy(
+        &mut self,
+        mut segment: Segment,
+        offset: u32,
+        bytes: usize,
+        io: &mut Io,
+        proxy: &mut TcpProxy,
+        cx: &Context<'_>,
+    ) {
         let at = self.addresses.payload_at(&segment);
-        match self.peek(offset, at..at + bytes, io) {
+        match self.peek(offset, at..at + bytes, io, proxy) {
             Ok(0) => self.machine.drain(Drained::End),
             Ok(copied) => {
                 // A short read does not prove that the queue is drained, because reads also stop at urgent data (tcp(7)).
                 let is_all = copied < bytes && self.queued() <= offset as usize + copied;
-                self.machine.copied(&mut segment, copied, is_all, tx.now);
-                self.addresses.write(&segment, copied, self.machine.mss(), &mut io.room);
+                self.machine.copied(&mut segment, copied, is_all, cx.now);
+                self.addresses.write(&segment, copied, self.machine.mss(), &mut io.buffer);
                 io.cost += Cost::written(copied);
-                io.cost += tx.write(self.tuple.port, &[IoSlice::new(&io.room[..at + copied])]);
+                io.cost += cx.write(self.tuple.port, &[IoSlice::new(&io.buffer[..at + copied])]);
                 self.received_bytes += copied as u64;
-                io.cells().add(GatewayCounter::ReceivedBytes, copied as u64);
+                io.count(GatewayCounter::ReceivedBytes, copied as u64);
             }
             Err(e) => match e.kind() {
                 ErrorKind::WouldBlock => self.machine.drain(Drained::Empty),
@@ -663,17 +675,23 @@ impl Connection {
     }
 
     /// Peeks at part of the socket's receive queue, and stores the data in the frame buffer.
-    fn peek(&mut self, offset: u32, range: Range<usize>, io: &mut Io) -> io::Result<usize> {
+    fn peek(
+        &mut self,
+        offset: u32,
+        range: Range<usize>,
+        io: &mut Io,
+        proxy: &mut TcpProxy,
+    ) -> io::Result<usize> {
         let Some(socket) = self.socket.as_ref() else { return Ok(0) };
-        let room = &mut io.room[range];
+        let buffer = &mut io.buffer[range];
         if offset > 0 && !self.can_peek_from {
-            return tcp::peek_behind(socket, offset as usize, room, &mut io.scratch);
+            return tcp::peek_behind(socket, offset as usize, buffer, &mut proxy.scratch);
         }
         if self.peeks_from.unwrap_or(0) != offset {
             tcp::peek_from(socket, offset)?;
             self.peeks_from = Some(offset);
         }
-        let copied = socket.peek(room)?;
+        let copied = socket.peek(buffer)?;
         self.peeks_from = self.peeks_from.map(|at| at + copied as u32);
         Ok(copied)
     }
@@ -699,7 +717,7 @@ impl Connection {
 
 /// Resets the connection if the flow is dropped while its socket is still open. After a normal close, the remote peer would
 /// mistake truncated data for a complete stream.
-impl Drop for Connection {
+impl Drop for ProxiedConnection {
     fn drop(&mut self) {
         // If this fails, the remote peer gets a reset anyway.
         let _ = self.socket.as_ref().map(tcp::reset_on_close);

@@ -5,7 +5,7 @@
 //! are converted to ICMP errors for the container.
 //!
 //! A published port uses the sockets that its clients send to (`published`). If kernel NAT is available, busy flows are offloaded
-//! and bypass the socket (`shortcuts`).
+//! and bypass the socket (`offloaded`).
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,18 +13,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
-use vswitch_proto::id::MacAddr;
-
-use super::container_writer::{ContainerWriter, PIECES_MAX};
-use super::datagram_socket::{DatagramSocket, Failures, QUOTED_BYTES, refusal};
-use super::hairpin::{HairpinGuard, HairpinTable};
-use super::icmp_errors::relayed;
-use super::mappings::MappingUsage;
-use super::{After, ContainerSide, Flow, FlowInfo, FlowKey, FlowTuple, Io, TxContext, Uplink};
-use crate::worker::share::Cost;
-use published::PublishedUdpPort;
-use send_batch::BatchKey;
-use shortcuts::Shortcuts;
 use vswitch_datapath::forward::tables::Network;
 use vswitch_datapath::forward::{DropReason, EntryPoint, Fdb};
 use vswitch_datapath::frame::headers::{PROTOCOL_UDP, UDP_HEADER_BYTES};
@@ -33,20 +21,33 @@ use vswitch_datapath::gateway::dns;
 use vswitch_datapath::gateway::egress::{self, Service};
 use vswitch_datapath::gateway::icmp::Problem;
 use vswitch_datapath::gateway::packet::{Envelope, Packet};
-use vswitch_datapath::gateway::udp::{Datagram, Peers, Ports};
-use vswitch_fastpath::nat::Nat;
+use vswitch_datapath::gateway::udp::{Client, Datagram, Peers, Ports};
+use vswitch_proto::id::MacAddr;
 use vswitch_sys::tcp::LocalPorts;
 use vswitch_sys::udp::{self, Received};
 
-mod published;
-mod receive_buffer;
-mod send_batch;
-mod shortcuts;
+use crate::budget::Cost;
+use crate::container_writer::{ContainerWriter, PIECES_MAX};
+use crate::datagram_socket::{DatagramSocket, Failures, QUOTED_BYTES, refusal};
+use crate::hairpin::{HairpinGuard, HairpinTable};
+use crate::icmp_errors::relayed;
+use crate::mappings::MappingUsage;
+use crate::offload::Offload;
+use crate::receive_buffer::ReceiveBuffer;
+use crate::{After, ContainerSide, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
+use offloaded::OffloadedFlows;
+use published::PublishedUdpPort;
+use send_batch::BatchKey;
 
-pub(super) use published::publish;
-pub(super) use receive_buffer::ReceiveBuffer;
-pub(super) use send_batch::{SendBatch, flush};
-pub(super) use shortcuts::take_over;
+mod published;
+
+mod offloaded;
+mod send_batch;
+
+pub(crate) use published::publish;
+
+pub(crate) use offloaded::take_over;
+pub(crate) use send_batch::{SendBatch, flush};
 
 /// Maximum size of a datagram that is queued for a batched send. Larger datagrams gain little from batching.
 const WAITING_BYTES_MAX: usize = 2048;
@@ -57,12 +58,12 @@ const ROUTE_TIME: Duration = Duration::from_secs(1);
 const _: () = assert!(PIECES_MAX >= udp::RECEIVED_MAX);
 
 /// Maps a container's UDP port to its host sockets.
-pub(in super::super) struct UdpMapping {
-    tuple: FlowTuple,
+pub(crate) struct UdpMapping {
+    pub(crate) tuple: FlowTuple,
     /// Source MAC address of the container's packets.
     mac: MacAddr,
     /// The host sockets. Only a published port can have more than one.
-    sockets: Vec<DatagramSocket>,
+    pub(crate) sockets: Vec<DatagramSocket>,
     /// Cached route of the last datagram sent.
     route: Option<CachedRoute>,
     peers: Peers,
@@ -73,7 +74,7 @@ pub(in super::super) struct UdpMapping {
     published: Option<Box<PublishedUdpPort>>,
     /// Hairpin table entry, present once the container has sent to a service on this host.
     hairpin: Option<Box<HairpinGuard>>,
-    shortcuts: Shortcuts,
+    offloaded: OffloadedFlows,
 }
 
 /// A cached decision on how to send to one destination.
@@ -90,9 +91,9 @@ struct CachedRoute {
 }
 
 /// Handles a UDP packet from a container.
-pub(super) fn take(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+pub(crate) fn handle_datagram(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     entry: &EntryPoint<'_>,
     side: ContainerSide,
     packet: &Packet<'_>,
@@ -102,67 +103,69 @@ pub(super) fn take(
     let tuple = FlowTuple { port: side.port, protocol: PROTOCOL_UDP, container, remote: None };
     let remote = SocketAddr::new(packet.destination, datagram.destination);
     // Replies to the clients of a published port are sent from the published socket.
-    let published = published::find(uplink, side.port, datagram.source, remote);
-    let key = match published.or_else(|| uplink.find(&tuple).map(|(key, ..)| key)) {
+    let published = published::find(gateway, side.port, datagram.source, remote);
+    let key = match published.or_else(|| gateway.flows.find(&tuple).map(|(key, ..)| key)) {
         Some(key) => key,
         None if entry.port().is_none() => return Err(DropReason::EgressUnknown),
         None => {
             // Check the egress rules first, so that no socket is opened for a forbidden destination.
-            egress::reach(tx.tables, entry.network, remote.ip(), Service::Udp(remote.port()))?;
-            let mapping = UdpMapping::open(tuple, side.mac, remote.port(), &mut uplink.io.ports, tx.now)?;
-            uplink.add_mapping(tx, tuple, Flow::Udp(Box::new(mapping)))?
+            egress::reach(cx.tables, entry.network, remote.ip(), Service::Udp(remote.port()))?;
+            let mapping = UdpMapping::open(tuple, side.mac, remote.port(), &mut gateway.ports, cx.now)?;
+            gateway.add_mapping(cx, Flow::Udp(Box::new(mapping)))?
         }
     };
-    let Some((Flow::Udp(mapping), io)) = uplink.flow(key) else { return Err(DropReason::EgressUnknown) };
-    let route = mapping.route(tx, entry.network, remote)?;
-    mapping.register_use_of_host(&io.hairpins, tx, &route);
+    let Some(Flow::Udp(mapping)) = gateway.flows.get_mut(key) else { return Err(DropReason::EgressUnknown) };
+    let route = mapping.route(cx, entry.network, remote)?;
+    mapping.register_use_of_host(&gateway.io.hairpins, cx, &route);
     let &Packet { hops, may_fragment, segment_bytes, .. } = packet;
     let bytes = datagram.payload.len();
     let each = segment_bytes.map_or(usize::MAX, usize::from);
-    uplink.io.cost += Cost::sent(bytes.div_ceil(each), bytes);
+    gateway.io.cost += Cost::sent(bytes.div_ceil(each), bytes);
     let batch_key = BatchKey { key, container, route, hops, may_fragment };
-    if segment_bytes.is_none() && uplink.io.send_batch.join(&batch_key, datagram.payload) {
+    if segment_bytes.is_none() && gateway.send_batch.join(&batch_key, datagram.payload) {
         return Ok(());
     }
-    flush(uplink, tx);
-    let Some((Flow::Udp(mapping), io)) = uplink.flow(key) else { return Err(DropReason::EgressUnknown) };
+    flush(gateway, cx);
+    let Some(Flow::Udp(mapping)) = gateway.flows.get_mut(key) else { return Err(DropReason::EgressUnknown) };
     mapping.sockets[route.socket].adopt_ip_options(packet);
     if segment_bytes.is_none() && (1..=WAITING_BYTES_MAX).contains(&bytes) {
-        io.send_batch.begin(batch_key, datagram.payload);
+        gateway.send_batch.begin(batch_key, datagram.payload);
         return Ok(());
     }
-    mapping.transmit(io, tx, &route, datagram.payload, segment_bytes).map_err(|refused| {
+    let io = &mut gateway.io;
+    mapping.transmit(io, cx, &route, datagram.payload, segment_bytes).map_err(|refused| {
         if let Some(mtu) = refused.mtu {
-            io.report(tx, side.port, packet, None, Problem::TooBig { mtu });
+            io.report(cx, side.port, packet, None, Problem::TooBig { mtu });
         }
         refused.reason
     })?;
-    mapping.note_sent(container, &route, bytes.div_ceil(each), io, tx.now);
+    mapping.record_sent(container, &route, bytes.div_ceil(each), &gateway.offload, cx.now);
     Ok(())
 }
 
 /// Returns the external addresses of a container's UDP flow: first the host's, then the remote peer's. Returns `None` if there is
 /// no such flow.
-pub(super) fn outer_ends(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+pub(crate) fn external_addresses(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     network: &Network,
     tuple: &FlowTuple,
 ) -> Option<[SocketAddr; 2]> {
     let seen = tuple.remote?;
-    let published = published::find(uplink, tuple.port, tuple.container.port(), seen);
-    let key = published.or_else(|| Some(uplink.find(&FlowTuple { remote: None, ..*tuple })?.0))?;
-    let (Flow::Udp(mapping), _) = uplink.flow(key)? else { return None };
-    let (from, to, socket) = match mapping.published.as_mut().and_then(|published| published.find(seen)) {
-        Some(client) => (client.local, client.address, client.socket),
-        None => {
-            let ip = egress::reach(tx.tables, network, seen.ip(), Service::Udp(seen.port())).ok()?;
-            let to =
-                Some(SocketAddr::new(ip, seen.port())).filter(|to| mapping.peers.contains(peer(tx, *to)))?;
-            (egress::source_for(ip), to, mapping.sockets.iter().position(|socket| socket.reaches(ip))?)
-        }
-    };
-    let own = from.or_else(|| shortcuts::own_address(to).ok())?;
+    let published = published::find(gateway, tuple.port, tuple.container.port(), seen);
+    let key = published.or_else(|| Some(gateway.flows.find(&FlowTuple { remote: None, ..*tuple })?.0))?;
+    let Flow::Udp(mapping) = gateway.flows.get_mut(key)? else { return None };
+    let (from, to, socket) =
+        match mapping.published.as_mut().and_then(|published| published.clients.find(seen)) {
+            Some(client) => (client.local, client.address, client.socket),
+            None => {
+                let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port())).ok()?;
+                let to = Some(SocketAddr::new(ip, seen.port()))
+                    .filter(|to| mapping.peers.contains(peer(cx, *to)))?;
+                (egress::source_for(ip), to, mapping.sockets.iter().position(|socket| socket.reaches(ip))?)
+            }
+        };
+    let own = from.or_else(|| offloaded::own_address(to).ok())?;
     Some([SocketAddr::new(own.to_canonical(), mapping.sockets[socket].port()), to])
 }
 
@@ -184,11 +187,11 @@ struct Refused {
 /// Returns the key under which a UDP mapping remembers a remote peer that may reply. Normally the key is only the IP address. For
 /// a loopback address or a cluster node, it includes the UDP port. A node's address alone is not enough, because containers of
 /// other networks share it.
-fn peer(tx: &TxContext<'_>, remote: SocketAddr) -> SocketAddr {
+fn peer(cx: &Context<'_>, remote: SocketAddr) -> SocketAddr {
     match remote.ip() {
         // A service may reply from a different loopback address than the one that the request was sent to.
         ip if ip.is_loopback() => SocketAddr::new(Ipv4Addr::LOCALHOST.into(), remote.port()),
-        ip if tx.tables.outside.is_node(ip) => remote,
+        ip if cx.tables.outside.is_node(ip) => remote,
         ip => SocketAddr::new(ip, 0),
     }
 }
@@ -210,19 +213,17 @@ impl UdpMapping {
     }
 
     fn new(tuple: FlowTuple, mac: MacAddr, sockets: Vec<DatagramSocket>, now: Instant) -> UdpMapping {
-        let usage = MappingUsage::new(now);
-        let peers = Peers::default();
         UdpMapping {
             tuple,
             mac,
             sockets,
             route: None,
-            peers,
+            peers: Peers::default(),
             host: None,
-            usage,
+            usage: MappingUsage::new(now),
             published: None,
             hairpin: None,
-            shortcuts: Shortcuts::default(),
+            offloaded: OffloadedFlows::default(),
         }
     }
 
@@ -230,7 +231,7 @@ impl UdpMapping {
     fn transmit(
         &mut self,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         route: &CachedRoute,
         payload: &[u8],
         segment_bytes: Option<u16>,
@@ -241,18 +242,18 @@ impl UdpMapping {
             let Err(error) = sent else {
                 let each = segment_bytes.map_or(payload.len(), usize::from).max(1);
                 io.count_sent(payload.len().div_ceil(each).max(1), payload.len());
-                self.usage.send(payload.len(), tx.now);
+                self.usage.send(payload.len(), cx.now);
                 return Ok(());
             };
-            let failures = self.take_failures(route.socket, io, tx);
+            let failures = self.read_errors(route.socket, io, cx);
             if failures.mtu.is_some() {
                 return Err(Refused { reason: DropReason::EgressTooBig, mtu: failures.mtu });
             }
             // The error may belong to an earlier datagram to another destination, so retry once.
-            if is_repeated || !failures.are_some() {
+            if is_repeated || !failures.any() {
                 let reason = refusal(&error);
                 if reason != DropReason::EgressFull {
-                    self.refuse(route.to, tx.now);
+                    self.offloaded.end_to(route.to, cx.now);
                 }
                 return Err(Refused { reason, mtu: None });
             }
@@ -263,37 +264,35 @@ impl UdpMapping {
     /// Returns the route to a destination, or a drop reason if the container may not reach it.
     fn route(
         &mut self,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         network: &Network,
         seen: SocketAddr,
     ) -> Result<CachedRoute, DropReason> {
-        if let Some(route) = self.route.filter(|route| route.seen == seen && tx.now < route.until) {
+        if let Some(route) = self.route.filter(|route| route.seen == seen && cx.now < route.until) {
             return Ok(route);
         }
-        let route = self.find_route(tx, network, seen)?;
+        let route = self.find_route(cx, network, seen)?;
         self.route = Some(route);
         Ok(route)
     }
 
     fn find_route(
         &mut self,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         network: &Network,
         seen: SocketAddr,
     ) -> Result<CachedRoute, DropReason> {
-        let until = tx.now + ROUTE_TIME;
-        if let Some(client) = self.published.as_mut().and_then(|published| published.find(seen)) {
-            let from = client.local;
-            let to = client.address;
-            let socket = client.socket;
+        let until = cx.now + ROUTE_TIME;
+        if let Some(client) = self.published.as_mut().and_then(|published| published.clients.find(seen)) {
+            let Client { local: from, address: to, socket } = client;
             return Ok(CachedRoute { seen, from, to, socket, until });
         }
-        let ip = egress::reach(tx.tables, network, seen.ip(), Service::Udp(seen.port()))?;
+        let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port()))?;
         if ip != seen.ip() {
             self.host = Some((ip, seen.ip()));
         }
-        self.peers.add(peer(tx, SocketAddr::new(ip, seen.port())));
-        self.usage.note_peer_port(seen.port());
+        self.peers.add(peer(cx, SocketAddr::new(ip, seen.port())));
+        self.usage.record_peer_port(seen.port());
         let socket = self.sockets.iter().position(|socket| socket.reaches(ip));
         let socket = socket.ok_or(DropReason::EgressUnreachable)?;
         let from = egress::source_for(ip);
@@ -302,14 +301,9 @@ impl UdpMapping {
 
     /// Registers the socket in the hairpin table before its first datagram to this host, so that other workers can identify the
     /// sending container.
-    fn register_use_of_host(
-        &mut self,
-        hairpins: &Arc<HairpinTable>,
-        tx: &TxContext<'_>,
-        route: &CachedRoute,
-    ) {
+    fn register_use_of_host(&mut self, hairpins: &Arc<HairpinTable>, cx: &Context<'_>, route: &CachedRoute) {
         let is_new = self.hairpin.is_none() && self.published.is_none();
-        if is_new && tx.tables.outside.is_host(route.to.ip()) {
+        if is_new && cx.tables.outside.is_host(route.to.ip()) {
             let client = LocalClient { port: self.tuple.port, address: self.tuple.container };
             self.hairpin = Some(hairpins.add_datagram_socket(client, self.sockets[route.socket].port()));
         }
@@ -321,19 +315,19 @@ impl UdpMapping {
         &mut self,
         hairpins: &HairpinTable,
         fdb: &Fdb,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         socket: usize,
         message: &Received,
     ) -> Option<(SocketAddr, IpAddr)> {
         if let Some(published) = &mut self.published {
-            let local = hairpins.sender(tx, message.source);
-            let (seen, container) = published.admit(fdb, tx, self.tuple, local, socket, message)?;
+            let local = hairpins.sender(cx, message.source);
+            let (seen, container) = published.admit(fdb, cx, self.tuple, local, socket, message)?;
             // Drop the cached route if the client has switched to another address of this host.
             self.route = self.route.filter(|route| route.seen != seen || route.from == message.local);
             return Some((seen, container));
         }
         let is_known = message.source.port() != 0
-            && (self.peers.contains(peer(tx, message.source)) || self.shortcuts.has(message.source));
+            && (self.peers.contains(peer(cx, message.source)) || self.offloaded.has(message.source));
         is_known.then(|| (self.seen(message.source), self.tuple.container.ip()))
     }
 
@@ -350,26 +344,32 @@ impl UdpMapping {
     }
 
     /// Forwards the datagrams received on one socket to the container. Returns whether more may be waiting.
-    fn receive(&mut self, socket: usize, io: &mut Io, tx: &TxContext<'_>) -> bool {
-        if let Err(error) = io.receive_buffer.fill(&self.sockets[socket]) {
+    fn receive(
+        &mut self,
+        socket: usize,
+        io: &mut Io,
+        receive_buffer: &mut ReceiveBuffer,
+        epoch: u64,
+        cx: &Context<'_>,
+    ) -> bool {
+        if let Err(error) = receive_buffer.fill(&self.sockets[socket]) {
             return error.kind() != io::ErrorKind::WouldBlock;
         }
-        let Some((port, network)) = tx.tables.port(self.tuple.port) else { return false };
+        let Some((port, network)) = cx.tables.port(self.tuple.port) else { return false };
         let Some(gateway) = network.gateway else { return false };
-        let epoch = io.nat().map_or(0, Nat::epoch);
         let mut next = 0;
-        while next < io.receive_buffer.len() {
+        while next < receive_buffer.len() {
             let first = next;
-            next += io.receive_buffer.run(first);
-            let (message, payload) = io.receive_buffer.message(first);
-            let bytes: usize = (first..next).map(|index| io.receive_buffer.message(index).1.len()).sum();
+            next += receive_buffer.run(first);
+            let (message, payload) = receive_buffer.message(first);
+            let bytes: usize = (first..next).map(|index| receive_buffer.message(index).1.len()).sum();
             let each = message.segment_bytes.unwrap_or(message.bytes).max(1);
             io.cost += Cost::received(bytes.div_ceil(each), bytes);
-            let Some((remote, container)) = self.admit(&io.hairpins, &io.fdb, tx, socket, &message) else {
-                (first..next).for_each(|_| tx.output.cells().dropped(None, DropReason::EgressUnknown));
+            let Some((remote, container)) = self.admit(&io.hairpins, &io.fdb, cx, socket, &message) else {
+                (first..next).for_each(|_| cx.switch.count_drop(None, DropReason::EgressUnknown));
                 continue;
             };
-            self.shortcuts.receive(&message, bytes.div_ceil(each), tx.now, epoch);
+            self.offloaded.receive(&message, bytes.div_ceil(each), cx.now, epoch);
             let mac = if self.published.is_some() { port.mac } else { self.mac };
             let source = remote.ip();
             let destination = container;
@@ -377,25 +377,25 @@ impl UdpMapping {
             let ports = Ports { source: remote.port(), destination: self.tuple.container.port() };
             let mtu = port.mtu as usize;
             let next_id = &mut io.next_id;
-            let mut writer = ContainerWriter { tx, port: self.tuple.port, mtu, envelope, next_id };
+            let mut writer = ContainerWriter { cx, port: self.tuple.port, mtu, envelope, next_id };
             io.cost += if bytes > each {
                 let mut pieces = [IoSlice::new(&[]); PIECES_MAX];
                 for (piece, index) in pieces.iter_mut().zip(first..next) {
-                    *piece = IoSlice::new(io.receive_buffer.message(index).1);
+                    *piece = IoSlice::new(receive_buffer.message(index).1);
                 }
                 writer.write_datagrams(ports, &pieces[..next - first], each)
             } else {
                 writer.write_datagram(ports, payload)
             };
             io.count_received(bytes.div_ceil(each).max(1), bytes);
-            self.usage.receive(bytes, tx.now);
+            self.usage.receive(bytes, cx.now);
         }
-        io.receive_buffer.is_full()
+        receive_buffer.is_full()
     }
 
     /// Reads a socket's error queue, and relays ICMP errors from other hosts to the container.
-    fn take_failures(&self, socket: usize, io: &mut Io, tx: &TxContext<'_>) -> Failures {
-        self.sockets[socket].take_failures(|failure, payload| {
+    fn read_errors(&self, socket: usize, io: &mut Io, cx: &Context<'_>) -> Failures {
+        self.sockets[socket].read_errors(|failure, payload| {
             let (Some(problem), Some(report)) = (relayed(failure), failure.report) else { return };
             let reporter = self.seen(SocketAddr::new(report.reporter, 0)).ip();
             let remote = self.seen(failure.destination);
@@ -403,12 +403,12 @@ impl UdpMapping {
             if self.published.is_some() {
                 // Skip clients that the container sees under the gateway's address, because they cannot be looked up by their
                 // real address.
-                let seen = ClientAddresses::new(remote.ip(), self.tuple.port, tx.tables);
+                let seen = ClientAddresses::new(remote.ip(), self.tuple.port, cx.tables);
                 let Some(seen) = seen.filter(|seen| seen.client == remote.ip()) else { return };
                 container.set_ip(seen.container);
             }
             let sent = SentDatagram { container, remote, payload };
-            self.report(io, tx, &sent, Some(reporter), problem);
+            self.report(io, cx, &sent, Some(reporter), problem);
         })
     }
 
@@ -416,17 +416,18 @@ impl UdpMapping {
     fn report(
         &self,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         sent: &SentDatagram<'_>,
         reporter: Option<IpAddr>,
         problem: Problem,
     ) {
         let &SentDatagram { container, remote, payload } = sent;
-        let Some((port, network)) = tx.tables.port(self.tuple.port) else { return };
+        let Some((port, network)) = cx.tables.port(self.tuple.port) else { return };
         let Some(gateway) = network.gateway else { return };
+        let mac = if self.published.is_some() { port.mac } else { self.mac };
         let answer = Envelope {
             gateway: gateway.mac,
-            container: if self.published.is_some() { port.mac } else { self.mac },
+            container: mac,
             source: remote.ip(),
             destination: container.ip(),
         };
@@ -438,68 +439,54 @@ impl UdpMapping {
         rest[..payload.len()].copy_from_slice(payload);
         let datagram = &datagram[..UDP_HEADER_BYTES + payload.len()];
         let packet = Packet::recall(&answer, PROTOCOL_UDP, datagram, &mut memory);
-        io.report(tx, self.tuple.port, &packet, reporter, problem);
-    }
-
-    pub(super) fn tuple(&self) -> FlowTuple {
-        self.tuple
-    }
-
-    pub(super) fn sockets(&self) -> &[DatagramSocket] {
-        &self.sockets
+        io.report(cx, self.tuple.port, &packet, reporter, problem);
     }
 
     /// Whether the mapping uses this host port. Always false for a published port.
-    pub(super) fn occupies(&self, port: u16) -> bool {
+    pub fn occupies(&self, port: u16) -> bool {
         self.published.is_none() && self.sockets.iter().any(|socket| socket.port() == port)
     }
 
     /// Returns the time of last use, or `None` for a published port, which never expires.
-    pub(super) fn last_use(&self) -> Option<Instant> {
+    pub fn last_use(&self) -> Option<Instant> {
         self.published.is_none().then_some(self.usage.last)
     }
 
-    pub(super) fn info(&self, now: Instant) -> FlowInfo {
+    pub fn info(&self, now: Instant) -> FlowInfo {
         let host = self.sockets[0].local_address();
-        let info = self.usage.info(self.tuple, host, self.shortcuts.socket_reason(), now);
+        let info = self.usage.info(self.tuple, host, self.offloaded.socket_reason(), now);
         if self.published.is_some() { FlowInfo { state: "published", ..info } } else { info }
     }
 
-    pub(super) fn serve(
+    pub fn serve(
         &mut self,
         key: FlowKey,
         events: EpollFlags,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        receive_buffer: &mut ReceiveBuffer,
+        offload: &mut Offload,
+        cx: &Context<'_>,
     ) -> After {
         let mut left = EpollFlags::empty();
         for socket in 0..self.sockets.len() {
-            if events.contains(EpollFlags::EPOLLERR) && self.take_failures(socket, io, tx).are_cut() {
+            if events.contains(EpollFlags::EPOLLERR) && self.read_errors(socket, io, cx).is_truncated() {
                 left |= EpollFlags::EPOLLERR;
             }
-            if self.receive(socket, io, tx) {
+            if self.receive(socket, io, receive_buffer, offload.epoch(), cx) {
                 left |= EpollFlags::EPOLLIN;
             }
         }
         if left.is_empty() {
             // The sockets are drained, so offloaded datagrams cannot overtake queued ones.
-            self.shorten(key, io, tx);
+            self.try_offload(key, io, offload, cx);
         } else {
-            io.reschedule(key, left);
+            io.scheduler.schedule(key, left);
         }
         After::Keep
     }
 
-    pub(super) fn expire(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        self.look_at_shortcuts(key, io, tx);
-        let ends_at = self.usage.ends_at();
-        if self.published.is_some() {
-            After::Keep
-        } else if tx.now < ends_at {
-            io.wake_at(key, ends_at);
-            After::Keep
-        } else {
-            After::End
-        }
+    pub fn expire(&mut self, key: FlowKey, io: &mut Io, offload: &mut Offload, cx: &Context<'_>) -> After {
+        self.check_all(key, io, offload, cx);
+        if self.published.is_some() { After::Keep } else { self.usage.expire(key, io, cx.now) }
     }
 }

@@ -21,7 +21,7 @@ use vswitch_sys::bpf::Program;
 use vswitch_sys::schedule;
 use vswitch_sys::tcp::{self, ReservingSocket};
 
-use super::super::FlowTuple;
+use crate::FlowTuple;
 
 /// Number of reservation sockets that are opened in advance for each combination of IP version and direction (inbound or
 /// outbound). A combination gets them only after its first use.
@@ -42,19 +42,19 @@ const SLICE: Duration = Duration::from_micros(100);
 
 /// The eBPF socket filters for the reservations of outbound and inbound connections.
 #[derive(Debug)]
-pub(super) struct Filters {
-    pub(super) of_containers: Program,
+pub(crate) struct Filters {
+    pub(crate) of_containers: Program,
     /// Filter for inbound connections. `None` if all inbound connections are proxied.
-    pub(super) of_clients: Option<Program>,
+    pub(crate) of_clients: Option<Program>,
 }
 
 /// A socket that reserves the addresses and ports of one connection on the host.
 #[derive(Debug)]
-pub(super) struct Reservation {
-    pub(super) socket: ReservingSocket,
+pub(crate) struct Reservation {
+    pub(crate) socket: ReservingSocket,
     kind: Kind,
     /// Number of packets that had reached the socket as of the last check.
-    pub(super) strays: u32,
+    pub(crate) packets: u32,
 }
 
 /// A closed outbound connection whose addresses are still reserved.
@@ -78,7 +78,7 @@ struct Kind {
 /// The socket pool that a worker shares with its background thread. Its lock is never held during a system call, and the worker
 /// blocks on the lock only when it exits.
 #[derive(Default)]
-struct Stock {
+struct Pool {
     /// Sockets opened in advance, for each kind that has been requested.
     ready: Vec<(Kind, Vec<ReservingSocket>)>,
     /// Closed connections waiting for cleanup. Like `spare`, it is ordered oldest first.
@@ -90,9 +90,9 @@ struct Stock {
     has_worker_ended: bool,
 }
 
-pub(super) struct Reservations {
+pub(crate) struct Reservations {
     filters: Filters,
-    stock: Arc<Mutex<Stock>>,
+    pool: Arc<Mutex<Pool>>,
     thread: Thread,
 }
 
@@ -120,7 +120,7 @@ impl Ended {
     }
 }
 
-impl Stock {
+impl Pool {
     fn ready(&mut self, kind: Kind) -> &mut Vec<ReservingSocket> {
         let index = self.ready.iter().position(|(known, _)| *known == kind).unwrap_or_else(|| {
             self.ready.push((kind, Vec::with_capacity(READY)));
@@ -173,13 +173,13 @@ impl Stock {
     }
 
     /// Returns a kind of socket (IP version and direction) of which the pool has fewer than `READY` opened in advance.
-    fn lacking(&self) -> Option<Kind> {
+    fn kind_to_refill(&self) -> Option<Kind> {
         self.ready.iter().find(|(_, sockets)| sockets.len() < READY).map(|(kind, _)| *kind)
     }
 }
 
 impl Filters {
-    fn make(&self, kind: Kind, is_of_service: bool) -> io::Result<ReservingSocket> {
+    fn open_socket(&self, kind: Kind, is_of_service: bool) -> io::Result<ReservingSocket> {
         let of_clients = self.of_clients.as_ref().filter(|_| kind.is_published);
         ReservingSocket::open(kind.is_ipv4, of_clients.unwrap_or(&self.of_containers), is_of_service)
     }
@@ -195,27 +195,22 @@ impl Reservations {
     ///
     /// # Errors
     /// Fails if the process is out of file descriptors or the thread cannot be started.
-    pub(super) fn open(filters: Filters) -> io::Result<Reservations> {
+    pub fn open(filters: Filters) -> io::Result<Reservations> {
         let ended = VecDeque::with_capacity(WAITING_MAX);
         let spare = VecDeque::with_capacity(WAITING_MAX);
-        let stock = Arc::new(Mutex::new(Stock { ended, spare, ..Stock::default() }));
-        let shared = Arc::clone(&stock);
+        let pool = Arc::new(Mutex::new(Pool { ended, spare, ..Pool::default() }));
+        let shared = Arc::clone(&pool);
         let own = filters.try_clone()?;
         let builder = thread::Builder::new().name(String::from("vswitch-sockets"));
         let thread = builder.spawn(move || work(&own, &shared))?.thread().clone();
-        Ok(Reservations { filters, stock, thread })
+        Ok(Reservations { filters, pool, thread })
     }
 
     /// Reserves the addresses of an outbound connection. See [`ReservingSocket::reserve_from_port`].
     ///
     /// # Errors
     /// Fails if the addresses are in use or a socket cannot be opened.
-    pub(super) fn reserve_for_container(
-        &self,
-        port: u16,
-        to: SocketAddr,
-        first: Seq,
-    ) -> io::Result<Reservation> {
+    pub fn reserve_for_container(&self, port: u16, to: SocketAddr, first: Seq) -> io::Result<Reservation> {
         let mut reservation = self.take(Kind { is_ipv4: to.is_ipv4(), is_published: false }, None)?;
         reservation.socket.reserve_from_port(port, to, first.0).map(|()| reservation)
     }
@@ -224,7 +219,7 @@ impl Reservations {
     ///
     /// # Errors
     /// Fails if the addresses are in use or a socket cannot be opened.
-    pub(super) fn reserve_for_client(&self, own: SocketAddr, client: SocketAddr) -> io::Result<Reservation> {
+    pub fn reserve_for_client(&self, own: SocketAddr, client: SocketAddr) -> io::Result<Reservation> {
         let mut reservation = self.take(Kind { is_ipv4: client.is_ipv4(), is_published: true }, Some(own))?;
         reservation.socket.reserve(own, client).map(|()| reservation)
     }
@@ -234,32 +229,32 @@ impl Reservations {
     ///
     /// # Errors
     /// Fails if the addresses are in use or a socket cannot be opened.
-    pub(super) fn reserve_again(
+    pub fn reserve_again(
         &self,
         own: SocketAddr,
         to: SocketAddr,
         is_published: bool,
     ) -> io::Result<Reservation> {
         let kind = Kind { is_ipv4: to.is_ipv4(), is_published };
-        let mut socket = self.filters.make(kind, true)?;
-        socket.reserve(own, to).map(|()| Reservation { socket, kind, strays: 0 })
+        let mut socket = self.filters.open_socket(kind, true)?;
+        socket.reserve(own, to).map(|()| Reservation { socket, kind, packets: 0 })
     }
 
     /// Releases a connection's addresses immediately, and keeps its socket for reuse.
-    pub(super) fn release(&self, reservation: Reservation) {
+    pub fn release(&self, reservation: Reservation) {
         if let Some(released) = reservation.release() {
             // If the pool is locked or full, the socket is closed here.
-            self.leave(released, Stock::keep);
+            self.put_in_pool(released, Pool::keep);
         }
     }
 
     /// Hands a closed outbound connection to the background thread, which releases its addresses.
-    pub(super) fn release_soon(&self, translation: Disabled, reservation: Reservation) {
-        let left = self.leave(Ended { translation, reservation }, |stock, ended, _| {
-            if stock.ended.len() == WAITING_MAX {
+    pub fn release_soon(&self, translation: Disabled, reservation: Reservation) {
+        let left = self.put_in_pool(Ended { translation, reservation }, |pool, ended, _| {
+            if pool.ended.len() == WAITING_MAX {
                 return Some(ended);
             }
-            stock.ended.push_back(ended);
+            pool.ended.push_back(ended);
             None
         });
         self.clear(left);
@@ -267,24 +262,24 @@ impl Reservations {
 
     /// Immediately releases the addresses of a closed connection with this tuple, if it is still waiting for the background
     /// thread.
-    pub(super) fn release_now(&self, tuple: &FlowTuple) {
-        self.clear(self.stock.try_lock().ok().and_then(|mut stock| stock.take_ended(tuple)));
+    pub fn release_now(&self, tuple: &FlowTuple) {
+        self.clear(self.pool.try_lock().ok().and_then(|mut pool| pool.take_ended(tuple)));
     }
 
     fn clear(&self, ended: Option<Ended>) {
         if let Some(released) = ended.and_then(Ended::clear) {
-            self.leave(released, Stock::keep);
+            self.put_in_pool(released, Pool::keep);
         }
     }
 
     /// Adds an item to the pool by calling `put`. Returns the item if the pool is full or locked.
-    fn leave<T>(&self, item: T, put: impl FnOnce(&mut Stock, T, Instant) -> Option<T>) -> Option<T> {
-        let Ok(mut stock) = self.stock.try_lock() else { return Some(item) };
+    fn put_in_pool<T>(&self, item: T, put: impl FnOnce(&mut Pool, T, Instant) -> Option<T>) -> Option<T> {
+        let Ok(mut pool) = self.pool.try_lock() else { return Some(item) };
         let now = Instant::now();
-        let wakes = !stock.is_watched(now) || stock.ended.len() >= BATCH;
-        stock.used_at = Some(now);
-        let left = put(&mut stock, item, now);
-        drop(stock);
+        let wakes = !pool.is_watched(now) || pool.ended.len() >= BATCH;
+        pool.used_at = Some(now);
+        let left = put(&mut pool, item, now);
+        drop(pool);
         if wakes {
             self.thread.unpark();
         }
@@ -294,59 +289,60 @@ impl Reservations {
     /// Returns a reservation socket of this kind. It is a spare socket with the local address `bound` if there is one, and an
     /// unused socket otherwise.
     fn take(&self, kind: Kind, bound: Option<SocketAddr>) -> io::Result<Reservation> {
-        let spare = self.stock.try_lock().ok().and_then(|mut stock| stock.take_spare(kind, bound));
+        let spare = self.pool.try_lock().ok().and_then(|mut pool| pool.take_spare(kind, bound));
         if let Some(spare) = spare {
             // Record the socket's packet count, so that packets of the previous connection are not attributed to the next
             // connection.
-            return Ok(Reservation { strays: tcp::strays(spare.socket.stream())?, ..spare });
+            return Ok(Reservation { packets: tcp::strays(spare.socket.stream())?, ..spare });
         }
         let taken =
-            self.stock.try_lock().ok().map(|mut stock| (stock.ready(kind).pop(), stock.ready(kind).len()));
+            self.pool.try_lock().ok().map(|mut pool| (pool.ready(kind).pop(), pool.ready(kind).len()));
         let (ready, left) = taken.unwrap_or_default();
         if left + BATCH <= READY {
             self.thread.unpark();
         }
-        let socket = ready.map_or_else(|| self.filters.make(kind, kind.is_published), Ok)?;
-        Ok(Reservation { socket, kind, strays: 0 })
+        let socket = ready.map_or_else(|| self.filters.open_socket(kind, kind.is_published), Ok)?;
+        Ok(Reservation { socket, kind, packets: 0 })
     }
 }
 
 impl Drop for Reservations {
     fn drop(&mut self) {
-        self.stock.lock().unwrap_or_else(PoisonError::into_inner).has_worker_ended = true;
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner).has_worker_ended = true;
         self.thread.unpark();
     }
 }
 
 /// Runs the background thread, which opens, releases and closes sockets until its worker exits.
-fn work(filters: &Filters, stock: &Mutex<Stock>) {
+fn work(filters: &Filters, pool: &Mutex<Pool>) {
     // This thread inherits the worker's CPU affinity, which may be a single CPU. Use the main thread's affinity instead.
     let _ = sched_getaffinity(Pid::this()).and_then(|cpus| sched_setaffinity(Pid::from_raw(0), &cpus));
     // If these calls are not permitted, the thread keeps the worker's scheduling settings.
     let _ = schedule::set_slice(SLICE);
     let _ = schedule::use_idle_time();
-    let stock = || stock.lock().unwrap_or_else(PoisonError::into_inner);
-    while !stock().has_worker_ended {
-        if stock().needs_watching(Instant::now()) {
+    let pool = || pool.lock().unwrap_or_else(PoisonError::into_inner);
+    while !pool().has_worker_ended {
+        if pool().needs_watching(Instant::now()) {
             thread::park_timeout(SPARE_FOR);
         } else {
             thread::park();
         }
-        while take_turn(filters, stock) {}
+        while work_once(filters, pool) {}
     }
 }
 
 /// Performs one step of each kind of background work. Returns whether there was any work.
-fn take_turn<'a>(filters: &Filters, stock: impl Fn() -> MutexGuard<'a, Stock>) -> bool {
-    let ended = stock().ended.pop_front();
-    let unused = stock().take_unused(Instant::now());
-    let lacking = stock().lacking();
+fn work_once<'a>(filters: &Filters, pool: impl Fn() -> MutexGuard<'a, Pool>) -> bool {
+    let ended = pool().ended.pop_front();
+    let unused = pool().take_unused(Instant::now());
+    let kind_to_refill = pool().kind_to_refill();
     let has_work = ended.is_some() || unused.is_some();
     if let Some(released) = ended.and_then(Ended::clear) {
         // If the pool is full, the socket is closed after the lock is released.
-        let _left = stock().keep(released, Instant::now());
+        let _left = pool().keep(released, Instant::now());
     }
     // If this fails, the worker will try to open the socket itself.
-    let made = lacking.and_then(|kind| Some((kind, filters.make(kind, kind.is_published).ok()?)));
-    made.map(|(kind, socket)| stock().ready(kind).push(socket)).is_some() || has_work
+    let made =
+        kind_to_refill.and_then(|kind| Some((kind, filters.open_socket(kind, kind.is_published).ok()?)));
+    made.map(|(kind, socket)| pool().ready(kind).push(socket)).is_some() || has_work
 }

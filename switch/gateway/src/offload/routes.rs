@@ -10,7 +10,7 @@ use vswitch_proto::api::SocketReason;
 use vswitch_sys::ip::{MAIN_TABLE, Route, Routes};
 use vswitch_sys::tcp;
 
-use super::not_ready;
+use crate::offload::not_ready;
 
 /// Lifetime of a cached route.
 const ROUTE_FOR: Duration = Duration::from_millis(100);
@@ -19,18 +19,18 @@ const ROUTES_MAX: usize = 1024;
 
 /// The host's route to an external address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) struct UplinkRoute {
+pub(crate) struct UplinkRoute {
     /// Index of the outgoing interface, or 0 for a route with several next hops.
-    pub(in super::super) uplink: u32,
+    pub(crate) uplink: u32,
     /// Path MTU, in bytes.
-    pub(in super::super) mtu: u32,
+    pub(crate) mtu: u32,
     /// Why the route cannot be offloaded: the eBPF programs might forward packets differently than the host would.
-    pub(super) obstacle: Option<SocketReason>,
+    pub(crate) obstacle: Option<SocketReason>,
 }
 
 type Lookup = Result<UplinkRoute, SocketReason>;
 
-pub(super) struct UplinkRoutes {
+pub(crate) struct UplinkRoutes {
     routes: Routes,
     /// Cached results, keyed by protocol, source and destination, with the time of each lookup.
     cache: Map<(u8, [SocketAddr; 2]), (Instant, Lookup)>,
@@ -41,11 +41,11 @@ impl UplinkRoutes {
     ///
     /// # Errors
     /// Any error from socket(2).
-    pub(super) fn open() -> io::Result<UplinkRoutes> {
+    pub fn open() -> io::Result<UplinkRoutes> {
         Ok(UplinkRoutes { routes: Routes::open()?, cache: Map::default() })
     }
 
-    pub(super) fn clear(&mut self) {
+    pub fn clear(&mut self) {
         self.cache.clear();
     }
 
@@ -54,7 +54,7 @@ impl UplinkRoutes {
     /// # Errors
     /// [`SocketReason::Route`] if there is no route, and [`SocketReason::PortRule`] if the route depends on the protocol or the
     /// ports.
-    pub(super) fn find(&mut self, protocol: u8, ends: [SocketAddr; 2], now: Instant) -> Lookup {
+    pub fn find(&mut self, protocol: u8, ends: [SocketAddr; 2], now: Instant) -> Lookup {
         if let Some((found_at, route)) = self.cache.get(&(protocol, ends))
             && now.saturating_duration_since(*found_at) < ROUTE_FOR
         {

@@ -11,7 +11,7 @@ use vswitch_proto::id::{PortId, Vni};
 /// A snapshot of the table entries that decide which kernel NAT flows a container may have, taken when its flows were last
 /// checked.
 #[derive(Debug)]
-pub(in super::super) struct CheckedRules {
+pub(crate) struct CheckedRules {
     port: Port,
     network: Arc<Network>,
     /// The container's other networks.
@@ -22,7 +22,7 @@ pub(in super::super) struct CheckedRules {
 
 impl CheckedRules {
     /// Takes a snapshot of the table entries that apply to a switch port's flows. Returns `None` if the port does not exist.
-    pub(in super::super) fn of(id: PortId, tables: &Tables, nat: Option<&Nat>) -> Option<CheckedRules> {
+    pub fn of(id: PortId, tables: &Tables, nat: Option<&Nat>) -> Option<CheckedRules> {
         let port = *tables.ports.get(&id)?;
         Some(CheckedRules {
             port,
@@ -34,7 +34,7 @@ impl CheckedRules {
     }
 
     /// Whether these rules allow the same flows as `earlier`. Changes to other containers in the network are ignored.
-    pub(in super::super) fn allow_the_same(&self, earlier: &CheckedRules) -> bool {
+    pub fn allow_the_same(&self, earlier: &CheckedRules) -> bool {
         let network = &*self.network;
         let before = &*earlier.network;
         let is_same_network = Arc::ptr_eq(&self.network, &earlier.network)

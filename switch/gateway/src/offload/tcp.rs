@@ -4,11 +4,11 @@
 //! The SYN of each connection takes the slow path. The worker checks it against the same rules as any other flow. It then
 //! reserves the connection's addresses and ports on the host, installs the translation in the kernel, and sends the SYN. After
 //! that, the worker only checks periodically whether the connection is still alive. Inbound connections to published ports are
-//! set up in [`clients`].
+//! set up in [`inbound`].
 //!
-//! [`offload`] decides whether a connection's packets may bypass the host's network stack.
+//! [`bypass`] decides whether a connection's packets may bypass the host's network stack.
 //!
-//! All other connections are proxied by [`tcp`](super::tcp). These are connections to the host itself, connections from ports
+//! All other connections are proxied by [`tcp`](crate::tcp). These are connections to the host itself, connections from ports
 //! without the fast path, and connections that start while the host or the route is not plain. A connection also restarts as a
 //! proxied connection in two cases:
 //!
@@ -22,44 +22,32 @@ use std::time::{Duration, Instant};
 use nix::sys::epoll::{EpollEvent, EpollFlags};
 use slotmap::Key as _;
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
-use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::egress::{Service, reach};
 use vswitch_datapath::gateway::icmp::Problem;
-use vswitch_datapath::gateway::packet::{Envelope, Packet};
+use vswitch_datapath::gateway::packet::Packet;
 use vswitch_datapath::gateway::tcp::segment::{ACK, FIN, PSH, RST, SYN, Segment, Seq, TcpAddresses};
 use vswitch_datapath::gateway::tcp::{CLOSING_MIN, HALF_CLOSED_MAX, IDLE_MAX};
-use vswitch_fastpath::nat::{Connection, Nat, Sent, Translation};
+use vswitch_fastpath::nat::{Connection, Sent, Translation};
 use vswitch_proto::api::{GatewayCounter, SocketReason};
 use vswitch_proto::id::PortId;
 use vswitch_sys::conntrack;
 use vswitch_sys::tcp;
 
-use super::super::share::Cost;
-use super::tcp::Outcome;
-use super::{After, Flow, FlowInfo, FlowKey, FlowTuple, Io, TxContext, Uplink};
-use offload::{Direction, Offload};
-use reservations::Reservation;
-use translator::IpFields;
+use super::reservations::Reservation;
+use super::{IpFields, KernelNat, has_same_addresses, not_ready};
+use crate::budget::Cost;
+use crate::tcp::Outcome;
+use crate::{After, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
+use bypass::{Bypass, Direction};
 
-pub(super) mod clients;
-mod destination_notes;
-mod half_open;
-mod offload;
-mod reservations;
-mod rules;
-mod strays;
-mod translator;
-mod uplink_routes;
-
-pub(super) use half_open::HalfOpen;
-pub(super) use rules::CheckedRules;
-pub(super) use translator::Translator;
-pub(super) use uplink_routes::UplinkRoute;
+mod bypass;
+pub(crate) mod inbound;
+mod slow_path;
 
 /// Delay before the first periodic check of a new connection.
-const FIRST_LOOK: Duration = Duration::from_millis(10);
+const FIRST_CHECK: Duration = Duration::from_millis(10);
 /// Maximum interval between periodic checks of a connection. The interval grows with the connection's age.
-const LOOK_MAX: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Minimum connection age at which a repeated SYN counts as a retransmission. Containers retransmit after one second, so an
 /// earlier copy must have been duplicated in transit.
@@ -83,14 +71,14 @@ const TAKEN_OVER_FOR: Duration = Duration::from_millis(500);
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(64);
 
 /// A TCP connection that uses kernel NAT.
-pub(in super::super) struct TranslatedFlow {
-    tuple: FlowTuple,
+pub(crate) struct OffloadedConnection {
+    pub(crate) tuple: FlowTuple,
     addresses: TcpAddresses,
     translation: Translation,
     reservation: Reservation,
     /// Whether the reservation socket is in the worker's epoll set.
     is_polled: bool,
-    offload: Offload,
+    bypass: Bypass,
     /// IP header fields from the container's last packet that went through the worker.
     ip_fields: IpFields,
     /// The SYN that opened the connection.
@@ -101,7 +89,7 @@ pub(in super::super) struct TranslatedFlow {
     sent: [Sent; 2],
     opened_at: Instant,
     /// Sequence number of the last RST from the remote peer for which the worker probed whether the container accepted it.
-    asked_about: Option<u32>,
+    probed_reset: Option<u32>,
     /// Time of the last check that found new packets.
     active_at: Instant,
     /// Time of the first check that found the connection closed.
@@ -109,44 +97,32 @@ pub(in super::super) struct TranslatedFlow {
 }
 
 /// A connection that cannot use kernel NAT and must be restarted as a proxied connection.
-pub(super) struct UnfitFlow {
-    pub(super) tuple: FlowTuple,
-    pub(super) addresses: TcpAddresses,
-    pub(super) syn: Segment,
-    pub(super) reason: SocketReason,
+pub(crate) struct ProxyFallback {
+    pub(crate) tuple: FlowTuple,
+    pub(crate) addresses: TcpAddresses,
+    pub(crate) syn: Segment,
+    pub(crate) reason: SocketReason,
 }
 
-/// Converts any error from setting up kernel NAT to `SocketReason::NotReady`, which is then shown as the reason why the flow is
-/// proxied.
-pub(super) fn not_ready<E>(_: E) -> SocketReason {
-    SocketReason::NotReady
-}
-
-/// Opens an outbound connection with kernel NAT. The caller must have checked the container's flow limit ([`Uplink::admit`]).
+/// Opens an outbound connection with kernel NAT. The caller must have checked the container's flow limit ([`Gateway::admit`]).
 ///
 /// # Errors
 /// The reason why the connection must be proxied instead.
-pub(super) fn begin(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+pub(crate) fn open_outbound(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     tuple: FlowTuple,
     addresses: TcpAddresses,
     packet: &Packet<'_>,
     syn: &Segment,
 ) -> Result<(), SocketReason> {
     let remote = tuple.remote.ok_or(SocketReason::NotReady)?;
-    if uplink.io.nat.as_ref().is_some_and(Nat::is_open) {
-        uplink.io.open_translator();
-    }
-    let translator = uplink.io.translator.as_mut().ok_or(SocketReason::NotReady)?;
-    if !translator.nat.is_open() {
-        return Err(SocketReason::NotReady);
-    }
-    translator.check(tx, tuple.port, remote)?;
-    if let Some(obstacle) = &translator.policy().for_tcp(remote).obstacle {
+    let kernel = gateway.offload.open_if_enabled(&gateway.io).ok_or(SocketReason::NotReady)?;
+    kernel.check(cx, tuple.port, remote)?;
+    if let Some(obstacle) = &kernel.policy().for_tcp(remote).obstacle {
         return Err(obstacle.reason);
     }
-    let own = tx.tables.ports.get(&tuple.port).ok_or(SocketReason::NotReady)?;
+    let own = cx.tables.ports.get(&tuple.port).ok_or(SocketReason::NotReady)?;
     // The eBPF programs deliver replies only to the port's own MAC address, so they cannot serve a nested container, for example.
     if own.mac != addresses.envelope.container {
         return Err(SocketReason::Mac);
@@ -155,20 +131,21 @@ pub(super) fn begin(
     if !own.has(tuple.container.ip()) {
         return Err(SocketReason::Ip);
     }
-    if let Some(reason) = translator.unfit.find(remote, tx.now) {
+    if let Some(reason) = kernel.proxied.find(remote, cx.now) {
         return Err(reason);
     }
     // Preserve the container's source port if possible. With another port, the remote peer might still have state from another
     // container's connection.
-    let port = Some(tuple.container.port()).filter(|port| uplink.io.ports.is_for_connections(*port));
+    let port = Some(tuple.container.port()).filter(|port| gateway.ports.is_for_connections(*port));
     let (reservation, translation) =
-        translator.translate(&tuple, &addresses, remote, port.unwrap_or_default(), syn.seq, tx.now)?;
+        kernel.translate(&tuple, &addresses, remote, port.unwrap_or_default(), syn.seq, cx.now)?;
     let connection = *translation.connection();
-    let flow = TranslatedFlow::new(tuple, addresses, translation, reservation, tx.now);
-    let mut flow = TranslatedFlow { syn: *syn, is_opening: true, ip_fields: IpFields::of(packet), ..flow };
-    flow.begin_handshake(translator);
-    let sent = translator.send(&connection, flow.ip_fields, packet.transport, &mut uplink.io.room);
-    uplink.io.cost += Cost::written(packet.transport.len());
+    let flow = OffloadedConnection::new(tuple, addresses, translation, reservation, cx.now);
+    let mut flow =
+        OffloadedConnection { syn: *syn, is_opening: true, ip_fields: IpFields::of(packet), ..flow };
+    flow.begin_handshake(kernel);
+    let sent = kernel.send(&connection, flow.ip_fields, packet.transport, &mut gateway.io.buffer);
+    gateway.io.cost += Cost::written(packet.transport.len());
     if let Err(error) = sent {
         let _ = flow.translation.remove();
         return match error.kind() {
@@ -180,12 +157,12 @@ pub(super) fn begin(
             _ => Err(SocketReason::NotReady),
         };
     }
-    translator.expect_packets(&flow.reservation, tuple);
+    kernel.expect_packets(&flow.reservation, tuple);
     // The caller has already checked the flow limit.
-    let key = uplink.add(tuple, Flow::Translated(Box::new(flow))).map_err(not_ready)?;
-    uplink.io.cells().add(GatewayCounter::TranslatedFlows, 1);
-    *uplink.io.opening.entry(tuple.port).or_default() += 1;
-    uplink.io.wake_about(key, tx.now + FIRST_LOOK);
+    let key = gateway.add(Flow::Offloaded(Box::new(flow))).map_err(not_ready)?;
+    gateway.io.count(GatewayCounter::TranslatedFlows, 1);
+    gateway.io.handshakes.add(tuple.port, 1);
+    gateway.io.scheduler.wake_about(key, cx.now + FIRST_CHECK);
     Ok(())
 }
 
@@ -214,37 +191,33 @@ impl State {
     }
 }
 
-impl TranslatedFlow {
+impl OffloadedConnection {
     fn new(
         tuple: FlowTuple,
         addresses: TcpAddresses,
         translation: Translation,
         reservation: Reservation,
         now: Instant,
-    ) -> TranslatedFlow {
-        TranslatedFlow {
+    ) -> OffloadedConnection {
+        OffloadedConnection {
             tuple,
             addresses,
             translation,
             reservation,
             is_polled: false,
-            offload: Offload::inherited(true),
+            bypass: Bypass::inherited(true),
             ip_fields: IpFields::DEFAULT,
             syn: Segment::default(),
             is_opening: false,
             sent: Default::default(),
             opened_at: now,
-            asked_about: None,
+            probed_reset: None,
             active_at: now,
             closed_at: None,
         }
     }
 
-    pub(super) fn tuple(&self) -> FlowTuple {
-        self.tuple
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.translation.sent().is_ok_and(|sent| State::of(&sent) == State::Closed)
     }
 
@@ -253,11 +226,9 @@ impl TranslatedFlow {
     }
 
     /// Stops counting the connection against its container's limits, and removes its reservation socket from the epoll set.
-    pub(super) fn leave(&mut self, io: &mut Io) {
-        self.settle(io);
-        if let Some(translator) = &mut io.translator {
-            translator.served.remove(&self.reservation.socket.cookie());
-        }
+    pub fn unregister(&mut self, io: &mut Io, kernel: &mut KernelNat) {
+        self.end_handshake(io, kernel);
+        kernel.served.remove(&self.reservation.socket.cookie());
         if self.is_polled {
             // The socket may be reused for another connection. If this fails, stale events are ignored.
             let _ = io.epoll.delete(self.reservation.socket.stream());
@@ -265,24 +236,25 @@ impl TranslatedFlow {
     }
 
     /// Stops counting the connection against the handshake limits, because it is established or has failed.
-    fn settle(&mut self, io: &mut Io) {
+    fn end_handshake(&mut self, io: &mut Io, kernel: &mut KernelNat) {
         if std::mem::take(&mut self.is_opening) {
             if self.is_published() {
-                io.half_open.settle(self.tuple.port);
+                kernel.half_open.end_handshake(self.tuple.port);
             } else {
-                io.settle(self.tuple.port);
+                io.handshakes.subtract(self.tuple.port, 1);
             }
         }
     }
 
     /// Handles a segment from the container that the eBPF programs passed to the worker.
-    pub(super) fn take(
+    pub fn handle_segment(
         &mut self,
         segment: &Segment,
         payload: &[u8],
         packet: &Packet<'_>,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        kernel: &mut KernelNat,
+        cx: &Context<'_>,
     ) -> Outcome {
         let is_first = segment.flags & (SYN | ACK | RST) == SYN;
         if is_first {
@@ -291,8 +263,8 @@ impl TranslatedFlow {
             if self.is_published() || segment.seq != self.syn.seq {
                 return Outcome::Renewed;
             }
-            if self.is_unanswered(io, tx.now) {
-                return Outcome::Unfit(self.as_unfit(SocketReason::Unanswered));
+            if self.is_unanswered(kernel, cx.now) {
+                return Outcome::Fallback(self.to_fallback(SocketReason::Unanswered));
             }
             self.forget_refusal();
         }
@@ -301,17 +273,16 @@ impl TranslatedFlow {
         let part_bytes = packet.segment_bytes.map_or(payload.len(), usize::from).max(1);
         let ip_bytes = if packet.source.is_ipv4() { 20 } else { 40 };
         if ip_bytes + header.len() + part_bytes.min(payload.len()) > connection.mtu as usize {
-            io.report(tx, self.tuple.port, packet, None, Problem::TooBig { mtu: connection.mtu });
+            io.report(cx, self.tuple.port, packet, None, Problem::TooBig { mtu: connection.mtu });
             return Outcome::Flow(After::Keep);
         }
-        let Some(translator) = &mut io.translator else { return Outcome::Flow(After::End) };
         self.ip_fields = IpFields::of(packet);
-        self.require_entry(translator, tx.now);
-        if self.offload.is_probing() && segment.flags == ACK && payload.is_empty() {
+        self.require_entry(kernel, cx.now);
+        if self.bypass.is_probing() && segment.flags == ACK && payload.is_empty() {
             let mut probe = header.to_vec();
             probe[4..8].copy_from_slice(&segment.seq.0.wrapping_sub(1).to_be_bytes());
             // Ignore errors, because the probe may be repeated.
-            let _ = translator.send(&connection, self.ip_fields, &probe, &mut io.room);
+            let _ = kernel.send(&connection, self.ip_fields, &probe, &mut io.buffer);
         }
         let parts = payload.len().div_ceil(part_bytes).max(1);
         for index in 0..parts {
@@ -322,8 +293,8 @@ impl TranslatedFlow {
                 part[13] &= !(FIN | PSH);
             }
             // If the send fails, the container will retransmit the segment.
-            if translator.send(&connection, self.ip_fields, &part, &mut io.room).is_ok() && !is_first {
-                self.note_passed(Direction::Outbound, translator, tx.now);
+            if kernel.send(&connection, self.ip_fields, &part, &mut io.buffer).is_ok() && !is_first {
+                self.record_passed(Direction::Outbound, kernel, cx.now);
             }
             io.cost += Cost::written(part.len());
         }
@@ -333,21 +304,18 @@ impl TranslatedFlow {
     /// Whether a retransmitted SYN suggests that the destination is reachable only through a host socket. This is the case if the
     /// destination has not replied to this connection or to any other recent kernel NAT connection. If it has replied to others,
     /// the SYN was simply lost.
-    fn is_unanswered(&self, io: &Io, now: Instant) -> bool {
+    fn is_unanswered(&self, kernel: &KernelNat, now: Instant) -> bool {
         let destination = self.translation.connection().remote;
         now.saturating_duration_since(self.opened_at) >= SENT_AGAIN_FROM
             && self.translation.sent().is_ok_and(|[_, remote]| remote.packets == 0)
             && tcp::strays(self.reservation.socket.stream())
-                .is_ok_and(|strays| strays == self.reservation.strays)
-            && io
-                .translator
-                .as_ref()
-                .is_some_and(|translator| translator.answering.find(destination, now).is_none())
+                .is_ok_and(|packets| packets == self.reservation.packets)
+            && kernel.answering.find(destination, now).is_none()
     }
 
     /// Returns the data needed to restart this connection as a proxied connection.
-    fn as_unfit(&self, reason: SocketReason) -> UnfitFlow {
-        UnfitFlow { tuple: self.tuple, addresses: self.addresses, syn: self.syn, reason }
+    fn to_fallback(&self, reason: SocketReason) -> ProxyFallback {
+        ProxyFallback { tuple: self.tuple, addresses: self.addresses, syn: self.syn, reason }
     }
 
     /// Clears the connection's recorded traffic if the container has sent a reset, so that the connection does not count as
@@ -363,25 +331,25 @@ impl TranslatedFlow {
     fn restart(&mut self) {
         // If this fails, the connection appears closed and is removed. The next attempt then gets a new translation.
         let _ = self.translation.restart();
-        (self.sent, self.closed_at, self.asked_about) = Default::default();
+        (self.sent, self.closed_at, self.probed_reset) = Default::default();
     }
 
     /// Runs the periodic check of a connection: whether it is still alive, and whether it is still allowed.
-    pub(super) fn look(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
+    pub fn check(&mut self, key: FlowKey, io: &mut Io, kernel: &mut KernelNat, cx: &Context<'_>) -> After {
         let Ok(sent) = self.translation.sent() else { return After::End };
         let state = State::of(&sent);
         let are_missed = state == State::Connecting && self.misses_answers();
-        self.count(sent, io, tx.now);
-        if are_missed || self.is_killed(state) || !self.is_allowed(io, tx) {
-            self.give_up(are_missed, io, tx);
+        self.count(sent, io, kernel, cx.now);
+        if are_missed || self.is_killed(state) || !self.is_allowed(kernel, cx) {
+            self.abort(are_missed, io, kernel, cx);
             return After::End;
         }
-        self.closed_at = self.closed_at.or(Some(tx.now)).filter(|_| state == State::Closed);
-        let idle = tx.now.saturating_duration_since(self.active_at);
-        let age = tx.now.saturating_duration_since(self.opened_at);
-        let is_asked = self.ask_container(state, &sent, io, tx);
+        self.closed_at = self.closed_at.or(Some(cx.now)).filter(|_| state == State::Closed);
+        let idle = cx.now.saturating_duration_since(self.active_at);
+        let age = cx.now.saturating_duration_since(self.opened_at);
+        let is_probed = self.probe_after_reset(state, &sent, io, cx);
         if state == State::Connecting && !self.is_published() && self.is_given_up(age) {
-            io.report_syn(tx, self.tuple.port, &self.addresses, self.syn.seq, Problem::HostUnreachable);
+            io.report_syn(cx, self.tuple.port, &self.addresses, self.syn.seq, Problem::HostUnreachable);
             return After::End;
         }
         // Retransmission intervals double. So if packets continued for some time after the close, extend the linger period by
@@ -398,20 +366,20 @@ impl TranslatedFlow {
         }
         // The container may keep sending after a reset that the remote peer has not accepted.
         let is_over = state == State::Closed && busy.is_zero();
-        if let Some(translator) = io.translator.as_mut().filter(|_| is_over) {
-            self.delete_entry(translator);
-        } else if self.check_host(io, tx) == After::End {
-            self.give_up(false, io, tx);
+        if is_over {
+            self.delete_entry(kernel);
+        } else if self.check_host(io, kernel, cx) == After::End {
+            self.abort(false, io, kernel, cx);
             return After::End;
         }
         let pause = match state {
-            _ if is_asked => FIRST_LOOK,
-            State::Closed => idle_max.min(LOOK_MAX),
-            _ => age.clamp(FIRST_LOOK, LOOK_MAX),
+            _ if is_probed => FIRST_CHECK,
+            State::Closed => idle_max.min(CHECK_INTERVAL_MAX),
+            _ => age.clamp(FIRST_CHECK, CHECK_INTERVAL_MAX),
         };
-        io.wake_about(key, tx.now + pause.min(idle_max - idle));
-        if let Some(at) = self.offload.next_probe_at().filter(|at| *at > tx.now) {
-            io.wake_about(key, at);
+        io.scheduler.wake_about(key, cx.now + pause.min(idle_max - idle));
+        if let Some(at) = self.bypass.next_probe_at().filter(|at| *at > cx.now) {
+            io.scheduler.wake_about(key, at);
         }
         if !self.is_polled && !is_over && age >= POLLED_FROM {
             let event = EpollEvent::new(EpollFlags::EPOLLERR | EpollFlags::EPOLLET, key.data().as_ffi());
@@ -436,95 +404,84 @@ impl TranslatedFlow {
     /// Whether a reply to the container's SYN reached the reservation socket without going through the eBPF program on the
     /// external interface.
     fn misses_answers(&mut self) -> bool {
-        let strays = tcp::strays(self.reservation.socket.stream()).unwrap_or(self.reservation.strays);
-        strays != std::mem::replace(&mut self.reservation.strays, strays) && self.may_be_natted_by_host()
+        let packets = tcp::strays(self.reservation.socket.stream()).unwrap_or(self.reservation.packets);
+        packets != std::mem::replace(&mut self.reservation.packets, packets) && self.may_be_natted_by_host()
     }
 
     /// Probes the container to find out whether it accepted a reset from the remote peer. This is uncertain if unacknowledged
     /// data arrived just before the reset. The container responds with a reset if the connection is closed, and with an ACK
     /// otherwise. Returns whether a probe was sent.
-    fn ask_container(&mut self, state: State, sent: &[Sent; 2], io: &mut Io, tx: &TxContext<'_>) -> bool {
+    fn probe_after_reset(&mut self, state: State, sent: &[Sent; 2], io: &mut Io, cx: &Context<'_>) -> bool {
         let reset_at = sent[1].reset_at;
-        if matches!(state, State::Closed | State::Connecting) || reset_at == self.asked_about {
+        if matches!(state, State::Closed | State::Connecting) || reset_at == self.probed_reset {
             return false;
         }
-        self.asked_about = reset_at;
-        self.write_question(sent, io, tx);
+        self.probed_reset = reset_at;
+        self.send_keepalive(sent, io, cx);
         true
     }
 
     /// Sends the container a keepalive probe, to which it must respond.
-    fn write_question(&self, [container, remote]: &[Sent; 2], io: &mut Io, tx: &TxContext<'_>) {
+    fn send_keepalive(&self, [container, remote]: &[Sent; 2], io: &mut Io, cx: &Context<'_>) {
         let seq = Seq(container.acknowledged.wrapping_sub(1));
         let ack = Seq(remote.acknowledged);
         let question = Segment { seq, ack, flags: ACK, ..Segment::default() };
-        io.write_segment(tx, self.tuple.port, &self.addresses, &question);
+        io.write_segment(cx, self.tuple.port, &self.addresses, &question);
     }
 
     /// Aborts a connection that can no longer use kernel NAT. An outbound connection that is still in the handshake is restarted
     /// as a proxied connection.
-    fn give_up(&mut self, are_missed: bool, io: &mut Io, tx: &TxContext<'_>) {
-        if let (true, false, Some(translator)) = (are_missed, self.is_published(), &mut io.translator) {
-            translator.unfit.add(self.translation.connection().remote, SocketReason::HostNat, tx.now);
+    fn abort(&mut self, are_missed: bool, io: &mut Io, kernel: &mut KernelNat, cx: &Context<'_>) {
+        if are_missed && !self.is_published() {
+            kernel.proxied.add(self.translation.connection().remote, SocketReason::HostNat, cx.now);
         }
         if State::of(&self.sent) == State::Connecting {
             if self.is_published() {
                 return;
             }
             let reason = if are_missed { SocketReason::HostNat } else { SocketReason::NotReady };
-            io.unfit.push(self.as_unfit(reason));
+            kernel.fallbacks.push(self.to_fallback(reason));
         } else {
-            // Stop translating, so that the container's responses reach this worker, which answers them with a reset. See `end`.
+            // Stop translating, so that the container's responses reach this worker, which answers them with a reset. See
+            // `close`.
             let _ = self.translation.stop();
             let next = Seq(self.sent[0].acknowledged);
             let reset = Segment { seq: next, flags: RST, ..Segment::default() };
-            io.write_segment(tx, self.tuple.port, &self.addresses, &reset);
-            self.write_question(&self.sent, io, tx);
+            io.write_segment(cx, self.tuple.port, &self.addresses, &reset);
+            self.send_keepalive(&self.sent, io, cx);
         }
     }
 
     /// Updates the counters and the activity time with the traffic since the last check.
-    fn count(&mut self, sent: [Sent; 2], io: &mut Io, now: Instant) {
+    fn count(&mut self, sent: [Sent; 2], io: &mut Io, kernel: &mut KernelNat, now: Instant) {
         let [container, remote] = std::mem::replace(&mut self.sent, sent);
         if [container.packets, remote.packets] != sent.map(|sent| sent.packets) {
             self.active_at = now;
         }
-        io.cells().add(GatewayCounter::SentBytes, sent[0].bytes.saturating_sub(container.bytes));
-        io.cells().add(GatewayCounter::ReceivedBytes, sent[1].bytes.saturating_sub(remote.bytes));
-        if self.is_opening
-            && !self.is_published()
-            && sent[1].packets > 0
-            && let Some(translator) = &mut io.translator
-        {
-            translator.answering.add(self.translation.connection().remote, (), now);
+        io.count(GatewayCounter::SentBytes, sent[0].bytes.saturating_sub(container.bytes));
+        io.count(GatewayCounter::ReceivedBytes, sent[1].bytes.saturating_sub(remote.bytes));
+        if self.is_opening && !self.is_published() && sent[1].packets > 0 {
+            kernel.answering.add(self.translation.connection().remote, (), now);
         }
         // The handshake is also over if the container has refused the client.
         if sent[1].packets > 0 || sent[0].reset_at.is_some() {
-            self.settle(io);
+            self.end_handshake(io, kernel);
         }
     }
 
     /// Whether the current network rules and host configuration still allow this connection.
-    pub(super) fn is_allowed(&self, io: &Io, tx: &TxContext<'_>) -> bool {
-        let Connection { container, remote, gateway_mac, container_mac, is_published, .. } =
-            *self.translation.connection();
+    pub fn is_allowed(&self, kernel: &KernelNat, cx: &Context<'_>) -> bool {
+        let connection @ Connection { remote, .. } = self.translation.connection();
         // The flows of a removed port are closed when the port is detached.
-        let Some((port, network)) = tx.tables.port(self.tuple.port) else { return true };
-        let has_gateway = network.gateway.is_some_and(|gateway| gateway.mac == gateway_mac);
-        let is_seen = || {
-            let seen = ClientAddresses { client: remote.ip(), container: container.ip() };
-            ClientAddresses::new(remote.ip(), self.tuple.port, tx.tables) == Some(seen)
-        };
-        has_gateway
-            && port.mac == container_mac
-            && reach(tx.tables, network, remote.ip(), Service::Tcp(remote.port())) == Ok(remote.ip())
-            && (!is_published || is_seen())
-            && !tx.tables.outside.is_host(remote.ip())
-            && io.translator.as_ref().is_some_and(|translator| translator.nat.keeps(self.tuple.port))
+        let Some((_, network)) = cx.tables.port(self.tuple.port) else { return true };
+        has_same_addresses(connection, cx.tables)
+            && reach(cx.tables, network, remote.ip(), Service::Tcp(remote.port())) == Ok(remote.ip())
+            && !cx.tables.outside.is_host(remote.ip())
+            && kernel.nat.keeps(self.tuple.port)
     }
 
-    /// See [`Flow::yields`].
-    pub(super) fn yields(&self, now: Instant) -> Option<(bool, Instant)> {
+    /// See [`Flow::eviction_rank`].
+    pub fn eviction_rank(&self, now: Instant) -> Option<(bool, Instant)> {
         let idle = now.saturating_duration_since(self.active_at);
         let state = State::of(&self.sent);
         let may_yield = match state {
@@ -537,7 +494,7 @@ impl TranslatedFlow {
     }
 
     /// Describes the connection for `vswitchctl flow ls`.
-    pub(super) fn info(&self, now: Instant) -> FlowInfo {
+    pub fn info(&self, now: Instant) -> FlowInfo {
         let sent = self.translation.sent().unwrap_or(self.sent);
         let is_active = sent != self.sent;
         FlowInfo {
@@ -546,7 +503,7 @@ impl TranslatedFlow {
             container: self.tuple.container,
             remote: self.tuple.remote,
             host: Some(self.translation.connection().host),
-            socket_reason: self.offload.reason(),
+            socket_reason: self.bypass.reason(),
             state: match State::of(&sent) {
                 State::Connecting => "connecting",
                 State::Established => "established",
@@ -562,44 +519,43 @@ impl TranslatedFlow {
 
     /// Removes the translation. For a closed outbound connection, a background thread releases the reserved addresses shortly
     /// afterward.
-    pub(super) fn retire(mut self, io: &mut Io) {
-        let Some(translator) = io.translator.as_mut().filter(|_| self.is_closed()) else {
-            return self.end(io);
-        };
-        self.delete_entry(translator);
+    pub fn retire(mut self, io: &mut Io, kernel: &mut KernelNat) {
+        if !self.is_closed() {
+            return self.close(io, kernel);
+        }
+        self.delete_entry(kernel);
         if self.is_published() {
             // Release the addresses of an inbound connection immediately. If the client reconnected while they were still
             // reserved, the published port would fall back to proxying all clients for a while. Errors cannot be handled here.
             let _ = self.translation.remove();
-            translator.reservations.release(self.reservation);
+            kernel.reservations.release(self.reservation);
         } else if let Ok(disabled) = self.translation.disable() {
-            translator.reservations.release_soon(disabled, self.reservation);
+            kernel.reservations.release_soon(disabled, self.reservation);
         }
     }
 
     /// Removes the translation, and sends the remote peer a reset unless the connection is already closed.
-    pub(super) fn end(mut self, io: &mut Io) {
+    pub fn close(mut self, io: &mut Io, kernel: &mut KernelNat) {
         let connection = *self.translation.connection();
         let sent = self.translation.sent().unwrap_or(self.sent);
         let is_over = State::of(&sent) == State::Closed;
-        if let Some(translator) = io.translator.as_mut().filter(|_| is_over) {
-            self.delete_entry(translator);
+        if is_over {
+            self.delete_entry(kernel);
         }
         // Errors cannot be handled here.
         let _ = self.translation.remove();
-        let Some(translator) = &io.translator else { return };
         // Reuse only outbound sockets. An inbound socket would stay bound to the published port, which may have been unpublished.
         if is_over && !connection.is_published {
-            return translator.reservations.release(self.reservation);
+            return kernel.reservations.release(self.reservation);
         }
         drop(self.reservation);
         let expected = sent[1].acknowledged;
         if !is_over && expected != 0 {
-            translator.send_empty(&connection, self.ip_fields, expected, 0, RST, &mut io.room);
+            kernel.send_empty(&connection, self.ip_fields, expected, 0, RST, &mut io.buffer);
             // The peer ignores this reset if its last ACK is out of date, so also send a keepalive probe. When the peer responds
             // to the probe, the host finds no matching connection and sends a reset with the correct sequence number.
             let (seq, ack) = (expected.wrapping_sub(1), sent[0].acknowledged);
-            translator.send_empty(&connection, self.ip_fields, seq, ack, ACK, &mut io.room);
+            kernel.send_empty(&connection, self.ip_fields, seq, ack, ACK, &mut io.buffer);
         }
     }
 }
@@ -612,44 +568,39 @@ fn syn_time() -> Duration {
 }
 
 /// Adopts the kernel NAT connections of a port that a previous daemon process left in the kernel.
-pub(in super::super) fn take_over(uplink: &mut Uplink, port: PortId, now: Instant) {
-    let nat = uplink.io.translator.as_ref().map(|translator| &translator.nat).or(uplink.io.nat.as_ref());
-    let left = nat.map(|nat| nat.take_over(port)).unwrap_or_default();
+pub(crate) fn take_over(gateway: &mut Gateway, port: PortId, now: Instant) {
+    let left = gateway.offload.nat().map(|nat| nat.take_over(port)).unwrap_or_default();
     if !left.is_empty() {
-        uplink.io.open_translator();
+        gateway.offload.open(&gateway.io);
     }
     for translation in left {
         let Connection { container, remote, host, container_mac, gateway_mac, is_published, .. } =
             *translation.connection();
-        let is_admitted = uplink.admit(port).is_ok();
-        let translator = uplink.io.translator.as_mut().filter(|_| is_admitted);
-        let reservation = translator
-            .and_then(|translator| translator.reservations.reserve_again(host, remote, is_published).ok());
+        let is_admitted = gateway.admit(port).is_ok();
+        let kernel = gateway.offload.kernel.as_mut().filter(|_| is_admitted);
+        let reservation =
+            kernel.and_then(|kernel| kernel.reservations.reserve_again(host, remote, is_published).ok());
         let Some(reservation) = reservation else {
             // Each side gets a reset the next time it sends.
             let _ = translation.remove();
             continue;
         };
         let tuple = FlowTuple { port, protocol: PROTOCOL_TCP, container, remote: Some(remote) };
-        let source = remote.ip();
-        let destination = container.ip();
-        let envelope = Envelope { gateway: gateway_mac, container: container_mac, source, destination };
-        let addresses =
-            TcpAddresses { envelope, source_port: remote.port(), destination_port: container.port() };
+        let Some(addresses) = tuple.tcp_addresses(gateway_mac, container_mac) else { continue };
         let sent = translation.sent().unwrap_or_default();
-        if let Some(translator) = &mut uplink.io.translator {
-            translator.expect_packets(&reservation, tuple);
+        if let Some(kernel) = &mut gateway.offload.kernel {
+            kernel.expect_packets(&reservation, tuple);
         }
-        let offload = Offload::inherited(translation.is_offloaded().unwrap_or(true));
-        let flow = TranslatedFlow::new(tuple, addresses, translation, reservation, now);
+        let bypass = Bypass::inherited(translation.is_offloaded().unwrap_or(true));
+        let flow = OffloadedConnection::new(tuple, addresses, translation, reservation, now);
         let is_opening = is_published && State::of(&sent) == State::Connecting;
-        let flow = TranslatedFlow { sent, is_opening, offload, ..flow };
+        let flow = OffloadedConnection { sent, is_opening, bypass, ..flow };
         // The flow limit was checked above.
-        if let Ok(key) = uplink.add(tuple, Flow::Translated(Box::new(flow))) {
-            if is_opening {
-                uplink.io.half_open.add(port);
+        if let Ok(key) = gateway.add(Flow::Offloaded(Box::new(flow))) {
+            if is_opening && let Some(kernel) = &mut gateway.offload.kernel {
+                kernel.half_open.add(port);
             }
-            uplink.io.wake_at(key, now + TAKEN_OVER_FOR);
+            gateway.io.scheduler.wake_at(key, now + TAKEN_OVER_FOR);
         }
     }
 }

@@ -13,40 +13,41 @@ use std::sync::Arc;
 use nix::sys::epoll::{EpollEvent, EpollFlags};
 use nix::sys::socket::{setsockopt, sockopt};
 use slotmap::Key as _;
-use vswitch_proto::api::GatewayCounter;
-use vswitch_proto::id::PortId;
-
-use super::super::{After, Flow, FlowKey, FlowTuple, Io, TxContext, Uplink};
-use super::{CLIENTS_MAX, QuestionKey, ResponsePath, WaitingClient};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::frame::headers::PROTOCOL_UDP;
 use vswitch_datapath::gateway::dns::{self, LookupAction, Transport};
+use vswitch_proto::api::GatewayCounter;
+use vswitch_proto::id::PortId;
 use vswitch_sys::{tcp, udp};
 
+use super::{CLIENTS_MAX, QuestionKey, ResponsePath, WaitingClient};
+use crate::resolver::Resolver;
+use crate::{After, Context, Flow, FlowKey, FlowTuple, Gateway, Io};
+
 /// Maximum number of lookups per container. Each lookup uses a host port for up to nine seconds.
-const LOOKUPS_PER_PORT_MAX: u32 = 1024;
+const LOOKUPS_PER_PORT_MAX: usize = 1024;
 /// Maximum number of DNS lookups that a container may have for an answered lookup to stay open. An answered lookup stays open
 /// only to cache a late response from a more preferred server.
-const LISTENING_PER_PORT_MAX: u32 = 64;
+const LISTENING_PER_PORT_MAX: usize = 64;
 
 /// Maximum number of reads from a DNS lookup's socket before other flows are served.
 const READS_MAX: usize = 8;
 
 /// A DNS query in progress to the upstream servers.
-pub(in super::super::super) struct Lookup {
+pub(crate) struct Lookup {
     /// The querying container and its question.
-    pub(super) name: (PortId, Arc<QuestionKey>),
-    tuple: FlowTuple,
-    course: dns::Lookup,
+    pub(crate) name: (PortId, Arc<QuestionKey>),
+    pub(crate) tuple: FlowTuple,
+    attempts: dns::Lookup,
     id: u16,
-    socket: UdpSocket,
+    pub(crate) socket: UdpSocket,
     /// The retry over TCP, after a truncated response.
     transfer: Option<Transfer>,
     clients: Vec<WaitingClient>,
     /// The latest error response from an upstream server.
     failure: Option<Vec<u8>>,
     /// The server whose response was sent to the clients.
-    told: Option<SocketAddr>,
+    answered_by: Option<SocketAddr>,
 }
 
 /// One DNS query and its response over TCP.
@@ -61,19 +62,19 @@ struct Transfer {
 }
 
 /// Starts a lookup.
-pub(super) fn begin(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
+pub(crate) fn begin(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
     name: (PortId, Arc<QuestionKey>),
     client: WaitingClient,
 ) -> Result<(), DropReason> {
-    let asking = uplink.io.names.asking.get(&name.0).copied().unwrap_or(0);
+    let asking = gateway.resolver.asking.get(name.0);
     if asking >= LOOKUPS_PER_PORT_MAX {
         return Err(DropReason::EgressFlows);
     }
     let servers = &name.1.servers;
-    let course =
-        dns::Lookup::new(servers, &uplink.io.names.silent, rand::random_range(0..=u16::MAX).into(), tx.now);
+    let attempts =
+        dns::Lookup::new(servers, &gateway.resolver.silent, rand::random_range(0..=u16::MAX).into(), cx.now);
     let socket = open(&servers.addresses).map_err(|_| DropReason::EgressUnreachable)?;
     let container = socket.local_addr().map_err(|_| DropReason::EgressUnreachable)?;
     // Use the same address for both ends, so that the tuple cannot collide with any other flow.
@@ -81,33 +82,33 @@ pub(super) fn begin(
     let lookup = Lookup {
         name: name.clone(),
         tuple,
-        course,
+        attempts,
         id: rand::random(),
         socket,
         transfer: None,
         clients: vec![client],
         failure: None,
-        told: None,
+        answered_by: None,
     };
-    let key = uplink.add(tuple, Flow::Lookup(Box::new(lookup)))?;
-    *uplink.io.names.asking.entry(name.0).or_default() += 1;
-    uplink.io.names.lookups.insert(name, key);
-    uplink.io.cells().add(GatewayCounter::ForwardedQueries, 1);
-    if let Some(Flow::Lookup(lookup)) = uplink.flows.get_mut(key)
-        && lookup.advance(key, &mut uplink.io, tx) == After::End
+    let key = gateway.add(Flow::Lookup(Box::new(lookup)))?;
+    gateway.resolver.asking.add(name.0, 1);
+    gateway.resolver.lookups.insert(name, key);
+    gateway.io.count(GatewayCounter::ForwardedQueries, 1);
+    if let Some(Flow::Lookup(lookup)) = gateway.flows.get_mut(key)
+        && lookup.advance(key, &mut gateway.io, &mut gateway.resolver, cx) == After::End
     {
-        uplink.remove(key);
+        gateway.remove(key);
     }
     Ok(())
 }
 
 /// Restarts an aborted lookup from a different host port.
-pub(in super::super) fn repeat(uplink: &mut Uplink, tx: &TxContext<'_>, lookup: Lookup) {
+pub(crate) fn repeat(gateway: &mut Gateway, cx: &Context<'_>, lookup: Lookup) {
     let Lookup { name, clients, socket, .. } = lookup;
     drop(socket);
     for client in clients {
         // On failure, `wait` sends the client an error response.
-        let _ = super::wait(uplink, tx, name.clone(), client);
+        let _ = super::wait(gateway, cx, name.clone(), client);
     }
 }
 
@@ -129,89 +130,97 @@ fn open(servers: &[SocketAddr]) -> io::Result<UdpSocket> {
 }
 
 impl Lookup {
-    pub(in super::super) fn tuple(&self) -> FlowTuple {
-        self.tuple
+    /// Removes the resolver's state for a lookup that has ended.
+    pub fn unregister(&self, key: FlowKey, resolver: &mut Resolver) {
+        self.stop_joining(key, resolver);
+        resolver.asking.subtract(self.name.0, 1);
     }
 
-    pub(in super::super) fn socket(&self) -> &UdpSocket {
-        &self.socket
+    /// Stops new clients from joining this lookup. While an answered lookup waits for late responses, a new lookup for the same
+    /// question can take its place in the resolver's table.
+    fn stop_joining(&self, key: FlowKey, resolver: &mut Resolver) {
+        if resolver.lookups.get(&self.name) == Some(&key) {
+            resolver.lookups.remove(&self.name);
+        }
     }
 
     /// Adds a client that has the same question. Returns false if too many clients are waiting.
     pub(super) fn join(&mut self, client: WaitingClient) -> bool {
         // Ignore a retransmitted UDP query. Over TCP, every query needs its own response.
         let waits = matches!(client.reply_to, ResponsePath::Datagram(..)) && self.clients.contains(&client);
-        let has_room = self.clients.len() < CLIENTS_MAX;
-        if !waits && has_room {
+        let has_capacity = self.clients.len() < CLIENTS_MAX;
+        if !waits && has_capacity {
             self.clients.push(client);
         }
-        waits || has_room
+        waits || has_capacity
     }
 
     /// Reads responses from the upstream servers.
-    pub(in super::super) fn serve(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        self.go_on(io, tx);
+    pub fn serve(&mut self, key: FlowKey, io: &mut Io, resolver: &mut Resolver, cx: &Context<'_>) -> After {
+        self.advance_transfer(io, cx);
         for _ in 0..READS_MAX {
-            match self.socket.recv_from(&mut io.room) {
-                Ok((bytes, from)) => self.accept(plain(from), &io.room[..bytes], tx),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return self.advance(key, io, tx),
+            match self.socket.recv_from(&mut io.buffer) {
+                Ok((bytes, from)) => self.accept(plain(from), &io.buffer[..bytes], cx),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return self.advance(key, io, resolver, cx);
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => self.note_failures(io, tx),
+                Err(_) => self.read_errors(io, cx),
             }
         }
-        io.reschedule(key, EpollFlags::EPOLLIN);
-        self.advance(key, io, tx)
+        io.scheduler.schedule(key, EpollFlags::EPOLLIN);
+        self.advance(key, io, resolver, cx)
     }
 
     /// Accepts a message only if it comes from a queried server and matches the query. Any host can send to the socket.
-    fn accept(&mut self, from: SocketAddr, message: &[u8], tx: &TxContext<'_>) {
-        if !self.course.has_asked(from) || !self.name.1.question.is_answered_by(self.id, message) {
+    fn accept(&mut self, from: SocketAddr, message: &[u8], cx: &Context<'_>) {
+        if !self.attempts.has_asked(from) || !self.name.1.question.is_answered_by(self.id, message) {
             return;
         }
         if dns::is_failure(message) {
             self.failure = Some(message.to_vec());
         }
-        self.course.answer(from, message.to_vec(), tx.now);
+        self.attempts.answer(from, message.to_vec(), cx.now);
     }
 
     /// Reads ICMP errors, and marks each server whose port is closed or whose host is unreachable as failed.
-    fn note_failures(&mut self, io: &mut Io, tx: &TxContext<'_>) {
+    fn read_errors(&mut self, io: &mut Io, cx: &Context<'_>) {
         for _ in 0..READS_MAX {
-            let Ok(failure) = udp::next_failure(&self.socket, &mut io.room) else { return };
-            self.course.fail(plain(failure.destination), tx.now);
+            let Ok(failure) = udp::next_failure(&self.socket, &mut io.buffer) else { return };
+            self.attempts.fail(plain(failure.destination), cx.now);
         }
     }
 
     /// Advances the lookup: queries the servers that are due, delivers a response, or gives up.
-    pub(in super::super) fn advance(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        if let Some(answered) = self.told {
-            return self.listen(answered, key, io, tx);
+    pub fn advance(&mut self, key: FlowKey, io: &mut Io, resolver: &mut Resolver, cx: &Context<'_>) -> After {
+        if let Some(answered) = self.answered_by {
+            return self.listen(answered, key, io, resolver, cx);
         }
         loop {
-            match self.course.next(tx.now) {
-                LookupAction::Ask(server) => self.ask(server, io, tx),
+            match self.attempts.next(cx.now) {
+                LookupAction::Ask(server) => self.ask(server, io, cx),
                 LookupAction::Wait(until) => {
-                    io.wake_at(key, until);
+                    io.scheduler.wake_at(key, until);
                     return After::Keep;
                 }
                 LookupAction::Take(server, response) if self.needs_transfer(server, &response) => {
-                    self.course.transfer(server, tx.now);
+                    self.attempts.transfer(server, cx.now);
                     if self.repeat(server, key, io).is_err() {
-                        self.course.fail(server, tx.now);
+                        self.attempts.fail(server, cx.now);
                     }
                 }
                 LookupAction::Take(server, response) => {
-                    self.keep(server, &response, io, tx);
-                    self.tell(&response, io, tx);
-                    self.told = Some(server);
-                    return self.listen(server, key, io, tx);
+                    self.cache(server, &response, resolver, cx);
+                    self.respond(&response, io, resolver, cx);
+                    self.answered_by = Some(server);
+                    return self.listen(server, key, io, resolver, cx);
                 }
                 LookupAction::GiveUp => {
                     let failure = self.failure.clone().unwrap_or_else(|| self.name.1.question.failure());
-                    self.tell(&failure, io, tx);
-                    if !self.course.repeat(tx.now) {
-                        io.names.silent.note(&self.course, tx.now);
-                        io.names.cache.put_failure(Arc::clone(&self.name.1), &failure, tx.now);
+                    self.respond(&failure, io, resolver, cx);
+                    if !self.attempts.repeat(cx.now) {
+                        resolver.silent.note(&self.attempts, cx.now);
+                        resolver.cache.put_failure(Arc::clone(&self.name.1), &failure, cx.now);
                         return After::End;
                     }
                 }
@@ -219,17 +228,17 @@ impl Lookup {
         }
     }
 
-    fn ask(&mut self, server: SocketAddr, io: &mut Io, tx: &TxContext<'_>) {
+    fn ask(&mut self, server: SocketAddr, io: &mut Io, cx: &Context<'_>) {
         let query = self.name.1.question.to_server(self.id);
         let mut sent = self.socket.send_to(&query, server);
         if sent.is_err() {
             // The error may belong to an earlier query to another server, so retry once.
-            self.note_failures(io, tx);
+            self.read_errors(io, cx);
             sent = self.socket.send_to(&query, server);
         }
         // Treat a full send buffer as packet loss, not as an unreachable server.
         if sent.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock) {
-            self.course.skip(server);
+            self.attempts.skip(server);
         }
     }
 
@@ -239,36 +248,42 @@ impl Lookup {
         dns::is_truncated(response) && self.name.1.transport == Transport::Tcp && !is_whole
     }
 
-    fn tell(&mut self, response: &[u8], io: &mut Io, tx: &TxContext<'_>) {
+    fn respond(&mut self, response: &[u8], io: &mut Io, resolver: &mut Resolver, cx: &Context<'_>) {
         for client in std::mem::take(&mut self.clients) {
-            client.tell(io, tx, &self.name.1, response.to_vec());
+            client.respond(io, resolver, cx, &self.name.1, response.to_vec());
         }
     }
 
     /// Caches a DNS response if it came from the first-choice upstream server. Responses from a server on this host are not
     /// cached, because that server has its own cache and notices immediately when the host changes networks.
-    fn keep(&self, server: SocketAddr, response: &[u8], io: &mut Io, tx: &TxContext<'_>) {
-        if self.course.is_first(server) && !tx.tables.outside.is_host(server.ip()) {
-            io.names.cache.put(Arc::clone(&self.name.1), response, tx.now);
+    fn cache(&self, server: SocketAddr, response: &[u8], resolver: &mut Resolver, cx: &Context<'_>) {
+        if self.attempts.is_first(server) && !cx.tables.outside.is_host(server.ip()) {
+            resolver.cache.put(Arc::clone(&self.name.1), response, cx.now);
         }
     }
 
     /// Keeps an answered DNS lookup open in case a server that is preferred over `answered` still responds, so that its response
     /// can be cached. Ends the lookup once there is no reason to wait.
-    fn listen(&mut self, answered: SocketAddr, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        let name = &self.name;
-        if io.names.lookups.get(name) == Some(&key) {
-            io.names.lookups.remove(name);
-        }
-        io.names.silent.note(&self.course, tx.now);
-        let asking = io.names.asking.get(&name.0).copied().unwrap_or(0);
-        let until = self.course.listens_until(answered, tx.now).filter(|_| asking <= LISTENING_PER_PORT_MAX);
+    fn listen(
+        &mut self,
+        answered: SocketAddr,
+        key: FlowKey,
+        io: &mut Io,
+        resolver: &mut Resolver,
+        cx: &Context<'_>,
+    ) -> After {
+        self.stop_joining(key, resolver);
+        resolver.silent.note(&self.attempts, cx.now);
+        let asking = resolver.asking.get(self.name.0);
+        let until =
+            self.attempts.listens_until(answered, cx.now).filter(|_| asking <= LISTENING_PER_PORT_MAX);
         if let Some(until) = until {
-            io.wake_at(key, until);
+            io.scheduler.wake_at(key, until);
             return After::Keep;
         }
-        if let Some((server, response)) = self.course.response(tx.now).filter(|(late, _)| *late != answered) {
-            self.keep(server, response, io, tx);
+        if let Some((server, response)) = self.attempts.response(cx.now).filter(|(late, _)| *late != answered)
+        {
+            self.cache(server, response, resolver, cx);
         }
         After::End
     }
@@ -284,15 +299,15 @@ impl Lookup {
     }
 
     /// Advances the TCP query, if there is one.
-    fn go_on(&mut self, io: &mut Io, tx: &TxContext<'_>) {
+    fn advance_transfer(&mut self, io: &mut Io, cx: &Context<'_>) {
         let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.is_complete) else { return };
         let server = transfer.server;
-        match transfer.go_on(&mut io.room) {
+        match transfer.advance(&mut io.buffer) {
             Ok(None) => {}
             Ok(Some(response)) if self.name.1.question.is_answered_by(self.id, &response) => {
-                self.accept(server, &response, tx);
+                self.accept(server, &response, cx);
             }
-            Ok(Some(_)) | Err(_) => self.course.fail(server, tx.now),
+            Ok(Some(_)) | Err(_) => self.attempts.fail(server, cx.now),
         }
     }
 }
@@ -308,19 +323,14 @@ fn plain(from: SocketAddr) -> SocketAddr {
 
 impl Transfer {
     /// Sends and receives as much as possible without blocking. Returns the response once it is complete.
-    fn go_on(&mut self, room: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
-        while !self.query.is_empty() {
-            match self.stream.write(&self.query) {
-                Ok(sent) => _ = self.query.drain(..sent),
-                // The socket is not connected yet, or its send buffer is full.
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
-                Err(error) => return Err(error),
-            }
+    fn advance(&mut self, buffer: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
+        if !write_queued(&self.stream, &mut self.query)? {
+            return Ok(None);
         }
         loop {
-            match self.stream.read(room) {
+            match self.stream.read(buffer) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(bytes) => self.response.extend_from_slice(&room[..bytes]),
+                Ok(bytes) => self.response.extend_from_slice(&buffer[..bytes]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
                 Err(error) => return Err(error),
             }
@@ -332,13 +342,26 @@ impl Transfer {
     }
 }
 
+/// Writes as much of `queued` as the socket accepts, and removes that part. Returns whether everything was written.
+pub(super) fn write_queued(mut socket: &TcpStream, queued: &mut Vec<u8>) -> io::Result<bool> {
+    while !queued.is_empty() {
+        match socket.write(queued) {
+            Ok(sent) => _ = queued.drain(..sent),
+            // The socket is not connected yet, or its send buffer is full.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(true)
+}
+
 /// Returns the first DNS message in a TCP stream, if it is complete (RFC 1035 section 4.2.2).
-pub(super) fn message(stream: &[u8]) -> Option<&[u8]> {
+pub(crate) fn message(stream: &[u8]) -> Option<&[u8]> {
     let (length, rest) = stream.split_first_chunk()?;
     rest.get(..usize::from(u16::from_be_bytes(*length)))
 }
 
 /// Adds the length prefix that a DNS message needs on a TCP stream.
-pub(super) fn with_length(message: &[u8]) -> Vec<u8> {
+pub(crate) fn with_length(message: &[u8]) -> Vec<u8> {
     [&(message.len() as u16).to_be_bytes(), message].concat()
 }

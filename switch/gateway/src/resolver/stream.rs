@@ -4,21 +4,23 @@
 //! connects over the loopback interface to a second socket, which this module serves.
 
 use std::collections::VecDeque;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
-use vswitch_proto::id::PortId;
-
-use super::super::{After, Flow, FlowKey, FlowTuple, Io, TxContext, Uplink};
-use super::lookup::{message, with_length};
-use super::{ResponsePath, answer};
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::forward::{EntryPoint, Ingress};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::dns::{self, Server, Transport};
+use vswitch_proto::id::PortId;
 use vswitch_sys::tcp;
+
+use super::lookup::{message, with_length, write_queued};
+use super::{ResponsePath, answer};
+use crate::port_counts::PortCounts;
+use crate::resolver::Resolver;
+use crate::{After, Context, Flow, FlowKey, FlowTuple, Gateway, Io};
 
 /// Idle timeout of a DNS connection (RFC 7766 section 6.2.3).
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -28,24 +30,24 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 const WAITING_MAX: usize = 8;
 
 /// Maximum number of DNS connections per container.
-const STREAMS_MAX: u32 = 64;
+const STREAMS_MAX: usize = 64;
 
 /// State shared by all of a worker's DNS connections over TCP.
 #[derive(Default)]
-pub(super) struct StreamTable {
+pub(crate) struct StreamTable {
     listener: Option<TcpListener>,
     /// Queries that were read but not processed yet.
     asked: VecDeque<(FlowKey, Vec<u8>)>,
     /// For each open DNS connection, the number of queued responses and their length-prefixed bytes.
     answered: Map<FlowKey, (usize, Vec<u8>)>,
     /// Number of open DNS connections of each container.
-    counts: Map<PortId, u32>,
+    counts: PortCounts,
 }
 
 /// The server end of a DNS connection over TCP.
-pub(in super::super::super) struct Stream {
-    tuple: FlowTuple,
-    socket: TcpStream,
+pub(crate) struct Stream {
+    pub(crate) tuple: FlowTuple,
+    pub(crate) socket: TcpStream,
     received: Vec<u8>,
     unsent: Vec<u8>,
     /// Number of queries that have no response yet.
@@ -56,7 +58,7 @@ pub(in super::super::super) struct Stream {
 }
 
 /// Whether a container's connection is addressed to its network's DNS resolver.
-pub(in super::super) fn is_for(entry: &EntryPoint<'_>, ip: IpAddr, port: u16) -> bool {
+pub(crate) fn is_for(entry: &EntryPoint<'_>, ip: IpAddr, port: u16) -> bool {
     port == dns::PORT && entry.network.gateway.is_some_and(|gateway| gateway.has(ip))
 }
 
@@ -64,15 +66,11 @@ pub(in super::super) fn is_for(entry: &EntryPoint<'_>, ip: IpAddr, port: u16) ->
 ///
 /// # Errors
 /// Fails if the container has too many connections or the loopback interface is unavailable.
-pub(in super::super) fn connect(
-    uplink: &mut Uplink,
-    tx: &TxContext<'_>,
-    port: PortId,
-) -> io::Result<TcpStream> {
-    if uplink.io.names.streams.counts.get(&port).is_some_and(|count| *count >= STREAMS_MAX) {
+pub(crate) fn connect(gateway: &mut Gateway, cx: &Context<'_>, port: PortId) -> io::Result<TcpStream> {
+    if gateway.resolver.streams.counts.get(port) >= STREAMS_MAX {
         return Err(io::ErrorKind::QuotaExceeded.into());
     }
-    let (theirs, ours) = uplink.io.names.streams.connect()?;
+    let (theirs, ours) = gateway.resolver.streams.connect()?;
     let peer = theirs.local_addr()?;
     // No container has a loopback address, so this tuple cannot collide with any other flow.
     let tuple = FlowTuple { port, protocol: PROTOCOL_TCP, container: peer, remote: None };
@@ -82,38 +80,38 @@ pub(in super::super) fn connect(
         received: Vec::new(),
         unsent: Vec::new(),
         waiting: 0,
-        used_at: tx.now,
+        used_at: cx.now,
         is_ended: false,
     };
-    let key = uplink.add(tuple, Flow::Stream(Box::new(stream))).map_err(|_| io::ErrorKind::QuotaExceeded)?;
-    uplink.io.names.streams.answered.insert(key, Default::default());
-    *uplink.io.names.streams.counts.entry(port).or_default() += 1;
-    uplink.io.wake_at(key, tx.now + IDLE_MAX);
+    let key = gateway.add(Flow::Stream(Box::new(stream))).map_err(|_| io::ErrorKind::QuotaExceeded)?;
+    gateway.resolver.streams.answered.insert(key, Default::default());
+    gateway.resolver.streams.counts.add(port, 1);
+    gateway.io.scheduler.wake_at(key, cx.now + IDLE_MAX);
     Ok(theirs)
 }
 
 /// Queues a DNS response on a TCP connection, unless the connection was closed.
-pub(super) fn deliver(io: &mut Io, key: FlowKey, response: &[u8]) {
-    if let Some((count, responses)) = io.names.streams.answered.get_mut(&key) {
+pub(crate) fn deliver(io: &mut Io, resolver: &mut Resolver, key: FlowKey, response: &[u8]) {
+    if let Some((count, responses)) = resolver.streams.answered.get_mut(&key) {
         *count += 1;
         responses.extend(with_length(response));
-        io.reschedule(key, EpollFlags::empty());
+        io.scheduler.schedule(key, EpollFlags::empty());
     }
 }
 
 /// Processes the DNS queries that were read from TCP connections. Each query is either answered or forwarded upstream.
-pub(in super::super) fn answer_all(uplink: &mut Uplink, tx: &TxContext<'_>) {
-    while let Some((key, message)) = uplink.io.names.streams.asked.pop_front() {
-        let Some(Flow::Stream(stream)) = uplink.flows.get(key) else { continue };
+pub(crate) fn answer_all(gateway: &mut Gateway, cx: &Context<'_>) {
+    while let Some((key, message)) = gateway.resolver.streams.asked.pop_front() {
+        let Some(Flow::Stream(stream)) = gateway.flows.get(key) else { continue };
         let port = stream.tuple.port;
         let source_port = stream.tuple.container.port();
         let query = dns::Query { transport: Transport::Tcp, source_port, message: &message };
-        let entry = EntryPoint::find(tx.tables, Ingress::Port(port)).ok();
+        let entry = EntryPoint::find(cx.tables, Ingress::Port(port)).ok();
         let answered = entry.and_then(|entry| {
-            answer(uplink, tx, &entry, port, ResponsePath::Stream(key), Server::Gateway, query)
+            answer(gateway, cx, &entry, port, ResponsePath::Stream(key), Server::Gateway, query)
         });
         if answered.is_none() {
-            uplink.remove(key);
+            gateway.remove(key);
         }
     }
 }
@@ -140,83 +138,60 @@ impl StreamTable {
     }
 
     /// Closes the loopback listener if it uses this port. The next DNS connection opens a new listener.
-    pub(in super::super) fn leave(&mut self, port: u16) {
+    pub fn release_host_port(&mut self, port: u16) {
         self.listener = self
             .listener
             .take()
             .filter(|listener| listener.local_addr().is_ok_and(|address| address.port() != port));
     }
-
-    /// Removes the state of a closed DNS connection.
-    pub(super) fn forget(&mut self, key: FlowKey, port: PortId) {
-        self.answered.remove(&key);
-        if let Some(count) = self.counts.get_mut(&port) {
-            *count -= 1;
-            if *count == 0 {
-                self.counts.remove(&port);
-            }
-        }
-    }
 }
 
 impl Stream {
-    pub(in super::super) fn tuple(&self) -> FlowTuple {
-        self.tuple
-    }
-
-    pub(in super::super) fn socket(&self) -> &TcpStream {
-        &self.socket
+    /// Removes the resolver's state for a closed DNS connection.
+    pub fn unregister(&self, key: FlowKey, resolver: &mut Resolver) {
+        resolver.streams.answered.remove(&key);
+        resolver.streams.counts.subtract(self.tuple.port, 1);
     }
 
     /// Writes responses and reads queries.
-    pub(in super::super) fn serve(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        if let Some((count, responses)) = io.names.streams.answered.get_mut(&key) {
+    pub fn serve(&mut self, key: FlowKey, io: &mut Io, resolver: &mut Resolver, cx: &Context<'_>) -> After {
+        if let Some((count, responses)) = resolver.streams.answered.get_mut(&key) {
             self.waiting -= std::mem::take(count);
             self.unsent.append(responses);
         }
-        if self.write().and_then(|()| self.read(key, io, tx.now)).is_err() {
+        let written = write_queued(&self.socket, &mut self.unsent);
+        if written.and_then(|_| self.read(key, io, resolver, cx.now)).is_err() {
             return After::End;
         }
         let is_done = self.is_ended && self.waiting == 0 && self.unsent.is_empty();
         if is_done { After::End } else { After::Keep }
     }
 
-    pub(in super::super) fn expire(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
+    pub fn expire(&mut self, key: FlowKey, io: &mut Io, cx: &Context<'_>) -> After {
         let ends_at = self.used_at + IDLE_MAX;
-        if self.waiting == 0 && ends_at <= tx.now {
+        if self.waiting == 0 && ends_at <= cx.now {
             return After::End;
         }
-        io.wake_at(key, ends_at.max(tx.now + IDLE_MAX / 2));
+        io.scheduler.wake_at(key, ends_at.max(cx.now + IDLE_MAX / 2));
         After::Keep
     }
 
-    fn write(&mut self) -> io::Result<()> {
-        while !self.unsent.is_empty() {
-            match self.socket.write(&self.unsent) {
-                Ok(sent) => _ = self.unsent.drain(..sent),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    }
-
-    fn read(&mut self, key: FlowKey, io: &mut Io, now: Instant) -> io::Result<()> {
+    fn read(&mut self, key: FlowKey, io: &mut Io, resolver: &mut Resolver, now: Instant) -> io::Result<()> {
         while self.waiting < WAITING_MAX && self.unsent.is_empty() {
             if let Some(query) = message(&self.received) {
                 let query = query.to_vec();
                 self.received.drain(..2 + query.len());
-                io.names.streams.asked.push_back((key, query));
+                resolver.streams.asked.push_back((key, query));
                 self.waiting += 1;
                 self.used_at = now;
                 continue;
             }
-            match self.socket.read(&mut io.room) {
+            match self.socket.read(&mut io.buffer) {
                 Ok(0) => {
                     self.is_ended = true;
                     return Ok(());
                 }
-                Ok(bytes) => self.received.extend_from_slice(&io.room[..bytes]),
+                Ok(bytes) => self.received.extend_from_slice(&io.buffer[..bytes]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) => return Err(error),
             }

@@ -14,7 +14,7 @@ const TOLERANCE: Duration = Duration::from_millis(20);
 
 /// Whether the remote peer of a TCP socket has shown that it is alive. Depending on `check`, the peer must have acknowledged data
 /// or sent any packet. In the latter case, a new check starts keepalive probes if the peer has been silent.
-pub(super) fn has_responded(socket: &TcpStream, check: &PeerCheck, now: Instant) -> io::Result<bool> {
+pub(crate) fn has_responded(socket: &TcpStream, check: &PeerCheck, now: Instant) -> io::Result<bool> {
     match check.evidence {
         Evidence::Acknowledgement => {
             if tcp::is_acknowledged(socket)? {

@@ -1,32 +1,33 @@
 //! Published TCP ports: listening host sockets whose connections are forwarded to a container.
 //!
 //! The container sees the client's real address if it can reply to that address ([`ClientAddresses`]). Connections that can use
-//! kernel NAT are not accepted by the socket ([`translated_tcp::clients`](super::translated_tcp::clients)). [`screening`]
-//! prevents the socket from accepting clients that the container would refuse.
+//! kernel NAT are not accepted by the socket ([`crate::offload::tcp::inbound`]). [`probe`] prevents the socket from accepting
+//! clients that the container would refuse.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
-use vswitch_fastpath::first_packets::{FirstPackets, Hold};
-use vswitch_proto::api::SocketReason;
-use vswitch_proto::id::PortId;
-
-use super::super::share::Cost;
-use super::hairpin::HairpinGuard;
-use super::translated_tcp::clients::ClientChoice;
-use super::{After, Flow, FlowKey, FlowTuple, Io, TxContext, Uplink};
-use screening::Screening;
 use vswitch_datapath::forward::tables::Set;
 use vswitch_datapath::forward::{ClientClaim, DropReason};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::{ClientAddresses, ReplyPath};
 use vswitch_datapath::gateway::packet::Envelope;
 use vswitch_datapath::gateway::tcp::segment::TcpAddresses;
+use vswitch_fastpath::first_packets::{FirstPackets, Hold};
+use vswitch_proto::api::SocketReason;
+use vswitch_proto::id::PortId;
 use vswitch_sys::tcp;
 
-pub(super) mod screening;
+use crate::budget::Cost;
+use crate::hairpin::HairpinGuard;
+use crate::offload::Offload;
+use crate::offload::tcp::inbound::ClientChoice;
+use crate::{After, Context, Flow, FlowKey, FlowTuple, Gateway, Io};
+use probe::{ProbeState, Prober};
+
+pub(crate) mod probe;
 
 /// Maximum number of connections accepted before other flows are served.
 const BURST: usize = 16;
@@ -38,12 +39,24 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// connection to the container.
 const PORTS_TRIED: usize = 32;
 
+/// The state shared by all published TCP ports of a worker.
+#[derive(Default)]
+pub(crate) struct Listeners {
+    /// Accepted connections that have no flow yet.
+    pub(crate) accepted: Vec<AcceptedConnection>,
+    /// Holds client SYNs until the container has accepted a probe connection. `None` until a TCP port is published, or if the
+    /// daemon lacks the privileges.
+    prober: Option<Prober>,
+    /// Whether SYNs that the filters of listening sockets have intercepted may be waiting for `prober` to handle them.
+    pub(crate) has_held_syns: bool,
+}
+
 /// The listening socket of a published TCP port.
-pub(in super::super) struct PublishedTcpPort {
-    tuple: FlowTuple,
-    listener: TcpListener,
-    choice: ClientChoice,
-    screening: Screening,
+pub(crate) struct PublishedTcpPort {
+    pub(crate) tuple: FlowTuple,
+    pub(crate) listener: TcpListener,
+    pub(crate) choice: ClientChoice,
+    probing: ProbeState,
     /// The socket's current eBPF filter. `None` until the worker has set the filter for the first time.
     filter: Option<Filter>,
 }
@@ -52,15 +65,15 @@ pub(in super::super) struct PublishedTcpPort {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Filter {
     Nothing,
-    /// SYNs that the eBPF program on the external interface has marked (*sealed*) as eligible for kernel NAT.
-    Sealed,
+    /// SYNs that the eBPF program on the external interface has marked as eligible for kernel NAT.
+    Marked,
     Holding(Hold),
 }
 
 /// The addresses of a client's connection to a published port, as seen by the container.
-pub(super) struct ClientEnds {
-    pub(super) port: PortId,
-    pub(super) addresses: TcpAddresses,
+pub(crate) struct InboundAddresses {
+    pub(crate) port: PortId,
+    pub(crate) addresses: TcpAddresses,
     /// The gateway's address. The container sees it instead of the client's address if another connection already uses the
     /// client's address and port.
     gateway: Option<IpAddr>,
@@ -69,37 +82,41 @@ pub(super) struct ClientEnds {
 }
 
 /// The reserved addresses of an inbound connection, with the guards that route the container's replies to this worker.
-pub(super) struct ReservedEnds {
-    pub(super) tuple: FlowTuple,
-    pub(super) hairpin: Option<Box<HairpinGuard>>,
-    pub(super) claim: Option<ClientClaim>,
+pub(crate) struct ReservedAddresses {
+    pub(crate) tuple: FlowTuple,
+    pub(crate) hairpin: Option<Box<HairpinGuard>>,
+    pub(crate) claim: Option<ClientClaim>,
 }
 
 /// A connection that was accepted for a container.
-pub(in super::super) struct AcceptedConnection {
-    pub(super) ends: ClientEnds,
+pub(crate) struct AcceptedConnection {
+    pub(crate) ends: InboundAddresses,
     /// The flow of the listening socket.
-    pub(super) listener: FlowKey,
+    pub(crate) listener: FlowKey,
     /// Why the connection is proxied rather than offloaded.
-    pub(super) reason: SocketReason,
-    pub(super) socket: TcpStream,
+    pub(crate) reason: SocketReason,
+    pub(crate) socket: TcpStream,
 }
 
 /// Replaces the published TCP ports of a container. `sockets` pairs each container port with its listening socket.
-pub(super) fn publish(uplink: &mut Uplink, port: PortId, sockets: Vec<(u16, TcpListener)>) -> io::Result<()> {
+pub(crate) fn publish(
+    gateway: &mut Gateway,
+    port: PortId,
+    sockets: Vec<(u16, TcpListener)>,
+) -> io::Result<()> {
     let mut replaced = Vec::new();
     let mut served = Set::default();
-    for (key, flow) in &uplink.flows {
+    for (key, flow) in gateway.flows.iter() {
         if let Flow::Listen(flow) = flow
             && flow.tuple.port == port
         {
             replaced.push(key);
-            served.extend(flow.screening.has_server().then_some(flow.tuple));
+            served.extend(flow.probing.has_server().then_some(flow.tuple));
         }
     }
-    replaced.into_iter().for_each(|key| uplink.remove(key));
+    replaced.into_iter().for_each(|key| gateway.remove(key));
     if !sockets.is_empty() {
-        uplink.io.open_screener();
+        gateway.listeners.open_prober(&mut gateway.io);
     }
     for (container_port, listener) in sockets {
         let container = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), container_port);
@@ -110,53 +127,41 @@ pub(super) fn publish(uplink: &mut Uplink, port: PortId, sockets: Vec<(u16, TcpL
         // Accepted sockets inherit these options.
         tcp::prepare(&listener)?;
         let now = Instant::now();
-        let screening = Screening::new(tcp::cookie(&listener)?, served.contains(&tuple), now);
+        let probing = ProbeState::new(tcp::cookie(&listener)?, served.contains(&tuple), now);
         let flow =
-            PublishedTcpPort { tuple, listener, choice: ClientChoice::default(), screening, filter: None };
-        let key = uplink.add(tuple, Flow::Listen(Box::new(flow)));
+            PublishedTcpPort { tuple, listener, choice: ClientChoice::default(), probing, filter: None };
+        let key = gateway.add(Flow::Listen(Box::new(flow)));
         let key = key.map_err(|_| io::Error::other("the container has too many flows"))?;
-        if let Some((Flow::Listen(flow), io)) = uplink.flow(key) {
-            flow.screening.register(key, io);
+        if let Some(Flow::Listen(flow)) = gateway.flows.get_mut(key) {
+            flow.probing.register(key, &mut gateway.listeners);
             // Replace the socket's initial filter. It was set by the daemon or, on a socket from Podman, by a previous daemon
             // process.
-            flow.renew_filter(io, now);
-            io.reschedule(key, EpollFlags::empty());
+            flow.renew_filter(&gateway.listeners, &gateway.offload, now);
+            gateway.io.scheduler.schedule(key, EpollFlags::empty());
         }
     }
-    uplink.serve_soon();
+    gateway.io.scheduler.fire_timer();
     Ok(())
 }
 
 impl PublishedTcpPort {
-    pub(super) fn tuple(&self) -> FlowTuple {
-        self.tuple
-    }
-
-    pub(super) fn socket(&self) -> &TcpListener {
-        &self.listener
-    }
-
-    pub(super) fn choice(&mut self) -> &mut ClientChoice {
-        &mut self.choice
-    }
-
     /// Removes the listening socket's eBPF filter and unregisters the socket from kernel NAT and SYN probing, so that the socket
     /// can be published again.
-    pub(super) fn leave(&mut self, io: &mut Io) {
+    pub fn unregister(&mut self, listeners: &mut Listeners, offload: &mut Offload) {
         // If this fails, the filter stays attached. Clients can still connect, because the worker reinjects the SYNs that the
         // filter intercepts.
         let _ = tcp::set_filter(&self.listener, None);
-        self.choice.leave(io);
-        self.screening.leave(io);
+        self.choice.unregister(offload);
+        self.probing.unregister(listeners);
     }
 
     /// Updates the listening socket's eBPF filter, which passes some client SYNs to the worker: those that can use kernel NAT,
     /// and those that must wait until the container has answered a probe.
-    fn renew_filter(&mut self, io: &Io, now: Instant) {
-        let translates = self.choice.translates();
-        let wanted = match self.screening.hold(translates, now).filter(|_| io.screener.is_some()) {
+    fn renew_filter(&mut self, listeners: &Listeners, offload: &Offload, now: Instant) {
+        let offloads = self.choice.offloads();
+        let wanted = match self.probing.hold(offloads, now).filter(|_| listeners.prober.is_some()) {
             Some(hold) => Filter::Holding(hold),
-            None if translates => Filter::Sealed,
+            None if offloads => Filter::Marked,
             None => Filter::Nothing,
         };
         if self.filter.replace(wanted) == Some(wanted) {
@@ -164,11 +169,11 @@ impl PublishedTcpPort {
         }
         let program = match wanted {
             Filter::Nothing => None,
-            Filter::Sealed => {
-                let queue = io.translator.as_ref().and_then(|translator| translator.first_packets.as_ref());
+            Filter::Marked => {
+                let queue = offload.kernel.as_ref().and_then(|kernel| kernel.first_packets.as_ref());
                 queue.map(FirstPackets::of_listeners)
             }
-            Filter::Holding(hold) => io.screener.as_ref().map(|screener| screener.filter(hold)),
+            Filter::Holding(hold) => listeners.prober.as_ref().map(|prober| prober.held.filter(hold)),
         };
         if tcp::set_filter(&self.listener, program).is_err() {
             // Without a filter, the socket serves all clients.
@@ -177,39 +182,53 @@ impl PublishedTcpPort {
     }
 
     /// Accepts pending connections and updates the socket's filter. Connections that use kernel NAT never reach the accept queue.
-    pub(super) fn serve(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> After {
-        self.choice.renew(&self.listener, &self.tuple, key, io, tx);
-        self.screening.expire_probes(io, tx.now);
-        if self.accept(key, io, tx) {
-            self.screening.note_empty_backlog(tx.now);
+    pub fn serve(
+        &mut self,
+        key: FlowKey,
+        io: &mut Io,
+        listeners: &mut Listeners,
+        offload: &mut Offload,
+        cx: &Context<'_>,
+    ) -> After {
+        self.choice.renew(&self.listener, &self.tuple, key, io, offload, cx);
+        self.probing.expire_probes(listeners, cx.now);
+        if self.accept(key, io, listeners, offload, cx) {
+            self.probing.record_empty_backlog(cx.now);
         }
-        self.renew_filter(io, tx.now);
-        let deadlines = [self.choice.paused_until(), self.screening.deadline(tx.now)];
-        if let Some(at) = deadlines.into_iter().flatten().filter(|at| *at > tx.now).min() {
-            io.wake_at(key, at);
+        self.renew_filter(listeners, offload, cx.now);
+        let deadlines = [self.choice.paused_until, self.probing.deadline(cx.now)];
+        if let Some(at) = deadlines.into_iter().flatten().filter(|at| *at > cx.now).min() {
+            io.scheduler.wake_at(key, at);
         }
         After::Keep
     }
 
     /// Accepts one burst of connections, and returns whether the backlog is empty.
-    fn accept(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) -> bool {
+    fn accept(
+        &mut self,
+        key: FlowKey,
+        io: &mut Io,
+        listeners: &mut Listeners,
+        offload: &mut Offload,
+        cx: &Context<'_>,
+    ) -> bool {
         for _ in 0..BURST {
             io.cost += Cost::written(0);
             match tcp::accept(&self.listener) {
                 // If the container has no address, `admit` returns `None`, which closes the client's connection.
                 Ok((socket, client)) => {
-                    let admitted = self.admit(key, socket, client, io, tx);
-                    io.accepted.extend(admitted);
+                    let admitted = self.admit(key, socket, client, io, offload, cx);
+                    listeners.accepted.extend(admitted);
                 }
                 Err(e) if e.kind() == ErrorKind::WouldBlock => return true,
                 Err(e) if matches!(e.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
                 Err(_) => {
-                    io.wake_at(key, tx.now + PAUSE);
+                    io.scheduler.wake_at(key, cx.now + PAUSE);
                     return false;
                 }
             }
         }
-        io.reschedule(key, EpollFlags::empty());
+        io.scheduler.schedule(key, EpollFlags::empty());
         false
     }
 
@@ -219,7 +238,8 @@ impl PublishedTcpPort {
         socket: TcpStream,
         client: SocketAddr,
         io: &mut Io,
-        tx: &TxContext<'_>,
+        offload: &mut Offload,
+        cx: &Context<'_>,
     ) -> Option<AcceptedConnection> {
         // A dual-stack socket reports IPv4 clients as IPv4-mapped addresses.
         let client = SocketAddr::new(client.ip().to_canonical(), client.port());
@@ -227,28 +247,28 @@ impl PublishedTcpPort {
             // Remove the filter that the accepted socket inherited from the listener.
             let _ = tcp::set_filter(&socket, None);
         }
-        self.screening.note_accepted(client);
-        let reason = self.choice.note_accepted(&socket, client, self.tuple.port, io, tx);
-        let ends = self.ends_of(client, || socket.local_addr().ok(), io, tx)?;
+        self.probing.record_accepted(client);
+        let reason = self.choice.record_accepted(&socket, client, self.tuple.port, offload, cx);
+        let ends = self.addresses_for(client, || socket.local_addr().ok(), io, cx)?;
         Some(AcceptedConnection { ends, listener: key, reason, socket })
     }
 
     /// Chooses the source and destination addresses that the container sees for a connection to its published port. `host`
     /// returns the host address that the client connected to.
-    fn ends_of(
+    fn addresses_for(
         &self,
         client: SocketAddr,
         host: impl FnOnce() -> Option<SocketAddr>,
         io: &Io,
-        tx: &TxContext<'_>,
-    ) -> Option<ClientEnds> {
-        let (port, network) = tx.tables.port(self.tuple.port)?;
+        cx: &Context<'_>,
+    ) -> Option<InboundAddresses> {
+        let (port, network) = cx.tables.port(self.tuple.port)?;
         let gateway = network.gateway?;
-        let local = io.hairpins.client(tx, client, host);
-        let local = local.and_then(|local| Some((local, local.addresses_for(self.tuple.port, tx.tables)?)));
+        let local = io.hairpins.client(cx, client, host);
+        let local = local.and_then(|local| Some((local, local.addresses_for(self.tuple.port, cx.tables)?)));
         let (source_port, seen, is_direct) = match local {
             Some((local, (seen, answers))) => (local.address.port(), seen, answers == ReplyPath::Direct),
-            None => (client.port(), ClientAddresses::new(client.ip(), self.tuple.port, tx.tables)?, false),
+            None => (client.port(), ClientAddresses::new(client.ip(), self.tuple.port, cx.tables)?, false),
         };
         let envelope = Envelope {
             gateway: gateway.mac,
@@ -262,11 +282,11 @@ impl PublishedTcpPort {
         } else {
             gateway.ipv6.map(IpAddr::V6)
         };
-        Some(ClientEnds { port: self.tuple.port, addresses, gateway, is_direct })
+        Some(InboundAddresses { port: self.tuple.port, addresses, gateway, is_direct })
     }
 }
 
-impl ClientEnds {
+impl InboundAddresses {
     /// Returns the flow tuple for these addresses.
     fn tuple(&self) -> FlowTuple {
         let TcpAddresses { envelope, source_port, destination_port } = self.addresses;
@@ -283,24 +303,28 @@ impl ClientEnds {
     ///
     /// # Errors
     /// Fails if no free address is found.
-    pub(super) fn reserve(
+    pub fn reserve(
         &mut self,
-        uplink: &mut Uplink,
-        tx: &TxContext<'_>,
-    ) -> Result<ReservedEnds, DropReason> {
+        gateway: &mut Gateway,
+        cx: &Context<'_>,
+    ) -> Result<ReservedAddresses, DropReason> {
         for _ in 0..PORTS_TRIED {
             let tuple = self.tuple();
-            match uplink.find(&tuple) {
+            match gateway.flows.find(&tuple) {
                 None => {}
                 // The client reconnects from the same port.
-                Some((key, flow, _)) if flow.is_closed() => uplink.remove(key),
-                Some(_) if self.stand_in() => continue,
+                Some((key, flow)) if flow.is_closed() => gateway.remove(key),
+                Some(_) if self.use_gateway_address() => continue,
                 Some(_) => break,
             }
-            uplink.io.cancel_probe(&tuple);
-            match uplink.claim_client(tx, &tuple) {
+            gateway.listeners.remove_probe(&tuple);
+            match gateway.claim_client(cx, &tuple) {
                 Ok(claim) => {
-                    return Ok(ReservedEnds { tuple, hairpin: self.expect_replies(uplink, tx)?, claim });
+                    return Ok(ReservedAddresses {
+                        tuple,
+                        hairpin: self.expect_replies(gateway, cx)?,
+                        claim,
+                    });
                 }
                 // The client already uses this source port for a connection through another node.
                 Err(_) => self.next_port(),
@@ -312,18 +336,18 @@ impl ClientEnds {
     /// Diverts the container's replies to the NAT gateway if they would otherwise reach the client directly.
     fn expect_replies(
         &self,
-        uplink: &Uplink,
-        tx: &TxContext<'_>,
+        gateway: &Gateway,
+        cx: &Context<'_>,
     ) -> Result<Option<Box<HairpinGuard>>, DropReason> {
         let FlowTuple { port, container, remote, .. } = self.tuple();
-        let direct = remote.zip(tx.tables.ports.get(&port)).filter(|_| self.is_direct);
-        let guard = direct.map(|(client, port)| uplink.io.hairpins.expect(port.vni, container, client));
+        let direct = remote.zip(cx.tables.ports.get(&port)).filter(|_| self.is_direct);
+        let guard = direct.map(|(client, port)| gateway.io.hairpins.expect(port.vni, container, client));
         guard.transpose().map_err(|_| DropReason::EgressFlows)
     }
 
     /// Resolves an address collision by using the gateway's address as the client's address. If the gateway's address is already
     /// being used, moves to the next source port. Returns false if the network has no gateway.
-    fn stand_in(&mut self) -> bool {
+    fn use_gateway_address(&mut self) -> bool {
         let Some(gateway) = self.gateway else { return false };
         self.is_direct = false;
         if std::mem::replace(&mut self.addresses.envelope.source, gateway) == gateway {

@@ -1,4 +1,4 @@
-//! Offloads busy UDP flows to kernel NAT ([`vswitch_fastpath::nat::datagrams`]). A *shortcut* is one offloaded flow between a
+//! Offloads busy UDP flows to kernel NAT ([`vswitch_fastpath::nat::datagrams`]). A flow is the traffic between a
 //! container's port and a remote peer. The host socket stays open, and handles all datagrams that the eBPF programs cannot.
 //!
 //! At first, only inbound datagrams are offloaded. If one arrives that way, it proves that the host's NAT does not rewrite the
@@ -6,12 +6,9 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use vswitch_datapath::frame::headers::PROTOCOL_UDP;
-use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::dns;
 use vswitch_datapath::gateway::egress::{Service, reach};
 use vswitch_fastpath::nat::datagrams::LEASE;
@@ -20,22 +17,23 @@ use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::PortId;
 use vswitch_sys::udp::Received;
 
-use super::super::datagram_socket::DatagramSocket;
-use super::super::translated_tcp::{UplinkRoute, not_ready};
-use super::super::{Flow, FlowKey, FlowTuple, Io, TxContext, Uplink};
 use super::{CachedRoute, UdpMapping, peer};
+use crate::datagram_socket::DatagramSocket;
+use crate::offload::routes::UplinkRoute;
+use crate::offload::{Offload, has_same_addresses, not_ready};
+use crate::{Context, Flow, FlowKey, FlowTuple, Gateway, Io};
 
-/// Number of datagrams that must be exchanged with a peer within `MANY_WITHIN` before the flow is offloaded.
-const MANY: usize = 32;
+/// Number of datagrams that must be exchanged with a peer within `BUSY_WITHIN` before the flow is offloaded.
+const BUSY_DATAGRAMS: usize = 32;
 /// Time window in which a peer's datagrams are counted to decide whether to offload its flow.
-const MANY_WITHIN: Duration = Duration::from_secs(5);
+const BUSY_WITHIN: Duration = Duration::from_secs(5);
 
 /// Minimum age of a flow before it is offloaded. Conntrack applies its long UDP timeout only to flows older than 2 s. The extra
 /// time allows for datagrams that were waiting in the socket.
 const REMEMBERED_FROM: Duration = Duration::from_millis(2500);
 
 /// Maximum number of offloaded flows per UDP port of a container.
-const SHORTCUTS_MAX: usize = 32;
+const OFFLOADED_MAX: usize = 32;
 /// Maximum number of peers per UDP port that are tracked as candidates for offloading.
 const CANDIDATES_MAX: usize = 8;
 
@@ -48,14 +46,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_secs(60);
 
 /// Interval between checks of a newly offloaded flow, while the worker waits for its first inbound datagram.
-const FIRST_LOOK: Duration = Duration::from_millis(20);
+const FIRST_CHECK: Duration = Duration::from_millis(20);
 /// Maximum time to wait for the first inbound datagram of a newly offloaded flow. If none arrives, offloading has failed.
-const FIRST_LOOKS_FOR: Duration = Duration::from_secs(1);
+const FIRST_DATAGRAM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Normal interval between checks of an offloaded flow.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time for a datagram to get through the host's network stack. After this time it is considered lost.
-const ON_WAY_MAX: Duration = Duration::from_millis(500);
+const TRANSIT_MAX: Duration = Duration::from_millis(500);
 
 /// Index of the container's datagrams in the per-direction arrays.
 const SENT: usize = 0;
@@ -64,9 +62,9 @@ const RECEIVED: usize = 1;
 
 /// The offloaded flows, and the candidates for offloading, of one UDP port of a container.
 #[derive(Debug, Default)]
-pub(super) struct Shortcuts {
+pub(crate) struct OffloadedFlows {
     candidates: Vec<Candidate>,
-    open: Vec<Shortcut>,
+    open: Vec<OffloadedFlow>,
     /// Why the last attempt to offload a flow failed.
     obstacle: Option<SocketReason>,
 }
@@ -88,13 +86,13 @@ struct Candidate {
 }
 
 #[derive(Debug)]
-struct Shortcut {
+struct OffloadedFlow {
     /// The remote peer of this offloaded flow.
     candidate: Candidate,
     translation: Translation,
     /// Traffic that bypassed the socket in each direction, as of the last check.
     sent: [Sent; 2],
-    by_socket: [BySocket; 2],
+    samples: [Samples; 2],
     renewed_at: Instant,
     /// Whether outbound datagrams are offloaded too, in addition to inbound datagrams.
     is_complete: bool,
@@ -105,14 +103,14 @@ struct Shortcut {
 /// Tracks whether sample datagrams get through the host's firewall, in one direction. The eBPF programs periodically leave one
 /// datagram of an offloaded flow to the host socket, so that the firewall and conntrack keep seeing the flow.
 #[derive(Debug, Default)]
-struct BySocket {
+struct Samples {
     /// Whether any datagram has gone through the socket since the last check.
     have_passed: bool,
     /// Time of the first check at which the expected sample datagram had not arrived.
     missing_since: Option<Instant>,
 }
 
-impl BySocket {
+impl Samples {
     /// Whether the datagram that the eBPF programs left to the host socket as a sample has got through the firewall. If so, the
     /// next sample can be scheduled.
     fn has_passed(&mut self, has_taken_turn: bool, now: Instant) -> bool {
@@ -124,23 +122,23 @@ impl BySocket {
 
     /// Whether the sample datagram is overdue, which suggests that the host's firewall has started to drop the flow.
     fn is_lost(&self, now: Instant) -> bool {
-        self.missing_since.is_some_and(|since| now.saturating_duration_since(since) >= ON_WAY_MAX)
+        self.missing_since.is_some_and(|since| now.saturating_duration_since(since) >= TRANSIT_MAX)
     }
 }
 
 /// Result of the periodic check of an offloaded UDP flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Stays,
+enum CheckResult {
+    Keep,
     /// Stop offloading the flow. It may be offloaded again immediately.
-    Ends,
+    Stop,
     /// Stop offloading the flow and back off, because another attempt would also fail.
-    Fails,
+    BackOff,
 }
 
 impl Candidate {
     fn is_old(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.since) > MANY_WITHIN
+        now.saturating_duration_since(self.since) > BUSY_WITHIN
     }
 
     fn add(&mut self, count: usize, now: Instant, epoch: u64) {
@@ -159,27 +157,27 @@ impl Candidate {
 
     /// Whether the flow should be offloaded now. This requires that the socket has just received a datagram from the peer.
     fn is_due(&self, now: Instant) -> bool {
-        self.count >= MANY
+        self.count >= BUSY_DATAGRAMS
             && self.received_at == Some(now)
             && now.saturating_duration_since(self.since) >= REMEMBERED_FROM
     }
 }
 
-impl Shortcuts {
+impl OffloadedFlows {
     /// Returns why all datagrams are proxied, or `None` if at least one flow is offloaded.
-    pub(super) fn socket_reason(&self) -> Option<SocketReason> {
-        let is_used = |shortcut: &Shortcut| shortcut.is_complete && !shortcut.translation.has_ended();
+    pub fn socket_reason(&self) -> Option<SocketReason> {
+        let is_used = |flow: &OffloadedFlow| flow.is_complete && !flow.translation.has_ended();
         let are_used = self.open.iter().any(is_used);
         (!are_used).then(|| self.obstacle.unwrap_or(SocketReason::FewDatagrams))
     }
 
     /// Whether the flow to this peer is offloaded.
-    pub(super) fn has(&self, remote: SocketAddr) -> bool {
-        self.open.iter().any(|shortcut| shortcut.candidate.route.to == remote)
+    pub fn has(&self, remote: SocketAddr) -> bool {
+        self.open.iter().any(|flow| flow.candidate.route.to == remote)
     }
 
-    fn find(&mut self, remote: SocketAddr) -> Option<&mut Shortcut> {
-        self.open.iter_mut().find(|shortcut| shortcut.candidate.route.to == remote)
+    fn find(&mut self, remote: SocketAddr) -> Option<&mut OffloadedFlow> {
+        self.open.iter_mut().find(|flow| flow.candidate.route.to == remote)
     }
 
     fn find_candidate(&mut self, remote: SocketAddr) -> Option<&mut Candidate> {
@@ -188,8 +186,8 @@ impl Shortcuts {
 
     /// Records `count` datagrams that the socket sent for the container.
     fn send(&mut self, container: SocketAddr, route: &CachedRoute, count: usize, now: Instant, epoch: u64) {
-        if let Some(shortcut) = self.find(route.to) {
-            shortcut.by_socket[SENT].have_passed = true;
+        if let Some(flow) = self.find(route.to) {
+            flow.samples[SENT].have_passed = true;
         } else if let Some(candidate) = self.find_candidate(route.to) {
             candidate.add(count, now, epoch);
             (candidate.container, candidate.route) = (container, *route);
@@ -208,11 +206,11 @@ impl Shortcuts {
     }
 
     /// Records `count` datagrams that the socket received.
-    pub(super) fn receive(&mut self, message: &Received, count: usize, now: Instant, epoch: u64) {
+    pub fn receive(&mut self, message: &Received, count: usize, now: Instant, epoch: u64) {
         let &Received { source, local, .. } = message;
-        if let Some(shortcut) = self.find(source) {
-            shortcut.by_socket[RECEIVED].have_passed = true;
-            if !shortcut.candidate.answers_from(local) {
+        if let Some(flow) = self.find(source) {
+            flow.samples[RECEIVED].have_passed = true;
+            if !flow.candidate.answers_from(local) {
                 // The client has switched to another address of this host, and expects replies from that address.
                 self.end_to(source, now);
             }
@@ -227,100 +225,100 @@ impl Shortcuts {
     /// Removes and returns a candidate that is ready to be offloaded.
     fn next_due(&mut self, now: Instant) -> Option<Candidate> {
         let at = self.candidates.iter().position(|candidate| candidate.is_due(now))?;
-        (self.open.len() < SHORTCUTS_MAX).then(|| self.candidates.remove(at))
+        (self.open.len() < OFFLOADED_MAX).then(|| self.candidates.remove(at))
     }
 
     /// Postpones offloading a peer's flow until `until`.
-    fn put_off(&mut self, candidate: Candidate, until: Instant) {
+    fn postpone(&mut self, candidate: Candidate, until: Instant) {
         self.candidates.truncate(CANDIDATES_MAX - 1);
         self.candidates.push(Candidate { count: 0, since: until, received_at: None, ..candidate });
     }
 
-    fn end(&mut self, shortcut: Shortcut, fate: Fate, now: Instant) {
+    fn end(&mut self, flow: OffloadedFlow, result: CheckResult, now: Instant) {
         // Errors cannot be handled here.
-        let _ = shortcut.translation.remove();
-        if fate == Fate::Fails {
-            self.put_off(shortcut.candidate, now + PAUSE);
+        let _ = flow.translation.remove();
+        if result == CheckResult::BackOff {
+            self.postpone(flow.candidate, now + PAUSE);
         }
     }
 
     /// Stops offloading the flow to this peer, if it is offloaded.
-    fn end_to(&mut self, remote: SocketAddr, now: Instant) {
-        if let Some(at) = self.open.iter().position(|shortcut| shortcut.candidate.route.to == remote) {
-            let shortcut = self.open.swap_remove(at);
-            self.end(shortcut, Fate::Ends, now);
+    pub(super) fn end_to(&mut self, remote: SocketAddr, now: Instant) {
+        if let Some(at) = self.open.iter().position(|flow| flow.candidate.route.to == remote) {
+            let flow = self.open.swap_remove(at);
+            self.end(flow, CheckResult::Stop, now);
         }
     }
 }
 
 impl UdpMapping {
     /// Records that the socket sent `count` datagrams for the container over this route.
-    pub(super) fn note_sent(
+    pub(super) fn record_sent(
         &mut self,
         container: SocketAddr,
         route: &CachedRoute,
         count: usize,
-        io: &Io,
+        offload: &Offload,
         now: Instant,
     ) {
         // DNS is never offloaded, because each query gets only a single response.
         if route.to == route.seen
             && route.to.port() != dns::PORT
-            && let Some(nat) = io.nat().filter(|nat| nat.is_open())
+            && let Some(nat) = offload.nat().filter(|nat| nat.is_open())
         {
-            self.shortcuts.send(container, route, count, now, nat.epoch());
+            self.offloaded.send(container, route, count, now, nat.epoch());
         }
     }
 
     /// Offloads a UDP flow if it has been busy recently and the host socket has just received a datagram from its peer.
-    pub(super) fn shorten(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) {
-        let Some(candidate) = self.shortcuts.next_due(tx.now) else { return };
-        let opened = self.open_shortcut(&candidate, io, tx);
-        self.shortcuts.obstacle = opened.as_ref().err().copied();
+    pub(super) fn try_offload(&mut self, key: FlowKey, io: &mut Io, offload: &mut Offload, cx: &Context<'_>) {
+        let Some(candidate) = self.offloaded.next_due(cx.now) else { return };
+        let opened = self.add_translation(&candidate, io, offload, cx);
+        self.offloaded.obstacle = opened.as_ref().err().copied();
         let Ok(translation) = opened else {
             // Retry later. The external interface may have its eBPF program by then.
-            return self.shortcuts.put_off(candidate, tx.now + MANY_WITHIN);
+            return self.offloaded.postpone(candidate, cx.now + BUSY_WITHIN);
         };
-        self.shortcuts.open.push(Shortcut {
+        self.offloaded.open.push(OffloadedFlow {
             candidate,
             translation,
             sent: Default::default(),
-            by_socket: Default::default(),
-            renewed_at: tx.now,
+            samples: Default::default(),
+            renewed_at: cx.now,
             is_complete: false,
-            active_at: [tx.now; 2],
+            active_at: [cx.now; 2],
         });
-        io.wake_at(key, tx.now + FIRST_LOOK);
+        io.scheduler.wake_at(key, cx.now + FIRST_CHECK);
     }
 
     /// Installs a translation in the kernel for inbound datagrams from a peer.
     ///
     /// # Errors
     /// The reason why the flow must stay proxied.
-    fn open_shortcut(
+    fn add_translation(
         &self,
         candidate: &Candidate,
-        io: &mut Io,
-        tx: &TxContext<'_>,
+        io: &Io,
+        offload: &mut Offload,
+        cx: &Context<'_>,
     ) -> Result<Translation, SocketReason> {
         let &Candidate { container, route, epoch, .. } = candidate;
-        io.open_translator();
-        let translator = io.translator.as_mut().ok_or(SocketReason::NotReady)?;
-        let (port, network) = tx.tables.port(self.tuple.port).ok_or(SocketReason::NotReady)?;
+        let kernel = offload.open(io).ok_or(SocketReason::NotReady)?;
+        let (port, network) = cx.tables.port(self.tuple.port).ok_or(SocketReason::NotReady)?;
         let gateway = network.gateway.ok_or(SocketReason::NotReady)?;
         let remote = route.to;
-        translator.check(tx, self.tuple.port, remote)?;
+        kernel.check(cx, self.tuple.port, remote)?;
         // The eBPF programs deliver datagrams only to the port's own MAC address.
         if self.published.is_none() && port.mac != self.mac {
             return Err(SocketReason::Mac);
         }
         let own = route.from.map_or_else(|| own_address(remote), Ok).map_err(not_ready)?;
         let host = SocketAddr::new(own, self.sockets[route.socket].port());
-        if translator.is_taken(PROTOCOL_UDP, [host, remote], tx.now) {
+        if kernel.is_taken(PROTOCOL_UDP, [host, remote], cx.now) {
             return Err(SocketReason::HostNat);
         }
         let is_published = self.published.is_some();
-        let UplinkRoute { uplink, mtu, .. } = translator.route(PROTOCOL_UDP, [host, remote], tx.now)?;
+        let UplinkRoute { uplink, mtu, .. } = kernel.route(PROTOCOL_UDP, [host, remote], cx.now)?;
         let connection = Connection {
             port: self.tuple.port,
             container,
@@ -333,32 +331,33 @@ impl UdpMapping {
             is_published,
             is_udp: true,
         };
-        translator.nat().add_datagrams(connection, epoch).map_err(not_ready)
+        kernel.nat.add_datagrams(connection, epoch).map_err(not_ready)
     }
 
-    pub(in super::super) fn has_shortcuts(&self) -> bool {
-        !self.shortcuts.open.is_empty()
+    pub fn has_offloaded_flows(&self) -> bool {
+        !self.offloaded.open.is_empty()
     }
 
     /// Runs the periodic check of all offloaded flows, and stops offloading those that are idle or no longer allowed.
-    pub(super) fn look_at_shortcuts(&mut self, key: FlowKey, io: &mut Io, tx: &TxContext<'_>) {
-        for mut shortcut in std::mem::take(&mut self.shortcuts.open) {
-            self.count(&mut shortcut, io, tx.now);
-            let fate = self.judge(&mut shortcut, io, tx);
-            if fate == Fate::Stays {
-                io.wake_at(key, tx.now + if shortcut.is_complete { LOOK } else { FIRST_LOOK });
-                self.shortcuts.open.push(shortcut);
+    pub(super) fn check_all(&mut self, key: FlowKey, io: &mut Io, offload: &mut Offload, cx: &Context<'_>) {
+        for mut flow in std::mem::take(&mut self.offloaded.open) {
+            self.count(&mut flow, io, cx.now);
+            let result = self.check_flow(&mut flow, offload, cx);
+            if result == CheckResult::Keep {
+                let pause = if flow.is_complete { CHECK_INTERVAL } else { FIRST_CHECK };
+                io.scheduler.wake_at(key, cx.now + pause);
+                self.offloaded.open.push(flow);
             } else {
                 // The flow continues through the socket.
-                self.shortcuts.end(shortcut, fate, tx.now);
+                self.offloaded.end(flow, result, cx.now);
             }
         }
     }
 
     /// Updates the counters with an offloaded flow's traffic since the last check.
-    fn count(&mut self, shortcut: &mut Shortcut, io: &Io, now: Instant) {
-        let Ok(sent) = shortcut.translation.sent() else { return };
-        let before = std::mem::replace(&mut shortcut.sent, sent);
+    fn count(&mut self, flow: &mut OffloadedFlow, io: &Io, now: Instant) {
+        let Ok(sent) = flow.translation.sent() else { return };
+        let before = std::mem::replace(&mut flow.sent, sent);
         let new = |at: usize| {
             let count = sent[at].packets.saturating_sub(before[at].packets);
             (count as usize, sent[at].bytes.saturating_sub(before[at].bytes) as usize)
@@ -367,129 +366,108 @@ impl UdpMapping {
         if count > 0 {
             self.usage.send(bytes, now);
             io.count_sent(count, bytes);
-            shortcut.active_at[SENT] = now;
+            flow.active_at[SENT] = now;
         }
         let (count, bytes) = new(RECEIVED);
         if count > 0 {
             self.usage.receive(bytes, now);
             io.count_received(count, bytes);
-            shortcut.active_at[RECEIVED] = now;
+            flow.active_at[RECEIVED] = now;
         }
     }
 
     /// Decides whether a flow stays offloaded, once its counters have been updated. If it does, this renews the translation when
     /// due and schedules the next sample datagrams.
-    fn judge(&self, shortcut: &mut Shortcut, io: &mut Io, tx: &TxContext<'_>) -> Fate {
-        let [sent_at, received_at] = shortcut.active_at;
-        let silence = tx.now.saturating_duration_since(received_at);
-        let idle = tx.now.saturating_duration_since(sent_at.max(received_at));
-        if shortcut.translation.has_ended()
+    fn check_flow(&self, flow: &mut OffloadedFlow, offload: &mut Offload, cx: &Context<'_>) -> CheckResult {
+        let [sent_at, received_at] = flow.active_at;
+        let silence = cx.now.saturating_duration_since(received_at);
+        let idle = cx.now.saturating_duration_since(sent_at.max(received_at));
+        if flow.translation.has_ended()
             || idle >= IDLE_MAX
-            || !self.is_allowed(shortcut.translation.connection(), io, tx)
+            || !self.is_allowed(flow.translation.connection(), offload, cx)
         {
-            return Fate::Ends;
+            return CheckResult::Stop;
         }
         if idle < silence && silence >= SILENCE_MAX {
             // The peer has gone silent. A port-based rule on the host may route the socket's datagrams differently than the
             // offloaded datagrams.
-            return Fate::Fails;
+            return CheckResult::BackOff;
         }
-        if !shortcut.is_complete {
-            if shortcut.sent[RECEIVED].packets == 0 {
-                return if silence < FIRST_LOOKS_FOR { Fate::Stays } else { Fate::Fails };
+        if !flow.is_complete {
+            if flow.sent[RECEIVED].packets == 0 {
+                let is_overdue = silence >= FIRST_DATAGRAM_TIMEOUT;
+                return if is_overdue { CheckResult::BackOff } else { CheckResult::Keep };
             }
-            // Wait until the container's TAP is drained, so that offloaded datagrams do not overtake queued frames.
-            if !has_waiting_frames(self.tuple.port, tx) {
-                if shortcut.translation.complete().is_err() {
-                    return Fate::Ends;
+            // Wait until the container's port is drained, so that offloaded datagrams do not overtake queued frames.
+            if !cx.switch.has_unread_frames(self.tuple.port) {
+                if flow.translation.complete().is_err() {
+                    return CheckResult::Stop;
                 }
-                shortcut.is_complete = true;
+                flow.is_complete = true;
             }
         }
-        let turns = [SENT, RECEIVED]
-            .map(|at| shortcut.by_socket[at].has_passed(shortcut.sent[at].has_taken_turn, tx.now));
-        if shortcut.by_socket.iter().any(|by_socket| by_socket.is_lost(tx.now)) {
-            return Fate::Ends;
+        let turns =
+            [SENT, RECEIVED].map(|at| flow.samples[at].has_passed(flow.sent[at].has_taken_turn, cx.now));
+        if flow.samples.iter().any(|samples| samples.is_lost(cx.now)) {
+            return CheckResult::Stop;
         }
-        if turns == [false; 2] && tx.now.saturating_duration_since(shortcut.renewed_at) < LEASE / 3 {
-            return Fate::Stays;
+        if turns == [false; 2] && cx.now.saturating_duration_since(flow.renewed_at) < LEASE / 3 {
+            return CheckResult::Keep;
         }
-        shortcut.renewed_at = tx.now;
+        flow.renewed_at = cx.now;
         // Look up the route again, because its MTU can change without notification. A different interface may need a different
         // source address.
-        let uplink = shortcut.translation.connection().uplink;
-        let is_renewed = io.translator.as_mut().is_some_and(|translator| {
-            translator.follow_route(&mut shortcut.translation, tx.now).is_ok()
-                && shortcut.translation.connection().uplink == uplink
-                && shortcut.translation.renew(turns).is_ok()
+        let interface = flow.translation.connection().uplink;
+        let is_renewed = offload.kernel.as_mut().is_some_and(|kernel| {
+            kernel.follow_route(&mut flow.translation, cx.now).is_ok()
+                && flow.translation.connection().uplink == interface
+                && flow.translation.renew(turns).is_ok()
         });
-        if is_renewed { Fate::Stays } else { Fate::Ends }
+        if is_renewed { CheckResult::Keep } else { CheckResult::Stop }
     }
 
     /// Whether the current network rules and host configuration still allow this offloaded flow.
-    fn is_allowed(&self, connection: &Connection, io: &mut Io, tx: &TxContext<'_>) -> bool {
-        let Connection { container, remote, gateway_mac, container_mac, is_published, .. } = *connection;
-        let Some((port, network)) = tx.tables.port(self.tuple.port) else { return false };
-        let has_gateway = network.gateway.is_some_and(|gateway| gateway.mac == gateway_mac);
-        let is_reached = if is_published {
-            let seen = ClientAddresses { client: remote.ip(), container: container.ip() };
-            ClientAddresses::new(remote.ip(), self.tuple.port, tx.tables) == Some(seen)
-        } else {
-            reach(tx.tables, network, remote.ip(), Service::Udp(remote.port())) == Ok(remote.ip())
-        };
-        has_gateway
-            && port.mac == container_mac
-            && is_reached
-            && io
-                .translator
-                .as_mut()
-                .is_some_and(|translator| translator.check(tx, self.tuple.port, remote).is_ok())
-    }
-
-    /// Stops offloading the flow to a peer after a send to that peer was denied or failed.
-    pub(super) fn refuse(&mut self, remote: SocketAddr, now: Instant) {
-        self.shortcuts.end_to(remote, now);
+    fn is_allowed(&self, connection: &Connection, offload: &Offload, cx: &Context<'_>) -> bool {
+        let Connection { remote, is_published, .. } = *connection;
+        let Some((_, network)) = cx.tables.port(self.tuple.port) else { return false };
+        has_same_addresses(connection, cx.tables)
+            && (is_published
+                || reach(cx.tables, network, remote.ip(), Service::Udp(remote.port())) == Ok(remote.ip()))
+            && offload.kernel.as_ref().is_some_and(|kernel| kernel.check(cx, self.tuple.port, remote).is_ok())
     }
 
     /// Stops offloading all flows of this mapping, so that all datagrams use the socket again.
-    pub(in super::super) fn end_shortcuts(&mut self, io: &Io, now: Instant) {
-        for mut shortcut in std::mem::take(&mut self.shortcuts.open) {
-            self.count(&mut shortcut, io, now);
-            self.shortcuts.end(shortcut, Fate::Ends, now);
+    pub fn stop_offloading_all(&mut self, io: &Io, now: Instant) {
+        for mut flow in std::mem::take(&mut self.offloaded.open) {
+            self.count(&mut flow, io, now);
+            self.offloaded.end(flow, CheckResult::Stop, now);
         }
     }
 }
 
 /// Reopens the host sockets for a container's UDP flows that a previous daemon process had offloaded. The sockets use the same
 /// UDP ports as before, so remote peers see no change.
-pub(in super::super) fn take_over(uplink: &mut Uplink, tx: &TxContext<'_>, port: PortId) {
-    for translation in uplink.io.nat().map(|nat| nat.take_over_datagrams(port)).unwrap_or_default() {
+pub(crate) fn take_over(gateway: &mut Gateway, cx: &Context<'_>, port: PortId) {
+    for translation in gateway.offload.nat().map(|nat| nat.take_over_datagrams(port)).unwrap_or_default() {
         let Connection { container, remote, host, container_mac, is_published, .. } =
             *translation.connection();
         let _ = translation.remove();
         let tuple = FlowTuple { port, protocol: PROTOCOL_UDP, container, remote: None };
-        if !is_published && uplink.find(&tuple).is_none() {
+        if !is_published && gateway.flows.find(&tuple).is_none() {
             // If this fails, the container's next datagram opens a new socket.
             let Ok(socket) = DatagramSocket::open_udp(container.is_ipv6(), [host.port()]) else { continue };
-            let mapping = UdpMapping::new(tuple, container_mac, vec![socket], tx.now);
-            let _ = uplink.add_mapping(tx, tuple, Flow::Udp(Box::new(mapping)));
+            let mapping = UdpMapping::new(tuple, container_mac, vec![socket], cx.now);
+            let _ = gateway.add_mapping(cx, Flow::Udp(Box::new(mapping)));
         }
-        if let Some((_, Flow::Udp(mapping), _)) = uplink.find(&tuple) {
-            mapping.peers.add(peer(tx, remote));
-            mapping.usage.note_peer_port(remote.port());
+        if let Some((_, Flow::Udp(mapping))) = gateway.flows.find(&tuple) {
+            mapping.peers.add(peer(cx, remote));
+            mapping.usage.record_peer_port(remote.port());
         }
     }
 }
 
-/// Whether the container's TAP has frames that the worker has not read yet.
-fn has_waiting_frames(port: PortId, tx: &TxContext<'_>) -> bool {
-    let Some(link) = tx.output.get(port) else { return false };
-    let mut polled = [PollFd::new(link.tap.as_fd(), PollFlags::POLLIN)];
-    poll(&mut polled, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
-}
-
 /// Returns the source address that the host uses to reach `remote`.
-pub(super) fn own_address(remote: SocketAddr) -> io::Result<IpAddr> {
+pub(crate) fn own_address(remote: SocketAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = if remote.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;
     socket.connect(remote)?;
@@ -507,33 +485,30 @@ mod tests {
 
     /// A simulated UDP port that exchanges one datagram with a single peer at each step.
     struct Exchange {
-        shortcuts: Shortcuts,
+        offloaded: OffloadedFlows,
         route: CachedRoute,
         now: Instant,
     }
 
     impl Exchange {
         const STEP: Duration = Duration::from_millis(50);
-
         fn new() -> Exchange {
             let (now, to) = (Instant::now(), SocketAddr::from(([203, 0, 113, 1], 4500)));
             let route = CachedRoute { seen: to, from: Some(ADDRESSES[0]), to, socket: 0, until: now };
-            Exchange { shortcuts: Shortcuts::default(), route, now }
+            Exchange { offloaded: OffloadedFlows::default(), route, now }
         }
-
         fn send(&mut self, epoch: u64) {
             self.now += Self::STEP;
-            self.shortcuts.send(([10, 0, 0, 2], 4500).into(), &self.route, 1, self.now, epoch);
+            self.offloaded.send(([10, 0, 0, 2], 4500).into(), &self.route, 1, self.now, epoch);
         }
-
         /// Returns the number of steps until the flow is ready to be offloaded, or `None` if `most` steps are not enough. The
         /// peer sends to `local`.
         fn steps(&mut self, most: u32, epoch: u64, local: IpAddr) -> Option<u32> {
             let message = Received { source: self.route.to, local: Some(local), ..Received::NOTHING };
             (1..=most).find(|_| {
                 self.send(epoch);
-                self.shortcuts.receive(&message, 1, self.now, epoch);
-                self.shortcuts.next_due(self.now).is_some()
+                self.offloaded.receive(&message, 1, self.now, epoch);
+                self.offloaded.next_due(self.now).is_some()
             })
         }
     }
@@ -542,11 +517,11 @@ mod tests {
     const REMEMBERED: u32 = 51;
 
     #[test]
-    fn a_shortcut_is_due_when_a_datagram_arrives_that_tracking_remembers() {
+    fn offloading_is_due_when_a_datagram_arrives_that_tracking_remembers() {
         let mut exchange = Exchange::new();
         for _ in 0..200 {
             exchange.send(0);
-            assert!(exchange.shortcuts.next_due(exchange.now).is_none());
+            assert!(exchange.offloaded.next_due(exchange.now).is_none());
         }
         assert_eq!(Exchange::new().steps(200, 0, ADDRESSES[0]), Some(REMEMBERED));
     }
@@ -559,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_is_answered_from_another_address_gets_no_shortcut() {
+    fn a_client_that_is_answered_from_another_address_is_not_offloaded() {
         assert_eq!(Exchange::new().steps(200, 0, ADDRESSES[1]), None);
     }
 }

@@ -6,57 +6,52 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Instant;
 
-use vswitch_proto::id::{MacAddr, PortId};
-
-use super::super::datagram_socket::DatagramSocket;
-use super::super::remote_containers::shared_network;
-use super::super::{Flow, FlowKey, FlowTuple, TxContext, Uplink};
-use super::UdpMapping;
 use vswitch_datapath::forward::Fdb;
 use vswitch_datapath::frame::headers::PROTOCOL_UDP;
 use vswitch_datapath::gateway::clients::{ClientAddresses, LocalClient, ReplyPath};
 use vswitch_datapath::gateway::udp::{Client, Clients, VisibleAs};
+use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_sys::udp::Received;
+
+use super::UdpMapping;
+use crate::datagram_socket::DatagramSocket;
+use crate::remote_containers::shared_network;
+use crate::{Context, Flow, FlowKey, FlowTuple, Gateway};
 
 /// The part of a [`UdpMapping`] that only published ports have.
 #[derive(Debug, Default)]
-pub(super) struct PublishedUdpPort {
-    clients: Clients,
+pub(crate) struct PublishedUdpPort {
+    pub(super) clients: Clients,
 }
 
 impl PublishedUdpPort {
-    /// Looks up a client of the published UDP port by the address that the container sees for it.
-    pub(super) fn find(&mut self, seen: SocketAddr) -> Option<Client> {
-        self.clients.find(seen)
-    }
-
     /// Registers the sender of a message as a client. `local` is set if the sender is a container on this host. Returns the
     /// client's address as the server container sees it, and the server container's IP address.
-    pub(super) fn admit(
+    pub fn admit(
         &mut self,
         fdb: &Fdb,
-        tx: &TxContext<'_>,
+        cx: &Context<'_>,
         mapping: FlowTuple,
         local: Option<LocalClient>,
         socket: usize,
         message: &Received,
     ) -> Option<(SocketAddr, IpAddr)> {
         let (port, address) = (mapping.port, message.source);
-        if address.port() == 0 || tx.tables.outside.is_tunnel_port(address.port()) {
+        if address.port() == 0 || cx.tables.outside.is_tunnel_port(address.port()) {
             // A reply to this port would reach a tunnel endpoint.
             return None;
         }
         let client = Client { address, local: message.local, socket };
         // Hide the client's real address if the server's replies to it would bypass the NAT gateway. Such replies would have to
         // be diverted, and fragments cannot be distinguished from other traffic between the two containers.
-        let own = local.and_then(|local| match local.addresses_for(port, tx.tables)? {
+        let own = local.and_then(|local| match local.addresses_for(port, cx.tables)? {
             (seen, ReplyPath::Routed) => Some((VisibleAs::Address(local.address), seen.container)),
             (_, ReplyPath::Direct) => None,
         });
         let (visible_as, container) = match own {
             Some(own) => own,
             None => {
-                let seen = ClientAddresses::new(address.ip(), port, tx.tables)?;
+                let seen = ClientAddresses::new(address.ip(), port, cx.tables)?;
                 let is_own = seen.client == address.ip();
                 (
                     if is_own { VisibleAs::Address(address) } else { VisibleAs::Gateway(seen.client) },
@@ -64,7 +59,7 @@ impl PublishedUdpPort {
                 )
             }
         };
-        let Some(vni) = shared_network(tx, port) else {
+        let Some(vni) = shared_network(cx, port) else {
             return Some((self.clients.admit(client, visible_as), container));
         };
         // The container may already see the same address and port for a client that connects through another node.
@@ -73,7 +68,7 @@ impl PublishedUdpPort {
             VisibleAs::Gateway(_) => self.clients.admit(client, visible_as),
         };
         let server = SocketAddr::new(container, mapping.container.port());
-        seen.set_port(fdb.place_udp_client(vni, server, seen, tx.now)?);
+        seen.set_port(fdb.place_udp_client(vni, server, seen, cx.now)?);
         Some((self.clients.admit(client, VisibleAs::Address(seen)), container))
     }
 }
@@ -86,24 +81,24 @@ fn tuple(port: PortId, container_port: u16) -> FlowTuple {
 
 /// Returns the NAT mapping through which a container sends from its published UDP port `container_port`. Returns `None` if that
 /// port is not published, or if its host sockets cannot reach `remote`.
-pub(super) fn find(
-    uplink: &mut Uplink,
+pub(crate) fn find(
+    gateway: &mut Gateway,
     port: PortId,
     container_port: u16,
     remote: SocketAddr,
 ) -> Option<FlowKey> {
-    let (key, flow, _) = uplink.find(&tuple(port, container_port))?;
+    let (key, flow) = gateway.flows.find(&tuple(port, container_port))?;
     let Flow::Udp(mapping) = flow else { return None };
     let is_reached = mapping.sockets.iter().any(|socket| socket.reaches(remote.ip()));
     let mut is_client =
-        || mapping.published.as_mut().is_some_and(|published| published.find(remote).is_some());
+        || mapping.published.as_mut().is_some_and(|published| published.clients.find(remote).is_some());
     (is_reached || is_client()).then_some(key)
 }
 
 /// Replaces the published UDP ports of a container. `listeners` pairs each container port with its host socket. A port whose
 /// socket addresses are unchanged keeps its clients.
-pub(in super::super) fn publish(
-    uplink: &mut Uplink,
+pub(crate) fn publish(
+    gateway: &mut Gateway,
     port: PortId,
     listeners: Vec<(u16, UdpSocket)>,
 ) -> io::Result<()> {
@@ -113,7 +108,7 @@ pub(in super::super) fn publish(
     }
     let addresses =
         |sockets: &[DatagramSocket]| sockets.iter().map(DatagramSocket::local_address).collect::<Vec<_>>();
-    let kept = uplink.flows.iter().filter_map(|(_, flow)| match flow {
+    let kept = gateway.flows.iter().filter_map(|(_, flow)| match flow {
         Flow::Udp(mapping) if mapping.tuple.port == port && mapping.published.is_some() => {
             let container_port = mapping.tuple.container.port();
             let new = sockets.get(&container_port)?;
@@ -133,15 +128,13 @@ pub(in super::super) fn publish(
         }
         _ => false,
     };
-    let replaced = uplink.flows.iter().filter(|(_, flow)| is_replaced(flow)).map(|(key, _)| key);
-    let replaced: Vec<FlowKey> = replaced.collect();
-    replaced.into_iter().for_each(|key| uplink.remove(key));
+    gateway.flows.keys_where(is_replaced).into_iter().for_each(|key| gateway.remove(key));
     for (container_port, sockets) in sockets {
         let tuple = tuple(port, container_port);
         let mut mapping = UdpMapping::new(tuple, MacAddr([0; 6]), sockets, Instant::now());
         mapping.published = Some(Box::default());
         let flow = Flow::Udp(Box::new(mapping));
-        uplink.add(tuple, flow).map_err(|_| io::Error::other("the container has too many flows"))?;
+        gateway.add(flow).map_err(|_| io::Error::other("the container has too many flows"))?;
     }
     Ok(())
 }

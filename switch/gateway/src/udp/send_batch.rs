@@ -4,17 +4,17 @@
 //! Datagrams wait in the batch only while the worker processes frames that it has already read. [`flush`] is called at the end of
 //! each burst.
 
-use std::mem;
 use std::net::SocketAddr;
 
-use super::super::{Flow, FlowKey, TxContext, Uplink};
-use super::{CachedRoute, SentDatagram};
 use vswitch_datapath::frame::{DATAGRAMS_MAX, SEND_BYTES_MAX};
 use vswitch_datapath::gateway::icmp::Problem;
 
+use super::{CachedRoute, SentDatagram};
+use crate::{Context, Flow, FlowKey, Gateway};
+
 /// Datagrams from one container port to one destination. All have the same length, except that the last may be shorter.
 #[derive(Default)]
-pub(in super::super) struct SendBatch {
+pub(crate) struct SendBatch {
     /// The key shared by the batched datagrams, or `None` if the batch is empty.
     of: Option<BatchKey>,
     payload: Vec<u8>,
@@ -25,11 +25,11 @@ pub(in super::super) struct SendBatch {
 /// The properties that datagrams must share to be sent in one batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct BatchKey {
-    pub(super) key: FlowKey,
-    pub(super) container: SocketAddr,
+    pub(crate) key: FlowKey,
+    pub(crate) container: SocketAddr,
     pub(super) route: CachedRoute,
-    pub(super) hops: u8,
-    pub(super) may_fragment: bool,
+    pub(crate) hops: u8,
+    pub(crate) may_fragment: bool,
 }
 
 impl SendBatch {
@@ -56,26 +56,24 @@ impl SendBatch {
 }
 
 /// Sends the batched datagrams.
-pub(in super::super) fn flush(uplink: &mut Uplink, tx: &TxContext<'_>) {
-    let Some(batch_key) = uplink.io.send_batch.of.take() else { return };
-    let Some((Flow::Udp(mapping), io)) = uplink.flow(batch_key.key) else { return };
-    let payload = mem::take(&mut io.send_batch.payload);
-    let segment_bytes = (io.send_batch.count > 1).then_some(io.send_batch.datagram_bytes as u16);
-    let sent = mapping.transmit(io, tx, &batch_key.route, &payload, segment_bytes);
+pub(crate) fn flush(gateway: &mut Gateway, cx: &Context<'_>) {
+    let Gateway { flows, io, send_batch, offload, .. } = gateway;
+    let Some(batch_key) = send_batch.of.take() else { return };
+    let Some(Flow::Udp(mapping)) = flows.get_mut(batch_key.key) else { return };
+
+    let segment_bytes = (send_batch.count > 1).then_some(send_batch.datagram_bytes as u16);
+    let sent = mapping.transmit(io, cx, &batch_key.route, &send_batch.payload, segment_bytes);
     if sent.is_ok() {
         let BatchKey { container, route, .. } = &batch_key;
-        mapping.note_sent(*container, route, io.send_batch.count, io, tx.now);
+        mapping.record_sent(*container, route, send_batch.count, offload, cx.now);
     }
     if let Err(refused) = sent {
-        let port = mapping.tuple.port;
-        let cell = tx.output.get(port).map(|link| tx.output.cell_of(link));
-        (0..io.send_batch.count).for_each(|_| tx.output.cells().dropped(cell, refused.reason));
+        (0..send_batch.count).for_each(|_| cx.switch.count_drop(Some(mapping.tuple.port), refused.reason));
         let problem = refused.mtu.map(|mtu| Problem::TooBig { mtu }).or_else(|| Problem::of(refused.reason));
         if let Some(problem) = problem {
             let BatchKey { container, route, .. } = batch_key;
             let sent = SentDatagram { container, remote: route.seen, payload: &[] };
-            mapping.report(io, tx, &sent, None, problem);
+            mapping.report(io, cx, &sent, None, problem);
         }
     }
-    io.send_batch.payload = payload;
 }

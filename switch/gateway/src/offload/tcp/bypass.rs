@@ -1,12 +1,13 @@
-//! Decides whether a kernel NAT connection is *offloaded*, which means that its packets bypass the host's network stack.
+//! Decides whether the packets of a kernel NAT connection may currently bypass the host's network stack.
 //!
-//! A connection that is not offloaded keeps its addresses. The worker sends the container's packets through a raw socket, and
-//! receives the remote peer's packets through the reservation socket ([`strays`](super::strays)). Every packet then goes through
-//! the host's firewall and routing, so the connection stalls, resumes or is reset just like a connection of the host itself.
+//! While offloading is suspended, a connection keeps its addresses. The worker sends the container's packets through a raw
+//! socket, and receives the remote peer's packets through the reservation socket ([`super::slow_path`]). Every packet then goes
+//! through the host's firewall and routing, so the connection stalls, resumes or is reset just like a connection of the host
+//! itself.
 //!
 //! A connection is offloaded only while both of these conditions hold:
 //!
-//! 1. The host and the connection's route are plain ([`Translator::obstacle`]).
+//! 1. The host and the connection's route are plain ([`KernelNat::obstacle`]).
 //! 2. The firewall accepts the connection's packets. Either the ruleset cannot drop established connections at all, or it has
 //!    accepted one packet in each direction since it last changed. The handshake provides these packets for a new connection, and
 //!    a keepalive probe provides them for an idle connection.
@@ -19,8 +20,10 @@ use vswitch_fastpath::nat::Connection;
 use vswitch_fastpath::nat::policy::Assessment;
 use vswitch_proto::api::SocketReason;
 
-use super::super::{After, Io, TxContext};
-use super::{State, TranslatedFlow, Translator};
+use super::State;
+use crate::offload::KernelNat;
+use crate::offload::tcp::OffloadedConnection;
+use crate::{After, Context, Io};
 
 /// Time for which a connection is kept after its local address was removed from the host. The address often comes back when the
 /// host rejoins its network.
@@ -38,7 +41,7 @@ const PROBES: u8 = 3;
 const PROBE_PAUSE: Duration = Duration::from_millis(600);
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Direction {
+pub(crate) enum Direction {
     Outbound,
     Inbound,
 }
@@ -59,7 +62,7 @@ enum Entry {
 }
 
 #[derive(Debug)]
-pub(super) struct Offload {
+pub(crate) struct Bypass {
     /// Whether the connection is currently marked as offloaded in the kernel.
     is_offloaded: bool,
     /// Why the host's configuration or the connection's route prevents offloading.
@@ -78,10 +81,10 @@ pub(super) struct Offload {
     address_missing_since: Option<Instant>,
 }
 
-impl Offload {
+impl Bypass {
     /// Returns the initial state for a connection that was inherited from a previous daemon process and has not been checked yet.
-    pub(super) fn inherited(is_offloaded: bool) -> Offload {
-        Offload {
+    pub fn inherited(is_offloaded: bool) -> Bypass {
+        Bypass {
             is_offloaded,
             obstacle: None,
             firewall_generation: None,
@@ -96,19 +99,19 @@ impl Offload {
     }
 
     /// Returns why the connection is not offloaded, or `None` if it is.
-    pub(super) fn reason(&self) -> Option<SocketReason> {
+    pub fn reason(&self) -> Option<SocketReason> {
         self.obstacle.or(self.is_unverified.contains(&true).then_some(SocketReason::Blocked))
     }
 
     /// Whether the worker is waiting for an ACK from the container, which it will send to the remote peer as a keepalive probe.
     /// The worker cannot build the probe itself, because only the container knows the flow label and timestamps that the peer
     /// expects.
-    pub(super) fn is_probing(&self) -> bool {
+    pub fn is_probing(&self) -> bool {
         self.probed_at.is_some() && self.is_unverified.contains(&true)
     }
 
     /// Returns the time of the next probe, if there will be one.
-    pub(super) fn next_probe_at(&self) -> Option<Instant> {
+    pub fn next_probe_at(&self) -> Option<Instant> {
         self.probed_at.filter(|_| self.probes_left > 0 && self.is_probing()).map(|at| at + PROBE_PAUSE)
     }
 
@@ -118,78 +121,77 @@ impl Offload {
     }
 }
 
-impl TranslatedFlow {
+impl OffloadedConnection {
     /// Initializes the offload state for a handshake. Call this before the SYN is forwarded.
-    pub(super) fn begin_handshake(&mut self, translator: &mut Translator) {
+    pub fn begin_handshake(&mut self, kernel: &mut KernelNat) {
         let remote = self.translation.connection().remote;
-        let policy = translator.policy();
+        let policy = kernel.policy();
         let assessment = policy.for_tcp(remote);
-        self.offload = Offload {
+        self.bypass = Bypass {
             obstacle: assessment.obstacle.as_ref().map(|obstacle| obstacle.reason),
             firewall_generation: Some(policy.firewall_generation),
             is_unverified: [assessment.may_drop; 2],
             entry: Entry::Untouched,
-            ..Offload::inherited(self.offload.is_offloaded)
+            ..Bypass::inherited(self.bypass.is_offloaded)
         };
-        self.apply_offload();
+        self.apply_bypass();
     }
 
     /// Checks the connection against the host's current routes and firewall. The connection is closed only if neither the eBPF
     /// programs nor the worker can forward its packets.
-    pub(super) fn check_host(&mut self, io: &mut Io, tx: &TxContext<'_>) -> After {
-        let Some(translator) = &mut io.translator else { return After::Keep };
+    pub fn check_host(&mut self, io: &mut Io, kernel: &mut KernelNat, cx: &Context<'_>) -> After {
         let Connection { remote, uplink, .. } = *self.translation.connection();
-        if self.follow_route(translator, tx) == After::End {
+        if self.follow_route(kernel, cx) == After::End {
             return After::End;
         }
-        let policy = translator.policy();
+        let policy = kernel.policy();
         let (generation, may_drop) = (policy.firewall_generation, policy.for_tcp(remote).may_drop);
         // A new interface also counts as a change, because firewall rules can match on the interface.
-        let is_changed = self.offload.firewall_generation.replace(generation) != Some(generation)
+        let is_changed = self.bypass.firewall_generation.replace(generation) != Some(generation)
             || self.translation.connection().uplink != uplink;
-        let is_due = match self.offload.entry {
-            Entry::UpdatedAt(at) => tx.now >= at + TRACK_EVERY,
-            _ => tx.now >= self.opened_at + TRACK_EVERY,
+        let is_due = match self.bypass.entry {
+            Entry::UpdatedAt(at) => cx.now >= at + TRACK_EVERY,
+            _ => cx.now >= self.opened_at + TRACK_EVERY,
         };
-        if is_changed || is_due || self.offload.obstacle.is_some() {
-            self.update_entry(translator, tx.now);
+        if is_changed || is_due || self.bypass.obstacle.is_some() {
+            self.update_entry(kernel, cx.now);
         }
-        match self.offload.entry {
+        match self.bypass.entry {
             Entry::Taken => return After::End,
             Entry::Missing if is_changed => self.verify_as_new(generation),
-            _ if is_changed && may_drop => self.offload.verify_again(generation, PROBES),
-            _ if is_changed => self.offload.is_unverified = [false; 2],
+            _ if is_changed && may_drop => self.bypass.verify_again(generation, PROBES),
+            _ if is_changed => self.bypass.is_unverified = [false; 2],
             _ => {}
         }
-        self.apply_offload();
-        self.probe(io, tx);
+        self.apply_bypass();
+        self.probe(io, cx);
         After::Keep
     }
 
     /// Looks up the connection's route, and records whether the eBPF programs can use it.
-    fn follow_route(&mut self, translator: &mut Translator, tx: &TxContext<'_>) -> After {
+    fn follow_route(&mut self, kernel: &mut KernelNat, cx: &Context<'_>) -> After {
         let Connection { host, remote, uplink, .. } = *self.translation.connection();
-        if !tx.tables.outside.is_host(host.ip()) {
-            self.offload.obstacle = Some(SocketReason::Route);
-            let since = *self.offload.address_missing_since.get_or_insert(tx.now);
-            let is_replaced = tx.now >= since + ADDRESS_AWAITED_FOR && translator.reaches(remote, tx.now);
+        if !cx.tables.outside.is_host(host.ip()) {
+            self.bypass.obstacle = Some(SocketReason::Route);
+            let since = *self.bypass.address_missing_since.get_or_insert(cx.now);
+            let is_replaced = cx.now >= since + ADDRESS_AWAITED_FOR && kernel.reaches(remote, cx.now);
             return if is_replaced { After::End } else { After::Keep };
         }
-        self.offload.address_missing_since = None;
-        let route = translator.find_route(PROTOCOL_TCP, [host, remote], tx.now);
-        self.offload.obstacle =
-            match route.map(|route| (route, translator.obstacle(PROTOCOL_TCP, remote, route))) {
-                // The kernel ignores the ports of a raw socket's packets when it applies routing rules and IPsec policies.
-                Err(SocketReason::PortRule) | Ok((_, Some(SocketReason::Ipsec))) => return After::End,
-                Err(SocketReason::NotReady) => self.offload.obstacle,
-                Err(reason) => Some(reason),
-                // After a daemon restart, the previous eBPF program keeps working until it is replaced.
-                Ok((route, Some(SocketReason::NotReady))) if route.uplink == uplink => self.offload.obstacle,
-                Ok((_, obstacle)) => obstacle,
-            };
+        self.bypass.address_missing_since = None;
+        let route = kernel.find_route(PROTOCOL_TCP, [host, remote], cx.now);
+        self.bypass.obstacle = match route.map(|route| (route, kernel.obstacle(PROTOCOL_TCP, remote, route)))
+        {
+            // The kernel ignores the ports of a raw socket's packets when it applies routing rules and IPsec policies.
+            Err(SocketReason::PortRule) | Ok((_, Some(SocketReason::Ipsec))) => return After::End,
+            Err(SocketReason::NotReady) => self.bypass.obstacle,
+            Err(reason) => Some(reason),
+            // After a daemon restart, the previous eBPF program keeps working until it is replaced.
+            Ok((route, Some(SocketReason::NotReady))) if route.uplink == uplink => self.bypass.obstacle,
+            Ok((_, obstacle)) => obstacle,
+        };
         if let Ok(route) = route {
-            if self.offload.obstacle.is_some() {
-                self.apply_offload();
+            if self.bypass.obstacle.is_some() {
+                self.apply_bypass();
             }
             // After an error, the next check tries again.
             let _ = self.translation.set_way(route.uplink, route.mtu);
@@ -199,42 +201,42 @@ impl TranslatedFlow {
 
     /// Updates the conntrack entry before a packet goes through the host's network stack. Conntrack has missed the offloaded
     /// packets and might otherwise reject this one.
-    pub(super) fn require_entry(&mut self, translator: &mut Translator, now: Instant) {
-        if matches!(self.offload.entry, Entry::Untouched | Entry::Inherited) {
-            self.update_entry(translator, now);
+    pub fn require_entry(&mut self, kernel: &mut KernelNat, now: Instant) {
+        if matches!(self.bypass.entry, Entry::Untouched | Entry::Inherited) {
+            self.update_entry(kernel, now);
         }
     }
 
     /// Updates the connection's conntrack entry to the established state. Conntrack does not see offloaded packets, so it cannot
     /// keep the entry up to date itself.
-    fn update_entry(&mut self, translator: &mut Translator, now: Instant) {
+    fn update_entry(&mut self, kernel: &mut KernelNat, now: Instant) {
         let connection = *self.translation.connection();
         let Connection { host, remote, .. } = connection;
-        let policy = translator.policy();
+        let policy = kernel.policy();
         let Assessment { is_stateful, has_nat, .. } = *policy.for_tcp(remote);
         let generation = policy.firewall_generation;
         // A retransmitted SYN must not count as established.
         if self.translation.sent().is_ok_and(|[_, remote]| remote.packets == 0) {
             return;
         }
-        let tracking = if is_stateful { Some(&mut translator.tracking) } else { translator.tracking(now) };
+        let tracking = if is_stateful { Some(&mut kernel.tracking) } else { kernel.tracking(now) };
         let Some(tracking) = tracking else { return };
         // With a stateful firewall, creating a conntrack entry would bypass the rules for new connections, so only an inherited
         // entry is recreated. Otherwise, an entry is needed only if the host has NAT rules.
-        let may_create = if is_stateful { self.offload.entry == Entry::Inherited } else { has_nat };
+        let may_create = if is_stateful { self.bypass.entry == Entry::Inherited } else { has_nat };
         let updated = tracking.establish(client_and_server(&connection), TRACKED_FOR, may_create);
-        self.offload.entry = match updated.map_err(|error| error.kind()) {
+        self.bypass.entry = match updated.map_err(|error| error.kind()) {
             Ok(()) => Entry::UpdatedAt(now),
             Err(ErrorKind::AlreadyExists) => Entry::Taken,
             Err(ErrorKind::NotFound) if tracking.is_translated(PROTOCOL_TCP, [host, remote]) => Entry::Taken,
             Err(ErrorKind::NotFound) if !is_stateful => Entry::Untouched,
             Err(ErrorKind::NotFound) => {
-                if self.offload.entry != Entry::Missing {
+                if self.bypass.entry != Entry::Missing {
                     self.verify_as_new(generation);
                 }
                 Entry::Missing
             }
-            Err(_) => self.offload.entry,
+            Err(_) => self.bypass.entry,
         };
     }
 
@@ -242,54 +244,54 @@ impl TranslatedFlow {
     /// connections get no keepalive probe, because the firewall would treat the probe as an outbound connection to the client.
     fn verify_as_new(&mut self, generation: u64) {
         let probes = if self.is_published() { 0 } else { PROBES };
-        self.offload.verify_again(generation, probes);
+        self.bypass.verify_again(generation, probes);
     }
 
     /// Deletes the conntrack entry of a closed connection. Otherwise the next connection with the same addresses would count as
     /// established. Returns true if an entry was deleted and the firewall is stateful.
-    pub(super) fn delete_entry(&mut self, translator: &mut Translator) -> bool {
-        if !matches!(self.offload.entry, Entry::UpdatedAt(_)) {
+    pub fn delete_entry(&mut self, kernel: &mut KernelNat) -> bool {
+        if !matches!(self.bypass.entry, Entry::UpdatedAt(_)) {
             return false;
         }
-        self.offload.entry = Entry::Untouched;
+        self.bypass.entry = Entry::Untouched;
         let connection = self.translation.connection();
         // After an error, the entry expires by itself.
-        let is_deleted = translator.tracking.delete(client_and_server(connection)).is_ok();
-        is_deleted && translator.policy().for_tcp(connection.remote).is_stateful
+        let is_deleted = kernel.tracking.delete(client_and_server(connection)).is_ok();
+        is_deleted && kernel.policy().for_tcp(connection.remote).is_stateful
     }
 
-    /// Prompts the container for an ACK if a keepalive probe is due. See [`Offload::is_probing`].
-    fn probe(&mut self, io: &mut Io, tx: &TxContext<'_>) {
-        let offload = &mut self.offload;
-        let is_due = offload.probed_at.is_none_or(|at| tx.now >= at + PROBE_PAUSE);
+    /// Prompts the container for an ACK if a keepalive probe is due. See [`Bypass::is_probing`].
+    fn probe(&mut self, io: &mut Io, cx: &Context<'_>) {
+        let bypass = &mut self.bypass;
+        let is_due = bypass.probed_at.is_none_or(|at| cx.now >= at + PROBE_PAUSE);
         if is_due
-            && offload.probes_left > 0
-            && offload.reason() == Some(SocketReason::Blocked)
+            && bypass.probes_left > 0
+            && bypass.reason() == Some(SocketReason::Blocked)
             && State::of(&self.sent) != State::Connecting
         {
-            (offload.probes_left, offload.probed_at) = (offload.probes_left - 1, Some(tx.now));
-            self.write_question(&self.sent, io, tx);
+            (bypass.probes_left, bypass.probed_at) = (bypass.probes_left - 1, Some(cx.now));
+            self.send_keepalive(&self.sent, io, cx);
         }
     }
 
     /// Records that the host's firewall accepted one of the connection's packets, other than the initial SYN. Offloads the
     /// connection if nothing else prevents that.
-    pub(super) fn note_passed(&mut self, direction: Direction, translator: &mut Translator, now: Instant) {
+    pub fn record_passed(&mut self, direction: Direction, kernel: &mut KernelNat, now: Instant) {
         let may_be_outdated = matches!(direction, Direction::Inbound)
-            && translator.drained_generation < self.offload.counts_from_generation;
-        if may_be_outdated || !std::mem::take(&mut self.offload.is_unverified[direction as usize]) {
+            && kernel.drained_generation < self.bypass.counts_from_generation;
+        if may_be_outdated || !std::mem::take(&mut self.bypass.is_unverified[direction as usize]) {
             return;
         }
-        if self.offload.reason().is_none() && !matches!(self.offload.entry, Entry::UpdatedAt(_)) {
-            self.update_entry(translator, now);
+        if self.bypass.reason().is_none() && !matches!(self.bypass.entry, Entry::UpdatedAt(_)) {
+            self.update_entry(kernel, now);
         }
-        self.apply_offload();
+        self.apply_bypass();
     }
 
-    fn apply_offload(&mut self) {
-        let is_offloaded = self.offload.reason().is_none();
-        if is_offloaded != self.offload.is_offloaded && self.translation.set_offloaded(is_offloaded).is_ok() {
-            self.offload.is_offloaded = is_offloaded;
+    fn apply_bypass(&mut self) {
+        let is_offloaded = self.bypass.reason().is_none();
+        if is_offloaded != self.bypass.is_offloaded && self.translation.set_offloaded(is_offloaded).is_ok() {
+            self.bypass.is_offloaded = is_offloaded;
         }
     }
 }

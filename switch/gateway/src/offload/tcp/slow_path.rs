@@ -1,6 +1,6 @@
 //! Handles segments of kernel NAT connections that went through the host's network stack and reached the reservation socket.
 //! These are fragmented segments, which the host reassembles, and all segments of a connection that is not
-//! [offloaded](super::offload).
+//! [offloaded](super::bypass).
 
 use std::io::IoSlice;
 
@@ -9,13 +9,20 @@ use vswitch_datapath::gateway::packet::{HOPS, pseudo_header};
 use vswitch_datapath::gateway::tcp::segment::{ACK, FIN, RST, SYN, Segment, mss};
 use vswitch_fastpath::nat::{Connection, Sent};
 
-use super::super::{Io, TxContext};
-use super::TranslatedFlow;
-use super::offload::Direction;
+use super::bypass::Direction;
+use crate::offload::KernelNat;
+use crate::offload::tcp::OffloadedConnection;
+use crate::{Context, Io};
 
-impl TranslatedFlow {
+impl OffloadedConnection {
     /// Validates a segment from the remote peer and forwards it to the container.
-    pub(super) fn take_stray(&mut self, transport: &[u8], io: &mut Io, tx: &TxContext<'_>) {
+    pub fn handle_slow_path(
+        &mut self,
+        transport: &[u8],
+        io: &mut Io,
+        kernel: &mut KernelNat,
+        cx: &Context<'_>,
+    ) {
         let Connection { host, remote, mtu, .. } = *self.translation.connection();
         let Some((segment, payload)) = Segment::parse(transport) else { return };
         // No socket has verified the checksum. After GRO, or from a virtual interface, the checksum covers only the
@@ -26,7 +33,7 @@ impl TranslatedFlow {
         let has_ports = transport[..4] == *[remote, host].map(|end| end.port().to_be_bytes()).as_flattened();
         let Ok([container, before]) = self.translation.sent() else { return };
         let is_first = segment.flags & (SYN | ACK | RST) == SYN;
-        let fits = self.addresses.envelope.transport_at() + transport.len() <= io.room.len();
+        let fits = self.addresses.envelope.transport_at() + transport.len() <= io.buffer.len();
         if !is_intact
             || !has_ports
             || is_first
@@ -37,20 +44,18 @@ impl TranslatedFlow {
         }
         // If this fails, the connection is closed at its next check.
         let _ = self.translation.set_received(add(before, &segment, payload.len(), container.finished_at));
-        if let Some(translator) = &mut io.translator {
-            self.note_passed(Direction::Inbound, translator, tx.now);
-        }
+        self.record_passed(Direction::Inbound, kernel, cx.now);
         if payload.is_empty() {
-            return self.give(transport, HOPS, io, tx);
+            return self.send_to_container(transport, HOPS, io, cx);
         }
-        let port_mtu = tx.tables.ports.get(&self.tuple.port).map_or(mtu, |port| port.mtu);
+        let port_mtu = cx.tables.ports.get(&self.tuple.port).map_or(mtu, |port| port.mtu);
         let segment_bytes = mss(port_mtu, remote.is_ipv6());
-        let length = self.addresses.write_forwarded(transport, segment_bytes, &mut io.room);
-        io.cost += tx.write(self.tuple.port, &[IoSlice::new(&io.room[..length])]);
+        let length = self.addresses.write_forwarded(transport, segment_bytes, &mut io.buffer);
+        io.cost += cx.write(self.tuple.port, &[IoSlice::new(&io.buffer[..length])]);
     }
 
     /// Whether the host's NAT may have rewritten the addresses of the reply to the container's SYN.
-    pub(super) fn may_be_natted_by_host(&self) -> bool {
+    pub fn may_be_natted_by_host(&self) -> bool {
         !self.is_published() && !self.translation.was_seen_on_uplink()
     }
 }

@@ -1,0 +1,80 @@
+//! The NAT gateway, which connects containers to external networks and serves their published ports.
+//!
+//! Each worker has one [`Gateway`], which owns the flows of the containers whose ports the worker reads. The worker passes it the
+//! packets that leave their network ([`Gateway::handle_packet`]). All of the gateway's sockets are in one epoll set, and the
+//! worker calls [`Gateway::serve`] when that set is readable. The gateway reaches the containers only through the [`Switch`]
+//! trait. Packet formats, egress rules and the TCP state machine are pure code, in [`vswitch_datapath::gateway`].
+//!
+//! A flow takes one of two paths:
+//!
+//! - A *proxied* flow passes its data through a host socket (userspace NAT).
+//! - An *offloaded* flow is translated by eBPF programs (kernel NAT). [`host_policy`] decides whether the host allows this.
+//!
+//! # Example: a container opens a TCP connection
+//! 1. [`Gateway::handle_packet`] checks the source address of the SYN, and calls `tcp::handle_segment`.
+//! 2. No flow has these addresses, so `tcp::open_outbound` checks the egress rules and the container's flow limits. It then tries
+//!    to offload the connection, and proxies the connection if that fails.
+//!
+//! If the connection is offloaded:
+//!
+//! 3. `offload::tcp::open_outbound` reserves a host port, installs the translation in the eBPF maps, and sends the translated SYN
+//!    through a raw socket, so that the host's firewall sees it.
+//! 4. The eBPF programs translate the SYN-ACK and the packets that follow, without the worker.
+//! 5. A timer calls `OffloadedConnection::check`, which reads the connection's counters from the maps and removes the flow once
+//!    it is closed or forbidden. If the SYN gets no reply, `tcp::restart_proxied` starts again with a host socket.
+//!
+//! If the connection is proxied:
+//!
+//! 3. `tcp::connect` starts a non-blocking connect(2) and adds the socket to the epoll set. The container gets no reply yet.
+//! 4. When the socket has connected, [`Gateway::serve`] calls `ProxiedConnection::serve`, which sends the container a SYN-ACK.
+//! 5. `ProxiedConnection::handle_segment` writes the container's data to the socket, and `serve` copies the socket's data into
+//!    segments for the container.
+//!
+//! # Modules
+//! | Module | Contents |
+//! | --- | --- |
+//! | `gateway` | The entry points, which pass each packet, event and timer to its flow |
+//! | `flow`, `admission`, `mappings` | The flow table, its limits, and eviction |
+//! | `flow_io`, `scheduler` | The epoll set, the timers and the other resources that all protocols share |
+//! | `tcp`, `udp`, `echo`, `icmp_errors`, `resolver` | One module per protocol, including its published ports |
+//! | `offload` | Kernel NAT |
+//! | `hairpin`, `remote_containers` | Published ports with a client on this host, or with a container on another host |
+//!
+//! # Invariants
+//! 1. Every socket call is non-blocking, and each call into the gateway does a limited amount of work.
+//! 2. The number of flows is limited per container and per worker.
+//! 3. A container's flows are closed when its port is detached.
+#![forbid(unsafe_code)]
+
+pub use context::{Context, Switch};
+pub use flow::{FlowInfo, FlowKey, FlowPage};
+pub use flow_io::GatewayCells;
+pub use gateway::{Gateway, GatewayConfig, Listener, Publication};
+pub use hairpin::Divert;
+pub use resolver::NameServers;
+
+use flow::{After, ContainerSide, Flow, FlowTuple};
+use flow_io::Io;
+
+mod admission;
+pub mod budget; // TEMPORARY
+pub mod cells; // TEMPORARY
+mod container_writer;
+mod context;
+mod datagram_socket;
+mod echo;
+mod flow;
+mod flow_io;
+mod gateway;
+mod hairpin;
+pub mod host_policy;
+mod icmp_errors;
+mod mappings;
+mod offload;
+mod port_counts;
+mod receive_buffer;
+mod remote_containers;
+mod resolver;
+mod scheduler;
+mod tcp;
+mod udp;
