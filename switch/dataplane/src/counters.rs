@@ -10,27 +10,27 @@
 //! A port's cells are removed with the port. The totals are counted separately and never decrease.
 
 use std::collections::HashMap;
-use std::marker::PhantomData;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use vswitch_datapath::forward::verdict::DropReason;
+use vswitch_gateway::GatewayCells;
+use vswitch_gateway::cells::Cells;
 use vswitch_proto::api::{
-    GatewayCounter, GatewayStats, PortCounter, PortCounters, TrafficCounter, TrafficStats, TunnelCounter,
-    TunnelStats,
+    GatewayStats, PortCounter, PortCounters, TrafficCounter, TrafficStats, TunnelCounter, TunnelStats,
 };
 use vswitch_proto::id::PortId;
 
-use crate::drop_notes::DropNotes;
-use crate::probe_notes::ProbeNotes;
-use vswitch_datapath::forward::verdict::DropReason;
+use crate::drop_samples::DropSamples;
+use crate::probe_log::ProbeLog;
 
 /// All counters of a data plane.
 #[derive(Debug)]
 pub struct Counters {
     workers: Box<[WorkerCells]>,
+    gateways: Vec<Arc<GatewayCells>>,
     /// The most recently dropped frames.
-    pub(crate) notes: DropNotes,
-    pub(crate) probes: ProbeNotes,
+    pub(crate) drop_samples: DropSamples,
+    pub(crate) probes: ProbeLog,
     ports: RwLock<HashMap<PortId, Arc<PortCells>>>,
 }
 
@@ -49,60 +49,12 @@ impl Totals {
     }
 }
 
-/// One worker's values for a table of `N` counters, indexed by `K`.
-///
-/// Only the owning worker may update them. A second writer would lose counts.
-#[derive(Debug)]
-pub struct Cells<K, const N: usize> {
-    cells: [AtomicU64; N],
-    key: PhantomData<fn(K)>,
-}
-
-impl<K, const N: usize> Default for Cells<K, N> {
-    fn default() -> Cells<K, N> {
-        Cells { cells: [const { AtomicU64::new(0) }; N], key: PhantomData }
-    }
-}
-
-impl<K: Into<usize>, const N: usize> Cells<K, N> {
-    #[inline]
-    pub fn add(&self, counter: K, n: u64) {
-        let cell = &self.cells[counter.into()];
-        cell.store(cell.load(Relaxed).wrapping_add(n), Relaxed);
-    }
-
-    /// Subtracts from a gauge, such as the number of open flows.
-    #[inline]
-    pub fn take(&self, counter: K, n: u64) {
-        self.add(counter, n.wrapping_neg());
-    }
-
-    /// Resets all counters to zero. Only the owning worker may call this.
-    pub fn reset(&self) {
-        self.cells.iter().for_each(|cell| cell.store(0, Relaxed));
-    }
-
-    pub fn values(&self) -> [u64; N] {
-        Cells::sum(std::iter::once(self))
-    }
-
-    fn sum<'c>(all: impl Iterator<Item = &'c Cells<K, N>>) -> [u64; N]
-    where
-        K: 'c,
-    {
-        all.fold([0; N], |sum, cells| {
-            std::array::from_fn(|at| sum[at].wrapping_add(cells.cells[at].load(Relaxed)))
-        })
-    }
-}
-
 /// One worker's counters, excluding the per-port counters.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct WorkerCells {
     pub traffic: Cells<TrafficCounter, { TrafficStats::COUNT }>,
     pub tunnel: Cells<TunnelCounter, { TunnelStats::COUNT }>,
-    pub gateway: Cells<GatewayCounter, { GatewayStats::COUNT }>,
     pub drops: Cells<DropReason, { DropReason::COUNT }>,
 }
 
@@ -129,11 +81,12 @@ impl PortCells {
 }
 
 impl Counters {
-    pub fn new(workers: usize) -> Counters {
+    pub fn new(workers: usize, gateways: Vec<Arc<GatewayCells>>) -> Counters {
         Counters {
             workers: (0..workers).map(|_| WorkerCells::default()).collect(),
-            notes: DropNotes::new(workers),
-            probes: ProbeNotes::default(),
+            gateways,
+            drop_samples: DropSamples::new(workers),
+            probes: ProbeLog::default(),
             ports: RwLock::default(),
         }
     }
@@ -164,7 +117,7 @@ impl Counters {
         Totals {
             traffic: Cells::sum(self.workers.iter().map(|cells| &cells.traffic)).into(),
             tunnel: Cells::sum(self.workers.iter().map(|cells| &cells.tunnel)).into(),
-            gateway: Cells::sum(self.workers.iter().map(|cells| &cells.gateway)).into(),
+            gateway: Cells::sum(self.gateways.iter().map(|cells| &cells.0)).into(),
             drops: Cells::sum(self.workers.iter().map(|cells| &cells.drops)),
         }
     }
@@ -202,20 +155,18 @@ impl WorkerCells {
             port.add(PortCounter::TxDropped, 1);
         }
     }
-
-    /// Counts a read that stalled because all buffers of the worker were in use.
-    pub fn ran_out_of_buffers(&self) {
-        self.traffic.add(TrafficCounter::BufferShortages, 1);
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use vswitch_proto::api::GatewayCounter;
+
     use super::*;
 
     #[test]
     fn workers_add_up_and_totals_outlive_a_port() {
-        let counters = Counters::new(2);
+        let gateways: [Arc<GatewayCells>; 2] = Default::default();
+        let counters = Counters::new(2, gateways.to_vec());
         let cells = counters.add_port(PortId(1));
         for worker in 0..2 {
             let (own, port) = (counters.of_worker(worker), cells.of_worker(worker));
@@ -228,8 +179,8 @@ mod tests {
         }
         counters.of_worker(1).traffic.add(TrafficCounter::FloodedFrames, 1);
         counters.of_worker(1).not_sent(None, DropReason::TapGone);
-        counters.of_worker(0).gateway.add(GatewayCounter::PresentFlows, 3);
-        counters.of_worker(1).gateway.take(GatewayCounter::PresentFlows, 2);
+        gateways[0].0.add(GatewayCounter::PresentFlows, 3);
+        gateways[1].0.take(GatewayCounter::PresentFlows, 2);
         let expected = PortCounters {
             rx_frames: 2,
             rx_bytes: 200,

@@ -1,8 +1,8 @@
-//! Samples of recently dropped frames (*notes*), kept by each worker for troubleshooting.
+//! Samples of recently dropped frames , kept by each worker for troubleshooting.
 //!
 //! A worker can drop millions of frames per second, so it records only a few for each drop reason. The control plane renews this
-//! allowance every second. Once the allowance is used up, a drop costs only one extra memory read. Notes are protected by a lock,
-//! but a worker skips the note rather than wait for the lock.
+//! allowance every second. Once the allowance is used up, a drop costs only one extra memory read. Samples are protected by a
+//! lock, but a worker skips the sample rather than wait for the lock.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
@@ -14,7 +14,7 @@ use vswitch_proto::id::PortId;
 use vswitch_datapath::forward::DropReason;
 
 /// Maximum number of drop samples kept per worker.
-const NOTES_MAX: usize = 256;
+const SAMPLES_MAX: usize = 256;
 
 /// Number of frames that each worker records per drop reason and second.
 const EACH_SECOND: u8 = 4;
@@ -37,7 +37,7 @@ pub enum DropPlace {
 
 /// A dropped frame.
 #[derive(Debug, Clone, Copy)]
-pub struct DropNote {
+pub struct DropSample {
     /// Sequence number. Later drops have higher numbers.
     pub number: u64,
     pub at: SystemTime,
@@ -49,7 +49,7 @@ pub struct DropNote {
     length: u8,
 }
 
-impl DropNote {
+impl DropSample {
     /// Returns the first bytes of the frame, or an empty slice if they were not available.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes[..self.length.into()]
@@ -58,30 +58,30 @@ impl DropNote {
 
 /// The data of a dropped frame that is available for a drop sample. The default value has no data.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Remains<'a> {
+pub(crate) struct FramePrefix<'a> {
     /// The first bytes of the frame.
     pub(crate) bytes: &'a [u8],
     /// Length of the whole frame.
     pub(crate) frame_bytes: usize,
 }
 
-impl<'a> From<&'a [u8]> for Remains<'a> {
+impl<'a> From<&'a [u8]> for FramePrefix<'a> {
     /// Wraps a complete, contiguous frame.
-    fn from(frame: &'a [u8]) -> Remains<'a> {
-        Remains { bytes: frame, frame_bytes: frame.len() }
+    fn from(frame: &'a [u8]) -> FramePrefix<'a> {
+        FramePrefix { bytes: frame, frame_bytes: frame.len() }
     }
 }
 
 /// The samples of dropped frames that all workers have recorded.
 #[derive(Debug)]
-pub(crate) struct DropNotes {
-    workers: Box<[WorkerNotes]>,
+pub(crate) struct DropSamples {
+    workers: Box<[WorkerSamples]>,
     last: AtomicU64,
 }
 
 #[derive(Debug)]
 #[repr(align(64))]
-struct WorkerNotes {
+struct WorkerSamples {
     allowance: [AtomicU8; DropReason::COUNT],
     /// Ring buffer of drop samples. It is preallocated, so recording a drop never allocates.
     ring: Mutex<Ring>,
@@ -89,22 +89,22 @@ struct WorkerNotes {
 
 #[derive(Debug)]
 struct Ring {
-    notes: Box<[Option<DropNote>]>,
+    samples: Box<[Option<DropSample>]>,
     next: usize,
 }
 
-impl DropNotes {
-    pub(crate) fn new(workers: usize) -> DropNotes {
-        let worker = |_| WorkerNotes {
+impl DropSamples {
+    pub(crate) fn new(workers: usize) -> DropSamples {
+        let worker = |_| WorkerSamples {
             allowance: [const { AtomicU8::new(EACH_SECOND) }; DropReason::COUNT],
-            ring: Mutex::new(Ring { notes: vec![None; NOTES_MAX].into(), next: 0 }),
+            ring: Mutex::new(Ring { samples: vec![None; SAMPLES_MAX].into(), next: 0 }),
         };
-        DropNotes { workers: (0..workers).map(worker).collect(), last: AtomicU64::new(0) }
+        DropSamples { workers: (0..workers).map(worker).collect(), last: AtomicU64::new(0) }
     }
 
     /// Records a dropped frame, unless the worker has reached its per-second sample limit for this drop reason.
     #[inline]
-    pub(crate) fn note(&self, worker: usize, reason: DropReason, place: DropPlace, frame: Remains<'_>) {
+    pub(crate) fn record(&self, worker: usize, reason: DropReason, place: DropPlace, frame: FramePrefix<'_>) {
         let allowance = &self.workers[worker].allowance[usize::from(reason)];
         // Only this worker decrements its count of remaining samples.
         if let Some(left) = allowance.load(Relaxed).checked_sub(1) {
@@ -114,7 +114,7 @@ impl DropNotes {
     }
 
     #[cold]
-    fn write(&self, worker: usize, reason: DropReason, place: DropPlace, frame: Remains<'_>) {
+    fn write(&self, worker: usize, reason: DropReason, place: DropPlace, frame: FramePrefix<'_>) {
         let Ok(mut ring) = self.workers[worker].ring.try_lock() else { return };
         let mut bytes = [0; BYTES_MAX];
         let length = frame.bytes.len().min(BYTES_MAX);
@@ -124,8 +124,8 @@ impl DropNotes {
         let at = SystemTime::now();
         let frame_bytes = frame.frame_bytes as u32;
         let length = length as u8;
-        ring.notes[next] = Some(DropNote { number, at, reason, place, frame_bytes, bytes, length });
-        ring.next = (next + 1) % NOTES_MAX;
+        ring.samples[next] = Some(DropSample { number, at, reason, place, frame_bytes, bytes, length });
+        ring.next = (next + 1) % SAMPLES_MAX;
     }
 
     /// Resets the per-second sample limits of all workers.
@@ -136,19 +136,19 @@ impl DropNotes {
 
     /// Returns the drop samples with sequence numbers above `after`, in order. Returns all samples if `after` is higher than any
     /// number issued so far, which happens after a restart.
-    pub(crate) fn after(&self, after: u64) -> Vec<DropNote> {
+    pub(crate) fn after(&self, after: u64) -> Vec<DropSample> {
         // Leave samples that are being written concurrently for the next call. Otherwise this call could return a later sample
         // and miss an earlier one.
         let last = self.last.load(Relaxed);
         let after = if after > last { 0 } else { after };
-        let mut found: Vec<DropNote> = Vec::new();
+        let mut found: Vec<DropSample> = Vec::new();
         for worker in &self.workers {
             let ring = worker.ring.lock().unwrap_or_else(PoisonError::into_inner);
             found.extend(
-                ring.notes.iter().flatten().filter(|note| note.number > after && note.number <= last),
+                ring.samples.iter().flatten().filter(|sample| sample.number > after && sample.number <= last),
             );
         }
-        found.sort_unstable_by_key(|note| note.number);
+        found.sort_unstable_by_key(|sample| sample.number);
         found
     }
 }
@@ -158,26 +158,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_frames_are_noted_for_each_reason() {
-        let notes = DropNotes::new(2);
+    fn a_few_frames_are_sampled_for_each_reason() {
+        let samples = DropSamples::new(2);
         let (place, frame) = (DropPlace::From(PortId(7)), [7; 200]);
         for worker in [0, 1, 0] {
-            (0..100).for_each(|_| notes.note(worker, DropReason::Runt, place, frame[..].into()));
+            (0..100).for_each(|_| samples.record(worker, DropReason::Runt, place, frame[..].into()));
         }
-        notes.note(0, DropReason::Hairpin, DropPlace::To(PortId(1)), Remains::default());
-        let found = notes.after(0);
+        samples.record(0, DropReason::Hairpin, DropPlace::To(PortId(1)), FramePrefix::default());
+        let found = samples.after(0);
         assert_eq!(found.len(), 2 * usize::from(EACH_SECOND) + 1);
-        assert!(found.is_sorted_by_key(|note| note.number));
+        assert!(found.is_sorted_by_key(|sample| sample.number));
         assert_eq!((found[0].place, found[0].bytes()), (place, &[7; BYTES_MAX][..]));
         assert_eq!(found[0].frame_bytes, 200);
         let last = found.last().unwrap();
         assert_eq!((last.reason, last.bytes().len()), (DropReason::Hairpin, 0));
-        assert!(notes.after(last.number).is_empty());
+        assert!(samples.after(last.number).is_empty());
 
-        for _ in 0..NOTES_MAX {
-            notes.renew();
-            (0..100).for_each(|_| notes.note(1, DropReason::Runt, place, Remains::default()));
+        for _ in 0..SAMPLES_MAX {
+            samples.renew();
+            (0..100).for_each(|_| samples.record(1, DropReason::Runt, place, FramePrefix::default()));
         }
-        assert_eq!(notes.after(last.number).len(), NOTES_MAX, "the latest ones of one worker are kept");
+        assert_eq!(samples.after(last.number).len(), SAMPLES_MAX, "the latest ones of one worker are kept");
     }
 }

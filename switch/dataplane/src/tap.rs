@@ -156,7 +156,7 @@ impl Tap {
             if config.must_be_new && if_nametoindex(name).is_ok() {
                 return Err(TapError::Taken(name.into()));
             }
-            attach(&wire_name, &config).map_err(|e| e.named(name))
+            attach(name, &wire_name, &config)
         });
         let fd = made.map_err(TapError::Namespace)??;
         let setup = |source| TapError::Setup { name: name.into(), source };
@@ -229,14 +229,6 @@ impl Tap {
         tun::set_carrier(&self.fd, has_carrier)
     }
 
-    /// Sets whether the device outlives its descriptor.
-    ///
-    /// # Errors
-    /// EBADFD if the device was removed.
-    pub fn set_persistent(&self, persistent: bool) -> io::Result<()> {
-        tun::set_persist(&self.fd, persistent)
-    }
-
     /// Opens the network namespace that currently contains the device. The device may have been moved since it was created.
     ///
     /// # Errors
@@ -247,7 +239,7 @@ impl Tap {
 
     /// Closes the descriptor and removes the device. Idempotent: a device that was removed already is not an error.
     pub fn delete(self) -> io::Result<()> {
-        match self.set_persistent(false) {
+        match tun::set_persist(&self.fd, false) {
             Err(e) if e.raw_os_error() == Some(libc::EBADFD) => Ok(()),
             done => done,
         }
@@ -261,26 +253,6 @@ impl AsFd for Tap {
 }
 
 impl Granted {
-    /// Whether checksum offload was granted.
-    pub fn csum(self) -> bool {
-        self.has(libc::TUN_F_CSUM)
-    }
-
-    /// Whether TCP segmentation offload was granted for IPv4.
-    pub fn tso4(self) -> bool {
-        self.has(libc::TUN_F_TSO4)
-    }
-
-    /// Whether TCP segmentation offload was granted for IPv6.
-    pub fn tso6(self) -> bool {
-        self.has(libc::TUN_F_TSO6)
-    }
-
-    /// Whether TCP segmentation offload was granted for packets with explicit congestion notification (RFC 3168).
-    pub fn tso_ecn(self) -> bool {
-        self.has(libc::TUN_F_TSO_ECN)
-    }
-
     /// Whether UDP segmentation offload was granted. Requires Linux 6.2.
     pub fn uso(self) -> bool {
         self.has(libc::TUN_F_USO4 | libc::TUN_F_USO6)
@@ -291,57 +263,27 @@ impl Granted {
     }
 }
 
-impl std::fmt::Display for Granted {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let names = [
-            (self.csum(), "csum"),
-            (self.tso4(), "tso4"),
-            (self.tso6(), "tso6"),
-            (self.tso_ecn(), "tso_ecn"),
-            (self.uso(), "uso"),
-        ];
-        let names: Vec<&str> = names.into_iter().filter_map(|(has, name)| has.then_some(name)).collect();
-        f.write_str(if names.is_empty() { "none" } else { "" })?;
-        f.write_str(&names.join(" "))
-    }
-}
-
-/// A [`TapError`] without the interface's name.
-enum TapSetupError {
-    Device(io::Error),
-    Unsupported,
-    Iff(io::Error),
-}
-
-impl TapSetupError {
-    fn named(self, name: &str) -> TapError {
-        match self {
-            TapSetupError::Device(e) => TapError::Device(e),
-            TapSetupError::Unsupported => TapError::Unsupported,
-            TapSetupError::Iff(e) => match e.raw_os_error() {
-                Some(libc::EINVAL) => TapError::NotOurs(name.into()),
-                Some(libc::EBUSY) => TapError::InUse(name.into()),
-                _ => TapError::Create { name: name.into(), source: e },
-            },
-        }
-    }
-}
-
 /// Attaches to a device in the network namespace of the calling thread.
-fn attach(name: &[u8; tun::NAME_BYTES], config: &TapConfig) -> Result<OwnedFd, TapSetupError> {
+fn attach(name: &str, wire_name: &[u8; tun::NAME_BYTES], config: &TapConfig) -> Result<OwnedFd, TapError> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .custom_flags(libc::O_NONBLOCK)
         .open(DEVICE)
-        .map_err(TapSetupError::Device)?;
-    let supported = tun::features(&file).map_err(TapSetupError::Device)?;
+        .map_err(TapError::Device)?;
+    let supported = tun::features(&file).map_err(TapError::Device)?;
     if supported as libc::c_int & FLAGS != FLAGS {
-        return Err(TapSetupError::Unsupported);
+        return Err(TapError::Unsupported);
     }
     let flags = if config.is_down { FLAGS | libc::IFF_NO_CARRIER } else { FLAGS };
-    set_iff_when_released(file.as_fd(), name, flags, config.timeout).map_err(TapSetupError::Iff)?;
-    Ok(file.into())
+    let Err(source) = set_iff_when_released(file.as_fd(), wire_name, flags, config.timeout) else {
+        return Ok(file.into());
+    };
+    Err(match source.raw_os_error() {
+        Some(libc::EINVAL) => TapError::NotOurs(name.into()),
+        Some(libc::EBUSY) => TapError::InUse(name.into()),
+        _ => TapError::Create { name: name.into(), source },
+    })
 }
 
 /// Attaches to a device, and retries while it is in use. After a crash, the kernel takes a while to release the device.

@@ -7,16 +7,17 @@
 //! reads only from its own.
 //!
 //! ```text
-//! engine ── reads ──> port_input (TAPs) ─┐
-//!                     tunnel (underlay) ─┴─> delivery: decide, record, execute ──> output: emit, encapsulate
+//! engine ── reads ──> port_input ─┐
+//!                     tunnel ─────┴─> delivery: decide, record, execute ──> output: emit, encapsulate
 //! ```
 //!
 //! An I/O engine (`engine`) reads and writes the frames. There are two engines, based on io_uring and on epoll. All other code is
-//! shared between them. Every frame leaves through `output`.
+//! shared between them. An engine knows two kinds of input (`source`): descriptors from which it reads frames, and descriptors
+//! that only signal readiness. Each kind of [`Device`] uses one of the two. Every frame leaves through `output`.
 //!
 //! Ports and underlay receivers share a worker's time according to the cost of their frames rather than the frame count
-//! (`share`). If a port floods, or its frames are segmented into hundreds of datagrams, the worker defers that port, counts the
-//! deferral, and continues to serve the others.
+//! ([`budget`](vswitch_gateway::budget)). If a port floods, or its frames are segmented into hundreds of datagrams, the worker
+//! defers that port, counts the deferral, and continues to serve the others.
 //!
 //! With epoll, the worker reads a burst of at most [`DataplaneConfig::burst_frames`] frames from each ready port in turn, and
 //! collects new events between rounds. A port leaves the rotation when its device is empty, and its next frame triggers a new
@@ -54,31 +55,16 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use arc_swap::{ArcSwap, Cache};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
-use vswitch_proto::api::{ImpairmentStats, PortCounters};
-use vswitch_proto::command::Impairment;
-use vswitch_proto::id::{MacAddr, PortId};
-use vswitch_proto::wire::vnet_hdr;
-
-use crate::counters::{Counters, Totals};
-use crate::drop_notes::DropNote;
-use crate::probe_notes::ProbeNote;
-use crate::publish::Publisher;
-use crate::tap::{Offloads, Tap};
-use crate::underlay::Underlay;
-use engine::{Engine, Wake};
-use impairments::Impairments;
-use output::{Output, PortLink};
-use pipeline::Pipeline;
-use uplink::{NameServers, PeerWorkers, Uplink};
 use vswitch_datapath::forward::ecn::Ecn;
 use vswitch_datapath::forward::tables::Tables;
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Forwarder, neighbor};
@@ -86,25 +72,40 @@ use vswitch_datapath::frame::Datagrams;
 use vswitch_datapath::gateway::dns::Servers;
 use vswitch_datapath::link::LinkSettings;
 use vswitch_fastpath::nat::Nat;
+use vswitch_gateway::{Context, Gateway, GatewayConfig, NameServers};
+use vswitch_proto::api::{ImpairmentStats, PortCounters};
+use vswitch_proto::command::Impairment;
+use vswitch_proto::id::{MacAddr, PortId};
+use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::vitals::Vitals;
+
+use crate::counters::{Counters, Totals};
+use crate::drop_samples::DropSample;
+use crate::probe_log::ReceivedProbe;
+use crate::underlay::{SOURCE_PORTS, Underlay};
+use engine::{Engine, Wake};
+use impairments::Impairments;
+use output::{Output, PortLink};
+use pipeline::Pipeline;
 use worker_loop::{Command, WorkerLoop};
 
+pub use device::Device;
 pub use engine::{EngineError, EngineKind};
 pub use output::PortConfig;
-pub use uplink::{Divert, FlowInfo, Listener, Publication};
+pub use vswitch_gateway::{Divert, FlowInfo, Listener, Publication}; // TEMPORARY
 
 mod delivery;
+mod device;
 mod engine;
 mod impairments;
 mod meter;
 mod output;
 mod pipeline;
 mod port_input;
-mod share;
+mod source;
 mod tunnel;
 mod tunnel_admission;
-mod uplink;
 mod worker_loop;
 
 /// Time limit for a worker to execute a command. A command normally takes microseconds, but a busy machine may delay the worker.
@@ -163,7 +164,7 @@ impl Default for DataplaneConfig {
 
 /// The running data plane. Dropping it stops the workers and closes the devices.
 pub struct Dataplane {
-    publisher: Publisher,
+    tables: Arc<ArcSwap<Tables>>,
     counters: Arc<Counters>,
     engine: EngineKind,
     /// Whether a worker had to switch to epoll.
@@ -173,13 +174,13 @@ pub struct Dataplane {
     /// The handle through which the control plane writes frames to ports. Its lock is also held while a port is attached or
     /// detached, so each worker has at most one pending command.
     output: Mutex<Output>,
-    joined: Mutex<Joined>,
+    tunnels: Mutex<UnderlayState>,
     name_servers: NameServers,
 }
 
 /// The current underlay, and counters carried over from previous underlays.
 #[derive(Default)]
-struct Joined {
+struct UnderlayState {
     underlay: Option<Arc<Underlay>>,
     /// Number of packets that previous underlays dropped because a receive buffer was full.
     rx_overflows: u64,
@@ -214,7 +215,7 @@ pub enum SetLinkError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
-    /// A worker could not release the TAP's descriptor, so the device stays in use until the daemon exits.
+    /// A worker could not release the device's descriptor, so the device stays in use until the daemon exits.
     #[error("a worker cannot release the device of port {port}: {source}")]
     Held { port: PortId, source: io::Error },
     #[error(transparent)]
@@ -249,25 +250,27 @@ pub enum WorkerError {
 impl Dataplane {
     /// Starts the workers, with no ports and empty tables.
     pub fn start(config: DataplaneConfig) -> Result<Dataplane, EngineError> {
-        match Dataplane::start_with(&config, config.engine) {
-            Err(why) if config.engine.is_none() => {
-                tracing::info!("using the epoll I/O engine: {why}");
-                let mut dataplane = Dataplane::start_with(&config, Some(EngineKind::Epoll))?;
-                dataplane.why_not_uring = Some(why.to_string());
-                Ok(dataplane)
-            }
-            started => started,
+        if let Some(kind) = config.engine {
+            return Dataplane::start_with(&config, kind);
         }
+        Dataplane::start_with(&config, EngineKind::Uring).or_else(|why| {
+            tracing::info!("using the epoll I/O engine: {why}");
+            let mut dataplane = Dataplane::start_with(&config, EngineKind::Epoll)?;
+            dataplane.why_not_uring = Some(why.to_string());
+            Ok(dataplane)
+        })
     }
 
-    fn start_with(config: &DataplaneConfig, engine: Option<EngineKind>) -> Result<Dataplane, EngineError> {
-        let count = config.workers.get();
-        let wakes = (0..count).map(|_| engine::new_wake()).collect::<io::Result<Vec<Wake>>>()?;
-        let chosen = engine::choose(engine, config.burst_frames.get(), &wakes)?;
-        let engines = chosen.engines.into_iter().zip(wakes).collect();
-        let mut dataplane = Dataplane::with_engines(config, chosen.kind, engines)?;
-        dataplane.why_not_uring = chosen.why_not;
-        Ok(dataplane)
+    fn start_with(config: &DataplaneConfig, kind: EngineKind) -> Result<Dataplane, EngineError> {
+        let new = |_| {
+            let wake = engine::new_wake()?;
+            let engine = Engine::new(kind, config.burst_frames.get(), Arc::clone(&wake))?;
+            if config.engine.is_none() && engine.waits_as_iowait() {
+                return Err(EngineError::CountsAsIowait);
+            }
+            Ok((engine, wake))
+        };
+        Dataplane::with_engines(config, kind, (0..config.workers.get()).map(new).collect::<Result<_, _>>()?)
     }
 
     /// Starts one worker for each engine.
@@ -277,23 +280,31 @@ impl Dataplane {
         engines: Vec<(Engine, Wake)>,
     ) -> Result<Dataplane, EngineError> {
         let count = engines.len();
+        let wakes: Vec<Wake> = engines.iter().map(|(_, wake)| Arc::clone(wake)).collect();
+        let shared = GatewayConfig {
+            name_servers: NameServers::default(),
+            fdb: Arc::clone(&config.fdb),
+            nat: config.nat.clone(),
+            divert: config.divert.clone(),
+            first_tunnel_port: SOURCE_PORTS.start,
+        };
+        let gateways = Gateway::for_workers(&shared, &wakes)?;
+        let gateway_cells = gateways.iter().map(|gateway| Arc::clone(gateway.counters())).collect();
         // The extra set of counters belongs to the control plane.
-        let counters = Arc::new(Counters::new(count + 1));
+        let counters = Arc::new(Counters::new(count + 1, gateway_cells));
         let mut dataplane = Dataplane {
-            publisher: Publisher::default(),
+            tables: Arc::default(),
             output: Mutex::new(Output::new(count, Arc::clone(&counters))),
             counters,
             engine,
             why_not_uring: None,
             has_failed: Arc::default(),
             workers: Vec::with_capacity(count),
-            joined: Mutex::default(),
-            name_servers: NameServers::default(),
+            tunnels: Mutex::default(),
+            name_servers: shared.name_servers,
         };
-        let wakes: Vec<Wake> = engines.iter().map(|(_, wake)| Arc::clone(wake)).collect();
-        let peers = PeerWorkers::connect(&wakes, config.divert.as_ref());
-        for ((engine, wake), peers) in engines.into_iter().zip(peers) {
-            let worker = dataplane.start_worker(config, engine, wake, peers)?;
+        for ((engine, wake), gateway) in engines.into_iter().zip(gateways) {
+            let worker = dataplane.start_worker(config, engine, wake, gateway)?;
             dataplane.workers.push(worker);
         }
         Ok(dataplane)
@@ -304,22 +315,19 @@ impl Dataplane {
         config: &DataplaneConfig,
         engine: Engine,
         wake: Wake,
-        peers: PeerWorkers,
+        gateway: Gateway,
     ) -> io::Result<Worker> {
         let index = self.workers.len();
         // A capacity of one is enough, because `output` stays locked until the command completes or times out.
         let (commands, inbox) = mpsc::sync_channel(1);
-        let tables = self.publisher.subscribe();
+        let tables = Cache::new(Arc::clone(&self.tables));
         let output = Output::new(index, Arc::clone(&self.counters));
         let forwarder = Forwarder::new(Arc::clone(&config.fdb), config.forward);
         let on_port_death = Arc::clone(&config.on_port_death);
-        let counters = Arc::clone(&self.counters);
-        let name_servers = Arc::clone(&self.name_servers);
-        let uplink = Uplink::new(peers, counters, name_servers, Arc::clone(&config.fdb), config.nat.clone())?;
         let impairments = Impairments::new(config.workers.get())?;
-        uplink.wake_with(impairments.timer())?;
+        gateway.add_timer(impairments.timer())?;
         let pipeline =
-            Pipeline::new(output, uplink, impairments, tables, forwarder, config.coalesce, on_port_death);
+            Pipeline::new(output, gateway, impairments, tables, forwarder, config.coalesce, on_port_death);
         let worker_loop = WorkerLoop {
             index,
             workers: config.workers.get(),
@@ -360,36 +368,43 @@ impl Dataplane {
 
     /// Replaces the forwarding tables. Each worker uses the new tables starting with its next burst.
     pub fn publish(&self, tables: Tables) {
-        self.publisher.publish(tables);
+        self.tables.store(Arc::new(tables));
     }
 
     /// Returns the most recently published tables.
     pub fn tables(&self) -> Arc<Tables> {
-        self.publisher.tables()
+        self.tables.load_full()
     }
 
     /// Attaches a device to a port. When this returns, frames are read from it and written to it.
-    pub fn attach(&self, port: PortId, tap: Tap) -> Result<(), AttachError> {
-        self.attach_with(port, tap, PortConfig::default())
+    pub fn attach(&self, port: PortId, device: impl Into<Device>) -> Result<(), AttachError> {
+        self.attach_with(port, device, PortConfig::default())
     }
 
     /// Attaches a device to a port, using the given port settings.
-    pub fn attach_with(&self, port: PortId, tap: Tap, config: PortConfig) -> Result<(), AttachError> {
+    pub fn attach_with(
+        &self,
+        port: PortId,
+        device: impl Into<Device>,
+        config: PortConfig,
+    ) -> Result<(), AttachError> {
         let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         if output.get(port).is_some() {
             return Err(AttachError::Attached(port));
         }
         let impairment = config.link.impairment;
-        tap.set_offloads(offloads(impairment.as_ref()))
+        let device = device.into();
+        device
+            .set_offloads_for(impairment.as_ref())
             .map_err(|source| AttachError::Offloads { port, source })?;
-        let link = Arc::new(PortLink::new(tap, self.counters.add_port(port), config));
+        let link = Arc::new(PortLink::new(device, self.counters.add_port(port), config));
         let attached = self.attach_to_workers(port, &link, impairment);
         if attached.is_ok() {
             output.attach(port, link);
         } else {
             for index in self.owner_last(port) {
                 // The attach has already failed, so ignore errors during cleanup.
-                let _ = self.command(index, |done| Command::Detach { port, done });
+                let _ = self.command(index, move |worker| worker.detach(port));
             }
             self.counters.remove_port(port);
         }
@@ -405,29 +420,32 @@ impl Dataplane {
         impairment: Option<Impairment>,
     ) -> Result<(), AttachError> {
         for index in self.owner_last(port) {
-            let poll = index == self.owner(port);
+            let is_owner = index == self.owner(port);
             let link = Arc::clone(link);
-            self.command(index, |done| Command::Attach { port, link, poll, impairment, done })?
-                .map_err(|source| AttachError::Poll { port, source })?;
+            let attach = move |worker: &mut WorkerLoop| {
+                worker.pipeline.output.attach(port, link);
+                if is_owner { worker.start_reading(port, impairment) } else { Ok(()) }
+            };
+            self.command(index, attach)?.map_err(|source| AttachError::Poll { port, source })?;
         }
         Ok(())
     }
 
     /// Detaches a port's device and returns it. Returns `None` if the port had no device.
     ///
-    /// Dropping the result does not remove a persistent device. Use [`Tap::delete`] to remove it.
-    pub fn detach(&self, port: PortId) -> Result<Option<Tap>, DetachError> {
+    /// Dropping the result does not remove a persistent device. Use [`Device::delete`] to remove it.
+    pub fn detach(&self, port: PortId) -> Result<Option<Device>, DetachError> {
         let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(link) = output.detach(port) else { return Ok(None) };
         self.counters.remove_port(port);
         let mut result = Ok(());
         for index in self.owner_last(port).rev() {
-            let done = self.command(index, |done| Command::Detach { port, done });
+            let done = self.command(index, move |worker| worker.detach(port));
             let held = |source| DetachError::Held { port, source };
             result = result.and(done.map_err(DetachError::from).and_then(|done| done.map_err(held)));
         }
         result?;
-        Ok(Arc::into_inner(link).map(|link| link.tap))
+        Ok(Arc::into_inner(link).map(|link| link.device))
     }
 
     /// Replaces the rate limits, link state and impairment of a port. Does nothing if the port has no device.
@@ -436,17 +454,15 @@ impl Dataplane {
         let Some(link) = links.get(port) else { return Ok(()) };
         link.set(settings);
         let impairment = settings.impairment;
-        unless_gone(link.tap.set_offloads(offloads(impairment.as_ref())))
+        unless_gone(link.device.set_offloads_for(impairment.as_ref()))
             .map_err(|source| SetLinkError::Device { port, source })?;
-        // The command itself cannot fail.
-        let _ = self.command(self.owner(port), |done| Command::Impair { port, impairment, done })?;
-        Ok(())
+        Ok(self.command(self.owner(port), move |worker| worker.impair(port, impairment))?)
     }
 
     /// Sets the carrier state of a port's device. Does nothing if the port has no device.
     pub fn set_carrier(&self, port: PortId, has_carrier: bool) -> Result<(), SetLinkError> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        let set = links.get(port).map_or(Ok(()), |link| link.tap.set_carrier(has_carrier));
+        let set = links.get(port).map_or(Ok(()), |link| link.device.set_carrier(has_carrier));
         unless_gone(set).map_err(|source| SetLinkError::Device { port, source })
     }
 
@@ -463,7 +479,7 @@ impl Dataplane {
     /// container on another host needs no device.
     pub fn publish_ports(&self, port: PortId, publications: Vec<Publication>) -> Result<(), PublishError> {
         let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        self.command(self.owner(port), |done| Command::Publish { port, publications, done })?
+        self.command(self.owner(port), move |worker| worker.publish(port, publications))?
             .map_err(|source| PublishError::Poll { port, source })
     }
 
@@ -477,13 +493,13 @@ impl Dataplane {
     /// When this returns, the previous underlay is closed. After an error, no underlay is set.
     pub fn set_underlay(&self, underlay: Option<Underlay>) -> Result<(), SetUnderlayError> {
         let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::replace(&mut joined.underlay, underlay.map(Arc::new));
-        let set = self.give_underlay(joined.underlay.clone());
+        let mut tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = std::mem::replace(&mut tunnels.underlay, underlay.map(Arc::new));
+        let set = self.give_underlay(tunnels.underlay.clone());
         // No worker reads the old underlay anymore, so its overflow count is final.
-        joined.rx_overflows += before.map_or(0, |before| before.overflows());
+        tunnels.rx_overflows += before.map_or(0, |before| before.overflows());
         if set.is_err() {
-            joined.underlay = None;
+            tunnels.underlay = None;
             // The call has already failed, so ignore errors during cleanup.
             let _ = self.give_underlay(None);
         }
@@ -493,49 +509,48 @@ impl Dataplane {
     fn give_underlay(&self, underlay: Option<Arc<Underlay>>) -> Result<(), SetUnderlayError> {
         for index in 0..self.workers.len() {
             let underlay = underlay.clone();
-            self.command(index, |done| Command::SetUnderlay { underlay, done })?
-                .map_err(SetUnderlayError::Poll)?;
+            self.command(index, |worker| worker.set_underlay(underlay))?.map_err(SetUnderlayError::Poll)?;
         }
         Ok(())
     }
 
     /// Whether there are tunnels to other hosts.
     pub fn has_underlay(&self) -> bool {
-        self.joined.lock().unwrap_or_else(PoisonError::into_inner).underlay.is_some()
+        self.tunnels.lock().unwrap_or_else(PoisonError::into_inner).underlay.is_some()
     }
 
     /// Returns the local address that the tunnel sockets are bound to, or `None` if there is no underlay.
     pub fn underlay_address(&self) -> Option<IpAddr> {
-        let joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
-        joined.underlay.as_ref().map(|underlay| underlay.config().vtep)
+        let tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
+        tunnels.underlay.as_ref().map(|underlay| underlay.config().vtep)
     }
 
     /// Sends a UDP datagram to another host's tunnel endpoint, through the same sockets as the workers. Returns `None` if there
     /// is no underlay.
     pub fn send_datagram(&self, to: IpAddr, flow: u32, datagram: &[u8]) -> Option<io::Result<()>> {
         // Hold the lock while sending, so that no old socket is still open when `set_underlay` returns.
-        let joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
+        let tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
         let slices = [IoSlice::new(datagram)];
-        let sent = joined.underlay.as_ref()?.send(to, flow, Ecn::NotEct, &Datagrams::one(&slices));
+        let sent = tunnels.underlay.as_ref()?.send(to, flow, Ecn::NotEct, &Datagrams::one(&slices));
         Some(sent.error.map_or(Ok(()), Err))
     }
 
     /// Writes a frame to a port's interface without updating any counter. Returns `None` if the port has no device.
     pub fn write_uncounted(&self, port: PortId, frame: &[u8]) -> Option<io::Result<()>> {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = output.get(port)?.tap.write(&[&[0; vnet_hdr::HEADER_BYTES][..], frame].concat());
+        let written = output.get(port)?.device.send(&[&[0; vnet_hdr::HEADER_BYTES], frame].map(IoSlice::new));
         Some(written.map(drop))
     }
 
-    /// Returns the probes that this host has received for the probe run `trial`.
-    pub fn probes(&self, trial: u64) -> Vec<ProbeNote> {
-        self.counters.probes.of(trial)
+    /// Returns the probes that this host has received for the probe run `run`.
+    pub fn probes(&self, run: u64) -> Vec<ReceivedProbe> {
+        self.counters.probes.of(run)
     }
 
     /// Returns the network namespace of a port's interface, or `None` if the port has no device or the kernel does not report it.
     pub fn locate(&self, port: PortId) -> Option<NetNs> {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        output.get(port)?.tap.namespace().ok()
+        output.get(port)?.device.namespace()
     }
 
     /// Returns the ports whose devices have been removed, using a single system call. Never blocks: the result is empty while a
@@ -544,7 +559,7 @@ impl Dataplane {
         let Ok(output) = self.output.try_lock() else { return Vec::new() };
         let (ports, mut polled): (Vec<PortId>, Vec<PollFd<'_>>) = output
             .links()
-            .map(|(port, link)| (port, PollFd::new(link.tap.as_fd(), PollFlags::empty())))
+            .map(|(port, link)| (port, PollFd::new(link.device.source(port).1.as_fd(), PollFlags::empty())))
             .unzip();
         if let Err(error) = poll(&mut polled, PollTimeout::ZERO) {
             tracing::warn!(%error, "cannot check for deleted interfaces");
@@ -568,15 +583,17 @@ impl Dataplane {
     }
 
     /// Returns the recorded drops with sequence numbers above `after`.
-    pub fn drops_after(&self, after: u64) -> Vec<DropNote> {
-        self.counters.notes.after(after)
+    pub fn drops_after(&self, after: u64) -> Vec<DropSample> {
+        self.counters.drop_samples.after(after)
     }
 
     /// Resets the limit on how many dropped frames each worker records. Call this once per second.
-    pub fn renew_drop_notes(&self) {
-        self.counters.notes.renew();
+    pub fn renew_drop_samples(&self) {
+        self.counters.drop_samples.renew();
     }
 
+    #[rustfmt::skip] // TEMPORARY
+    pub fn renew_drop_notes(&self) { self.renew_drop_samples() } // TEMPORARY
     /// Returns the counters of a port, or `None` if the port has no device.
     pub fn port_counters(&self, port: PortId) -> Option<PortCounters> {
         self.counters.port(port)
@@ -584,9 +601,9 @@ impl Dataplane {
 
     pub fn totals(&self) -> Totals {
         let mut totals = self.counters.totals();
-        let joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
-        let present = joined.underlay.as_ref().map_or(0, |underlay| underlay.overflows());
-        totals.tunnel.rx_overflows = joined.rx_overflows + present;
+        let tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
+        let present = tunnels.underlay.as_ref().map_or(0, |underlay| underlay.overflows());
+        totals.tunnel.rx_overflows = tunnels.rx_overflows + present;
         totals
     }
 
@@ -597,14 +614,12 @@ impl Dataplane {
             let mut after = None;
             loop {
                 let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-                let (page, next) = mpsc::sync_channel(1);
-                self.give(index, Command::ListFlows { after, page })?;
-                let next = answer_of(index, &next)?;
-                flows.extend(next.flows);
-                if next.last.is_none() {
+                let page = self.command(index, move |worker| worker.pipeline.gateway.list(after))?;
+                flows.extend(page.flows);
+                after = page.last;
+                if after.is_none() {
                     break;
                 }
-                after = next.last;
             }
         }
         Ok(flows)
@@ -612,26 +627,26 @@ impl Dataplane {
 
     /// Closes the flows that occupy a host port, so that a container can publish that port.
     pub fn release_host_port(&self, port: u16) -> Result<(), WorkerError> {
-        for index in 0..self.workers.len() {
-            let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-            // The command itself cannot fail.
-            let _ = self.command(index, |done| Command::ReleaseHostPort { port, done })?;
-        }
-        Ok(())
+        self.on_each_gateway(move |gateway, cx| gateway.release_host_port(cx, port))
     }
 
     /// Asks the workers to close any offloaded connections that the current tables do not allow.
     pub fn check_flows(&self) -> Result<(), WorkerError> {
-        for index in 0..self.workers.len() {
-            let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-            // The command itself cannot fail.
-            let _ = self.command(index, |done| Command::CheckFlows { done })?;
-        }
-        Ok(())
+        self.on_each_gateway(Gateway::check_offloaded)
     }
 
-    /// Stops the workers and closes the devices. Persistent devices are not removed.
-    pub fn shutdown(self) {}
+    fn on_each_gateway(
+        &self,
+        call: impl Fn(&mut Gateway, &Context<'_>) + Copy + Send + 'static,
+    ) -> Result<(), WorkerError> {
+        (0..self.workers.len()).try_for_each(|index| {
+            let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+            self.command(index, move |worker| {
+                let (gateway, cx) = worker.pipeline.gateway(Instant::now());
+                call(gateway, &cx);
+            })
+        })
+    }
 
     fn owner(&self, port: PortId) -> usize {
         port.0 as usize % self.workers.len()
@@ -643,18 +658,15 @@ impl Dataplane {
         (1..=count).map(move |i| (owner + i) % count)
     }
 
-    /// Sends a command to a worker and waits for its reply.
-    fn command(
+    /// Runs a function on a worker's thread and waits for its result.
+    fn command<T: Send + 'static>(
         &self,
         index: usize,
-        command: impl FnOnce(SyncSender<io::Result<()>>) -> Command,
-    ) -> Result<io::Result<()>, WorkerError> {
+        command: impl FnOnce(&mut WorkerLoop) -> T + Send + 'static,
+    ) -> Result<T, WorkerError> {
         let (done, answer) = mpsc::sync_channel(1);
-        self.give(index, command(done))?;
-        answer_of(index, &answer)
-    }
-
-    fn give(&self, index: usize, command: Command) -> Result<(), WorkerError> {
+        // The reply fails only if this function has timed out.
+        let command: Command = Box::new(move |worker| _ = done.try_send(command(worker)));
         let worker = &self.workers[index];
         let commands = worker.commands.as_ref().ok_or(WorkerError::Ended(index))?;
         commands.try_send(command).map_err(|e| match e {
@@ -662,16 +674,11 @@ impl Dataplane {
             mpsc::TrySendError::Disconnected(_) => WorkerError::Ended(index),
         })?;
         worker.wake.write(1).map_err(|_| WorkerError::Ended(index))?;
-        Ok(())
+        answer.recv_timeout(COMMAND_TIMEOUT).map_err(|e| match e {
+            RecvTimeoutError::Timeout => WorkerError::Silent(index),
+            RecvTimeoutError::Disconnected => WorkerError::Ended(index),
+        })
     }
-}
-
-/// Returns the TAP offloads that must be disabled for a link impairment. Segmentation offload is disabled if the impairment acts
-/// on individual packets. Checksum offload is disabled if it corrupts packets, so that the recipient detects the damage.
-fn offloads(impairment: Option<&Impairment>) -> Offloads {
-    let cuts = impairment.is_some_and(Impairment::needs_packets);
-    let no_csum = impairment.is_some_and(|impairment| impairment.corruption_ppm > 0);
-    Offloads { no_csum, no_tso: cuts, no_uso: cuts }
 }
 
 /// Ignores the error for a removed device, which is detected and reported elsewhere.
@@ -680,14 +687,6 @@ fn unless_gone(changed: io::Result<()>) -> io::Result<()> {
         Err(e) if e.raw_os_error() == Some(libc::EBADFD) => Ok(()),
         changed => changed,
     }
-}
-
-/// Waits for a worker's reply.
-fn answer_of<T>(index: usize, answer: &Receiver<T>) -> Result<T, WorkerError> {
-    answer.recv_timeout(COMMAND_TIMEOUT).map_err(|e| match e {
-        RecvTimeoutError::Timeout => WorkerError::Silent(index),
-        RecvTimeoutError::Disconnected => WorkerError::Ended(index),
-    })
 }
 
 /// Starts a thread pinned to one CPU. It temporarily pins the calling thread, whose affinity the new thread inherits.

@@ -16,10 +16,10 @@ use std::thread;
 use std::time::Duration;
 
 use vswitch_datapath::forward::tables::{Network, Overlay, Port, Tables};
-use vswitch_netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineError, EngineKind};
+use vswitch_netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::netns::NetNs;
 

@@ -64,7 +64,7 @@ fn a_persistent_device_is_found_again_by_name() {
     let before = links(&ns).unwrap();
     let tap = Tap::open(&ns, "eth0", persistent()).unwrap();
     assert_eq!(links(&ns).unwrap().len(), before.len());
-    assert!(tap.granted().csum(), "offloads are set again");
+    assert!(tap.granted().has(libc::TUN_F_CSUM), "offloads are set again");
     tap.delete().unwrap();
     assert!(!has_link(&ns, "eth0"));
 }
@@ -108,14 +108,11 @@ fn kill_switches_reach_the_device() {
         Tap::open(&ns, "eth0", config).unwrap().granted()
     };
     let all = with(Offloads::default());
-    println!("granted by this kernel: {all}");
-    assert!(all.csum() && all.tso4() && all.tso6() && all.tso_ecn(), "{all}");
-    let no_tso = with(Offloads { no_tso: true, ..Offloads::default() });
-    assert!(no_tso.csum() && !no_tso.tso4() && !no_tso.tso6() && !no_tso.tso_ecn());
-    assert_eq!(no_tso.uso(), all.uso());
-    let no_uso = with(Offloads { no_uso: true, ..Offloads::default() });
-    assert!(no_uso.tso4() && !no_uso.uso());
-    assert_eq!(with(Offloads { no_csum: true, ..Offloads::default() }).to_string(), "none");
+    let tso = libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
+    assert!(all.has(libc::TUN_F_CSUM | tso), "{all:?}");
+    assert_eq!(with(Offloads { no_tso: true, ..Offloads::default() }), Granted(all.0 & !tso));
+    assert_eq!(with(Offloads { no_uso: true, ..Offloads::default() }), Granted(libc::TUN_F_CSUM | tso));
+    assert_eq!(with(Offloads { no_csum: true, ..Offloads::default() }), Granted(0));
 }
 
 #[test]
@@ -125,7 +122,8 @@ fn headers_are_little_endian_whatever_the_device_had_before() {
     assert!(tun::is_vnet_little_endian(&first).unwrap());
     drop(first);
     // Simulate a device created by another program, which does not set the byte order.
-    let other = ns.run(|| attach(&wire_name("eth1").unwrap(), &TapConfig::default()).ok().unwrap()).unwrap();
+    let other =
+        ns.run(|| attach("eth1", &wire_name("eth1").unwrap(), &TapConfig::default()).unwrap()).unwrap();
     assert!(!tun::is_vnet_little_endian(&other).unwrap());
     tun::set_persist(&other, true).unwrap();
     drop(other);

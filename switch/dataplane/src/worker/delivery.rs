@@ -3,20 +3,21 @@
 use std::io::IoSlice;
 use std::net::IpAddr;
 
-use vswitch_proto::api::{PortCounter, TrafficCounter};
-use vswitch_proto::id::PortId;
-use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
-
-use super::output::{RawFrame, TxContext};
-use super::share::Cost;
-use super::uplink::Uplink;
-use crate::counters::PortCell;
-use crate::drop_notes::DropPlace;
 use vswitch_datapath::forward::{
     Decision, DropReason, EntryPoint, Forwarder, Ingress, PortRewrite, Verdict, flood, neighbor,
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
+use vswitch_gateway::Gateway;
+use vswitch_gateway::budget::Cost;
+use vswitch_proto::api::{PortCounter, TrafficCounter};
+use vswitch_proto::id::PortId;
+use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
+
+use super::device::RawFrame;
+use super::output::TxContext;
+use crate::counters::PortCell;
+use crate::drop_samples::DropPlace;
 
 /// A frame that the switch has received.
 #[derive(Clone, Copy)]
@@ -43,7 +44,7 @@ pub(super) struct Delivery<'a> {
     pub(super) forwarder: &'a mut Forwarder,
     /// Buffer for a reply from the gateway.
     pub(super) reply: &'a mut [u8],
-    pub(super) uplink: &'a mut Uplink,
+    pub(super) gateway: &'a mut Gateway,
 }
 
 impl<'a> Delivery<'a> {
@@ -67,7 +68,7 @@ impl<'a> Delivery<'a> {
     /// Drops a frame from a port before any forwarding decision was made.
     pub(super) fn refuse(&self, port: PortId, cell: &PortCell, reason: DropReason, raw: RawFrame<'_>) {
         self.tx.output.cells().dropped(Some(cell), reason);
-        self.tx.output.note(reason, DropPlace::From(port), raw.frame());
+        self.tx.output.sample_drop(reason, DropPlace::From(port), raw.frame());
     }
 
     /// Forwards a frame and returns its processing cost.
@@ -78,8 +79,7 @@ impl<'a> Delivery<'a> {
 
     pub(super) fn decide(&mut self, frame: &Frame<'_>, ingress: Ingress) -> Decision<'a> {
         let mut decision = self.forwarder.forward(self.tx.tables, frame, ingress, self.tx.now);
-        if matches!(decision.verdict, Verdict::Port(_))
-            && self.uplink.hairpins().is_hairpinned_reply(&decision, frame)
+        if matches!(decision.verdict, Verdict::Port(_)) && self.gateway.is_hairpinned_reply(&decision, frame)
         {
             decision.verdict = Verdict::Uplink;
         }
@@ -113,14 +113,15 @@ impl<'a> Delivery<'a> {
                 let length = entry.and_then(|entry| gateway::answer(entry.network, frame, self.reply));
                 let answer = length.map(|length| &self.reply[..length]);
                 let cost = self.answer(entry, answer).unwrap_or_else(|| {
-                    let taken = entry.map(|entry| self.uplink.resolve(&tx, &entry, frame));
-                    self.leave(inbound, taken)
+                    let handled =
+                        entry.map(|entry| self.gateway.handle_query(&tx.for_gateway(), &entry, frame));
+                    self.gateway_cost(inbound, handled)
                 });
-                Cost::ASKED + cost
+                Cost::REQUEST + cost
             }
             Verdict::Uplink => {
-                let taken = entry.map(|entry| self.uplink.take(&tx, &entry, frame));
-                self.leave(inbound, taken)
+                let handled = entry.map(|entry| self.gateway.handle_packet(&tx.for_gateway(), &entry, frame));
+                self.gateway_cost(inbound, handled)
             }
             Verdict::Drop(reason) => self.drop(inbound, reason),
         }
@@ -139,8 +140,8 @@ impl<'a> Delivery<'a> {
             (Form::Bare(vnet), Verdict::Port(to)) => vnet(self.mtu_of(to)),
             _ => *inbound.frame.vnet(),
         };
-        let room = std::mem::take(&mut self.reply);
-        let raw = &mut room[..vnet_hdr::HEADER_BYTES + inbound.frame.bytes().len()];
+        let buffer = std::mem::take(&mut self.reply);
+        let raw = &mut buffer[..vnet_hdr::HEADER_BYTES + inbound.frame.bytes().len()];
         let (header, bytes) = raw.split_at_mut(vnet_hdr::HEADER_BYTES);
         header.copy_from_slice(&vnet.to_bytes());
         bytes.copy_from_slice(inbound.frame.bytes());
@@ -152,7 +153,7 @@ impl<'a> Delivery<'a> {
             }
             Err(error) => self.drop(inbound, error.into()),
         };
-        self.reply = room;
+        self.reply = buffer;
         cost
     }
 
@@ -160,13 +161,13 @@ impl<'a> Delivery<'a> {
         self.tx.tables.ports.get(&port).map_or(usize::MAX, |port| port.mtu as usize)
     }
 
-    /// Returns the cost of handing a packet to the NAT gateway, and counts the drop if the gateway rejected it. `taken` is `None`
-    /// if the packet's network is unknown.
-    fn leave(&self, inbound: &Inbound<'_>, taken: Option<Result<Cost, DropReason>>) -> Cost {
-        match taken {
-            Some(Ok(cost)) => cost,
+    /// Returns the cost of handing a packet to the NAT gateway, and counts the drop if the gateway rejected it. `handled` is
+    /// `None` if the packet's network is unknown.
+    fn gateway_cost(&self, inbound: &Inbound<'_>, handled: Option<Result<(), DropReason>>) -> Cost {
+        match handled {
+            Some(Ok(())) => self.gateway.last_cost(),
             // The NAT gateway may have replied with an ICMP error or a TCP reset. Charge that work to the sender too.
-            Some(Err(reason)) => self.drop(inbound, reason) + self.uplink.last_cost(),
+            Some(Err(reason)) => self.drop(inbound, reason) + self.gateway.last_cost(),
             None => self.drop(inbound, DropReason::UnknownPort),
         }
     }
@@ -204,7 +205,7 @@ impl<'a> Delivery<'a> {
             Ingress::Port(port) => DropPlace::From(port),
             Ingress::Tunnel(tunnel) => DropPlace::FromHost(tunnel.vtep),
         };
-        self.tx.output.note(reason, place, inbound.frame.bytes());
+        self.tx.output.sample_drop(reason, place, inbound.frame.bytes());
         Cost::default()
     }
 }

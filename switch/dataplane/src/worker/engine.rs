@@ -7,10 +7,10 @@ use std::io;
 use std::sync::Arc;
 
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use vswitch_proto::id::PortId;
 use vswitch_sys::ring::{SharedFd, Unavailable};
 
 use super::pipeline::Pipeline;
+use super::source::Source;
 use epoll::EpollEngine;
 use uring::UringEngine;
 
@@ -33,22 +33,12 @@ impl std::fmt::Display for EngineKind {
     }
 }
 
-/// An input that a worker reads from: a port's TAP device, a VXLAN socket or the NAT gateway.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Source {
-    Port(PortId),
-    /// The underlay's receiving socket with this index.
-    Receiver(usize),
-    /// The NAT gateway's sockets.
-    Uplink,
-}
-
 /// The result of one round of an I/O engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct RoundResult {
     /// Whether a [`Wake`] interrupted the wait.
     pub(super) is_woken: bool,
-    /// Whether any TAP device or socket had data to read.
+    /// Whether any input had data to read.
     pub(super) has_moved: bool,
 }
 
@@ -77,46 +67,7 @@ pub enum EngineError {
     #[error(
         "before Linux 6.15, idle io_uring workers are counted as iowait; pass --engine uring to use io_uring anyway"
     )]
-    LooksBusy,
-}
-
-/// Result of [`choose`].
-pub(super) struct Chosen {
-    pub(super) kind: EngineKind,
-    /// One engine per worker.
-    pub(super) engines: Vec<Engine>,
-    /// The reason for falling back from io_uring to epoll. `None` if there was no fallback.
-    pub(super) why_not: Option<String>,
-}
-
-/// Creates an I/O engine for each worker. If `choice` is `None`, it tries io_uring and falls back to epoll.
-pub(super) fn choose(
-    choice: Option<EngineKind>,
-    burst_frames: usize,
-    wakes: &[Wake],
-) -> Result<Chosen, EngineError> {
-    let all = |kind| {
-        let engines = wakes.iter().map(|wake| Engine::new(kind, burst_frames, Arc::clone(wake)));
-        let engines = engines.collect::<Result<Vec<_>, EngineError>>()?;
-        Ok(Chosen { kind, engines, why_not: None })
-    };
-    match choice {
-        Some(kind) => all(kind),
-        None => all(EngineKind::Uring).and_then(require_idle_waits).or_else(|why| {
-            tracing::info!("using the epoll I/O engine: {why}");
-            all(EngineKind::Epoll).map(|chosen| Chosen { why_not: Some(why.to_string()), ..chosen })
-        }),
-    }
-}
-
-/// Fails if a chosen I/O engine uses io_uring and the kernel reports the engine's idle time as iowait, which makes the host look
-/// busy.
-fn require_idle_waits(chosen: Chosen) -> Result<Chosen, EngineError> {
-    let are_idle = chosen.engines.iter().all(|engine| match engine {
-        Engine::Epoll(_) => true,
-        Engine::Uring(uring) => uring.waits_as_idle(),
-    });
-    if are_idle { Ok(chosen) } else { Err(EngineError::LooksBusy) }
+    CountsAsIowait,
 }
 
 /// One worker's engine.
@@ -147,6 +98,11 @@ impl Engine {
         Some(read_all())
     }
 
+    /// Whether the kernel reports the engine's idle time as iowait, which makes the host look busy.
+    pub(super) fn waits_as_iowait(&self) -> bool {
+        matches!(self, Engine::Uring(uring) if !uring.waits_as_idle())
+    }
+
     /// Prepares the engine for use by the calling thread. All rounds must run on that thread.
     pub(super) fn start(&mut self) -> io::Result<()> {
         match self {
@@ -164,7 +120,7 @@ impl Engine {
         }
     }
 
-    /// Starts reading a TAP device, a VXLAN socket or the NAT gateway through the descriptor `fd`.
+    /// Starts reading an input through the descriptor `fd`.
     pub(super) fn start_reading(&mut self, source: Source, fd: &SharedFd) -> io::Result<()> {
         match self {
             Engine::Epoll(epoll) => epoll.start_reading(source, fd),

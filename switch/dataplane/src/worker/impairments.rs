@@ -10,16 +10,15 @@ use std::time::{Duration, Instant};
 
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use vswitch_datapath::forward::DropReason;
+use vswitch_datapath::forward::tables::Map;
+use vswitch_datapath::link::{FrameMemory, ImpairmentQueue};
+use vswitch_gateway::budget::{Account, Cost, Readiness};
 use vswitch_proto::api::ImpairmentCounter;
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;
 
 use super::output::{PortLink, frame_bytes};
-use super::pipeline::Readiness;
-use super::share::{Account, Cost};
-use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::forward::tables::Map;
-use vswitch_datapath::link::{FrameMemory, ImpairmentQueue};
 
 /// Maximum memory for held frames across all workers, in bytes.
 const HELD_BYTES_MAX: usize = 256 << 20;

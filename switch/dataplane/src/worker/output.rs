@@ -1,4 +1,4 @@
-//! The switch's egress stage. [`Output`] writes frames to TAPs, sends them to other hosts, and counts the results. Every frame
+//! The switch's egress stage. [`Output`] writes frames to ports, sends them to other hosts, and counts the results. Every frame
 //! that leaves a worker goes through this module.
 
 use std::cell::RefCell;
@@ -8,17 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use vswitch_proto::api::{ImpairmentCounter, ImpairmentStats, TunnelCounter};
-use vswitch_proto::id::{PortId, Vni};
-use vswitch_proto::wire::{vnet_hdr, vxlan};
-
-use super::meter::Meter;
-use super::share::Cost;
-use crate::counters::{Cells, Counters, PortCell, PortCells, WorkerCells};
-use crate::drop_notes::{DropPlace, Remains};
-use crate::probe_notes::ProbeNote;
-use crate::tap::Tap;
-use crate::underlay::{How, Underlay};
 use vswitch_datapath::forward::ecn::Ecn;
 use vswitch_datapath::forward::gso::Segmenter;
 use vswitch_datapath::forward::tables::{FIRST_REMOTE_PORT, Map, Tables};
@@ -27,7 +16,19 @@ use vswitch_datapath::forward::{DropReason, Tunnel};
 use vswitch_datapath::frame::probe::Probe;
 use vswitch_datapath::frame::{Datagrams, Frame};
 use vswitch_datapath::link::LinkSettings;
-use vswitch_sys::ring::Filled;
+use vswitch_gateway::budget::Cost;
+use vswitch_gateway::cells::Cells;
+use vswitch_gateway::{Context, Switch};
+use vswitch_proto::api::{ImpairmentCounter, ImpairmentStats, TunnelCounter};
+use vswitch_proto::id::{PortId, Vni};
+use vswitch_proto::wire::{vnet_hdr, vxlan};
+
+use super::device::{Device, RawFrame};
+use super::meter::Meter;
+use crate::counters::{Counters, PortCell, PortCells, WorkerCells};
+use crate::drop_samples::{DropPlace, FramePrefix};
+use crate::probe_log::ReceivedProbe;
+use crate::underlay::{How, Underlay};
 
 /// Maximum number of I/O slices in a frame written with complete checksums: one for the virtio-net header, plus the slices of an
 /// encapsulated frame.
@@ -45,33 +46,10 @@ pub struct PortConfig {
     pub complete_checksums: bool,
 }
 
-/// A frame as an I/O engine read it, including the virtio-net header.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum RawFrame<'a> {
-    /// The frame is in a buffer that is reused for the next frame.
-    Scratch(&'a [u8]),
-    /// The frame is in an io_uring buffer, which stays reserved until the frame is written.
-    RingBuffer(&'a Filled<'a>),
-}
-
-impl<'a> RawFrame<'a> {
-    pub(super) fn bytes(self) -> &'a [u8] {
-        match self {
-            RawFrame::Scratch(bytes) => bytes,
-            RawFrame::RingBuffer(filled) => filled.bytes(),
-        }
-    }
-
-    /// Returns the frame without its virtio-net header.
-    pub(super) fn frame(self) -> &'a [u8] {
-        self.bytes().get(vnet_hdr::HEADER_BYTES..).unwrap_or_default()
-    }
-}
-
-/// A port's TAP and counters, shared by all workers.
+/// A port's device and counters, shared by all workers.
 #[derive(Debug)]
 pub(super) struct PortLink {
-    pub(super) tap: Tap,
+    pub(super) device: Device,
     pub(super) cells: Arc<PortCells>,
     /// Impairment counters. Only the worker that reads the port updates them.
     pub(super) impaired: Cells<ImpairmentCounter, { ImpairmentStats::COUNT }>,
@@ -82,9 +60,9 @@ pub(super) struct PortLink {
 }
 
 impl PortLink {
-    pub(super) fn new(tap: Tap, cells: Arc<PortCells>, config: PortConfig) -> PortLink {
+    pub(super) fn new(device: Device, cells: Arc<PortCells>, config: PortConfig) -> PortLink {
         let link = PortLink {
-            tap,
+            device,
             cells,
             impaired: Cells::default(),
             to_container: Meter::new(None),
@@ -94,6 +72,11 @@ impl PortLink {
         };
         link.set(&config.link);
         link
+    }
+
+    /// Whether frames to the port must be segmented and have their checksums completed.
+    fn needs_completion(&self) -> bool {
+        self.complete_checksums || !self.device.capabilities().accepts_offloads
     }
 
     /// Whether a frame of this length from the container is within the port's rate limit.
@@ -175,8 +158,13 @@ impl Output {
     }
 
     /// Records a sample of a dropped frame for troubleshooting.
-    pub(super) fn note<'f>(&self, reason: DropReason, place: DropPlace, frame: impl Into<Remains<'f>>) {
-        self.counters.notes.note(self.thread, reason, place, frame.into());
+    pub(super) fn sample_drop<'f>(
+        &self,
+        reason: DropReason,
+        place: DropPlace,
+        frame: impl Into<FramePrefix<'f>>,
+    ) {
+        self.counters.drop_samples.record(self.thread, reason, place, frame.into());
     }
 
     pub(super) fn cell_of<'a>(&self, link: &'a PortLink) -> &'a PortCell {
@@ -186,10 +174,10 @@ impl Output {
     /// Writes a frame to a port. The frame is gathered from `pieces`, which start with the virtio-net header.
     pub(super) fn emit(&self, to: PortId, pieces: &[IoSlice<'_>]) -> Cost {
         let bytes = pieces.iter().map(|piece| piece.len()).sum();
-        let frame = Remains { bytes: beginning(pieces), frame_bytes: frame_bytes(bytes) as usize };
+        let frame = FramePrefix { bytes: beginning(pieces), frame_bytes: frame_bytes(bytes) as usize };
         match self.admit(to, bytes, frame) {
-            Some(link) if link.complete_checksums => self.write_completed(to, link, pieces, frame),
-            Some(link) => self.count_written(to, link, link.tap.write_gathered(pieces), frame),
+            Some(link) if link.needs_completion() => self.write_completed(to, link, pieces, frame),
+            Some(link) => self.count_written(to, link, link.device.send(pieces), frame),
             None => {}
         }
         Cost::written(bytes)
@@ -199,27 +187,24 @@ impl Output {
     /// [`Output::written`].
     pub(super) fn emit_raw(&self, to: PortId, raw: RawFrame<'_>) -> Cost {
         let bytes = raw.bytes().len();
-        let frame = Remains::from(raw.frame());
-        match (self.admit(to, bytes, frame), raw) {
-            (Some(link), raw) if link.complete_checksums => {
+        let frame = FramePrefix::from(raw.frame());
+        match self.admit(to, bytes, frame) {
+            Some(link) if link.needs_completion() => {
                 self.write_completed(to, link, &[IoSlice::new(raw.bytes())], frame);
             }
-            (Some(link), RawFrame::Scratch(bytes)) => {
-                self.count_written(to, link, link.tap.write(bytes), frame);
-            }
-            (Some(link), RawFrame::RingBuffer(filled)) => {
-                if let Some(result) = filled.write(link.tap.descriptor(), to.0).transpose() {
+            Some(link) => {
+                if let Some(result) = link.device.send_raw(to, raw) {
                     self.count_written(to, link, result, frame);
                 }
             }
-            (None, _) => {}
+            None => {}
         }
         Cost::written(bytes)
     }
 
-    /// Returns the port's TAP and counters if a frame of this length may be written to the port. Counts a drop and returns `None`
-    /// if the port has no device or the frame exceeds the rate limit.
-    fn admit(&self, to: PortId, bytes: usize, frame: Remains<'_>) -> Option<&PortLink> {
+    /// Returns the port's device and counters if a frame of this length may be written to the port. Counts a drop and returns
+    /// `None` if the port has no device or the frame exceeds the rate limit.
+    fn admit(&self, to: PortId, bytes: usize, frame: FramePrefix<'_>) -> Option<&PortLink> {
         let Some(link) = self.links.get(&to) else {
             self.not_sent(to, None, DropReason::TapGone, frame);
             return None;
@@ -232,41 +217,41 @@ impl Output {
     }
 
     /// Counts and records a frame that could not be delivered to a port.
-    fn not_sent(&self, to: PortId, link: Option<&PortLink>, reason: DropReason, frame: Remains<'_>) {
+    fn not_sent(&self, to: PortId, link: Option<&PortLink>, reason: DropReason, frame: FramePrefix<'_>) {
         self.cells().not_sent(link.map(|link| self.cell_of(link)), reason);
-        self.note(reason, DropPlace::To(to), frame);
+        self.sample_drop(reason, DropPlace::To(to), frame);
     }
 
     /// Writes a frame with complete checksums, and segments it first if it is a GSO frame.
     ///
     /// A frame that stays on this host normally has a partial checksum and may contain many segments. The receiving kernel
     /// handles that for its own sockets, but not for programs that read raw frames.
-    fn write_completed(&self, to: PortId, link: &PortLink, pieces: &[IoSlice<'_>], whole: Remains<'_>) {
+    fn write_completed(&self, to: PortId, link: &PortLink, pieces: &[IoSlice<'_>], whole: FramePrefix<'_>) {
         let buffer = &mut *self.buffer.borrow_mut();
         gather(pieces, buffer);
         // Reuse the VXLAN segmenter, since tunnels also need segmented frames with complete checksums.
         let completed = Frame::parse(buffer).ok().map(|frame| {
             self.segmenter.borrow_mut().encapsulate(ANY_NETWORK, &frame, |datagrams| {
                 for datagram in datagrams.each() {
-                    self.count_written(to, link, write_inner(&link.tap, datagram), whole);
+                    self.count_written(to, link, write_inner(&link.device, datagram), whole);
                 }
             })
         });
         if !matches!(completed, Some(Ok(()))) {
             // The frame is malformed, so the kernel could not complete it either. Write it unchanged.
-            self.count_written(to, link, link.tap.write(buffer), whole);
+            self.count_written(to, link, link.device.send(&[IoSlice::new(buffer)]), whole);
         }
     }
 
     /// Counts the result of a write that the engine has completed.
     pub(super) fn written(&self, to: PortId, result: io::Result<usize>) {
         match self.links.get(&to) {
-            Some(link) => self.count_written(to, link, result, Remains::default()),
-            None => self.not_sent(to, None, DropReason::TapGone, Remains::default()),
+            Some(link) => self.count_written(to, link, result, FramePrefix::default()),
+            None => self.not_sent(to, None, DropReason::TapGone, FramePrefix::default()),
         }
     }
 
-    fn count_written(&self, to: PortId, link: &PortLink, result: io::Result<usize>, frame: Remains<'_>) {
+    fn count_written(&self, to: PortId, link: &PortLink, result: io::Result<usize>, frame: FramePrefix<'_>) {
         match result {
             Ok(written) => self.cells().sent(self.cell_of(link), frame_bytes(written)),
             Err(e) => self.not_sent(to, Some(link), device_refusal(&e), frame),
@@ -296,7 +281,7 @@ impl Output {
         if let Some(error) = sent.error {
             let reason = underlay_refusal(&error);
             drops.add(reason, (datagrams.count() - sent.datagrams) as u64);
-            self.note(reason, DropPlace::ToHost(vtep), Remains::default());
+            self.sample_drop(reason, DropPlace::ToHost(vtep), FramePrefix::default());
         }
         Cost::sent(datagrams.count(), datagrams.bytes())
     }
@@ -310,7 +295,12 @@ pub(super) struct TxContext<'a> {
     pub(super) now: Instant,
 }
 
-impl TxContext<'_> {
+impl<'a> TxContext<'a> {
+    /// Returns the context for a call into the NAT gateway.
+    pub(super) fn for_gateway(self) -> Context<'a> {
+        Context { switch: self.output, tables: self.tables, now: self.now }
+    }
+
     /// Handles a tunneled frame with VNI 0, which is reserved for probes. Probes are recorded, and other frames are dropped. A
     /// probe from an unknown tunnel endpoint is counted as a drop but still recorded, because a node may be sending from an
     /// unexpected address.
@@ -319,7 +309,7 @@ impl TxContext<'_> {
         let output = self.output;
         let probe = Probe::read(frame);
         if let Some(probe) = probe {
-            output.counters.probes.note(ProbeNote { probe, from, frame_bytes: frame.len() });
+            output.counters.probes.record(ReceivedProbe { probe, from, frame_bytes: frame.len() });
         }
         let reason = match probe {
             Some(_) if self.tables.vteps.contains(&from) => return,
@@ -327,23 +317,7 @@ impl TxContext<'_> {
             None => DropReason::UnknownVni,
         };
         output.cells().dropped(None, reason);
-        output.note(reason, DropPlace::FromHost(from), frame);
-    }
-
-    /// Sends a frame to a container on this host or another host. The frame is gathered from `pieces`, which start with the
-    /// virtio-net header.
-    pub(super) fn write(&self, port: PortId, pieces: &[IoSlice<'_>]) -> Cost {
-        if port.0 < FIRST_REMOTE_PORT {
-            return self.output.emit(port, pieces);
-        }
-        let Some(Tunnel { vni, vtep }) = self.tables.remote_endpoint(port) else {
-            self.output.cells().dropped(None, DropReason::UnknownPort);
-            return Cost::default();
-        };
-        let buffer = &mut *self.output.buffer.borrow_mut();
-        gather(pieces, buffer);
-        let Ok(frame) = Frame::parse(buffer) else { return Cost::default() };
-        self.encapsulate(vni, &frame, std::iter::once(vtep))
+        output.sample_drop(reason, DropPlace::FromHost(from), frame);
     }
 
     /// Encapsulates a frame in VXLAN and sends it to the given tunnel endpoints. A GSO frame is segmented only once for all
@@ -362,7 +336,7 @@ impl TxContext<'_> {
         let Some(underlay) = self.output.underlay() else {
             drops.add(DropReason::UnderlayAbsent, to.clone().count() as u64);
             to.for_each(|vtep| {
-                self.output.note(DropReason::UnderlayAbsent, DropPlace::ToHost(vtep), frame.bytes());
+                self.output.sample_drop(DropReason::UnderlayAbsent, DropPlace::ToHost(vtep), frame.bytes());
             });
             return cost;
         };
@@ -375,9 +349,42 @@ impl TxContext<'_> {
         });
         if let Err(reason) = sent {
             drops.add(reason, to.clone().count() as u64);
-            to.for_each(|vtep| self.output.note(reason, DropPlace::ToHost(vtep), frame.bytes()));
+            to.for_each(|vtep| self.output.sample_drop(reason, DropPlace::ToHost(vtep), frame.bytes()));
         }
         cost
+    }
+}
+
+impl Switch for Output {
+    fn write(&self, cx: &Context<'_>, port: PortId, pieces: &[IoSlice<'_>]) -> Cost {
+        if port.0 < FIRST_REMOTE_PORT {
+            return self.emit(port, pieces);
+        }
+        let Some(Tunnel { vni, vtep }) = cx.tables.remote_endpoint(port) else {
+            self.cells().dropped(None, DropReason::UnknownPort);
+            return Cost::default();
+        };
+        let buffer = &mut *self.buffer.borrow_mut();
+        gather(pieces, buffer);
+        let Ok(frame) = Frame::parse(buffer) else { return Cost::default() };
+        TxContext { tables: cx.tables, output: self, now: cx.now }.encapsulate(
+            vni,
+            &frame,
+            std::iter::once(vtep),
+        )
+    }
+
+    fn count_drop(&self, from: Option<PortId>, reason: DropReason) {
+        let link = from.and_then(|port| self.get(port));
+        self.cells().dropped(link.map(|link| self.cell_of(link)), reason);
+    }
+
+    fn accepts_udp_gso(&self, port: PortId) -> bool {
+        self.get(port).is_some_and(|link| link.device.capabilities().accepts_udp_gso)
+    }
+
+    fn has_unread_frames(&self, port: PortId) -> bool {
+        self.get(port).is_some_and(|link| link.device.has_unread_frames())
     }
 }
 
@@ -398,13 +405,13 @@ fn gather(pieces: &[IoSlice<'_>], buffer: &mut Vec<u8>) {
     pieces.iter().for_each(|piece| buffer.extend_from_slice(piece));
 }
 
-/// Strips the VXLAN header from a datagram and writes the inner frame to a TAP.
-fn write_inner(tap: &Tap, datagram: &[IoSlice<'_>]) -> io::Result<usize> {
+/// Strips the VXLAN header from a datagram and writes the inner frame to a device.
+fn write_inner(device: &Device, datagram: &[IoSlice<'_>]) -> io::Result<usize> {
     let mut pieces = [IoSlice::new(&[0; vnet_hdr::HEADER_BYTES]); PIECES_MAX];
     let count = datagram.len().min(PIECES_MAX - 1);
     pieces[1..=count].copy_from_slice(&datagram[..count]);
     pieces[1].advance(vxlan::HEADER_BYTES);
-    tap.write_gathered(&pieces[..=count])
+    device.send(&pieces[..=count])
 }
 
 /// Returns the length of a frame without its virtio-net header.
@@ -429,7 +436,7 @@ pub(super) fn underlay_refusal(error: &io::Error) -> DropReason {
     }
 }
 
-/// Maps a TAP device error to a drop reason.
+/// Maps a device error to a drop reason.
 fn device_refusal(error: &io::Error) -> DropReason {
     match error.raw_os_error() {
         Some(libc::EAGAIN | libc::ENOBUFS) => DropReason::TapFull,
@@ -443,15 +450,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dropped_frame_in_pieces_is_noted_with_its_whole_length() {
-        let counters = Arc::new(Counters::new(1));
+    fn a_dropped_frame_in_pieces_is_sampled_with_its_whole_length() {
+        let counters = Arc::new(Counters::new(1, Vec::new()));
         let output = Output::new(0, Arc::clone(&counters));
         let pieces = [&[0; vnet_hdr::HEADER_BYTES][..], &[1; 60], &[2; 500], &[3; 440]].map(IoSlice::new);
         output.emit(PortId(7), &pieces);
         // An I/O engine may report a failure after the frame's data is no longer available.
         output.written(PortId(7), Err(io::ErrorKind::WouldBlock.into()));
-        let notes: Vec<_> =
-            counters.notes.after(0).iter().map(|note| (note.bytes().to_vec(), note.frame_bytes)).collect();
-        assert_eq!(notes, [(vec![1; 60], 1000), (vec![], 0)]);
+        let samples: Vec<_> = counters
+            .drop_samples
+            .after(0)
+            .iter()
+            .map(|sample| (sample.bytes().to_vec(), sample.frame_bytes))
+            .collect();
+        assert_eq!(samples, [(vec![1; 60], 1000), (vec![], 0)]);
     }
 }

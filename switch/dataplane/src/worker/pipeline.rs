@@ -3,22 +3,25 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use arc_swap::{ArcSwap, Cache};
+use vswitch_datapath::forward::coalesce::Coalescer;
+use vswitch_datapath::forward::tables::Tables;
+use vswitch_datapath::forward::{DropReason, Forwarder};
+use vswitch_datapath::frame;
+use vswitch_gateway::budget::{Cost, Readiness};
+use vswitch_gateway::{Context, Gateway};
 use vswitch_proto::api::TunnelCounter;
 use vswitch_proto::id::PortId;
 
 use super::delivery::Delivery;
+use super::device::RawFrame;
 use super::impairments::Impairments;
-use super::output::{Output, RawFrame, TxContext, underlay_refusal};
+use super::output::{Output, TxContext, underlay_refusal};
 use super::port_input::PortInput;
-use super::share::Cost;
+use super::source::Polled;
 use super::tunnel::{self, TunnelInput};
 use super::tunnel_admission::TunnelAdmission;
-use super::uplink::Uplink;
-use crate::publish::Subscription;
 use crate::underlay::Batch;
-use vswitch_datapath::forward::coalesce::Coalescer;
-use vswitch_datapath::forward::{DropReason, Forwarder};
-use vswitch_datapath::frame;
 
 /// Maximum number of bytes by which a gateway reply can be longer than its request.
 const REPLY_MARGIN_BYTES: usize = 8;
@@ -26,7 +29,8 @@ const REPLY_MARGIN_BYTES: usize = 8;
 /// All state of a worker except its I/O engine.
 pub(super) struct Pipeline {
     pub(super) output: Output,
-    tables: Subscription,
+    /// The tables, which are loaded once per burst. If they have not changed, a load costs one atomic read.
+    tables: Cache<Arc<ArcSwap<Tables>>, Arc<Tables>>,
     forwarder: Forwarder,
     coalescer: Coalescer,
     /// Whether TCP segments from tunnels are coalesced.
@@ -36,26 +40,18 @@ pub(super) struct Pipeline {
     batch: Batch,
     /// Overload control for each VXLAN socket that this worker reads, indexed like the underlay's receiving sockets.
     admissions: Vec<TunnelAdmission>,
-    pub(super) uplink: Uplink,
+    pub(super) gateway: Gateway,
     pub(super) impairments: Impairments,
     round: u64,
     on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
 }
 
-/// Whether a VXLAN socket, the NAT gateway or an impairment queue may have more data to process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Readiness {
-    Ready,
-    /// Nothing is left to process for now. New work will trigger a new event.
-    Drained,
-}
-
 impl Pipeline {
     pub(super) fn new(
         output: Output,
-        uplink: Uplink,
+        gateway: Gateway,
         impairments: Impairments,
-        tables: Subscription,
+        tables: Cache<Arc<ArcSwap<Tables>>, Arc<Tables>>,
         forwarder: Forwarder,
         coalesces: bool,
         on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
@@ -70,7 +66,7 @@ impl Pipeline {
             restored: Vec::new(),
             batch: Batch::default(),
             admissions: Vec::new(),
-            uplink,
+            gateway,
             impairments,
             round: 0,
             on_port_death,
@@ -88,7 +84,7 @@ impl Pipeline {
                 tx: TxContext { tables: self.tables.load(), output: &self.output, now },
                 forwarder: &mut self.forwarder,
                 reply: &mut self.reply,
-                uplink: &mut self.uplink,
+                gateway: &mut self.gateway,
             },
             impairments: &mut self.impairments,
             restored: &mut self.restored,
@@ -110,9 +106,21 @@ impl Pipeline {
         self.forwarder.prefetch(self.tables.load(), frames);
     }
 
+    /// Gives an input that has signaled readiness its turn in this round.
+    pub(super) fn serve(&mut self, input: Polled) -> Readiness {
+        let round = self.round;
+        match input {
+            Polled::Receiver(index) => self.receive(index),
+            Polled::Gateway => {
+                let (gateway, cx) = self.gateway(Instant::now());
+                gateway.serve(&cx, round)
+            }
+        }
+    }
+
     /// Reads one batch of datagrams from a VXLAN socket and forwards their frames. The batch size is chosen to use about one
     /// round's budget. A socket that is over budget is not read.
-    pub(super) fn receive(&mut self, index: usize) -> Readiness {
+    fn receive(&mut self, index: usize) -> Readiness {
         let Some(underlay) = self.output.underlay() else { return Readiness::Drained };
         let Some(receiver) = underlay.receivers().get(index) else { return Readiness::Drained };
         if self.admissions.len() <= index {
@@ -143,7 +151,7 @@ impl Pipeline {
                 tx: TxContext { tables: self.tables.load(), output: &self.output, now: Instant::now() },
                 forwarder: &mut self.forwarder,
                 reply: &mut self.reply,
-                uplink: &mut self.uplink,
+                gateway: &mut self.gateway,
             },
             coalescer: &mut self.coalescer,
             coalesces: self.coalesces && underlay.config().gro,
@@ -157,74 +165,30 @@ impl Pipeline {
         // Replies from containers on other hosts may still be waiting in the NAT gateway's send batch.
         self.end_burst(Instant::now());
         // A partial batch means that the socket is empty. Later datagrams will trigger a new event.
-        if is_full { Readiness::Ready } else { Readiness::Drained }
+        Readiness::Drained.or_ready_if(is_full)
     }
 
     /// Returns the NAT gateway together with the context that it needs to send frames.
-    fn uplink(&mut self, now: Instant) -> (&mut Uplink, TxContext<'_>) {
-        (&mut self.uplink, TxContext { tables: self.tables.load(), output: &self.output, now })
+    pub(super) fn gateway(&mut self, now: Instant) -> (&mut Gateway, Context<'_>) {
+        (&mut self.gateway, Context { tables: self.tables.load(), switch: &self.output, now })
     }
 
     /// Ends a burst of frames from ports or tunnels.
     pub(super) fn end_burst(&mut self, now: Instant) {
-        let (uplink, tx) = self.uplink(now);
-        uplink.end_burst(&tx);
-    }
-
-    /// Forwards the packets that other workers have queued for this worker.
-    pub(super) fn take_queued(&mut self) {
-        let round = self.round;
-        let (uplink, tx) = self.uplink(Instant::now());
-        if uplink.take_queued(&tx) == 0 {
-            return;
-        }
-        uplink.end_burst(&tx);
-        // Arm the timer if work remains. The next round may sleep, and no other event would wake it.
-        if uplink.has_work() && uplink.serve_ready(&tx, round) == Readiness::Ready {
-            uplink.serve_soon();
-        }
-    }
-
-    /// Frees a host port. See [`Uplink::release_host_port`].
-    pub(super) fn release_host_port(&mut self, port: u16) {
-        let (uplink, tx) = self.uplink(Instant::now());
-        uplink.release_host_port(&tx, port);
-        uplink.serve_soon();
-    }
-
-    /// Adopts the offloaded flows that a previous daemon process left for a port. See [`Uplink::take_over`].
-    pub(super) fn take_over(&mut self, port: PortId) {
-        let (uplink, tx) = self.uplink(Instant::now());
-        uplink.take_over(&tx, port);
-    }
-
-    /// Rechecks offloaded flows against the current rules. See [`Uplink::check_translated`].
-    pub(super) fn check_flows(&mut self) {
-        let (uplink, tx) = self.uplink(Instant::now());
-        uplink.check_translated(&tx);
-    }
-
-    /// Serves the NAT gateway's sockets.
-    pub(super) fn serve_uplink(&mut self) -> Readiness {
-        let round = self.round;
-        let (uplink, tx) = self.uplink(Instant::now());
-        uplink.serve(&tx, round)
+        let (gateway, cx) = self.gateway(now);
+        gateway.end_burst(&cx);
     }
 
     /// Finishes a round. Forwards the delayed frames of impaired links that are due, and runs the NAT gateway's deferred work,
-    /// such as sending one ACK for many segments.
-    pub(super) fn end_round(&mut self) -> Readiness {
-        let released = if self.impairments.are_none() { Readiness::Drained } else { self.release() };
-        self.uplink.end_reading();
-        if !self.uplink.has_work() {
-            return released;
+    /// such as sending one ACK for many segments. If work remains, returns an input that the engine must treat as ready.
+    pub(super) fn end_round(&mut self) -> Option<Polled> {
+        let mut has_more = !self.impairments.are_none() && self.release() == Readiness::Ready;
+        if self.gateway.end_reading() {
+            let round = self.round;
+            let (gateway, cx) = self.gateway(Instant::now());
+            has_more |= gateway.serve_ready(&cx, round) == Readiness::Ready;
         }
-        let round = self.round;
-        let (uplink, tx) = self.uplink(Instant::now());
-        match uplink.serve_ready(&tx, round) {
-            Readiness::Drained => released,
-            Readiness::Ready => Readiness::Ready,
-        }
+        has_more.then_some(Polled::Gateway)
     }
 
     /// Forwards the held frames of impaired ports that are due.
@@ -234,7 +198,7 @@ impl Pipeline {
             tx: TxContext { tables: self.tables.load(), output: &self.output, now },
             forwarder: &mut self.forwarder,
             reply: &mut self.reply,
-            uplink: &mut self.uplink,
+            gateway: &mut self.gateway,
         };
         let readiness = self.impairments.release(now, self.round, |port, link, raw| {
             let cell = self.output.cell_of(link);

@@ -1,19 +1,20 @@
-//! Handles frames read from TAP devices: frames from containers, and frames from other hosts that the kernel's VXLAN device has
+//! Handles frames read from ports: frames from containers, and frames from other hosts that the kernel's VXLAN device has
 //! decapsulated.
 
+use vswitch_datapath::forward::tables::FIRST_TUNNEL_TAP;
+use vswitch_datapath::forward::{DropReason, Ingress, Tunnel};
+use vswitch_datapath::frame::Frame;
+use vswitch_datapath::frame::tunneled;
+use vswitch_gateway::budget::Cost;
 use vswitch_proto::api::{PortCounter, TunnelCounter};
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vxlan::HEADER_BYTES;
 
 use super::delivery::{Delivery, Form, Inbound};
+use super::device::RawFrame;
 use super::impairments::Impairments;
-use super::output::{PortLink, RawFrame, frame_bytes};
-use super::share::Cost;
+use super::output::{PortLink, frame_bytes};
 use crate::counters::PortCell;
-use vswitch_datapath::forward::tables::FIRST_TUNNEL_TAP;
-use vswitch_datapath::forward::{DropReason, Ingress, Tunnel};
-use vswitch_datapath::frame::Frame;
-use vswitch_datapath::frame::tunneled;
 
 /// The state for forwarding one burst of frames from a port.
 pub(super) struct PortInput<'a> {

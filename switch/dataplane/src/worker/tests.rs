@@ -12,11 +12,11 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use vswitch_proto::id::{MacAddr, Vni};
 
 use super::*;
-use vswitch_netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure, delete_link, links};
 use crate::tap::{Offloads, Tap, TapConfig};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::tables::{Gateway, Network, Port};
 use vswitch_datapath::gateway::dns::Servers;
+use vswitch_netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure, delete_link, links};
 use vswitch_sys::netns::NetNs;
 
 use names::{
@@ -49,8 +49,8 @@ macro_rules! with_each_engine {
 }
 
 // These modules must be declared after the macro that they use.
+mod gateway;
 mod trace;
-mod uplink;
 
 with_each_engine!(
     tcp_arrives_whole_and_in_large_frames,
@@ -471,7 +471,7 @@ fn persistent_taps_serve_the_next_data_plane(engine: EngineKind) {
         plug(&rig.dataplane, &a, 1, persistent);
         plug(&rig.dataplane, &b, 2, persistent);
         assert!(reaches(&a, &b, ip(2)));
-        rig.dataplane.shutdown();
+        drop(rig.dataplane);
         assert!(links(&a).unwrap().iter().any(|link| link.name == "eth0"));
     }
 }

@@ -7,20 +7,20 @@
 use std::io::IoSlice;
 use std::ops::Range;
 
-use vswitch_proto::api::TunnelCounter;
-use vswitch_proto::wire::vnet_hdr::VnetHdr;
-use vswitch_proto::wire::vxlan::HEADER_BYTES;
-
-use super::delivery::{Delivery, Form, Inbound};
-use super::share::Cost;
-use crate::drop_notes::{DropPlace, Remains};
-use crate::underlay::{Batch, Message};
 use vswitch_datapath::forward::coalesce::{
     self, Coalescer, Fit, GROUPS_MAX, Inner, SEGMENTS_MAX, TunneledSegment,
 };
 use vswitch_datapath::forward::ecn::Ecn;
 use vswitch_datapath::forward::{Decision, DropReason, Ingress, Tunnel, Verdict, vxlan};
 use vswitch_datapath::frame::Frame;
+use vswitch_gateway::budget::Cost;
+use vswitch_proto::api::TunnelCounter;
+use vswitch_proto::wire::vnet_hdr::VnetHdr;
+use vswitch_proto::wire::vxlan::HEADER_BYTES;
+
+use super::delivery::{Delivery, Form, Inbound};
+use crate::drop_samples::{DropPlace, FramePrefix};
+use crate::underlay::{Batch, Message};
 
 /// The state for forwarding one batch of tunnel datagrams.
 pub(super) struct TunnelInput<'a> {
@@ -113,7 +113,7 @@ impl TunnelInput<'_> {
             Err(reason) => {
                 let output = self.delivery.tx.output;
                 output.cells().dropped(None, reason);
-                output.note(reason, DropPlace::FromHost(message.source), Remains::default());
+                output.sample_drop(reason, DropPlace::FromHost(message.source), FramePrefix::default());
             }
         }
     }

@@ -2,10 +2,10 @@
 //! senders during overload.
 //!
 //! # Theory of operation
-//! An underlay receiver has the same budget as a port (see [`super::share`]), and each read takes about one budget's worth of
-//! messages. All senders share the socket's receive buffer, so a backlog delays all of them, and an overflow drops packets from
-//! all of them. If the backlog would cost more than [`BACKLOG`] to forward, or fills most of the buffer, the worker reads the
-//! socket faster. It then drops the excess itself, from the heaviest senders
+//! An underlay receiver has the same budget as a port (see [`vswitch_gateway::budget`]), and each read takes about one budget's
+//! worth of messages. All senders share the socket's receive buffer, so a backlog delays all of them, and an overflow drops
+//! packets from all of them. If the backlog would cost more than [`BACKLOG`] to forward, or fills most of the buffer, the worker
+//! reads the socket faster. It then drops the excess itself, from the heaviest senders
 //! ([`DropReason::TunnelShare`](vswitch_datapath::forward::DropReason::TunnelShare)).
 //!
 //! Packet costs are summed per origin, which is a pair of network and tunnel endpoint. Origins above a threshold (the *level*)
@@ -21,12 +21,12 @@
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 
+use vswitch_datapath::frame::headers::{Headers, PROTOCOL_TCP};
+use vswitch_gateway::budget::{Account, Cost, QUANTUM};
 use vswitch_proto::wire::ethernet::Ethernet;
 use vswitch_proto::wire::vxlan;
 
-use super::share::{Account, Cost, QUANTUM};
 use crate::underlay::{BATCH_MESSAGES, Fill, Message};
-use vswitch_datapath::frame::headers::{Headers, PROTOCOL_TCP};
 
 const SLOTS: usize = 64;
 

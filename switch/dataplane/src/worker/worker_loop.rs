@@ -8,17 +8,17 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
+use vswitch_gateway::Publication;
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;
-
-use super::engine::{Engine, Source, Wake};
-use super::output::PortLink;
-use super::pipeline::Pipeline;
-use super::uplink::{FlowKey, FlowPage, Publication};
-use crate::underlay::Underlay;
-use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{features, schedule};
+
+use super::engine::{Engine, Wake};
+use super::pipeline::Pipeline;
+use super::source::{Polled, Source};
+use crate::underlay::Underlay;
 
 /// Scheduler time slice of a worker. With the default slice of several milliseconds, frames would wait that long whenever a
 /// container keeps the CPU busy.
@@ -32,48 +32,8 @@ const LONG_SLICE: Duration = Duration::from_millis(1);
 /// as the kernel's own bridges forward ahead of all other work.
 const NICENESS: i32 = -10;
 
-pub(super) enum Command {
-    /// Attaches a port. `poll` is true for the worker that reads the port.
-    Attach {
-        port: PortId,
-        link: Arc<PortLink>,
-        poll: bool,
-        impairment: Option<Impairment>,
-        done: SyncSender<io::Result<()>>,
-    },
-    /// Replaces the impairment of a port that this worker reads.
-    Impair {
-        port: PortId,
-        impairment: Option<Impairment>,
-        done: SyncSender<io::Result<()>>,
-    },
-    Detach {
-        port: PortId,
-        done: SyncSender<io::Result<()>>,
-    },
-    Publish {
-        port: PortId,
-        publications: Vec<Publication>,
-        done: SyncSender<io::Result<()>>,
-    },
-    /// Closes the flows that occupy a TCP or UDP port on the host, so that a container can publish that port.
-    ReleaseHostPort {
-        port: u16,
-        done: SyncSender<io::Result<()>>,
-    },
-    /// Rechecks the offloaded flows against the current rules.
-    CheckFlows {
-        done: SyncSender<io::Result<()>>,
-    },
-    ListFlows {
-        after: Option<FlowKey>,
-        page: SyncSender<FlowPage>,
-    },
-    SetUnderlay {
-        underlay: Option<Arc<Underlay>>,
-        done: SyncSender<io::Result<()>>,
-    },
-}
+/// A function that the control plane runs on a worker's thread, between two rounds.
+pub(super) type Command = Box<dyn FnOnce(&mut WorkerLoop) + Send>;
 
 pub(super) struct WorkerLoop {
     pub(super) index: usize,
@@ -97,8 +57,11 @@ impl WorkerLoop {
         let is_preferred = !features::is_in_user_namespace() && schedule::add_niceness(NICENESS).is_ok();
         // If this is not permitted, the worker keeps the default time slice.
         let _ = schedule::set_slice(if is_preferred { LONG_SLICE } else { SLICE });
-        let polled = Arc::clone(self.pipeline.uplink.descriptor());
-        let start = self.engine.start().and_then(|()| self.engine.start_reading(Source::Uplink, &polled));
+        let polled = Arc::clone(self.pipeline.gateway.descriptor());
+        let start = self
+            .engine
+            .start()
+            .and_then(|()| self.engine.start_reading(Source::Polled(Polled::Gateway), &polled));
         let has_started = start.is_ok();
         // If nobody is waiting for the result, the command channel is closed too, and the worker will exit.
         let _ = started.try_send(start);
@@ -135,7 +98,7 @@ impl WorkerLoop {
         let mut sleeps_after = None;
         loop {
             let polls = sleeps_after.is_some_and(|then| Instant::now() < then);
-            let may_sleep = !polls && !self.pipeline.uplink.has_delayed_acks();
+            let may_sleep = !polls && !self.pipeline.gateway.has_delayed_acks();
             let round = self.engine.run_round(&mut self.pipeline, may_sleep)?;
             if round.is_woken && self.follow_commands()?.is_break() {
                 return Ok(());
@@ -153,69 +116,53 @@ impl WorkerLoop {
     fn follow_commands(&mut self) -> io::Result<ControlFlow<()>> {
         // A command may detach a device, so complete all pending writes first.
         self.engine.settle(&mut self.pipeline)?;
-        self.pipeline.take_queued();
+        let round = self.pipeline.round();
+        let (gateway, cx) = self.pipeline.gateway(Instant::now());
+        gateway.serve_queued(&cx, round);
         loop {
-            // Ignore errors when replying, because the sender of the command may have timed out.
-            let _ = match self.inbox.try_recv() {
-                Ok(Command::Attach { port, link, poll, impairment, done }) => {
-                    if poll {
-                        self.pipeline.impairments.set(port, &link, impairment);
-                    }
-                    done.try_send(self.attach(port, link, poll))
-                }
-                Ok(Command::Impair { port, impairment, done }) => {
-                    if let Some(link) = self.pipeline.output.get(port) {
-                        self.pipeline.impairments.set(port, link, impairment);
-                    }
-                    done.try_send(Ok(()))
-                }
-                Ok(Command::Detach { port, done }) => done.try_send(self.detach(port)),
-                Ok(Command::Publish { port, publications, done }) => {
-                    let is_far = port.0 >= FIRST_REMOTE_PORT;
-                    if is_far && publications.is_empty() {
-                        self.pipeline.uplink.forget(port);
-                    }
-                    done.try_send(self.pipeline.uplink.publish(port, publications))
-                }
-                Ok(Command::ReleaseHostPort { port, done }) => {
-                    self.pipeline.release_host_port(port);
-                    done.try_send(Ok(()))
-                }
-                Ok(Command::CheckFlows { done }) => {
-                    self.pipeline.check_flows();
-                    done.try_send(Ok(()))
-                }
-                Ok(Command::ListFlows { after, page }) => {
-                    let _ = page.try_send(self.pipeline.uplink.list(after));
-                    continue;
-                }
-                Ok(Command::SetUnderlay { underlay, done }) => done.try_send(self.set_underlay(underlay)),
+            match self.inbox.try_recv() {
+                Ok(command) => command(self),
                 Err(TryRecvError::Empty) => return Ok(ControlFlow::Continue(())),
                 Err(TryRecvError::Disconnected) => return Ok(ControlFlow::Break(())),
-            };
+            }
         }
     }
 
-    fn attach(&mut self, port: PortId, link: Arc<PortLink>, poll: bool) -> io::Result<()> {
-        let fd = Arc::clone(link.tap.descriptor());
-        self.pipeline.output.attach(port, link);
-        if !poll {
-            return Ok(());
-        }
-        self.pipeline.take_over(port);
-        self.engine.start_reading(Source::Port(port), &fd).inspect_err(|_| {
-            self.pipeline.output.detach(port);
-        })
+    /// Starts reading a port that is already attached to this worker's output.
+    pub(super) fn start_reading(&mut self, port: PortId, impairment: Option<Impairment>) -> io::Result<()> {
+        self.impair(port, impairment);
+        let (gateway, cx) = self.pipeline.gateway(Instant::now());
+        gateway.take_over(&cx, port);
+        let Some(link) = self.pipeline.output.get(port) else { return Ok(()) };
+        let (source, fd) = link.device.source(port);
+        self.engine.start_reading(source, fd)
     }
 
-    fn detach(&mut self, port: PortId) -> io::Result<()> {
-        let mut stopped = self.engine.stop_reading(Source::Port(port), &mut self.pipeline);
+    /// Replaces the impairment of a port that this worker reads.
+    pub(super) fn impair(&mut self, port: PortId, impairment: Option<Impairment>) {
+        if let Some(link) = self.pipeline.output.get(port) {
+            self.pipeline.impairments.set(port, link, impairment);
+        }
+    }
+
+    pub(super) fn publish(&mut self, port: PortId, publications: Vec<Publication>) -> io::Result<()> {
+        // A container on another host is never detached, so its flows end with its last published port.
+        if port.0 >= FIRST_REMOTE_PORT && publications.is_empty() {
+            self.pipeline.gateway.remove_port(port);
+        }
+        self.pipeline.gateway.publish(port, publications)
+    }
+
+    pub(super) fn detach(&mut self, port: PortId) -> io::Result<()> {
+        let source = self.pipeline.output.get(port).map(|link| link.device.source(port).0);
+        let mut stopped =
+            source.map_or(Ok(()), |source| self.engine.stop_reading(source, &mut self.pipeline));
         stopped = stopped.and(self.engine.settle(&mut self.pipeline));
         if let Err(e) = &stopped {
             // The kernel or the io_uring instance still holds the descriptor.
             tracing::warn!(?port, "cannot release the device; it stays open until vswitchd exits: {e}");
         }
-        self.pipeline.uplink.forget(port);
+        self.pipeline.gateway.remove_port(port);
         self.pipeline.impairments.remove(port);
         self.pipeline.output.detach(port);
         stopped
@@ -223,15 +170,15 @@ impl WorkerLoop {
 
     /// Replaces the underlay. Worker `i` of `n` reads the VXLAN sockets `i`, `i + n`, and so on. Packets still queued in the old
     /// sockets are lost.
-    fn set_underlay(&mut self, underlay: Option<Arc<Underlay>>) -> io::Result<()> {
+    pub(super) fn set_underlay(&mut self, underlay: Option<Arc<Underlay>>) -> io::Result<()> {
         let before = self.pipeline.output.underlay().map_or(0, |before| before.receivers().len());
         for index in (0..before).skip(self.index).step_by(self.workers) {
-            self.engine.stop_reading(Source::Receiver(index), &mut self.pipeline)?;
+            self.engine.stop_reading(Source::Polled(Polled::Receiver(index)), &mut self.pipeline)?;
         }
         self.pipeline.output.set_underlay(underlay.clone());
         let receivers = underlay.iter().flat_map(|underlay| underlay.receivers().iter().enumerate());
         for (index, receiver) in receivers.skip(self.index).step_by(self.workers) {
-            self.engine.start_reading(Source::Receiver(index), receiver.descriptor())?;
+            self.engine.start_reading(Source::Polled(Polled::Receiver(index)), receiver.descriptor())?;
         }
         Ok(())
     }

@@ -8,23 +8,22 @@ use std::time::{Duration, Instant};
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
-use vswitch_proto::id::PortId;
-
-use super::super::output::RawFrame;
-use super::super::pipeline::{Pipeline, Readiness};
-use super::super::share::Account;
-use super::{RoundResult, Source, Wake};
+use nix::errno::Errno;
 use vswitch_datapath::frame;
+use vswitch_gateway::budget::{Account, Readiness};
+use vswitch_proto::id::PortId;
 use vswitch_sys::ring::SharedFd;
+
+use super::super::device::RawFrame;
+use super::super::pipeline::Pipeline;
+use super::super::source::{Polled, Source};
+use super::{RoundResult, Wake};
 
 /// Epoll token of the [`Wake`] eventfd. It is higher than all other tokens.
 const WAKE: Token = Token(usize::MAX);
 
-/// Epoll token of the first VXLAN socket. TAP devices use their switch port numbers as tokens, which are all lower.
-const RECEIVERS: usize = 1 << 32;
-
-/// Epoll token of the NAT gateway. It is higher than the tokens of all VXLAN sockets.
-const UPLINK: usize = usize::MAX - 1;
+/// Offset of the epoll tokens of polled inputs. Ports use their numbers as tokens, which are all lower.
+const POLLED: usize = 1 << 32;
 
 /// Maximum number of events per `epoll_wait`.
 const EVENTS_MAX: usize = 256;
@@ -33,15 +32,13 @@ impl Source {
     fn token(self) -> Token {
         match self {
             Source::Port(port) => Token(port.0 as usize),
-            Source::Receiver(index) => Token(RECEIVERS + index),
-            Source::Uplink => Token(UPLINK),
+            Source::Polled(input) => Token(POLLED + input.key() as usize),
         }
     }
 
     fn of(token: Token) -> Source {
-        match token.0.checked_sub(RECEIVERS) {
-            _ if token.0 == UPLINK => Source::Uplink,
-            Some(index) => Source::Receiver(index),
+        match token.0.checked_sub(POLLED) {
+            Some(key) => Source::Polled(Polled::from_key(key as u32)),
             None => Source::Port(PortId(token.0 as u32)),
         }
     }
@@ -60,32 +57,13 @@ pub(in crate::worker) struct EpollEngine {
     buffer: Box<[u8]>,
 }
 
-/// The engine's state for one input: a TAP device, a VXLAN socket or the NAT gateway.
+/// The engine's state for one input.
 struct SourceState {
     fd: SharedFd,
-    /// The input's share of the worker's time. Used only for TAP devices.
+    /// The input's share of the worker's time. Polled inputs keep their own accounts.
     account: Account,
     /// Whether the input is in the `ready` queue.
     is_ready: bool,
-}
-
-/// The reason why a burst ended.
-enum BurstEnd {
-    /// The burst reached its limit, so more frames may be waiting.
-    Full,
-    /// The TAP is empty.
-    Empty,
-    /// The TAP's device was removed.
-    Gone,
-}
-
-impl From<Readiness> for BurstEnd {
-    fn from(readiness: Readiness) -> BurstEnd {
-        match readiness {
-            Readiness::Ready => BurstEnd::Full,
-            Readiness::Drained => BurstEnd::Empty,
-        }
-    }
 }
 
 impl EpollEngine {
@@ -109,19 +87,19 @@ impl EpollEngine {
         let is_woken = match self.poll.poll(&mut self.events, timeout) {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => false,
             Err(e) => return Err(e),
-            Ok(()) => self.note_events(pipeline),
+            Ok(()) => self.queue_events(pipeline),
         };
         let has_moved = !self.ready.is_empty();
         pipeline.begin_round();
         self.serve_ready(pipeline);
-        if pipeline.end_round() == Readiness::Ready {
-            self.make_ready(Source::Uplink);
+        if let Some(input) = pipeline.end_round() {
+            self.make_ready(Source::Polled(input));
         }
         Ok(RoundResult { is_woken, has_moved })
     }
 
     /// Adds each input that has an epoll event to the ready queue. Returns whether the worker's eventfd was signaled.
-    fn note_events(&mut self, pipeline: &Pipeline) -> bool {
+    fn queue_events(&mut self, pipeline: &Pipeline) -> bool {
         let mut is_woken = false;
         let events = std::mem::replace(&mut self.events, Events::with_capacity(0));
         for event in &events {
@@ -180,37 +158,36 @@ impl EpollEngine {
     fn serve_ready(&mut self, pipeline: &mut Pipeline) {
         for _ in 0..self.ready.len() {
             let Some(source) = self.ready.pop_front() else { return };
-            let burst = match source {
-                Source::Port(port) => self.burst(port, pipeline),
-                Source::Receiver(index) => pipeline.receive(index).into(),
-                Source::Uplink => pipeline.serve_uplink().into(),
+            let readiness = match source {
+                Source::Port(port) => self.burst(port, pipeline).unwrap_or_else(|| {
+                    self.report_dead(port, pipeline);
+                    Readiness::Drained
+                }),
+                Source::Polled(input) => pipeline.serve(input),
             };
-            if let (BurstEnd::Full, source) = (&burst, source) {
+            if readiness == Readiness::Ready {
                 self.ready.push_back(source);
             } else if let Some(reading) = self.sources.get_mut(&source) {
                 reading.is_ready = false;
-            }
-            if let (BurstEnd::Gone, Source::Port(port)) = (burst, source) {
-                self.report_dead(port, pipeline);
             }
         }
     }
 
     /// Reads frames from a port until its budget for this round is used up. A port that is still over budget from earlier rounds
-    /// is skipped.
-    fn burst(&mut self, port: PortId, pipeline: &mut Pipeline) -> BurstEnd {
+    /// is skipped. Returns `None` if the port's device was removed.
+    fn burst(&mut self, port: PortId, pipeline: &mut Pipeline) -> Option<Readiness> {
         let round = pipeline.round();
-        let Some(SourceState { account, .. }) = self.sources.get_mut(&Source::Port(port)) else {
-            return BurstEnd::Empty;
+        let Some(SourceState { account, fd, .. }) = self.sources.get_mut(&Source::Port(port)) else {
+            return Some(Readiness::Drained);
         };
         if account.is_in_debt(round) {
-            return BurstEnd::Full;
+            return Some(Readiness::Ready);
         }
         let now = Instant::now();
-        let Some(mut input) = pipeline.input(port, now) else { return BurstEnd::Gone };
-        let mut burst = BurstEnd::Full;
+        let mut input = pipeline.input(port, now)?;
+        let mut burst = Some(Readiness::Ready);
         for _ in 0..self.burst_frames {
-            match input.link.tap.read(&mut self.buffer) {
+            match nix::unistd::read(&**fd, &mut self.buffer) {
                 Ok(length) => {
                     let cost = input.forward(RawFrame::Scratch(&self.buffer[..length]));
                     if account.charge(cost, round) {
@@ -219,9 +196,9 @@ impl EpollEngine {
                     }
                     continue;
                 }
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => burst = BurstEnd::Empty,
-                Err(_) => burst = BurstEnd::Gone,
+                Err(Errno::EINTR) => continue,
+                Err(Errno::EAGAIN) => burst = Some(Readiness::Drained),
+                Err(_) => burst = None,
             }
             break;
         }

@@ -24,9 +24,9 @@
 //! first, and only after the previous round's buffers are free. Ports that send continuously therefore take turns. Each port gets
 //! at least one frame per round, as long as there are more buffers than ports.
 //!
-//! If a port exceeds its budget ([`super::super::share`]), its read is canceled until the budget has recovered. Frames that the
-//! kernel has already read are still forwarded. To limit their number, expensive frames are treated as large frames when the
-//! engine chooses how many buffers to provide.
+//! If a port exceeds its budget ([`Account`]), its read is canceled until the budget has recovered. Frames that the kernel has
+//! already read are still forwarded. To limit their number, expensive frames are treated as large frames when the engine chooses
+//! how many buffers to provide.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -34,15 +34,17 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Instant;
 
-use vswitch_proto::id::PortId;
-
-use super::super::output::RawFrame;
-use super::super::pipeline::{Pipeline, Readiness};
-use super::super::share::Account;
-use super::{EngineError, RoundResult, Source, Wake};
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::frame;
+use vswitch_gateway::budget::{Account, Readiness};
+use vswitch_proto::api::TrafficCounter;
+use vswitch_proto::id::PortId;
 use vswitch_sys::ring::{Completion, Filled, Ring, SharedFd};
+
+use super::super::device::RawFrame;
+use super::super::pipeline::Pipeline;
+use super::super::source::{Polled, Source};
+use super::{EngineError, RoundResult, Wake};
 
 /// Number of buffers, enough for a batch of small frames. They occupy 8 MiB of address space, but only the pages that frames have
 /// touched use memory. With small frames, that is 4 KiB per buffer.
@@ -54,11 +56,8 @@ const BUFFER_BYTES: u32 = frame::BUFFER_BYTES as u32 + 1;
 /// Number of completions handled as a group, so that the table entries for their frames can be prefetched together.
 const PREFETCHED: usize = 16;
 
-/// Key that identifies the io_uring poll request for the [`Wake`] eventfd. The VXLAN sockets use lower keys.
+/// Key that identifies the io_uring poll request for the [`Wake`] eventfd. Polled inputs use lower keys.
 const WAKE: u32 = u32::MAX;
-
-/// Key that identifies the io_uring poll request for the NAT gateway.
-const UPLINK: u32 = u32::MAX - 1;
 
 /// Maximum number of attempts to cancel a request. The first attempt succeeds unless the request is executing at that moment.
 const CANCELLATIONS_MAX: usize = 1000;
@@ -77,7 +76,7 @@ pub(in crate::worker) struct UringEngine {
 
 #[derive(Default)]
 struct Sources {
-    /// The inputs that this worker reads (TAP devices, VXLAN sockets and the NAT gateway), with their descriptors.
+    /// The inputs that this worker reads , with their descriptors.
     own: HashMap<Source, SharedFd>,
     ports: Map<PortId, PortState>,
     /// Ports that exceeded their budget in this round and whose reads must be canceled.
@@ -88,8 +87,8 @@ struct Sources {
     ended: u64,
     /// Number of reads that found no buffer in this round.
     shortages: u32,
-    /// Queue of the polled inputs (VXLAN sockets and the NAT gateway) that may have data to read. Each appears at most once.
-    ready: VecDeque<Source>,
+    /// Queue of the polled inputs  that may have data to read. Each appears at most once.
+    ready: VecDeque<Polled>,
 }
 
 /// The engine's state for reading one port's TAP device.
@@ -144,9 +143,9 @@ impl UringEngine {
         self.ring.enter(may_sleep && is_idle && !round.has_moved)?;
         round.add(self.complete(pipeline)?);
         round.has_moved |= !self.sources.ready.is_empty();
-        self.receive(pipeline);
-        if pipeline.end_round() == Readiness::Ready {
-            self.sources.make_ready(Source::Uplink);
+        self.serve_ready(pipeline);
+        if let Some(input) = pipeline.end_round() {
+            self.sources.make_ready(input);
         }
         Ok(round)
     }
@@ -228,10 +227,7 @@ impl UringEngine {
                             rearmed = ring.poll(wake_fd, WAKE);
                         }
                     }
-                    Completion::Polled { key: UPLINK, more } => sources.note_polled(Source::Uplink, more),
-                    Completion::Polled { key, more } => {
-                        sources.note_polled(Source::Receiver(key as usize), more);
-                    }
+                    Completion::Polled { key, more } => sources.handle_poll(Polled::from_key(key), more),
                     Completion::Cancelled => {}
                 }
             }
@@ -242,22 +238,17 @@ impl UringEngine {
         pipeline.end_burst(now);
         let shortages = std::mem::take(&mut sources.shortages);
         if shortages > 0 && !ring.raise_target() {
-            (0..shortages).for_each(|_| pipeline.output.cells().ran_out_of_buffers());
+            pipeline.output.cells().traffic.add(TrafficCounter::BufferShortages, shortages.into());
         }
         rearmed.map(|()| round)
     }
 
-    /// Reads from the VXLAN sockets and the NAT gateway if they are ready, each up to its budget for this round.
-    fn receive(&mut self, pipeline: &mut Pipeline) {
+    /// Gives each polled input that is ready its turn.
+    fn serve_ready(&mut self, pipeline: &mut Pipeline) {
         for _ in 0..self.sources.ready.len() {
-            let Some(source) = self.sources.ready.pop_front() else { return };
-            let readiness = match source {
-                Source::Receiver(index) => pipeline.receive(index),
-                Source::Uplink => pipeline.serve_uplink(),
-                Source::Port(_) => Readiness::Drained,
-            };
-            if readiness == Readiness::Ready {
-                self.sources.ready.push_back(source);
+            let Some(input) = self.sources.ready.pop_front() else { return };
+            if pipeline.serve(input) == Readiness::Ready {
+                self.sources.ready.push_back(input);
             }
         }
     }
@@ -286,8 +277,7 @@ impl UringEngine {
             }
             match source {
                 Source::Port(port) => self.ring.cancel_read(port.0)?,
-                Source::Receiver(index) => self.ring.cancel_poll(index as u32)?,
-                Source::Uplink => self.ring.cancel_poll(UPLINK)?,
+                Source::Polled(input) => self.ring.cancel_poll(input.key())?,
             }
             // This wait cannot hang, because at least the cancel request completes.
             self.ring.enter(true)?;
@@ -329,12 +319,11 @@ impl UringEngine {
     }
 }
 
-/// Queues the io_uring request for an input: a read for a TAP device, or a poll for a VXLAN socket or the NAT gateway.
+/// Queues the io_uring request for an input, which is either a read or a poll.
 fn request(ring: &Ring, source: Source, fd: &SharedFd) -> io::Result<()> {
     match source {
         Source::Port(port) => ring.read(fd, port.0),
-        Source::Receiver(index) => ring.poll(fd, index as u32),
-        Source::Uplink => ring.poll(fd, UPLINK),
+        Source::Polled(input) => ring.poll(fd, input.key()),
     }
 }
 
@@ -383,24 +372,25 @@ impl Sources {
                 return pipeline.report_dead(port);
             }
         }
-        self.note_ended(source);
+        self.queue_restart(source);
     }
 
     /// Handles the completion of an io_uring poll request by marking the polled input as readable. `more` is false if the request
     /// has terminated and must be resubmitted.
-    fn note_polled(&mut self, source: Source, more: bool) {
+    fn handle_poll(&mut self, input: Polled, more: bool) {
+        let source = Source::Polled(input);
         if !self.own.contains_key(&source) {
             return;
         }
-        self.make_ready(source);
+        self.make_ready(input);
         if !more {
-            self.note_ended(source);
+            self.queue_restart(source);
         }
     }
 
-    fn make_ready(&mut self, source: Source) {
-        if !self.ready.contains(&source) {
-            self.ready.push_back(source);
+    fn make_ready(&mut self, input: Polled) {
+        if !self.ready.contains(&input) {
+            self.ready.push_back(input);
         }
     }
 
@@ -427,12 +417,12 @@ impl Sources {
     }
 
     /// Records that an input's io_uring request has terminated, so that it is resubmitted.
-    fn note_ended(&mut self, source: Source) {
+    fn queue_restart(&mut self, source: Source) {
         let frames = match source {
             Source::Port(port) => {
                 self.ports.get_mut(&port).map_or(0, |reading| std::mem::take(&mut reading.frames))
             }
-            Source::Receiver(_) | Source::Uplink => 0,
+            Source::Polled(_) => 0,
         };
         self.idle.push(EndedRequest { frames, order: self.ended, source });
         self.ended += 1;
@@ -453,7 +443,7 @@ impl Sources {
         let has_ended = self.idle.len() < was_idle || !self.own.contains_key(&source);
         if has_ended {
             self.forget(source);
-            self.ready.retain(|&other| other != source);
+            self.ready.retain(|&input| Source::Polled(input) != source);
         }
         has_ended
     }

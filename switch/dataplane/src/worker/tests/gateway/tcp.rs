@@ -206,7 +206,7 @@ fn a_published_port_without_a_server_refuses(engine: EngineKind) {
         client.read(&mut [0])
     });
     // Without the privileges for eBPF, the host accepts the client before the container can refuse it.
-    let is_screened = vswitch_fastpath::first_packets::HeldSyns::open().is_ok();
-    let expected = if is_screened { ErrorKind::ConnectionRefused } else { ErrorKind::ConnectionReset };
+    let is_probed = vswitch_fastpath::first_packets::HeldSyns::open().is_ok();
+    let expected = if is_probed { ErrorKind::ConnectionRefused } else { ErrorKind::ConnectionReset };
     assert_eq!(read.unwrap_err().kind(), expected);
 }

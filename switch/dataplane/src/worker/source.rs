@@ -1,0 +1,36 @@
+//! The inputs of a worker, as the I/O engines see them.
+
+use vswitch_proto::id::PortId;
+
+/// An input that an I/O engine waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Source {
+    /// A port's descriptor that returns one frame per read. The engine reads the frames.
+    Port(PortId),
+    /// A descriptor that only signals readiness. The engine calls `Pipeline::serve` in each round until the input is drained.
+    Polled(Polled),
+}
+
+/// An input that does its own reading. The engines treat all of them alike, so a new kind needs only a key here and a case in
+/// `Pipeline::serve`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Polled {
+    /// The underlay's receiving socket with this index.
+    Receiver(usize),
+    /// The NAT gateway's sockets and timers.
+    Gateway,
+}
+
+impl Polled {
+    /// Returns the number that identifies this input in an engine's events. It is never `u32::MAX`.
+    pub(super) fn key(self) -> u32 {
+        match self {
+            Polled::Gateway => 0,
+            Polled::Receiver(index) => 1 + index as u32,
+        }
+    }
+
+    pub(super) fn from_key(key: u32) -> Polled {
+        key.checked_sub(1).map_or(Polled::Gateway, |index| Polled::Receiver(index as usize))
+    }
+}
