@@ -228,6 +228,7 @@ mod tests {
         fn new() -> TestGateway {
             TestGateway { mappings: Mappings::default(), flows: SlotMap::with_key(), now: Instant::now() }
         }
+
         /// Adds a mapping for a port. Returns its key, and the port whose mapping was evicted, if any.
         fn add(&mut self, port: u32) -> (FlowKey, Option<PortId>) {
             self.now += Duration::from_millis(1);
@@ -242,10 +243,12 @@ mod tests {
             self.mappings.add(PortId(port), key, |key| flows.get(key).map(|(_, last)| *last));
             (key, port_to_evict)
         }
+
         fn remove(&mut self, key: FlowKey) {
             let (port, _) = self.flows.remove(key).unwrap();
             self.mappings.remove(port);
         }
+
         fn counts(&self) -> HashMap<PortId, usize> {
             let mut counts = HashMap::new();
             self.flows.values().for_each(|(port, _)| *counts.entry(*port).or_default() += 1);

@@ -42,10 +42,8 @@ impl PeerWorkers {
     pub fn connect(wakes: &[Arc<EventFd>]) -> Vec<PeerWorkers> {
         let (to, from): (Vec<_>, Vec<_>) = wakes.iter().map(|_| sync_channel(QUEUED_MAX)).unzip();
         let to: Vec<_> = to.into_iter().zip(wakes.iter().cloned()).collect();
-        from.into_iter()
-            .enumerate()
-            .map(|(index, from)| PeerWorkers { index, to: to.clone(), from })
-            .collect()
+        let peer = |(index, from)| PeerWorkers { index, to: to.clone(), from };
+        from.into_iter().enumerate().map(peer).collect()
     }
 
     pub fn count(&self) -> usize {

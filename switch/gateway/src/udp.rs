@@ -39,9 +39,8 @@ use offloaded::OffloadedFlows;
 use published::PublishedUdpPort;
 use send_batch::BatchKey;
 
-mod published;
-
 mod offloaded;
+mod published;
 mod send_batch;
 
 pub(crate) use published::publish;

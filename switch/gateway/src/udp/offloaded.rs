@@ -492,15 +492,18 @@ mod tests {
 
     impl Exchange {
         const STEP: Duration = Duration::from_millis(50);
+
         fn new() -> Exchange {
             let (now, to) = (Instant::now(), SocketAddr::from(([203, 0, 113, 1], 4500)));
             let route = CachedRoute { seen: to, from: Some(ADDRESSES[0]), to, socket: 0, until: now };
             Exchange { offloaded: OffloadedFlows::default(), route, now }
         }
+
         fn send(&mut self, epoch: u64) {
             self.now += Self::STEP;
             self.offloaded.send(([10, 0, 0, 2], 4500).into(), &self.route, 1, self.now, epoch);
         }
+
         /// Returns the number of steps until the flow is ready to be offloaded, or `None` if `most` steps are not enough. The
         /// peer sends to `local`.
         fn steps(&mut self, most: u32, epoch: u64, local: IpAddr) -> Option<u32> {
