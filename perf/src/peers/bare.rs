@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use vswitch_dataplane::netlink::TX_QUEUE_FRAMES;
+use vswitch_netlink::TX_QUEUE_FRAMES;
 
 use super::{INTERFACE, Parts, configure, container, host};
 use crate::lab::Lab;

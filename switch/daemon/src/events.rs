@@ -32,7 +32,7 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
         tokio::select! {
             _ = ticks.tick() => {
                 control.daemon.fdb.sweep(Instant::now());
-                control.daemon.dataplane.renew_drop_notes();
+                control.daemon.dataplane.renew_drop_samples();
                 check_namespaces(&control);
                 lost::check(&control, &mut last_checked);
                 reconcile::tick(&control).await;

@@ -22,14 +22,15 @@ use nix::sys::socket::sockopt::BindToDevice;
 use vswitch_datapath::forward::tables::{Network, Port, Tables};
 use vswitch_datapath::forward::{Verdict, wire_verdict};
 use vswitch_datapath::link::LinkSettings;
-use vswitch_dataplane::host_policy::Inspector;
-use vswitch_dataplane::netlink::{self, GSO_BYTES, HostEnd, Link, LinkConfig, NetlinkError};
 use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
-use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError, Divert};
+use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError};
 use vswitch_fastpath::{
     AttachTunnelError, Counts, FAR_END, FastPath, FastPathError, ONLY_ANSWERS, OpenCrossingError, PORTS_MAX,
     PortEntry, PortInterfaces, Unsupported, host_guard,
 };
+use vswitch_gateway::Divert;
+use vswitch_gateway::host_policy::Inspector;
+use vswitch_netlink::{self as netlink, GSO_BYTES, HostEnd, Link, LinkConfig, NetlinkError};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::PortId;
 use vswitch_sys::lock;

@@ -5,10 +5,6 @@
 //! 3. [`counters`]: per-worker counters, summed when read. [`drop_samples`] and [`probe_log`] record individual frames.
 #![forbid(unsafe_code)]
 
-pub use vswitch_gateway::host_policy; // TEMPORARY
-pub use vswitch_netlink as netlink; // TEMPORARY
-#[rustfmt::skip] // TEMPORARY
-pub mod drop_notes { pub use crate::drop_samples::{DropPlace, DropSample as DropNote}; } // TEMPORARY
 pub mod counters;
 pub mod drop_samples;
 pub mod probe_log;

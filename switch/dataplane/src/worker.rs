@@ -16,7 +16,7 @@
 //! that only signal readiness. Each kind of [`Device`] uses one of the two. Every frame leaves through `output`.
 //!
 //! Ports and underlay receivers share a worker's time according to the cost of their frames rather than the frame count
-//! ([`budget`](vswitch_gateway::budget)). If a port floods, or its frames are segmented into hundreds of datagrams, the worker
+//! ([`budget`](vswitch_datapath::budget)). If a port floods, or its frames are segmented into hundreds of datagrams, the worker
 //! defers that port, counts the deferral, and continues to serve the others.
 //!
 //! With epoll, the worker reads a burst of at most [`DataplaneConfig::burst_frames`] frames from each ready port in turn, and
@@ -72,7 +72,7 @@ use vswitch_datapath::frame::Datagrams;
 use vswitch_datapath::gateway::dns::Servers;
 use vswitch_datapath::link::LinkSettings;
 use vswitch_fastpath::nat::Nat;
-use vswitch_gateway::{Context, Gateway, GatewayConfig, NameServers};
+use vswitch_gateway::{Context, Divert, FlowInfo, Gateway, GatewayConfig, NameServers, Publication};
 use vswitch_proto::api::{ImpairmentStats, PortCounters};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{MacAddr, PortId};
@@ -93,7 +93,6 @@ use worker_loop::{Command, WorkerLoop};
 pub use device::Device;
 pub use engine::{EngineError, EngineKind};
 pub use output::PortConfig;
-pub use vswitch_gateway::{Divert, FlowInfo, Listener, Publication}; // TEMPORARY
 
 mod delivery;
 mod device;
@@ -592,8 +591,6 @@ impl Dataplane {
         self.counters.drop_samples.renew();
     }
 
-    #[rustfmt::skip] // TEMPORARY
-    pub fn renew_drop_notes(&self) { self.renew_drop_samples() } // TEMPORARY
     /// Returns the counters of a port, or `None` if the port has no device.
     pub fn port_counters(&self, port: PortId) -> Option<PortCounters> {
         self.counters.port(port)

@@ -2,6 +2,7 @@
 
 use std::io::IoSlice;
 
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::frame::headers::{PROTOCOL_UDP, UDP_HEADER_BYTES};
 use vswitch_datapath::gateway::fragments;
 use vswitch_datapath::gateway::packet::{Envelope, HOPS};
@@ -10,7 +11,6 @@ use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vnet_hdr;
 
 use crate::Context;
-use crate::budget::Cost;
 
 /// Maximum number of I/O slices in a frame's payload.
 pub(crate) const PIECES_MAX: usize = 16;

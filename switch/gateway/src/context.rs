@@ -3,11 +3,10 @@
 use std::io::IoSlice;
 use std::time::Instant;
 
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::tables::Tables;
 use vswitch_proto::id::PortId;
-
-use crate::budget::Cost;
 
 /// The operations that the gateway needs from the switch. The data plane implements them. This is a trait because the data plane
 /// depends on this crate.

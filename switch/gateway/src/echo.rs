@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{SockaddrStorage, connect};
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::tables::Network;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::gateway::egress::{self, Service};
@@ -22,7 +23,6 @@ use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_sys::icmp::{self, EchoSocketKind};
 
-use crate::budget::Cost;
 use crate::container_writer::ContainerWriter;
 use crate::datagram_socket::{DatagramSocket, Failures, refusal};
 use crate::icmp_errors::relayed;

@@ -5,6 +5,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use nix::sys::epoll::{Epoll, EpollEvent, EpollFlags};
+use vswitch_datapath::budget::Cost;
+use vswitch_datapath::cells::Cells;
 use vswitch_datapath::forward::Fdb;
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::gateway::icmp::IcmpRateLimit;
@@ -12,8 +14,6 @@ use vswitch_proto::api::{GatewayCounter, GatewayStats};
 use vswitch_proto::id::PortId;
 use vswitch_sys::ip::PacketSender;
 
-use crate::budget::Cost;
-use crate::cells::Cells;
 use crate::hairpin::HairpinTable;
 use crate::port_counts::PortCounts;
 use crate::scheduler::FlowScheduler;

@@ -10,6 +10,7 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTime
 use nix::sys::eventfd::EventFd;
 use nix::sys::timerfd::TimerFd;
 use slotmap::KeyData;
+use vswitch_datapath::budget::{Cost, Readiness};
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::forward::{Decision, DropReason, EntryPoint, Fdb};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
@@ -26,7 +27,6 @@ use vswitch_sys::ring::SharedFd;
 use vswitch_sys::tcp::LocalPorts;
 
 use crate::admission::EvictionCandidates;
-use crate::budget::{Cost, Readiness};
 use crate::context::Context;
 use crate::flow::{After, ContainerSide, Flow, FlowKey, FlowPage, FlowTable};
 use crate::flow_io::{FIRST_PACKETS, GatewayCells, HELD_SYNS, Io, TIMER};

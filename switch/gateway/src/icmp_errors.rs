@@ -5,6 +5,7 @@ use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::icmp::{self, ContainerError, IcmpRateLimit, Problem, Quote};
@@ -14,7 +15,6 @@ use vswitch_sys::features;
 use vswitch_sys::ip::PacketSender;
 use vswitch_sys::udp::Failure;
 
-use crate::budget::Cost;
 use crate::tcp::published::probe;
 use crate::{Context, Flow, FlowTuple, Gateway, Io, udp};
 

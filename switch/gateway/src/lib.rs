@@ -57,8 +57,6 @@ use flow::{After, ContainerSide, Flow, FlowTuple};
 use flow_io::Io;
 
 mod admission;
-pub mod budget; // TEMPORARY
-pub mod cells; // TEMPORARY
 mod container_writer;
 mod context;
 mod datagram_socket;

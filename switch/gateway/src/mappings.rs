@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::gateway::dns;
 use vswitch_proto::api::{GatewayCounter, SocketReason};
 use vswitch_proto::id::PortId;
 
-use crate::budget::Cost;
 use crate::{After, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
 
 /// Maximum number of mappings per container.

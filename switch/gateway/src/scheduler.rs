@@ -15,11 +15,11 @@ use nix::sys::epoll::EpollFlags;
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use slotmap::SecondaryMap;
+use vswitch_datapath::budget::{Account, Cost};
 use vswitch_datapath::forward::tables::Map;
 use vswitch_proto::id::PortId;
 
 use crate::FlowKey;
-use crate::budget::{Account, Cost};
 
 /// Minimum timer duration for a deadline in the future. Flows that become due within this time share one wakeup.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -257,7 +257,7 @@ mod tests {
     use slotmap::SlotMap;
 
     use super::*;
-    use crate::budget::QUANTUM;
+    use vswitch_datapath::budget::QUANTUM;
 
     const NONE: EpollFlags = EpollFlags::empty();
 

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use nix::sys::epoll::EpollFlags;
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::LocalClient;
@@ -27,7 +28,6 @@ use vswitch_proto::api::{GatewayCounter, SocketReason};
 use vswitch_proto::id::PortId;
 use vswitch_sys::tcp;
 
-use crate::budget::Cost;
 use crate::hairpin::HairpinGuard;
 use crate::offload::Offload;
 use crate::offload::tcp::ProxyFallback;

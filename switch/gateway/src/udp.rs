@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::tables::Network;
 use vswitch_datapath::forward::{DropReason, EntryPoint, Fdb};
 use vswitch_datapath::frame::headers::{PROTOCOL_UDP, UDP_HEADER_BYTES};
@@ -26,7 +27,6 @@ use vswitch_proto::id::MacAddr;
 use vswitch_sys::tcp::LocalPorts;
 use vswitch_sys::udp::{self, Received};
 
-use crate::budget::Cost;
 use crate::container_writer::{ContainerWriter, PIECES_MAX};
 use crate::datagram_socket::{DatagramSocket, Failures, QUOTED_BYTES, refusal};
 use crate::hairpin::{HairpinGuard, HairpinTable};

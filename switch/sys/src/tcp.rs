@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 pub use ports::LocalPorts;
-pub use reserve::{ReservingSocket, cookie, drop_all_packets, path_mtu, set_filter, strays};
+pub use reserve::{ReservingSocket, cookie, drop_all_packets, dropped_packets, path_mtu, set_filter};
 
 mod ports;
 mod reserve;

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use vswitch_consensus::service::OwnAddress;
-use vswitch_dataplane::netlink::{self, NetlinkError, StableAddress};
+use vswitch_netlink::{self as netlink, NetlinkError, StableAddress};
 use vswitch_proto::address::{HostPort, NODE_PORT};
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_sys::netns::NetNs;

@@ -13,7 +13,7 @@ use super::Control;
 use super::reconcile::follow_cluster;
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{Daemon, blocking, error};
-use vswitch_dataplane::netlink::{self, Addresses, NetlinkError};
+use vswitch_netlink::{self as netlink, Addresses, NetlinkError};
 use vswitch_state::plan::Surroundings;
 use vswitch_sys::netns::NetNs;
 

@@ -31,7 +31,7 @@ use crate::host::sockets::open_packet_socket;
 use crate::read::locations::Locations;
 use crate::shared::{error, find_container, find_network, lookup_failed, random_bytes};
 use vswitch_datapath::frame::UDP_CHECKSUM_AT;
-use vswitch_dataplane::drop_notes::{DropNote, DropPlace};
+use vswitch_dataplane::drop_samples::{DropPlace, DropSample};
 use vswitch_state::{Container, Interface, LookupError, Object, View};
 use vswitch_sys::packet::{PacketSocket, ReceivedFrame, VNET_BYTES};
 use vswitch_sys::process;
@@ -470,7 +470,7 @@ fn send_drops(control: &Control, recorder: &Recorder, last: &mut u64, queue: mps
     }
 }
 
-fn write_drop(recorder: &Recorder, locations: Locations<'_>, note: &DropNote, block: &mut Vec<u8>) {
+fn write_drop(recorder: &Recorder, locations: Locations<'_>, note: &DropSample, block: &mut Vec<u8>) {
     let bytes = &note.bytes()[..note.bytes().len().min(recorder.frame_bytes_max as usize)];
     let direction = match note.place {
         DropPlace::From(_) | DropPlace::FromHost(_) => Direction::Inbound,
@@ -496,7 +496,7 @@ mod tests {
     use std::net::UdpSocket;
 
     use super::*;
-    use vswitch_dataplane::netlink;
+    use vswitch_netlink as netlink;
     use vswitch_proto::wire::pcapng::{FRAME_BLOCK, next_block};
     use vswitch_sys::netns::NetNs;
     use vswitch_sys::process::loopback_up;

@@ -24,7 +24,7 @@ use crate::read::{info, switch};
 use crate::shared::{Daemon, error, random_bytes};
 use findings::{NodeProbes, from_probes};
 use vswitch_datapath::forward::DropReason;
-use vswitch_dataplane::drop_notes::{DropNote, DropPlace};
+use vswitch_dataplane::drop_samples::{DropPlace, DropSample};
 use vswitch_sys::process;
 
 mod findings;
@@ -227,13 +227,13 @@ fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
     let locations = Locations(seen.view());
     let tables = daemon.dataplane.tables();
     let now = SystemTime::now();
-    let is_reported = |note: &DropNote| {
+    let is_reported = |note: &DropSample| {
         let is_recent = now.duration_since(note.at).unwrap_or_default() < RECENT;
         // A node that has just joined may send frames before this node learns about it.
         let is_known = matches!(note.place, DropPlace::FromHost(vtep) if tables.vteps.contains(&vtep));
         is_recent && REPORTED.contains(&note.reason) && !(is_known && note.reason == DropReason::UnknownVtep)
     };
-    let line = |note: DropNote| {
+    let line = |note: DropSample| {
         let reason = note.reason;
         let line = format!(
             "{} {}: {} {}",

@@ -22,7 +22,7 @@ use vswitch_datapath::forward::{Ingress, Tunnel};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway::egress::Service;
 use vswitch_datapath::gateway::packet::Envelope;
-use vswitch_dataplane::netlink::ResolvedRoute;
+use vswitch_netlink::ResolvedRoute;
 use vswitch_state::names::resolvable;
 use vswitch_state::{Container, Interface, View};
 

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use vswitch_datapath::forward::tables::{Network, Tables};
-use vswitch_dataplane::netlink::{self, Interface};
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_fastpath::nat::{HostInterface, Nat};
 use vswitch_fastpath::{CROSSING, FastPath, OpenCrossingError, remove_uplink_program};
+use vswitch_netlink::{self as netlink, Interface};
 use vswitch_proto::id::PortId;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;

@@ -11,7 +11,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use vswitch_dataplane::netlink;
+use vswitch_netlink as netlink;
 use vswitch_sys::netns::NetNs;
 
 const DIRECTORY: &str = "/run";

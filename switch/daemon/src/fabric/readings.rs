@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use vswitch_dataplane::netlink::{self, LinkReading};
+use vswitch_netlink::{self as netlink, LinkReading};
 use vswitch_proto::id::PortId;
 
 use super::{Fabric, port_of};

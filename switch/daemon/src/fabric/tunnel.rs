@@ -9,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use vswitch_datapath::forward::tables::{FIRST_TUNNEL_TAP, Network, Tables};
 use vswitch_datapath::forward::{Verdict, wire_verdict};
-use vswitch_dataplane::netlink::{self, GSO_BYTES, LinkConfig, NetlinkError, TX_QUEUE_FRAMES};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_fastpath::{Counts, RemoteEndpoint, RemoteName};
+use vswitch_netlink::{self as netlink, GSO_BYTES, LinkConfig, NetlinkError, TX_QUEUE_FRAMES};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::lock;

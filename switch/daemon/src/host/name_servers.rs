@@ -21,7 +21,7 @@ use super::namespaces::NamespaceSource;
 use crate::config::Config;
 use crate::shared::{Daemon, blocking, random_bytes};
 use vswitch_datapath::gateway::dns::{self, Servers};
-use vswitch_dataplane::netlink;
+use vswitch_netlink as netlink;
 use vswitch_state::Container;
 
 const FILE: &str = "/etc/resolv.conf";

@@ -14,7 +14,7 @@ use super::interface::docker;
 use crate::shared::{Daemon, blocking};
 use adoption::{ADOPT_TIMEOUT, identify};
 use sandbox::{InitProcesses, Sandbox};
-use vswitch_dataplane::netlink::{self, Present, ResolvedRoute};
+use vswitch_netlink::{self as netlink, Present, ResolvedRoute};
 use vswitch_state::Container;
 use vswitch_sys::lock;
 use vswitch_sys::netns::{self, NetNs, NetNsError};

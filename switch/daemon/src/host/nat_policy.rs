@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt;
-use vswitch_dataplane::netlink::{self, NetlinkError, RuleChanges};
 use vswitch_fastpath::nat::Nat;
+use vswitch_netlink::{self as netlink, NetlinkError, RuleChanges};
 
 use crate::fabric::Fabric;
 use crate::shared::Daemon;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use vswitch_dataplane::netlink;
+use vswitch_netlink as netlink;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_state::{Container, Interface};
 use vswitch_sys::packet::PacketSocket;

@@ -14,8 +14,8 @@ use vswitch_proto::api::{ProblemArea, Severity};
 
 use crate::config::Config;
 use crate::shared::{Daemon, UNDERLAY_MTU, blocking, interface_settings};
-use vswitch_dataplane::netlink;
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
+use vswitch_netlink as netlink;
 use vswitch_state::Snapshot;
 use vswitch_state::plan::Settings;
 use vswitch_sys::lock;

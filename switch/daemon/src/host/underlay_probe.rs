@@ -22,7 +22,7 @@ use super::name_servers::{self, ContainerServer, ContainerServers, Fault};
 use crate::fabric::Fabric;
 use crate::shared::{Daemon, blocking};
 use vswitch_datapath::frame::probe::Probe;
-use vswitch_dataplane::netlink;
+use vswitch_netlink as netlink;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 

@@ -10,7 +10,7 @@ use vswitch_proto::id::Name;
 use crate::config::Config;
 use crate::host::interface::host_endpoint;
 use crate::shared::{blocking, error, rejected};
-use vswitch_dataplane::netlink;
+use vswitch_netlink as netlink;
 use vswitch_state::default_pools::{self, Choice, DefaultPool};
 use vswitch_state::{Network, Pool, Rejected, Snapshot, State};
 use vswitch_sys::netns::NetNs;

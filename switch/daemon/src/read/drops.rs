@@ -9,7 +9,7 @@ use super::switch::{drop_totals, read_interfaces};
 use crate::shared::Daemon;
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::frame::summary::Summary;
-use vswitch_dataplane::drop_notes::DropNote;
+use vswitch_dataplane::drop_samples::DropSample;
 
 /// Returns the recently dropped frames with sequence numbers above `after`, and the drop counts by reason. Blocks briefly.
 pub fn drops(daemon: &Daemon, after: u64) -> DropList {
@@ -28,7 +28,7 @@ pub fn drops(daemon: &Daemon, after: u64) -> DropList {
     }
 }
 
-fn describe(locations: Locations<'_>, note: &DropNote) -> DroppedFrame {
+fn describe(locations: Locations<'_>, note: &DropSample) -> DroppedFrame {
     let frame = if note.bytes().is_empty() { String::new() } else { Summary(note.bytes()).to_string() };
     DroppedFrame {
         number: note.number,

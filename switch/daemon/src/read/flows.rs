@@ -9,7 +9,7 @@ use super::socket_reasons;
 use crate::shared::{Daemon, error, find_container};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_datapath::gateway::packet::{PROTOCOL_ICMP, PROTOCOL_ICMPV6};
-use vswitch_dataplane::worker::FlowInfo;
+use vswitch_gateway::FlowInfo;
 use vswitch_state::Network;
 
 /// Lists the flows of one container, or of all containers. Blocks until the workers reply.

@@ -16,8 +16,8 @@ use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
 use crate::networks::subnets;
 use crate::shared::{Daemon, blocking};
-use vswitch_dataplane::host_policy::describe_routes;
 use vswitch_dataplane::worker::EngineKind;
+use vswitch_gateway::host_policy::describe_routes;
 use vswitch_state::{ENDPOINTS_MAX, NETWORKS_MAX, Phase, Snapshot, View};
 use vswitch_sys::{features, process};
 

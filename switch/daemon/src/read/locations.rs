@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use vswitch_proto::id::PortId;
 
-use vswitch_dataplane::drop_notes::DropPlace;
+use vswitch_dataplane::drop_samples::DropPlace;
 use vswitch_state::{Endpoint, Interface, Network, View};
 
 /// Looks up the names of ports and hosts in a view of the state.

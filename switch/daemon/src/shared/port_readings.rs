@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::Daemon;
 use crate::fabric::{Fabric, PortReading};
-use vswitch_dataplane::netlink;
+use vswitch_netlink as netlink;
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_sys::lock;
 

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use vswitch_dataplane::worker::Listener;
+use vswitch_gateway::Listener;
 use vswitch_proto::command::{PublishMode, PublishedPort};
 use vswitch_proto::id::{ContainerId, Name, PortId};
 use vswitch_sys::lock;

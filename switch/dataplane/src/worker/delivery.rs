@@ -3,13 +3,13 @@
 use std::io::IoSlice;
 use std::net::IpAddr;
 
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{
     Decision, DropReason, EntryPoint, Forwarder, Ingress, PortRewrite, Verdict, flood, neighbor,
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
 use vswitch_gateway::Gateway;
-use vswitch_gateway::budget::Cost;
 use vswitch_proto::api::{PortCounter, TrafficCounter};
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};

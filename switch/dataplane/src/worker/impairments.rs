@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use vswitch_datapath::budget::{Account, Cost, Readiness};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::link::{FrameMemory, ImpairmentQueue};
-use vswitch_gateway::budget::{Account, Cost, Readiness};
 use vswitch_proto::api::ImpairmentCounter;
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use vswitch_datapath::budget::Cost;
+use vswitch_datapath::cells::Cells;
 use vswitch_datapath::forward::ecn::Ecn;
 use vswitch_datapath::forward::gso::Segmenter;
 use vswitch_datapath::forward::tables::{FIRST_REMOTE_PORT, Map, Tables};
@@ -16,8 +18,6 @@ use vswitch_datapath::forward::{DropReason, Tunnel};
 use vswitch_datapath::frame::probe::Probe;
 use vswitch_datapath::frame::{Datagrams, Frame};
 use vswitch_datapath::link::LinkSettings;
-use vswitch_gateway::budget::Cost;
-use vswitch_gateway::cells::Cells;
 use vswitch_gateway::{Context, Switch};
 use vswitch_proto::api::{ImpairmentCounter, ImpairmentStats, TunnelCounter};
 use vswitch_proto::id::{PortId, Vni};

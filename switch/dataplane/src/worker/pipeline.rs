@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, Cache};
+use vswitch_datapath::budget::{Cost, Readiness};
 use vswitch_datapath::forward::coalesce::Coalescer;
 use vswitch_datapath::forward::tables::Tables;
 use vswitch_datapath::forward::{DropReason, Forwarder};
 use vswitch_datapath::frame;
-use vswitch_gateway::budget::{Cost, Readiness};
 use vswitch_gateway::{Context, Gateway};
 use vswitch_proto::api::TunnelCounter;
 use vswitch_proto::id::PortId;

@@ -2,7 +2,7 @@
 //! senders during overload.
 //!
 //! # Theory of operation
-//! An underlay receiver has the same budget as a port (see [`vswitch_gateway::budget`]), and each read takes about one budget's
+//! An underlay receiver has the same budget as a port (see [`vswitch_datapath::budget`]), and each read takes about one budget's
 //! worth of messages. All senders share the socket's receive buffer, so a backlog delays all of them, and an overflow drops
 //! packets from all of them. If the backlog would cost more than [`BACKLOG`] to forward, or fills most of the buffer, the worker
 //! reads the socket faster. It then drops the excess itself, from the heaviest senders
@@ -21,8 +21,8 @@
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 
+use vswitch_datapath::budget::{Account, Cost, QUANTUM};
 use vswitch_datapath::frame::headers::{Headers, PROTOCOL_TCP};
-use vswitch_gateway::budget::{Account, Cost, QUANTUM};
 use vswitch_proto::wire::ethernet::Ethernet;
 use vswitch_proto::wire::vxlan;
 

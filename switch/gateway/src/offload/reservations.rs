@@ -293,7 +293,7 @@ impl Reservations {
         if let Some(spare) = spare {
             // Record the socket's packet count, so that packets of the previous connection are not attributed to the next
             // connection.
-            return Ok(Reservation { packets: tcp::strays(spare.socket.stream())?, ..spare });
+            return Ok(Reservation { packets: tcp::dropped_packets(spare.socket.stream())?, ..spare });
         }
         let taken =
             self.pool.try_lock().ok().map(|mut pool| (pool.ready(kind).pop(), pool.ready(kind).len()));

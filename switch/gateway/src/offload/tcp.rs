@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::epoll::{EpollEvent, EpollFlags};
 use slotmap::Key as _;
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::egress::{Service, reach};
 use vswitch_datapath::gateway::icmp::Problem;
@@ -35,7 +36,6 @@ use vswitch_sys::tcp;
 
 use super::reservations::Reservation;
 use super::{IpFields, KernelNat, has_same_addresses, not_ready};
-use crate::budget::Cost;
 use crate::tcp::Outcome;
 use crate::{After, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
 use bypass::{Bypass, Direction};
@@ -308,7 +308,7 @@ impl OffloadedConnection {
         let destination = self.translation.connection().remote;
         now.saturating_duration_since(self.opened_at) >= SENT_AGAIN_FROM
             && self.translation.sent().is_ok_and(|[_, remote]| remote.packets == 0)
-            && tcp::strays(self.reservation.socket.stream())
+            && tcp::dropped_packets(self.reservation.socket.stream())
                 .is_ok_and(|packets| packets == self.reservation.packets)
             && kernel.answering.find(destination, now).is_none()
     }
@@ -404,7 +404,8 @@ impl OffloadedConnection {
     /// Whether a reply to the container's SYN reached the reservation socket without going through the eBPF program on the
     /// external interface.
     fn misses_answers(&mut self) -> bool {
-        let packets = tcp::strays(self.reservation.socket.stream()).unwrap_or(self.reservation.packets);
+        let packets =
+            tcp::dropped_packets(self.reservation.socket.stream()).unwrap_or(self.reservation.packets);
         packets != std::mem::replace(&mut self.reservation.packets, packets) && self.may_be_natted_by_host()
     }
 

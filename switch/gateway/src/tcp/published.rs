@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::tables::Set;
 use vswitch_datapath::forward::{ClientClaim, DropReason};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
@@ -20,7 +21,6 @@ use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::PortId;
 use vswitch_sys::tcp;
 
-use crate::budget::Cost;
 use crate::hairpin::HairpinGuard;
 use crate::offload::Offload;
 use crate::offload::tcp::inbound::ClientChoice;

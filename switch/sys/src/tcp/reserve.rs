@@ -123,7 +123,7 @@ impl ReservingSocket {
 ///
 /// # Errors
 /// Returns the errors of getsockopt(2).
-pub fn strays(reserved: impl AsFd) -> io::Result<u32> {
+pub fn dropped_packets(reserved: impl AsFd) -> io::Result<u32> {
     /// Index of the drop counter in the result of SO_MEMINFO (SK_MEMINFO_DROPS).
     const DROPS: usize = 8;
     let mut numbers = [0u32; DROPS + 1];
@@ -250,7 +250,7 @@ mod tests {
         let reserved = reserve(SocketAddr::new(HERE, 0), to, false).unwrap();
         let (own, _) = ends(&reserved);
         assert_eq!(reserve(own, to, false).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
-        assert_eq!(strays(reserved.stream()).unwrap(), 0);
+        assert_eq!(dropped_packets(reserved.stream()).unwrap(), 0);
         drop(reserved);
         assert!(reserve(own, to, false).is_ok());
         assert_eq!(reserve(to, own, false).unwrap_err().kind(), ErrorKind::AddrInUse);

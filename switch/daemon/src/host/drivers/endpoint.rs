@@ -8,7 +8,7 @@ use super::{Driver, DriverError, Joined, StaticRoute};
 use crate::host::error::HostError;
 use crate::host::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
-use vswitch_dataplane::netlink::{self, LinkConfig, Route};
+use vswitch_netlink::{self as netlink, LinkConfig, Route};
 use vswitch_state::State;
 use vswitch_state::plan::External;
 use vswitch_sys::netns::NetNs;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use crate::config::Config;
 use crate::fabric;
-use vswitch_dataplane::netlink::{self, Link};
+use vswitch_netlink::{self as netlink, Link};
 use vswitch_proto::id::{EndpointId, MacAddr};
 use vswitch_state::plan::External;
 use vswitch_sys::netns::NetNs;

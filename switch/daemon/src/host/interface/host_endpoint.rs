@@ -10,7 +10,7 @@ use vswitch_proto::id::InterfaceName;
 use crate::config::Config;
 use crate::host::namespaces::adoption::{Adoptable, host_namespace};
 use crate::shared::{blocking, error};
-use vswitch_dataplane::netlink::{self, Link};
+use vswitch_netlink::{self as netlink, Link};
 
 const PREFIX: &str = "vsw-";
 

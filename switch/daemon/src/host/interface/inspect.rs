@@ -8,7 +8,7 @@ use vswitch_proto::api::{Interface, Route};
 use vswitch_proto::id::MacAddr;
 
 use crate::host::namespaces::Namespaces;
-use vswitch_dataplane::netlink::Present;
+use vswitch_netlink::Present;
 use vswitch_state::Container;
 
 /// A setting of a container's interface that differs from the expected configuration.
@@ -223,7 +223,7 @@ fn leave_to_engine(wanted: &mut Interface, present: &[Present]) {
 
 #[cfg(test)]
 mod tests {
-    use vswitch_dataplane::netlink::{self, Link};
+    use vswitch_netlink::{self as netlink, Link};
     use vswitch_proto::api::InterfaceAddress;
     use vswitch_proto::id::{EndpointId, NetworkId};
 

@@ -9,7 +9,7 @@ use super::{docker, remove_left};
 use crate::host::drivers::passthrough::Passthrough;
 use crate::host::namespaces::Namespaces;
 use crate::shared::Daemon;
-use vswitch_dataplane::netlink::{self, Link};
+use vswitch_netlink::{self as netlink, Link};
 use vswitch_state::{Container, State};
 
 pub async fn remove_kept(daemon: &Arc<Daemon>, interface: String) {

@@ -9,7 +9,7 @@ use std::io::{ErrorKind, Result};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use vswitch_dataplane::netlink;
+use vswitch_netlink as netlink;
 use vswitch_proto::api::Route;
 use vswitch_state::plan::Attach;
 use vswitch_sys::replace;

@@ -15,7 +15,7 @@ use vswitch_proto::id::{EndpointId, PortId};
 use super::present_name;
 use crate::host::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
-use vswitch_dataplane::netlink::{self, Link, LinkWatch};
+use vswitch_netlink::{self as netlink, Link, LinkWatch};
 use vswitch_state::{Endpoint, View};
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsId};

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::sys::socket::{Backlog, SockType, SockaddrStorage, getpeername, getsockopt, listen, sockopt};
-use vswitch_dataplane::worker::Listener;
+use vswitch_gateway::Listener;
 use vswitch_proto::command::{Protocol, PublishedPort};
 use vswitch_proto::id::ContainerId;
 use vswitch_sys::liveness::ProcessHandle;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use vswitch_datapath::frame::headers::{Headers, PROTOCOL_UDP, UDP_HEADER_BYTES};
 use vswitch_datapath::frame::probe::Probe;
-use vswitch_dataplane::netlink::{self, Present};
+use vswitch_netlink::{self as netlink, Present};
 use vswitch_proto::id::{MacAddr, NodeId};
 use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, HEADER_BYTES};
 use vswitch_proto::wire::vxlan;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use nix::errno::Errno;
+use vswitch_datapath::budget::{Account, Readiness};
 use vswitch_datapath::frame;
-use vswitch_gateway::budget::{Account, Readiness};
 use vswitch_proto::id::PortId;
 use vswitch_sys::ring::SharedFd;
 

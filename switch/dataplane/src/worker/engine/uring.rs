@@ -34,9 +34,9 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Instant;
 
+use vswitch_datapath::budget::{Account, Readiness};
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::frame;
-use vswitch_gateway::budget::{Account, Readiness};
 use vswitch_proto::api::TrafficCounter;
 use vswitch_proto::id::PortId;
 use vswitch_sys::ring::{Completion, Filled, Ring, SharedFd};

@@ -5,6 +5,8 @@ use std::io::{ErrorKind, IoSlice};
 use std::os::fd::AsFd;
 use std::process::Command;
 
+use vswitch_gateway::Listener;
+
 use super::*;
 use vswitch_proto::wire::vxlan;
 use vswitch_sys::{icmp, udp};

@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::egress::{Service, reach};
@@ -25,7 +26,6 @@ use vswitch_proto::wire::{ethernet, vnet_hdr};
 use vswitch_sys::tcp;
 
 use super::{FIRST_CHECK, State};
-use crate::budget::Cost;
 use crate::offload::reservations::Reservation;
 use crate::offload::tcp::OffloadedConnection;
 use crate::offload::{KernelNat, Offload, not_ready};

@@ -21,12 +21,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::gateway::tcp::segment::{ACK, RST, SYN, Segment, Seq, TcpAddresses};
 use vswitch_fastpath::Unsupported;
 use vswitch_fastpath::first_packets::{FirstPacket, HeldSyns, Hold, UNSEALED};
 
-use crate::budget::Cost;
 use crate::flow_io::HELD_SYNS;
 use crate::offload::tcp::inbound;
 use crate::offload::tcp::inbound::ClientSyn;

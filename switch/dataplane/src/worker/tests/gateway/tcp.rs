@@ -4,6 +4,8 @@ use std::net::Shutdown;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+use vswitch_gateway::Listener;
+
 use super::*;
 
 with_each_engine!(
