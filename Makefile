@@ -57,7 +57,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo test test-rootless test-kernels docker-test book reference lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo test test-rootless test-kernels docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -156,8 +156,13 @@ reference: ## regenerate the manual's reference pages from the code
 	$(CARGO) build --locked --workspace --bins --tests
 	VSWITCH_WRITE_TABLES=yes $(LAB) $(CARGO) test --locked --offline --workspace --bins --tests reference::
 
-lint: ## check formatting, clippy lints and documentation, treating warnings as errors
+bpf: ## recompile the eBPF programs after a change to their C source (needs Debian 12)
+	@packaging/setup bpf
+	switch/fastpath/bpf/build
+
+lint: ## check formatting, clippy lints, documentation and the compiled eBPF programs, treating warnings as errors
 	@packaging/setup lint
+	switch/fastpath/bpf/build check
 	$(CARGO) fmt --all --check
 	$(if $(RUSTC_WORKSPACE_WRAPPER),,$(CARGO) clippy --locked --workspace --all-targets -- -D warnings)
 	$(CARGO) metadata --locked --format-version 1 --manifest-path tests/fuzz/Cargo.toml >/dev/null

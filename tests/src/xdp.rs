@@ -55,7 +55,7 @@ pub fn attach(netns: &Path, interface: &str, mode: Mode, action: Action) -> nix:
         instruction(0xb7, 0x00, 0, action as i32),
         instruction(0x95, 0x00, 0, 0),
     ];
-    let program = Program::load_as(ProgramKind::Xdp, "stamp", c"Dual MIT/GPL", &code, &[]);
+    let program = Program::load(ProgramKind::Xdp, "stamp", c"Dual MIT/GPL", &code);
     let program = program.unwrap_or_else(|error| panic!("{error}"));
     set(netns, interface, mode, program.as_fd().as_raw_fd())
 }

@@ -25,14 +25,13 @@ use std::sync::Arc;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, socket,
 };
-use vswitch_sys::bpf::{Program, ProgramKind};
 use vswitch_sys::netlink::encode;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::tcp::set_filter;
 
-use crate::layout::RELAY_FLAG;
+use crate::layout::{RELAY_FLAG, Settings};
 use crate::maps::Maps;
-use crate::{LICENSE, LOOPBACK, Unsupported, program};
+use crate::{LOOPBACK, Unsupported};
 
 /// Message types and flags (include/uapi/linux/netlink.h, rtnetlink.h).
 const ERROR: u16 = 2;
@@ -74,9 +73,8 @@ pub(crate) struct Delivery {
 impl Delivery {
     /// Sets up the relay, and enables direct delivery for ports that are [added](Delivery::add_port) later.
     pub(crate) fn start(fabric: &NetNs, maps: Arc<Maps>) -> Result<Delivery, Unsupported> {
-        let load = |kind, name, code: &[_]| Program::load_as(kind, name, LICENSE, code, &maps.shared());
-        let filter = load(ProgramKind::SocketFilter, "vswitch_links", &program::link_filter())?;
-        let direct = load(ProgramKind::Classifier, "vswitch_direct", &program::direct_delivery())?;
+        let filter = maps.load("watch_links", "vswitch_links", &Settings::default())?;
+        let direct = maps.load("deliver_directly", "vswitch_direct", &Settings::default())?;
         let notifications = fabric.run(|| open(SockProtocol::NetlinkRoute))??;
         set_filter(&notifications, Some(&filter))?;
         bind(notifications.as_raw_fd(), &NetlinkAddr::new(0, LINK_GROUP)).map_err(io::Error::from)?;

@@ -1,28 +1,17 @@
 //! Queues that pass the SYNs of clients of published ports from the host's listening sockets to a worker.
 //!
 //! A published port has a real listening socket, so the host's firewall treats its clients like those of any other service. A
-//! socket filter then queues the SYN for the worker and hides it from the socket. See `program/first_packet.rs`.
+//! socket filter then queues the SYN for the worker and hides it from the socket. See `bpf/sockets.h`.
 //!
 //! The queue also carries segments of NAT connections that have passed through the host's network stack.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
-use vswitch_sys::bpf::{Instruction, Program, ProgramKind, RecordQueue};
+use vswitch_sys::bpf::{LoadError, Program, RecordQueue};
+use zerocopy::FromBytes;
 
-use crate::program::{holding_filter, listener_filter, no_packet_filter, reservation_filter};
-use crate::{LICENSE, Unsupported};
-
-/// Offset of the packet length in a queue record. A record holds the socket cookie, the packet length, the ingress interface and
-/// the packet.
-pub(crate) const LENGTH_AT: usize = 8;
-/// Offset of the ingress interface index in a queue record. The index is 0 for a segment of a NAT connection.
-pub(crate) const INTERFACE_AT: usize = LENGTH_AT + 4;
-/// Offset of the packet in a queue record. A segment of a NAT connection is stored without its IP header.
-pub(crate) const PACKET_AT: usize = INTERFACE_AT + 4;
-/// Maximum size of a queued SYN, including its IP header.
-pub(crate) const PACKET_BYTES_MAX: usize = 100;
-/// Size of the queue record for a SYN.
-pub(crate) const RECORD_BYTES: usize = (PACKET_AT + PACKET_BYTES_MAX).next_multiple_of(8);
+use crate::layout::{RecordHeader, Settings};
+use crate::{Unsupported, program};
 
 /// Value that replaces the interface index for a SYN whose connection cannot use kernel NAT.
 pub const UNSEALED: u32 = u32::MAX;
@@ -76,7 +65,18 @@ pub struct FirstPacket {
 /// # Errors
 /// Fails in the same cases as [`FirstPackets::open`].
 pub fn silence() -> Result<Program, Unsupported> {
-    Ok(Program::load_as(ProgramKind::SocketFilter, "vswitch_silence", LICENSE, &no_packet_filter(), &[])?)
+    Ok(program::load("filter_everything", "vswitch_silence", &[], &Settings::default())?)
+}
+
+/// Loads a socket filter that fills `queue`. Without `hold`, it queues only SYNs whose connections can use kernel NAT.
+fn load_filter(
+    function: &str,
+    name: &'static str,
+    queue: &RecordQueue,
+    hold: Option<Hold>,
+) -> Result<Program, LoadError> {
+    let settings = Settings { hold: hold.map_or(0, |hold| hold as u32), ..Settings::default() };
+    program::load(function, name, &[("worker_queue", queue.map())], &settings)
 }
 
 impl FirstPackets {
@@ -86,12 +86,9 @@ impl FirstPackets {
     /// Fails if the kernel lacks support or this process lacks the privileges.
     pub fn open() -> Result<FirstPackets, Unsupported> {
         let queue = RecordQueue::create("vswitch_first", QUEUE_BYTES)?;
-        let load = |name, filter: &[Instruction]| {
-            Program::load_as(ProgramKind::SocketFilter, name, LICENSE, filter, &[queue.map()])
-        };
-        let of_listeners = load("vswitch_listen", &listener_filter())?;
-        let of_clients = load("vswitch_client", &reservation_filter(true))?;
-        let of_containers = load("vswitch_kept", &reservation_filter(false))?;
+        let of_listeners = load_filter("filter_listener", "vswitch_listen", &queue, None)?;
+        let of_clients = load_filter("filter_inbound_reservation", "vswitch_client", &queue, None)?;
+        let of_containers = load_filter("filter_outbound_reservation", "vswitch_kept", &queue, None)?;
         Ok(FirstPackets { queue, of_listeners, of_clients, of_containers })
     }
 
@@ -121,13 +118,10 @@ impl FirstPackets {
 fn take(queue: &mut RecordQueue) -> Option<Received> {
     loop {
         let record = queue.take()?;
-        let number = |at: usize| Some(u32::from_ne_bytes(*record.get(at..)?.first_chunk()?));
-        let packet = number(LENGTH_AT).and_then(|length| record.get(PACKET_AT..)?.get(..length as usize));
-        if let (Some(socket), Some(interface), Some(packet)) =
-            (record.first_chunk(), number(INTERFACE_AT), packet)
+        if let Ok((RecordHeader { socket, length, interface }, rest)) =
+            RecordHeader::read_from_prefix(&record)
+            && let Some(packet) = rest.get(..length as usize).map(<[u8]>::to_vec)
         {
-            let socket = u64::from_ne_bytes(*socket);
-            let packet = packet.to_vec();
             return Some(match interface {
                 0 => Received::Segment { socket, bytes: packet },
                 _ => Received::First(FirstPacket { socket, interface, packet }),
@@ -145,7 +139,7 @@ impl AsFd for FirstPackets {
 /// Selects the clients whose SYNs are queued for the worker instead of being answered by the listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hold {
-    All,
+    All = 1,
     /// Clients on this host.
     Local,
     /// Clients on this host, and clients whose connections can use kernel NAT.
@@ -169,10 +163,7 @@ impl HeldSyns {
     /// Fails in the same cases as [`FirstPackets::open`].
     pub fn open() -> Result<HeldSyns, Unsupported> {
         let queue = RecordQueue::create("vswitch_held", SYN_QUEUE_BYTES)?;
-        let load = |hold| {
-            let filter = holding_filter(hold);
-            Program::load_as(ProgramKind::SocketFilter, "vswitch_hold", LICENSE, &filter, &[queue.map()])
-        };
+        let load = |hold| load_filter("filter_listener", "vswitch_hold", &queue, Some(hold));
         let (all, local) = (load(Hold::All)?, load(Hold::Local)?);
         let local_and_sealed = load(Hold::LocalAndSealed)?;
         Ok(HeldSyns { queue, all, local, local_and_sealed })

@@ -4,6 +4,7 @@ mod checks;
 mod fabric;
 mod frames;
 mod model;
+pub(crate) mod mutation;
 mod nat;
 mod outdated;
 mod traffic;

@@ -1,5 +1,7 @@
 //! The fast path: eBPF programs that forward frames between registered endpoints without leaving the kernel.
 //!
+//! The programs are written in C, in the crate's `bpf` directory. This library loads them and maintains their maps.
+//!
 //! # Theory of operation
 //! A port is a veth pair. One end is in the container. The other end, the *host end*, is in the *fabric*, a dedicated network
 //! namespace. The fabric also contains the port's TAP, which a worker thread reads and writes. eBPF programs on the host end and
@@ -8,7 +10,7 @@
 //! ```text
 //! container's eth0 == host end -> from_container ─ fast ─> eth0 of another container
 //!                                              └─ slow ─> TAP -> worker: decide, and all that follows
-//! container's eth0 <───────────── from_switch <────────── TAP <─ worker
+//! container's eth0 <───────────── from_worker <────────── TAP <─ worker
 //! ```
 //!
 //! Frames between hosts pass through the kernel's VXLAN device, which is also in the fabric. A map gives the programs the tunnel
@@ -21,9 +23,9 @@
 //! ```
 //!
 //! A frame takes the fast path only if `decide` would forward it to the same port without recording anything. Both endpoints must
-//! be registered, and the frame must need no deeper inspection. `program.rs` lists the conditions. All other frames take the slow
-//! path through a worker, which is always correct. A port can be marked as slow, so that all frames from and to it take the slow
-//! path. In a wire (a point-to-point network), every frame is forwarded unchanged to the other end.
+//! be registered, and the frame must need no deeper inspection. `bpf/checks.h` lists the conditions. All other frames take the
+//! slow path through a worker, which is always correct. A port can be marked as slow, so that all frames from and to it take the
+//! slow path. In a wire (a point-to-point network), every frame is forwarded unchanged to the other end.
 //!
 //! # Order of changes
 //! [`FastPath`] is the only writer of the maps, apart from the per-connection maps ([`nat`], [`DivertedReplies`]). It applies a
@@ -57,15 +59,16 @@ use vswitch_proto::wire::vxlan;
 use vswitch_sys::bpf::{LoadError, Program};
 use vswitch_sys::features;
 use vswitch_sys::netns::NetNs;
+use zerocopy::IntoBytes;
 
 use delivery::Delivery;
 use filter::Place;
-use layout::{EndpointKey, PortValue, ProbeWay, RemoteValue, TUNNEL_SLOT, endpoint_key, wire_key};
+use layout::{
+    EndpointKey, PortValue, ProbeRoute, RemoteValue, Settings, TUNNEL_SLOT, TunnelKey, endpoint_key, wire_key,
+};
 use maps::Maps;
 use nat::{Nat, Uplink};
-use program::{Check, Origin};
 
-mod assembler;
 mod delivery;
 mod filter;
 pub mod first_packets;
@@ -77,16 +80,15 @@ mod replies;
 
 pub use filter::has_foreign_filter;
 pub use layout::{Counts, PORTS_MAX, REMOTE_ENDPOINTS_MAX, REPLIES_MAX, TRANSLATIONS_MAX};
-pub use program::CROSSING;
 pub use replies::DivertedReplies;
 
 /// Index of the loopback interface in every network namespace. In the fabric, the nftables relay (see `delivery.rs`) is attached
 /// to this interface. So is an eBPF program that lets the next daemon find the maps.
 const LOOPBACK: u32 = 1;
 
-/// License declared for the eBPF programs. Some BPF helpers require a GPL-compatible license, and the project's MIT license
-/// qualifies.
-const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
+/// Interface index, in the fabric, of the veth pair that leads to the host. It cannot collide with a port's interfaces, because
+/// the kernel assigns indexes upward from 1.
+pub const CROSSING: u32 = (1 << 30) - 1;
 
 /// Indexes of a port's two interfaces in the fabric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -200,13 +202,13 @@ pub struct FastPath {
     fabric: NetNs,
     maps: Arc<Maps>,
     from_container: Program,
-    from_switch: Program,
+    from_worker: Program,
     delivery: Delivery,
     ports: BTreeMap<PortId, AttachedPort>,
     /// Userspace copy of the eBPF map of local endpoints, which gives each endpoint's index in the port array.
     endpoints: HashMap<EndpointKey, u32>,
     /// Userspace copy of the eBPF map of endpoints on other hosts.
-    remote: HashMap<EndpointKey, Vec<u8>>,
+    remote: HashMap<EndpointKey, RemoteValue>,
     /// Accumulated counters of the ports that were removed.
     removed: Counts,
     nat: Nat,
@@ -223,7 +225,7 @@ pub struct FastPath {
 }
 
 /// An eBPF program to attach once the takeover from the previous daemon is finished. The variants stand for `from_container`,
-/// `from_switch` and `from_tunnel`.
+/// `from_worker` and `from_tunnel`.
 #[derive(Debug)]
 enum Postponed {
     Container,
@@ -296,11 +298,6 @@ impl FastPath {
     /// Loads the eBPF programs for a fabric. If a previous daemon left maps behind, they are reused, and [`FastPath::ports`]
     /// lists the ports found in them.
     pub fn load(fabric: &NetNs) -> Result<FastPath, Unsupported> {
-        FastPath::load_without(fabric, None)
-    }
-
-    /// Loads the programs like [`FastPath::load`], optionally omitting one check for a test.
-    fn load_without(fabric: &NetNs, check: Option<Check>) -> Result<FastPath, Unsupported> {
         let fabric = NetNs::from_file(File::from(fabric.as_fd().try_clone_to_owned()?))?;
         let found = fabric.run(|| filter::attached(LOOPBACK, Place::ONLY))??;
         let left = found.map(|id| Program::open(id)?.maps()).transpose()?.unwrap_or_default();
@@ -308,14 +305,13 @@ impl FastPath {
         let maps = Arc::new(maps);
         // The connections with diverted replies closed when the previous daemon exited.
         maps.forget_replies().and_then(|()| maps.set_diverted(0))?;
-        let load = |name, instructions: &[_]| Program::load(name, LICENSE, instructions, &maps.shared());
-        let out = |translates| load("vswitch_out", &program::from_container(check, translates));
+        let load = |function, name| maps.load(function, name, &Settings::default());
         // If the kernel rejects the larger program with NAT, the fast path still works within networks.
-        let (from_container, translates) = match out(true) {
+        let (from_container, translates) = match load("from_container", "vswitch_out") {
             Ok(program) => (program, Ok(())),
-            Err(error) => (out(false)?, Err(Arc::new(error))),
+            Err(error) => (load("from_container_without_nat", "vswitch_out")?, Err(Arc::new(error))),
         };
-        let from_switch = load("vswitch_in", &program::from_switch())?;
+        let from_worker = load("from_worker", "vswitch_in")?;
         let delivery = Delivery::start(&fabric, Arc::clone(&maps))?;
         fabric
             .run(|| filter::attach(&from_container, LOOPBACK, Place::ONLY))?
@@ -327,7 +323,7 @@ impl FastPath {
             fabric,
             maps,
             from_container,
-            from_switch,
+            from_worker,
             delivery,
             ports,
             endpoints: HashMap::new(),
@@ -377,7 +373,7 @@ impl FastPath {
         self.delivery.add_port(self.ports[&id].slot, interfaces.host_end)?;
         let programs = [
             (interfaces.host_end, &self.from_container, Postponed::Container),
-            (interfaces.tap, &self.from_switch, Postponed::Switch),
+            (interfaces.tap, &self.from_worker, Postponed::Switch),
         ];
         let postponed = &mut self.postponed;
         let attached = self.fabric.run(|| {
@@ -405,7 +401,7 @@ impl FastPath {
         let replace = |(interface, later): (&u32, &Postponed)| {
             let program = match later {
                 Postponed::Container => &self.from_container,
-                Postponed::Switch => &self.from_switch,
+                Postponed::Switch => &self.from_worker,
                 Postponed::Tunnel(program) => program,
             };
             match filter::attach(program, *interface, Place::ONLY) {
@@ -422,7 +418,7 @@ impl FastPath {
         self.delivery.restore_relay()?;
         let ports = ids.iter().filter_map(|id| self.ports.get(id)).map(|port| port.interfaces);
         let of_ports =
-            ports.flat_map(|port| [(port.host_end, &self.from_container), (port.tap, &self.from_switch)]);
+            ports.flat_map(|port| [(port.host_end, &self.from_container), (port.tap, &self.from_worker)]);
         let wanted: Vec<_> = [(LOOPBACK, &self.from_container)].into_iter().chain(of_ports).collect();
         self.fabric.run(|| {
             for (interface, program) in wanted {
@@ -504,14 +500,13 @@ impl FastPath {
     pub fn open_crossing(&mut self, host_end: u32) -> Result<(), OpenCrossingError> {
         self.translates.clone()?;
         if self.crossing.as_ref().is_none_or(|crossing| crossing.host_end != host_end) {
-            let load = |name, instructions: &[_]| {
-                Program::load(name, LICENSE, instructions, &self.maps.shared()).map_err(Arc::new)
-            };
+            let settings = Settings { nat_link: host_end, ..Settings::default() };
+            let load = |function, name| self.maps.load(function, name, &settings).map_err(Arc::new);
             self.crossing = Some(Crossing {
                 host_end,
-                to_uplink: load("vswitch_up", &program::to_uplink())?,
-                from_uplink: load("vswitch_down", &program::from_uplink(None, host_end))?,
-                to_container: load("vswitch_home", &program::to_container(None))?,
+                to_uplink: load("to_uplink", "vswitch_up")?,
+                from_uplink: load("from_uplink", "vswitch_down")?,
+                to_container: load("to_container", "vswitch_home")?,
             });
             for uplink in self.nat.uplinks() {
                 self.nat.set_uplink(uplink, Uplink::Awaited);
@@ -582,10 +577,9 @@ impl FastPath {
         if features::kernel_version() < (6, 0) {
             return Err(AttachTunnelError::Kernel);
         }
-        let program = program::from_tunnel(None, Origin::TunnelKey { local }, taps);
-        let program = Program::load("vswitch_tunnel", LICENSE, &program, &self.maps.shared())?;
-        let probes = program::to_tunnel(device, local.is_ipv6());
-        let probes = Program::load("vswitch_probe", LICENSE, &probes, &self.maps.shared())?;
+        let settings = Settings::of_tunnel(device, local, taps);
+        let program = self.maps.load("from_tunnel", "vswitch_tunnel", &settings)?;
+        let probes = self.maps.load("send_probe", "vswitch_probe", &settings)?;
         let postponed = &mut self.postponed;
         Ok(self.fabric.run(|| {
             taps.first().map_or(Ok(()), |tap| filter::attach(&probes, *tap, Place::ONLY))?;
@@ -764,26 +758,26 @@ fn place_in_uplinks(fabric: u64) -> Place {
 /// Writes the destination tunnel endpoint and the flow hash into a [probe](vswitch_datapath::frame::probe) for the VXLAN device.
 /// The device derives the UDP source port from the hash.
 pub fn direct(frame: &mut Vec<u8>, vtep: IpAddr, flow_hash: u32) {
-    let way = ProbeWay::new(vtep, flow_hash).to_bytes();
-    frame.resize(frame.len().max(WAY_AT + way.len()), 0);
-    frame[WAY_AT..][..way.len()].copy_from_slice(&way);
+    let route = ProbeRoute { flow_hash, tunnel: TunnelKey::new(0, vtep) };
+    frame.resize(frame.len().max(WAY_AT + size_of::<ProbeRoute>()), 0);
+    frame[WAY_AT..][..size_of::<ProbeRoute>()].copy_from_slice(route.as_bytes());
 }
 
 /// Encodes the endpoints on other hosts as map entries, keeping at most [`REMOTE_ENDPOINTS_MAX`].
 fn remote_values(
     endpoints: &[((Vni, RemoteName), RemoteEndpoint)],
     device: u32,
-) -> HashMap<EndpointKey, Vec<u8>> {
+) -> HashMap<EndpointKey, RemoteValue> {
     let key = |vni: Vni, name| match name {
         RemoteName::Mac(mac) => endpoint_key(vni.get(), mac),
         RemoteName::OtherEndOf(port) => wire_key(vni.get(), port),
     };
-    let value = |vni: Vni, remote: &RemoteEndpoint| RemoteValue::new(vni, remote, device).to_bytes();
-    let mut wanted: Vec<(EndpointKey, Vec<u8>)> =
+    let value = |vni: Vni, remote: &RemoteEndpoint| RemoteValue::new(vni, remote, device);
+    let mut wanted: Vec<(EndpointKey, RemoteValue)> =
         endpoints.iter().map(|((vni, name), remote)| (key(*vni, *name), value(*vni, remote))).collect();
     if wanted.len() > REMOTE_ENDPOINTS_MAX as usize {
         // Sort first, so that the same endpoints are kept regardless of their input order.
-        wanted.sort_unstable();
+        wanted.sort_unstable_by(|(a, _), (b, _)| a.as_bytes().cmp(b.as_bytes()));
         wanted.truncate(REMOTE_ENDPOINTS_MAX as usize);
     }
     wanted.into_iter().collect()

@@ -2,14 +2,35 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
 use vswitch_datapath::forward::tables::Port;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
-use vswitch_sys::bpf::{Map, MapKind, MapShape, Program};
+use vswitch_sys::bpf::{LoadError, Map, Program};
+use zerocopy::{FromBytes, IntoBytes};
 
-use crate::layout::{Counts, EndpointKey, MAPS, MAPS_COUNT, NAT_VALUE_BYTES, NatValue, PortValue, TcpEnds};
-use crate::{AttachedPort, PortEntry, PortInterfaces, layout};
+use crate::layout::{Counts, EndpointKey, FlowKey, NatValue, PortValue, RemoteValue, Settings};
+use crate::{AttachedPort, PortEntry, PortInterfaces, program};
+
+/// A map's name in `bpf/maps.h`, and its name in the kernel, by which the next daemon recognizes it.
+type Names = (&'static str, &'static str);
+
+/// The maps that describe ports and endpoints. They survive a restart.
+pub(crate) const PORT_MAPS: [Names; 7] = [
+    ("interfaces", "vswitch_links"),
+    ("local_endpoints", "vswitch_macs"),
+    ("ports", "vswitch_ports"),
+    ("counters", "vswitch_counts"),
+    ("remote_endpoints", "vswitch_far"),
+    ("diverted_flows", "vswitch_answers"),
+    ("diverted_count", "vswitch_taken"),
+];
+/// The maps that describe NAT connections. They survive a restart.
+pub(crate) const NAT_MAPS: [Names; 2] = [("nat_flows", "vswitch_flows"), ("nat_entries", "vswitch_nat")];
+/// The maps that control delivery to containers. They are recreated on every restart.
+const DELIVERY_MAPS: [Names; 2] =
+    [("delivery_flags", "vswitch_flags"), ("direct_delivery", "vswitch_direct")];
 
 #[derive(Debug)]
 pub(crate) struct Maps {
@@ -35,13 +56,12 @@ pub(crate) struct TakenOver {
     pub(crate) connections: bool,
 }
 
-const GRACE: MapShape = MapShape { kind: MapKind::ArrayOfMaps, key_bytes: 4, value_bytes: 4, entries: 1 };
-
 /// Opens the named maps among `ids`, the maps left by the previous daemon. Returns `None` if any map is missing or has a
 /// different layout.
-fn open<const N: usize>(ids: &[u32], maps: [(&str, MapShape); N]) -> io::Result<Option<[Map; N]>> {
+fn open<const N: usize>(ids: &[u32], maps: [Names; N]) -> io::Result<Option<[Map; N]>> {
     let mut opened = Vec::new();
-    for (name, shape) in maps {
+    for (declared, name) in maps {
+        let shape = program::object()?.shape(declared)?;
         for &id in ids {
             match Map::open(id, name, shape) {
                 Ok(map) => opened.push(map),
@@ -53,53 +73,58 @@ fn open<const N: usize>(ids: &[u32], maps: [(&str, MapShape); N]) -> io::Result<
     Ok(opened.try_into().ok())
 }
 
-fn create<const N: usize>(maps: [(&str, MapShape); N]) -> io::Result<[Map; N]> {
-    let made: io::Result<Vec<Map>> =
-        maps.into_iter().map(|(name, shape)| Map::create(name, shape, None)).collect();
+fn create<const N: usize>(maps: [Names; N]) -> io::Result<[Map; N]> {
+    let made: io::Result<Vec<Map>> = maps
+        .into_iter()
+        .map(|(declared, name)| Map::create(name, program::object()?.shape(declared)?, None))
+        .collect();
     made?.try_into().map_err(|_| io::ErrorKind::InvalidData.into())
+}
+
+/// Reads all entries of a hash map.
+fn entries<K: FromBytes, V: FromBytes, C: FromIterator<(K, V)>>(map: &Map) -> io::Result<C> {
+    let decode = |key: &[u8], value: &[u8]| K::read_from_bytes(key).ok().zip(V::read_from_bytes(value).ok());
+    let read = |key: &Vec<u8>| Ok(map.look_up(key)?.and_then(|value| decode(key, &value)));
+    map.keys()?.iter().map(read).filter_map(Result::transpose).collect()
 }
 
 impl Maps {
     /// Reuses the maps left by the previous daemon, given their IDs. The NAT maps form one group, and all other maps form a
     /// second group. If any map of a group is missing or has a different layout, the whole group is recreated.
     pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, TakenOver)> {
-        let [links, macs, ports, counts, remote, replies, diverted, flows, nat] = MAPS;
-        let of_ports = [links, macs, ports, counts, remote, replies, diverted];
-        let of_connections = [flows, nat];
-        let (left_of_ports, left_of_connections) = (open(ids, of_ports)?, open(ids, of_connections)?);
+        let (left_of_ports, left_of_connections) = (open(ids, PORT_MAPS)?, open(ids, NAT_MAPS)?);
         let taken_over =
             TakenOver { ports: left_of_ports.is_some(), connections: left_of_connections.is_some() };
         let [links, macs, ports, counts, remote, replies, diverted] =
-            left_of_ports.map_or_else(|| create(of_ports), Ok)?;
-        let [flows, nat] = left_of_connections.map_or_else(|| create(of_connections), Ok)?;
-        let grace = Map::create("vswitch_grace", GRACE, Some(&links))?;
-        let [flags, direct] = create([("vswitch_flags", layout::FLAGS), ("vswitch_direct", layout::DIRECT)])?;
+            left_of_ports.map_or_else(|| create(PORT_MAPS), Ok)?;
+        let [flows, nat] = left_of_connections.map_or_else(|| create(NAT_MAPS), Ok)?;
+        let grace = Map::create("vswitch_grace", program::object()?.shape("grace_period")?, Some(&links))?;
+        let [flags, direct] = create(DELIVERY_MAPS)?;
         let maps =
             Maps { links, macs, ports, counts, remote, replies, diverted, flows, nat, flags, direct, grace };
         Ok((maps, taken_over))
     }
 
-    /// Returns the maps in the order of [`MAPS`], followed by the two maps that are not reused after a restart.
-    pub(crate) fn shared(&self) -> [&Map; MAPS_COUNT + 2] {
-        let Maps {
-            links,
-            macs,
-            ports,
-            counts,
-            remote,
-            replies,
-            diverted,
-            flows,
-            nat,
-            flags,
-            direct,
-            grace: _,
-        } = self;
-        [links, macs, ports, counts, remote, replies, diverted, flows, nat, flags, direct]
+    /// Returns the maps that programs use, by their names in `bpf/maps.h`.
+    pub(crate) fn by_name(&self) -> Vec<(&'static str, &Map)> {
+        let of_ports =
+            [&self.links, &self.macs, &self.ports, &self.counts, &self.remote, &self.replies, &self.diverted];
+        let maps = of_ports.into_iter().chain([&self.flows, &self.nat, &self.flags, &self.direct]);
+        PORT_MAPS.iter().chain(&NAT_MAPS).chain(&DELIVERY_MAPS).map(|(name, _)| *name).zip(maps).collect()
+    }
+
+    /// Loads a program that uses these maps. See [`program::load`].
+    pub(crate) fn load(
+        &self,
+        function: &str,
+        name: &'static str,
+        settings: &Settings,
+    ) -> Result<Program, LoadError> {
+        program::load(function, name, &self.by_name(), settings)
     }
 
     /// Sets or clears a flag that controls how frames are delivered to containers. `index` is a port's index in the port array,
-    /// or [`layout::RELAY_FLAG`].
+    /// or [`RELAY_FLAG`](crate::layout::RELAY_FLAG).
     pub(crate) fn set_flag(&self, index: u32, is_set: bool) -> io::Result<()> {
         self.flags.update(&index.to_ne_bytes(), &u32::from(is_set).to_ne_bytes())
     }
@@ -126,41 +151,36 @@ impl Maps {
     }
 
     pub(crate) fn write_port(&self, port: PortValue) -> io::Result<()> {
-        self.ports.update(&port.slot.to_ne_bytes(), &port.to_bytes())
+        self.ports.update(&port.slot.to_ne_bytes(), port.as_bytes())
     }
 
     /// Returns the port slot of each local endpoint, by endpoint key.
     pub(crate) fn read_endpoints(&self) -> io::Result<HashMap<EndpointKey, u32>> {
-        let mut found = HashMap::new();
-        for key in self.macs.keys()? {
-            let slot = self.macs.look_up(&key)?.and_then(|slot| slot.first_chunk().copied());
-            found.extend(EndpointKey::try_from(key).ok().zip(slot.map(u32::from_ne_bytes)));
-        }
-        Ok(found)
+        entries(&self.macs)
     }
 
     pub(crate) fn add_endpoint(&self, key: &EndpointKey, slot: u32) -> io::Result<()> {
-        self.macs.update(key, &slot.to_ne_bytes())
+        self.macs.update(key.as_bytes(), &slot.to_ne_bytes())
     }
 
     pub(crate) fn remove_endpoint(&self, key: &EndpointKey) -> io::Result<()> {
-        self.macs.delete(key).map(drop)
+        self.macs.delete(key.as_bytes()).map(drop)
     }
 
-    pub(crate) fn add_remote(&self, key: &EndpointKey, value: &[u8]) -> io::Result<()> {
-        self.remote.update(key, value)
+    pub(crate) fn add_remote(&self, key: &EndpointKey, value: &RemoteValue) -> io::Result<()> {
+        self.remote.update(key.as_bytes(), value.as_bytes())
     }
 
     pub(crate) fn remove_remote(&self, key: &EndpointKey) -> io::Result<()> {
-        self.remote.delete(key).map(drop)
+        self.remote.delete(key.as_bytes()).map(drop)
     }
 
-    pub(crate) fn divert_replies(&self, of: TcpEnds) -> io::Result<()> {
-        self.replies.update(&of.to_bytes(), &[0; 4])
+    pub(crate) fn divert_replies(&self, of: FlowKey) -> io::Result<()> {
+        self.replies.update(of.as_bytes(), &[0; 4])
     }
 
-    pub(crate) fn restore_replies(&self, of: TcpEnds) -> io::Result<()> {
-        self.replies.delete(&of.to_bytes()).map(drop)
+    pub(crate) fn restore_replies(&self, of: FlowKey) -> io::Result<()> {
+        self.replies.delete(of.as_bytes()).map(drop)
     }
 
     pub(crate) fn forget_replies(&self) -> io::Result<()> {
@@ -168,30 +188,24 @@ impl Maps {
     }
 
     /// Returns the flow keys of all NAT connections, each with its slot.
-    pub(crate) fn read_flows(&self) -> io::Result<Vec<(Vec<u8>, u32)>> {
-        let mut found = Vec::new();
-        for key in self.flows.keys()? {
-            let slot =
-                self.flows.look_up(&key)?.and_then(|slot| Some(u32::from_ne_bytes(*slot.first_chunk()?)));
-            found.extend(slot.map(|slot| (key, slot)));
-        }
-        Ok(found)
+    pub(crate) fn read_flows(&self) -> io::Result<Vec<(FlowKey, u32)>> {
+        entries(&self.flows)
     }
 
     /// Maps a flow key to the slot of a NAT connection.
     ///
     /// # Errors
     /// Fails with `EEXIST` if the key belongs to another connection.
-    pub(crate) fn add_flow(&self, ends: TcpEnds, slot: u32) -> io::Result<()> {
-        self.flows.insert(&ends.to_bytes(), &slot.to_ne_bytes())
+    pub(crate) fn add_flow(&self, key: FlowKey, slot: u32) -> io::Result<()> {
+        self.flows.insert(key.as_bytes(), &slot.to_ne_bytes())
     }
 
-    pub(crate) fn remove_flow(&self, ends: &[u8]) -> io::Result<()> {
-        self.flows.delete(ends).map(drop)
+    pub(crate) fn remove_flow(&self, key: FlowKey) -> io::Result<()> {
+        self.flows.delete(key.as_bytes()).map(drop)
     }
 
     pub(crate) fn write_nat(&self, slot: u32, value: NatValue) -> io::Result<()> {
-        self.nat.update(&slot.to_ne_bytes(), &value.to_bytes())
+        self.nat.update(&slot.to_ne_bytes(), value.as_bytes())
     }
 
     /// Writes only the byte range `part` of a NAT entry, which preserves the programs' concurrent updates to the other fields.
@@ -201,13 +215,12 @@ impl Maps {
         value: NatValue,
         part: std::ops::Range<usize>,
     ) -> io::Result<()> {
-        self.nat.update_part(&slot.to_ne_bytes(), &value.to_bytes(), part)
+        self.nat.update_part(&slot.to_ne_bytes(), value.as_bytes(), part)
     }
 
     pub(crate) fn read_nat(&self, slot: u32) -> io::Result<NatValue> {
-        let mut bytes = [0u8; NAT_VALUE_BYTES as usize];
-        self.nat.read(&slot.to_ne_bytes(), &mut bytes)?;
-        NatValue::from_bytes(&bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
+        let mut value = NatValue::default();
+        self.nat.read(slot.as_bytes(), value.as_mut_bytes()).map(|()| value)
     }
 
     /// Writes the number of connections whose replies are diverted to workers. While it is 0, the eBPF programs do not look for
@@ -217,13 +230,8 @@ impl Maps {
     }
 
     /// Reads the map of endpoints on other hosts, which may have been filled by the previous daemon.
-    pub(crate) fn read_remote(&self) -> io::Result<HashMap<EndpointKey, Vec<u8>>> {
-        let mut found = HashMap::new();
-        for key in self.remote.keys()? {
-            let value = self.remote.look_up(&key)?;
-            found.extend(EndpointKey::try_from(key).ok().zip(value));
-        }
-        Ok(found)
+    pub(crate) fn read_remote(&self) -> io::Result<HashMap<EndpointKey, RemoteValue>> {
+        entries(&self.remote)
     }
 
     pub(crate) fn counts(&self, slot: u32) -> io::Result<Counts> {
@@ -241,11 +249,11 @@ impl Maps {
         let mut ports = BTreeMap::new();
         for key in self.links.keys()? {
             let slot = self.links.look_up(&key)?.unwrap_or_default();
-            let value = self.ports.look_up(&slot)?.and_then(|bytes| PortValue::from_bytes(&bytes));
+            let value = self.ports.look_up(&slot)?.and_then(|bytes| PortValue::read_from_bytes(&bytes).ok());
             let Some(value) = value else { continue };
             let entry = Vni::new(value.vni).map(|vni| {
-                let ipv4 = value.ipv4();
-                let ipv6 = value.ipv6();
+                let ipv4 = Some(Ipv4Addr::from(value.ipv4)).filter(|ip| !ip.is_unspecified());
+                let ipv6 = Some(Ipv6Addr::from(value.ipv6)).filter(|ip| !ip.is_unspecified());
                 PortEntry {
                     port: Port { vni, mac: MacAddr(value.mac), mtu: value.mtu, ipv4, ipv6 },
                     is_slow: value.network == 0,

@@ -21,10 +21,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6};
+use zerocopy::transmute;
 
 use crate::layout::{
-    DATAGRAMS, DatagramTimes, DirectionValue, NOT_OFFLOADED, NatValue, SEEN, TRANSLATIONS_MAX, TcpEnds,
-    from_outside,
+    DirectionValue, FlowKey, NOT_OFFLOADED, NatValue, SEEN, TRANSLATIONS_MAX, UDP_SCOPE, UdpDirection,
+    inbound_scope,
 };
 use crate::maps::Maps;
 use datagrams::Datagrams;
@@ -53,7 +54,7 @@ pub struct Connection {
     pub is_udp: bool,
 }
 
-/// Flags in [`NatValue::kind`].
+/// Flags in [`NatValue::flags`].
 const PUBLISHED: u32 = 1;
 const UDP: u32 = 2;
 
@@ -66,8 +67,8 @@ const RECEIVED: Range<usize> = offset_of!(NatValue, received)..size_of::<NatValu
 const FIN: u32 = 1;
 const RST: u32 = 4;
 
-/// Value of `network` in the flow keys of a [`Disabled`] connection. It matches no packet.
-const NO_NETWORK: u32 = from_outside(0);
+/// Value of `scope` in the flow keys of a [`Disabled`] connection. It matches no packet.
+const NO_SCOPE: u32 = inbound_scope(0);
 
 /// Counters and TCP state of the packets that one side of a connection has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -102,7 +103,8 @@ impl From<DirectionValue> for Sent {
 
 impl Sent {
     fn of_datagrams(value: DirectionValue) -> Sent {
-        let has_taken_turn = value.times().turn == DatagramTimes::TAKEN;
+        let value: UdpDirection = transmute!(value);
+        let has_taken_turn = value.keepalive_at == u64::MAX;
         Sent { packets: value.packets, bytes: value.bytes, has_taken_turn, ..Sent::default() }
     }
 }
@@ -182,12 +184,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Connection {
-    fn ends(&self) -> [TcpEnds; 2] {
-        let incoming = from_outside(self.ethertype());
-        let mark = if self.is_udp { DATAGRAMS } else { 0 };
+    fn ends(&self) -> [FlowKey; 2] {
+        let incoming = inbound_scope(self.ethertype());
+        let mark = if self.is_udp { UDP_SCOPE } else { 0 };
         [
-            TcpEnds::new(self.port.0 ^ mark, self.container, self.remote),
-            TcpEnds::new(incoming ^ mark, self.remote, self.host),
+            FlowKey::new(self.port.0 ^ mark, self.container, self.remote),
+            FlowKey::new(incoming ^ mark, self.remote, self.host),
         ]
     }
 
@@ -196,46 +198,39 @@ impl Connection {
     }
 
     fn value(&self, host_end: u32) -> NatValue {
-        let [sent_ends, received_ends] = self.ends();
-        let mut ethernet = [0; 16];
-        ethernet[..6].copy_from_slice(&self.container_mac.0);
-        ethernet[6..12].copy_from_slice(&self.gateway_mac.0);
-        ethernet[12..14].copy_from_slice(&self.ethertype().to_be_bytes());
+        let [outbound, inbound] = self.ends();
         let notes = if self.is_udp { datagrams::first_value() } else { DirectionValue::default() };
         NatValue {
-            sent_ends,
-            received_ends,
-            ethernet,
+            outbound,
+            inbound,
+            container_mac: self.container_mac.0,
+            gateway_mac: self.gateway_mac.0,
+            ethertype: self.ethertype().to_be_bytes(),
+            padding: 0,
             host_end,
             uplink: self.uplink,
             mtu: self.mtu,
-            kind: u32::from(self.is_published) * PUBLISHED + u32::from(self.is_udp) * UDP,
+            flags: u32::from(self.is_published) * PUBLISHED + u32::from(self.is_udp) * UDP,
             sent: notes,
             received: notes,
         }
     }
 
     fn of(value: &NatValue) -> Connection {
-        let [container, remote] = value.sent_ends.addresses(value.is_ipv6());
-        let [_, host] = value.received_ends.addresses(value.is_ipv6());
-        let mac = |at: usize| MacAddr(std::array::from_fn(|index| value.ethernet[at + index]));
-        let is_published = value.kind & PUBLISHED != 0;
-        let is_udp = value.kind & UDP != 0;
-        let port = PortId(value.sent_ends.network ^ if is_udp { DATAGRAMS } else { 0 });
-        let container_mac = mac(0);
-        let gateway_mac = mac(6);
-        let uplink = value.uplink;
-        let mtu = value.mtu;
+        let is_ipv6 = value.ethertype == ETHERTYPE_IPV6.to_be_bytes();
+        let is_udp = value.flags & UDP != 0;
+        let [container, remote] = value.outbound.addresses(is_ipv6);
+        let [_, host] = value.inbound.addresses(is_ipv6);
         Connection {
-            port,
+            port: PortId(value.outbound.scope ^ if is_udp { UDP_SCOPE } else { 0 }),
             container,
             remote,
             host,
-            container_mac,
-            gateway_mac,
-            uplink,
-            mtu,
-            is_published,
+            container_mac: MacAddr(value.container_mac),
+            gateway_mac: MacAddr(value.gateway_mac),
+            uplink: value.uplink,
+            mtu: value.mtu,
+            is_published: value.flags & PUBLISHED != 0,
             is_udp,
         }
     }
@@ -251,8 +246,8 @@ impl Nat {
         for (ends, slot) in maps.read_flows()? {
             let Some(is_used) = is_used.get_mut(slot as usize) else { continue };
             let value = maps.read_nat(slot)?;
-            if ![value.sent_ends, value.received_ends].iter().any(|own| ends == own.to_bytes()) {
-                maps.remove_flow(&ends)?;
+            if ![value.outbound, value.inbound].contains(&ends) {
+                maps.remove_flow(ends)?;
             } else if !std::mem::replace(is_used, true) {
                 let connection = Connection::of(&value);
                 uplinks.insert(connection.uplink, Uplink::Asked);
@@ -377,7 +372,7 @@ impl Nat {
             maps.add_flow(sent, slot)?;
             maps.add_flow(received, slot).inspect_err(|_| {
                 // Ignore a second error, so that the first one is returned.
-                let _ = maps.remove_flow(&sent.to_bytes());
+                let _ = maps.remove_flow(sent);
             })
         })
     }
@@ -479,7 +474,7 @@ impl Translation {
     /// Returns whether the eBPF programs are translating the connection's packets. A connection left by the previous daemon may
     /// or may not be offloaded.
     pub fn is_offloaded(&self) -> io::Result<bool> {
-        Ok(self.nat.0.maps.read_nat(self.slot)?.kind & NOT_OFFLOADED == 0)
+        Ok(self.nat.0.maps.read_nat(self.slot)?.flags & NOT_OFFLOADED == 0)
     }
 
     /// Sets whether the programs translate the packets of a TCP connection. If they do not, the container's packets go to its
@@ -487,8 +482,8 @@ impl Translation {
     pub fn set_offloaded(&self, is_offloaded: bool) -> io::Result<()> {
         let maps = &self.nat.0.maps;
         let value = maps.read_nat(self.slot)?;
-        let kind = if is_offloaded { value.kind & !NOT_OFFLOADED } else { value.kind | NOT_OFFLOADED };
-        maps.write_nat_part(self.slot, NatValue { kind, ..value }, SETTINGS)
+        let flags = if is_offloaded { value.flags & !NOT_OFFLOADED } else { value.flags | NOT_OFFLOADED };
+        maps.write_nat_part(self.slot, NatValue { flags, ..value }, SETTINGS)
     }
 
     /// Overwrites the counters and TCP state of the remote peer's packets. Call this after handling a packet that the eBPF
@@ -533,7 +528,7 @@ impl Translation {
             return self.nat.close_datagrams(self.connection.port, self.slot);
         }
         let maps = &self.nat.0.maps;
-        self.connection.ends().map(|ends| maps.remove_flow(&ends.to_bytes())).into_iter().collect()
+        self.connection.ends().map(|ends| maps.remove_flow(ends)).into_iter().collect()
     }
 
     /// Stops translating the connection like [`Translation::stop`], and releases its slot.
@@ -560,7 +555,7 @@ impl Translation {
         let Translation { nat, slot, .. } = &disabled.0;
         let mut value = nat.0.maps.read_nat(*slot)?;
         // Programs that have already looked up the entry still need its addresses and ports.
-        (value.sent_ends.network, value.received_ends.network) = (NO_NETWORK, NO_NETWORK);
+        (value.outbound.scope, value.inbound.scope) = (NO_SCOPE, NO_SCOPE);
         nat.0.maps.write_nat(*slot, value)?;
         Ok(disabled)
     }
@@ -581,6 +576,8 @@ impl Drop for Disabled {
 
 #[cfg(test)]
 mod tests {
+    use zerocopy::{FromBytes, IntoBytes};
+
     use super::*;
 
     /// If this test fails, another version would misread the NAT entries after an upgrade. See the module documentation of
@@ -611,13 +608,13 @@ mod tests {
             &[0; 64],
         ]
         .concat();
-        assert_eq!(bytes, connection.value(5).to_bytes());
-        assert_eq!(Connection::of(&NatValue::from_bytes(&bytes).unwrap()), connection);
+        assert_eq!(bytes, connection.value(5).as_bytes());
+        assert_eq!(Connection::of(&NatValue::read_from_bytes(&bytes).unwrap()), connection);
 
         let datagrams = Connection { is_udp: true, ..connection };
         let value = datagrams.value(5);
-        let networks = [value.sent_ends, value.received_ends].map(|ends| ends.network);
-        assert_eq!((value.kind, networks), (3, [0x8000_0007, 0x7fff_0800]));
+        let scopes = [value.outbound, value.inbound].map(|ends| ends.scope);
+        assert_eq!((value.flags, scopes), (3, [0x8000_0007, 0x7fff_0800]));
         assert_eq!(Connection::of(&value), datagrams);
     }
 }

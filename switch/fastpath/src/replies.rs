@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use vswitch_proto::id::Vni;
 
-use crate::layout::TcpEnds;
+use crate::layout::FlowKey;
 use crate::maps::Maps;
 
 /// The set of connections whose replies are diverted to workers. Any thread may update it, and updates do not wait for an RCU
@@ -35,7 +35,7 @@ impl DivertedReplies {
         client: SocketAddr,
         is_diverted: bool,
     ) -> io::Result<()> {
-        let key = TcpEnds::new(vni.get(), container, client);
+        let key = FlowKey::new(vni.get(), container, client);
         let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
         if is_diverted {
             self.maps.divert_replies(key)?;

@@ -1,40 +1,26 @@
 //! eBPF programs and maps (bpf(2), include/uapi/linux/bpf.h).
-//!
-//! Instructions refer to a map by its index in a list ([`load_map`]). [`Program::load`] replaces each index with the map's file
-//! descriptor.
-#![expect(
-    unsafe_code,
-    reason = "bpf(2) takes a union of structures with pointers, and no crate has it without a loader"
-)]
+#![expect(unsafe_code, reason = "bpf(2) takes a union of structures with pointers")]
 
-use std::ffi::CStr;
+use std::ffi::{CStr, c_char};
 use std::io;
+use std::mem::offset_of;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
+use aya_obj::generated::bpf_cmd::{self, *};
+use aya_obj::generated::bpf_map_type::{BPF_MAP_TYPE_ARRAY_OF_MAPS, BPF_MAP_TYPE_PERCPU_ARRAY};
+use aya_obj::generated::{BPF_F_MMAPABLE, BPF_NOEXIST, bpf_attr, bpf_map_info, bpf_prog_info};
+
 mod mapping;
+mod object;
 mod record_queue;
 #[cfg(feature = "testing")]
 mod run;
 
 use mapping::Mapping;
+pub use object::Object;
 pub use record_queue::RecordQueue;
 #[cfg(feature = "testing")]
 pub use run::{TestInput, TestOutput};
-
-/// Command numbers of bpf(2) (`enum bpf_cmd`).
-mod command {
-    pub(super) const MAP_CREATE: i64 = 0;
-    pub(super) const MAP_LOOKUP_ELEM: i64 = 1;
-    pub(super) const MAP_UPDATE_ELEM: i64 = 2;
-    pub(super) const MAP_DELETE_ELEM: i64 = 3;
-    pub(super) const MAP_GET_NEXT_KEY: i64 = 4;
-    pub(super) const PROG_LOAD: i64 = 5;
-    #[cfg(feature = "testing")]
-    pub(super) const PROG_TEST_RUN: i64 = 10;
-    pub(super) const PROG_GET_FD_BY_ID: i64 = 13;
-    pub(super) const MAP_GET_FD_BY_ID: i64 = 14;
-    pub(super) const OBJ_GET_INFO_BY_FD: i64 = 15;
-}
 
 /// Type of an eBPF program, which determines where it can be attached (`enum bpf_prog_type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,13 +34,11 @@ pub enum ProgramKind {
     Xdp = 6,
 }
 
-/// BPF_PSEUDO_MAP_FD: the source register value that marks an instruction as loading a map.
-const MAP_DESCRIPTOR: u8 = 1;
-/// BPF_LD | BPF_DW | BPF_IMM: the opcode that loads a 64-bit immediate and occupies two instructions.
-const LOAD_64: u8 = 0x18;
-
+/// Length of the part of `bpf_attr` that this module uses. The kernel requires all bytes that it does not know to be zero, which
+/// Rust does not guarantee for the padding at the end of a structure.
+const ATTRIBUTE_BYTES: usize = 64;
 const NAME_BYTES: usize = 16;
-const LOG_BYTES: usize = 1 << 18;
+const LOG_BYTES: usize = 1 << 22;
 /// Maximum number of map IDs to retrieve when querying which maps a program uses.
 const LISTED_MAX: usize = 64;
 
@@ -69,54 +53,14 @@ pub struct Instruction {
     pub immediate: i32,
 }
 
-/// Returns the two instructions that load a map into `register`. `position` is the map's index in the list that is passed to
-/// [`Program::load`].
-pub const fn load_map(register: u8, position: i32) -> [Instruction; 2] {
-    let registers = register | MAP_DESCRIPTOR << 4;
-    [
-        Instruction { code: LOAD_64, registers, offset: 0, immediate: position },
-        Instruction { code: 0, registers: 0, offset: 0, immediate: 0 },
-    ]
-}
-
-/// Bit offset of the map flags within a `MapKind` value.
-const FLAGS_AT: u32 = 16;
-/// Flag for a map that allocates memory for entries on demand (BPF_F_NO_PREALLOC).
-const SPARSE: u32 = 1 << FLAGS_AT;
-/// Flag for a map that can be memory-mapped (BPF_F_MMAPABLE).
-const SHARED: u32 = 1 << (FLAGS_AT + 10);
-
-/// Type of an eBPF map (`enum bpf_map_type`), combined with its flags.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u32)]
-pub enum MapKind {
-    Hash = 1,
-    /// Hash table that allocates memory only for existing entries.
-    SparseHash = 1 | SPARSE,
-    Array = 2,
-    /// Memory-mapped array, which this process reads and writes without system calls. The value size must be a multiple of 8
-    /// bytes.
-    SharedArray = 2 | SHARED,
-    /// Array of programs for tail calls. Each value is a program's file descriptor. The kernel clears the array when its last
-    /// file descriptor is closed.
-    ProgramArray = 3,
-    PerCpuArray = 6,
-    ArrayOfMaps = 12,
-    /// Ring buffer for sending records to userspace; see [`RecordQueue`]. `entries` is its size in bytes.
-    Ring = 27,
-}
-
-impl MapKind {
-    /// Returns the kernel's map type and map flags.
-    fn numbers(self) -> (u32, u32) {
-        let number = self as u32;
-        (number & ((1 << FLAGS_AT) - 1), number >> FLAGS_AT)
-    }
-}
-
+/// Type and dimensions of an eBPF map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MapShape {
-    pub kind: MapKind,
+    /// A value of `enum bpf_map_type`.
+    pub kind: u32,
+    /// `BPF_F_*` flags. This process accesses an array with BPF_F_MMAPABLE without system calls, if its value size is a multiple
+    /// of 8 bytes.
+    pub flags: u32,
     pub key_bytes: u32,
     pub value_bytes: u32,
     pub entries: u32,
@@ -129,7 +73,7 @@ pub struct Map {
     shape: MapShape,
     /// Size of a value in lookups and updates. For a per-CPU map, this covers the values of all CPUs.
     transfer_bytes: usize,
-    /// Memory mapping of a [`MapKind::SharedArray`], or `None` if the map was created without BPF_F_MMAPABLE.
+    /// Memory mapping of an array, or `None` if the map was created without BPF_F_MMAPABLE.
     memory: Option<Mapping>,
 }
 
@@ -147,14 +91,19 @@ pub struct LoadError {
     pub reason: String,
 }
 
+fn no_attributes() -> bpf_attr {
+    // SAFETY: the union consists of integers.
+    unsafe { std::mem::zeroed() }
+}
+
 /// Calls bpf(2).
 ///
 /// # Safety
-/// `attributes` must be the structure that `command` expects. Its pointers must be valid for all reads and writes that the
-/// command performs.
-unsafe fn bpf<A>(command: i64, attributes: &mut A) -> io::Result<i32> {
-    // SAFETY: the kernel accesses at most the given size of the structure. The caller guarantees the rest.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, &raw mut *attributes, size_of::<A>()) };
+/// The pointers in `attributes` must be valid for all reads and writes that the command performs.
+unsafe fn bpf(command: bpf_cmd, attributes: &mut bpf_attr) -> io::Result<i32> {
+    // SAFETY: the kernel accesses at most the given size of the union. The caller guarantees the rest.
+    let result =
+        unsafe { libc::syscall(libc::SYS_bpf, command as u32, &raw mut *attributes, ATTRIBUTE_BYTES) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
 }
 
@@ -162,7 +111,7 @@ unsafe fn bpf<A>(command: i64, attributes: &mut A) -> io::Result<i32> {
 ///
 /// # Safety
 /// The requirements of [`bpf`] apply, and the command must return a new file descriptor.
-unsafe fn bpf_open<A>(command: i64, attributes: &mut A) -> io::Result<OwnedFd> {
+unsafe fn bpf_open(command: bpf_cmd, attributes: &mut bpf_attr) -> io::Result<OwnedFd> {
     // SAFETY: the kernel just opened this descriptor for the caller, and nothing else owns it.
     unsafe { bpf(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
@@ -171,73 +120,45 @@ fn number(fd: impl AsFd) -> u32 {
     fd.as_fd().as_raw_fd() as u32
 }
 
-fn name_bytes(name: &str) -> [u8; NAME_BYTES] {
+fn name_bytes(name: &str) -> [c_char; NAME_BYTES] {
     let mut bytes = [0; NAME_BYTES];
-    let length = name.len().min(NAME_BYTES - 1);
-    bytes[..length].copy_from_slice(&name.as_bytes()[..length]);
+    bytes.iter_mut().zip(name.bytes().take(NAME_BYTES - 1)).for_each(|(to, byte)| *to = byte as c_char);
     bytes
 }
 
-#[derive(Default)]
-#[repr(C)]
-struct CreateMap {
-    kind: u32,
-    key_bytes: u32,
-    value_bytes: u32,
-    entries: u32,
-    flags: u32,
-    inner: u32,
-    numa_node: u32,
-    name: [u8; NAME_BYTES],
-}
-
-#[derive(Default)]
-#[repr(C)]
-struct Element {
-    map: u32,
-    padding: u32,
-    key: u64,
-    value: u64,
-    flags: u64,
-}
-
-impl Program {
-    /// Duplicates the program's file descriptor.
-    pub fn try_clone(&self) -> io::Result<Program> {
-        Ok(Program { fd: self.fd.try_clone()? })
+/// Converts the error ENOENT to `false`.
+fn is_found<T>(result: io::Result<T>) -> io::Result<bool> {
+    match result {
+        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
+        result => result.map(|_| true),
     }
 }
 
 impl Map {
-    /// Creates a map. For a [`MapKind::ArrayOfMaps`], `inner` is the template for its inner maps.
+    /// Creates a map. For an array of maps, `inner` is the template for its inner maps.
     pub fn create(name: &str, shape: MapShape, inner: Option<&Map>) -> io::Result<Map> {
-        let (kind, flags) = shape.kind.numbers();
-        let mut attributes = CreateMap {
-            kind,
-            flags,
-            key_bytes: shape.key_bytes,
-            value_bytes: shape.value_bytes,
-            entries: shape.entries,
-            inner: inner.map_or(0, number),
-            name: name_bytes(name),
-            ..CreateMap::default()
-        };
-        // SAFETY: the command expects a `CreateMap`, which contains no pointers, and returns a new descriptor.
-        let fd = unsafe { bpf_open(command::MAP_CREATE, &mut attributes) }?;
+        let mut attributes = no_attributes();
+        attributes.__bindgen_anon_1.map_type = shape.kind;
+        attributes.__bindgen_anon_1.map_flags = shape.flags;
+        attributes.__bindgen_anon_1.key_size = shape.key_bytes;
+        attributes.__bindgen_anon_1.value_size = shape.value_bytes;
+        attributes.__bindgen_anon_1.max_entries = shape.entries;
+        attributes.__bindgen_anon_1.inner_map_fd = inner.map_or(0, number);
+        attributes.__bindgen_anon_1.map_name = name_bytes(name);
+        // SAFETY: the command takes no pointers, and returns a new descriptor.
+        let fd = unsafe { bpf_open(BPF_MAP_CREATE, &mut attributes) }?;
         Map::with_shape(fd, shape)
     }
 
     /// Opens an existing map by its ID.
     ///
     /// # Errors
-    /// Returns `NotFound` if the map does not exist, and `InvalidData` if it has a different name or shape.
+    /// Returns `NotFound` if the map does not exist, and `InvalidData` if it has a different name, type or size.
     pub fn open(id: u32, name: &str, shape: MapShape) -> io::Result<Map> {
-        let fd = open_id(command::MAP_GET_FD_BY_ID, id)?;
-        let mut info = MapInfo::default();
-        read_info(fd.as_fd(), &mut info)?;
-        let found = (info.kind, info.key_bytes, info.value_bytes, info.entries);
-        let wanted = (shape.kind.numbers().0, shape.key_bytes, shape.value_bytes, shape.entries);
-        if found != wanted || info.name != name_bytes(name) {
+        let fd = open_id(BPF_MAP_GET_FD_BY_ID, id)?;
+        let info = map_info(&fd)?;
+        let found = (info.type_, info.key_size, info.value_size, info.max_entries, info.name);
+        if found != (shape.kind, shape.key_bytes, shape.value_bytes, shape.entries, name_bytes(name)) {
             return Err(io::ErrorKind::InvalidData.into());
         }
         Map::with_shape(fd, shape)
@@ -245,11 +166,10 @@ impl Map {
 
     fn with_shape(fd: OwnedFd, shape: MapShape) -> io::Result<Map> {
         let value_bytes = shape.value_bytes as usize;
-        let transfer_bytes = match shape.kind {
-            MapKind::PerCpuArray => value_bytes.next_multiple_of(8) * possible_cpus()?,
-            _ => value_bytes,
-        };
-        let memory = (shape.kind == MapKind::SharedArray).then(|| {
+        let is_per_cpu = shape.kind == BPF_MAP_TYPE_PERCPU_ARRAY as u32;
+        let transfer_bytes =
+            if is_per_cpu { value_bytes.next_multiple_of(8) * possible_cpus()? } else { value_bytes };
+        let memory = (shape.flags & BPF_F_MMAPABLE != 0).then(|| {
             let access = libc::PROT_READ | libc::PROT_WRITE;
             Mapping::new(&fd, 0, value_bytes * shape.entries as usize, access).ok()
         });
@@ -260,11 +180,7 @@ impl Map {
     /// CPUs, each padded to a multiple of 8 bytes.
     pub fn look_up(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let mut value = vec![0; self.transfer_bytes];
-        match self.read(key, &mut value) {
-            Ok(()) => Ok(Some(value)),
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
-            Err(error) => Err(error),
-        }
+        Ok(is_found(self.read(key, &mut value))?.then_some(value))
     }
 
     /// Looks up a value like [`Map::look_up`], but writes it to `value`, which must have exactly the right size.
@@ -278,10 +194,8 @@ impl Map {
         if self.shared(key).and_then(|(memory, offset)| memory.read(offset, value)).is_some() {
             return Ok(());
         }
-        let mut attributes = self.element(key, value.as_mut_ptr() as u64)?;
-        // SAFETY: the command expects an `Element`. The key has the map's key size, and the value has the size that the kernel
-        // writes for this map type. Both outlive the call.
-        unsafe { bpf(command::MAP_LOOKUP_ELEM, &mut attributes) }.map(drop)
+        // SAFETY: the value has the size that the kernel writes for this map.
+        unsafe { self.access(BPF_MAP_LOOKUP_ELEM, Some(key), value.as_mut_ptr() as u64, 0) }
     }
 
     /// Inserts or replaces a value. For a per-CPU map, `value` contains the values of all CPUs, in the layout of
@@ -310,43 +224,33 @@ impl Map {
     /// # Errors
     /// Returns EEXIST if the key already exists.
     pub fn insert(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        /// BPF_NOEXIST.
-        const ONLY_NEW: u64 = 1;
-        self.write(key, value, ONLY_NEW)
+        self.write(key, value, BPF_NOEXIST)
     }
 
-    fn write(&self, key: &[u8], value: &[u8], flags: u64) -> io::Result<()> {
-        if value.len() != self.transfer_bytes || self.shape.kind == MapKind::ArrayOfMaps {
+    fn write(&self, key: &[u8], value: &[u8], flags: u32) -> io::Result<()> {
+        if value.len() != self.transfer_bytes {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         if self.shared(key).and_then(|(memory, offset)| memory.write(offset, value)).is_some() {
             return Ok(());
         }
-        let mut attributes = Element { flags, ..self.element(key, value.as_ptr() as u64)? };
-        // SAFETY: same as in `read`, except that the kernel only reads the value.
-        unsafe { bpf(command::MAP_UPDATE_ELEM, &mut attributes) }.map(drop)
+        // SAFETY: the value has the size that the kernel reads for this map.
+        unsafe { self.access(BPF_MAP_UPDATE_ELEM, Some(key), value.as_ptr() as u64, flags) }
     }
 
-    /// Stores `inner` in a [`MapKind::ArrayOfMaps`], and waits until no program uses the previous inner map. The kernel returns
-    /// from this call only after an RCU grace period, so all program runs that started earlier have finished.
+    /// Stores `inner` in an array of maps, and waits until no program uses the previous inner map. The kernel returns from this
+    /// call only after an RCU grace period, so all program runs that started earlier have finished.
     pub fn hold(&self, key: &[u8], inner: &Map) -> io::Result<()> {
-        if self.shape.kind != MapKind::ArrayOfMaps {
+        if self.shape.kind != BPF_MAP_TYPE_ARRAY_OF_MAPS as u32 {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let inner = number(inner);
-        let mut attributes = self.element(key, &raw const inner as u64)?;
-        // SAFETY: same as in `read`. The value is a file descriptor.
-        unsafe { bpf(command::MAP_UPDATE_ELEM, &mut attributes) }.map(drop)
+        self.update(key, &number(inner).to_ne_bytes())
     }
 
+    /// Removes a key, and returns whether it existed.
     pub fn delete(&self, key: &[u8]) -> io::Result<bool> {
-        let mut attributes = self.element(key, 0)?;
-        // SAFETY: same as in `read`. The command reads only the key.
-        match unsafe { bpf(command::MAP_DELETE_ELEM, &mut attributes) } {
-            Ok(_) => Ok(true),
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
-            Err(error) => Err(error),
-        }
+        // SAFETY: the command takes no value.
+        is_found(unsafe { self.access(BPF_MAP_DELETE_ELEM, Some(key), 0, 0) })
     }
 
     /// Lists the keys of the map. The map must not be modified concurrently.
@@ -354,37 +258,38 @@ impl Map {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         while keys.len() < self.shape.entries as usize {
             let mut next = vec![0; self.shape.key_bytes as usize];
-            let last = keys.last().map_or(0, |key| key.as_ptr() as u64);
-            let mut attributes = Element {
-                map: number(self),
-                key: last,
-                value: next.as_mut_ptr() as u64,
-                ..Element::default()
-            };
-            // SAFETY: the command expects an `Element`. Both keys have the map's key size and outlive the call. The previous key
-            // may be null.
-            match unsafe { bpf(command::MAP_GET_NEXT_KEY, &mut attributes) } {
-                Ok(_) => keys.push(next),
-                Err(error) if error.raw_os_error() == Some(libc::ENOENT) => break,
-                Err(error) => return Err(error),
+            let last = keys.last().map(Vec::as_slice);
+            // SAFETY: the command writes a key, and `next` has the map's key size.
+            if !is_found(unsafe { self.access(BPF_MAP_GET_NEXT_KEY, last, next.as_mut_ptr() as u64, 0) })? {
+                break;
             }
+            keys.push(next);
         }
         Ok(keys)
     }
 
-    /// Returns the memory mapping of a [`MapKind::SharedArray`] and the offset of the value for `key`.
+    /// Returns the memory mapping of an array and the offset of the value for `key`.
     fn shared(&self, key: &[u8]) -> Option<(&Mapping, usize)> {
         let memory = self.memory.as_ref()?;
         let index = u32::from_ne_bytes(key.try_into().ok()?) as usize;
         Some((memory, index * self.transfer_bytes))
     }
 
-    /// Builds the attributes for a command on a single element, and validates the key size.
-    fn element(&self, key: &[u8], value: u64) -> io::Result<Element> {
-        if key.len() != self.shape.key_bytes as usize {
+    /// Runs a command on a single element.
+    ///
+    /// # Safety
+    /// The address `value` must be valid for the reads or writes that the command performs.
+    unsafe fn access(&self, command: bpf_cmd, key: Option<&[u8]>, value: u64, flags: u32) -> io::Result<()> {
+        if key.is_some_and(|key| key.len() != self.shape.key_bytes as usize) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        Ok(Element { map: number(self), key: key.as_ptr() as u64, value, ..Element::default() })
+        let mut attributes = no_attributes();
+        attributes.__bindgen_anon_2.map_fd = number(self);
+        attributes.__bindgen_anon_2.key = key.map_or(0, |key| key.as_ptr() as u64);
+        attributes.__bindgen_anon_2.__bindgen_anon_1.value = value;
+        attributes.__bindgen_anon_2.flags = flags.into();
+        // SAFETY: the key is null or has the map's key size. The caller guarantees the rest.
+        unsafe { bpf(command, &mut attributes) }.map(drop)
     }
 }
 
@@ -401,62 +306,30 @@ fn possible_cpus() -> io::Result<usize> {
     last.map(|last| last + 1).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-#[derive(Default)]
-#[repr(C)]
-struct LoadProgram {
-    kind: u32,
-    instruction_count: u32,
-    instructions: u64,
-    license: u64,
-    log_level: u32,
-    log_bytes: u32,
-    log: u64,
-    kernel_version: u32,
-    flags: u32,
-    name: [u8; NAME_BYTES],
-}
-
 impl Program {
-    /// Loads a tc classifier program. `license` must be a license string that the kernel recognizes (include/linux/license.h).
+    /// Loads a program that uses no maps, or whose instructions already contain their file descriptors. `license` must be a
+    /// license string that the kernel recognizes (include/linux/license.h).
     pub fn load(
-        name: &'static str,
-        license: &CStr,
-        instructions: &[Instruction],
-        maps: &[&Map],
-    ) -> Result<Program, LoadError> {
-        Program::load_as(ProgramKind::Classifier, name, license, instructions, maps)
-    }
-
-    /// Loads a program like [`Program::load`], but with the given program type.
-    pub fn load_as(
         kind: ProgramKind,
         name: &'static str,
         license: &CStr,
         instructions: &[Instruction],
-        maps: &[&Map],
     ) -> Result<Program, LoadError> {
-        let mut instructions = instructions.to_vec();
-        for instruction in &mut instructions {
-            if instruction.code == LOAD_64 && instruction.registers >> 4 == MAP_DESCRIPTOR {
-                let map = usize::try_from(instruction.immediate).ok().and_then(|position| maps.get(position));
-                instruction.immediate = map.map_or(-1, |map| map.as_fd().as_raw_fd());
-            }
-        }
         let load = |log: &mut [u8]| {
-            let mut attributes = LoadProgram {
-                kind: kind as u32,
-                instruction_count: instructions.len() as u32,
-                instructions: instructions.as_ptr() as u64,
-                license: license.as_ptr() as u64,
-                log_level: u32::from(!log.is_empty()),
-                log_bytes: log.len() as u32,
-                log: if log.is_empty() { 0 } else { log.as_mut_ptr() as u64 },
-                name: name_bytes(name),
-                ..LoadProgram::default()
-            };
-            // SAFETY: the command expects a `LoadProgram` and returns a new descriptor. The instructions, license and log outlive
-            // the call. The license is NUL-terminated, and the other two lengths are passed explicitly.
-            unsafe { bpf_open(command::PROG_LOAD, &mut attributes) }
+            let mut attributes = no_attributes();
+            attributes.__bindgen_anon_3.prog_type = kind as u32;
+            attributes.__bindgen_anon_3.prog_name = name_bytes(name);
+            attributes.__bindgen_anon_3.insn_cnt = instructions.len() as u32;
+            attributes.__bindgen_anon_3.insns = instructions.as_ptr() as u64;
+            attributes.__bindgen_anon_3.license = license.as_ptr() as u64;
+            if !log.is_empty() {
+                attributes.__bindgen_anon_3.log_level = 1;
+                attributes.__bindgen_anon_3.log_size = log.len() as u32;
+                attributes.__bindgen_anon_3.log_buf = log.as_mut_ptr() as u64;
+            }
+            // SAFETY: the command returns a new descriptor. The instructions, license and log outlive the call. The license is
+            // NUL-terminated, and the other two lengths are passed explicitly.
+            unsafe { bpf_open(BPF_PROG_LOAD, &mut attributes) }
         };
         // The verifier log slows down loading, so request it only to explain a failure.
         load(&mut []).map(|fd| Program { fd }).map_err(|source| {
@@ -467,26 +340,34 @@ impl Program {
     }
 
     pub fn open(id: u32) -> io::Result<Program> {
-        open_id(command::PROG_GET_FD_BY_ID, id).map(|fd| Program { fd })
+        open_id(BPF_PROG_GET_FD_BY_ID, id).map(|fd| Program { fd })
+    }
+
+    /// Duplicates the program's file descriptor.
+    pub fn try_clone(&self) -> io::Result<Program> {
+        Ok(Program { fd: self.fd.try_clone()? })
     }
 
     /// Returns the program ID that the kernel assigned.
     pub fn id(&self) -> io::Result<u32> {
-        let mut info = ProgramInfo::default();
-        read_info(self.fd.as_fd(), &mut info)?;
-        Ok(info.id)
+        Ok(self.info(&mut [])?.id)
     }
 
+    /// Returns the IDs of the maps that the program uses.
     pub fn maps(&self) -> io::Result<Vec<u32>> {
-        let mut maps = vec![0u32; LISTED_MAX];
-        let mut info = ProgramInfo {
-            map_count: maps.len() as u32,
-            maps: maps.as_mut_ptr() as u64,
-            ..Default::default()
-        };
-        read_info(self.fd.as_fd(), &mut info)?;
-        maps.truncate(info.map_count as usize);
+        let mut maps = vec![0; LISTED_MAX];
+        let count = self.info(&mut maps)?.nr_map_ids;
+        maps.truncate(count as usize);
         Ok(maps)
+    }
+
+    fn info(&self, maps: &mut [u32]) -> io::Result<bpf_prog_info> {
+        // SAFETY: the structure consists of integers. Its only pointer is to `maps`, whose length it also holds.
+        unsafe {
+            let (nr_map_ids, map_ids) = (maps.len() as u32, maps.as_mut_ptr() as u64);
+            let info = bpf_prog_info { nr_map_ids, map_ids, ..std::mem::zeroed() };
+            read_info(self, info, offset_of!(bpf_prog_info, name))
+        }
     }
 }
 
@@ -496,65 +377,30 @@ impl AsFd for Program {
     }
 }
 
-#[derive(Default)]
-#[repr(C)]
-struct MapInfo {
-    kind: u32,
-    id: u32,
-    key_bytes: u32,
-    value_bytes: u32,
-    entries: u32,
-    flags: u32,
-    name: [u8; NAME_BYTES],
-}
-
-#[derive(Default)]
-#[repr(C)]
-struct ProgramInfo {
-    kind: u32,
-    id: u32,
-    tag: [u8; 8],
-    compiled_bytes: u32,
-    translated_bytes: u32,
-    compiled: u64,
-    translated: u64,
-    loaded_at: u64,
-    created_by: u32,
-    map_count: u32,
-    maps: u64,
-}
-
-#[derive(Default)]
-#[repr(C)]
-struct ById {
-    id: u32,
-    next_id: u32,
-    flags: u32,
-}
-
-fn open_id(command: i64, id: u32) -> io::Result<OwnedFd> {
-    let mut attributes = ById { id, ..ById::default() };
-    // SAFETY: these commands expect a `ById`, which contains no pointers, and return a new descriptor.
+fn open_id(command: bpf_cmd, id: u32) -> io::Result<OwnedFd> {
+    let mut attributes = no_attributes();
+    attributes.__bindgen_anon_6.__bindgen_anon_1.start_id = id;
+    // SAFETY: the commands that open an object by its ID take no pointers, and return a new descriptor.
     unsafe { bpf_open(command, &mut attributes) }
 }
 
-/// Marker trait for the structures that BPF_OBJ_GET_INFO_BY_FD fills in.
-trait Info {}
-impl Info for MapInfo {}
-impl Info for ProgramInfo {}
+fn map_info(map: impl AsFd) -> io::Result<bpf_map_info> {
+    // SAFETY: the structure consists of integers, and has no pointers.
+    unsafe { read_info(map, std::mem::zeroed(), offset_of!(bpf_map_info, ifindex)) }
+}
 
-fn read_info<I: Info>(fd: BorrowedFd<'_>, info: &mut I) -> io::Result<()> {
-    #[repr(C)]
-    struct GetInfo {
-        fd: u32,
-        length: u32,
-        info: u64,
-    }
-    let mut attributes =
-        GetInfo { fd: number(fd), length: size_of::<I>() as u32, info: &raw mut *info as u64 };
-    // SAFETY: the command expects a `GetInfo`. The kernel writes at most `length` bytes, which is the size of the integer-only
-    // info structure. It also writes map IDs to the buffer that `ProgramInfo::maps` points to.
-    unsafe { bpf(command::OBJ_GET_INFO_BY_FD, &mut attributes) }.map(drop)
+/// Lets the kernel fill in the first `bytes` bytes of the description of a map or program. The rest is left out for the same
+/// reason as in [`ATTRIBUTE_BYTES`].
+///
+/// # Safety
+/// `info` must be the structure for this kind of object, and its pointers must be valid for the lengths that it holds.
+unsafe fn read_info<I>(fd: impl AsFd, mut info: I, bytes: usize) -> io::Result<I> {
+    let mut attributes = no_attributes();
+    attributes.info.bpf_fd = number(fd);
+    attributes.info.info_len = bytes.min(size_of::<I>()) as u32;
+    attributes.info.info = &raw mut info as u64;
+    // SAFETY: the kernel writes at most `info_len` bytes. The caller guarantees the rest.
+    unsafe { bpf(BPF_OBJ_GET_INFO_BY_FD, &mut attributes) }.map(|_| info)
 }
 
 /// Extracts the error from a verifier log. The error is the last line that is not a statistic.
@@ -571,16 +417,16 @@ mod tests {
     /// This test needs root privileges on the host.
     #[test]
     fn in_kernel_an_array_is_taken_over_whether_its_memory_is_shared_or_not() {
-        let shape = |kind| MapShape { kind, key_bytes: 4, value_bytes: 16, entries: 3 };
+        let kind = aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_ARRAY as u32;
+        let shape = |flags| MapShape { kind, flags, key_bytes: 4, value_bytes: 16, entries: 3 };
         let (last, beyond) = (2u32.to_ne_bytes(), 3u32.to_ne_bytes());
-        for kind in [MapKind::SharedArray, MapKind::Array] {
-            let made = Map::create("taken", shape(kind), None).unwrap();
-            let mut info = MapInfo::default();
-            read_info(made.as_fd(), &mut info).unwrap();
-            let taken = Map::open(info.id, "taken", shape(MapKind::SharedArray)).unwrap();
-            assert_eq!(taken.memory.is_some(), kind == MapKind::SharedArray);
+        for flags in [BPF_F_MMAPABLE, 0] {
+            let made = Map::create("taken", shape(flags), None).unwrap();
+            let id = map_info(&made).unwrap().id;
+            let taken = Map::open(id, "taken", shape(BPF_F_MMAPABLE)).unwrap();
+            assert_eq!(taken.memory.is_some(), flags == BPF_F_MMAPABLE);
             // This handle is not memory-mapped, so it always uses system calls.
-            let asking = Map::open(info.id, "taken", shape(MapKind::Array)).unwrap();
+            let asking = Map::open(id, "taken", shape(0)).unwrap();
             for (writer, reader, value) in [(&taken, &asking, [1u8; 16]), (&asking, &taken, [2; 16])] {
                 writer.update(&last, &value).unwrap();
                 assert_eq!(reader.look_up(&last).unwrap(), Some(value.to_vec()));

@@ -6,11 +6,11 @@ use vswitch_datapath::forward::tables::Port;
 use vswitch_datapath::forward::{Fdb, FdbConfig, Ingress, Verdict};
 use vswitch_datapath::gateway::egress::Outside;
 use vswitch_proto::id::PortId;
-use vswitch_sys::bpf::{Instruction, Program};
+use vswitch_sys::bpf::{Instruction, Program, ProgramKind};
 
 use super::fabric::{Fabric, port, tables};
 use super::frames::{allows, ethernet, ipv4, ipv6, ports};
-use crate::program::Check;
+use super::mutation::Check;
 use crate::{PortEntry, host_guard};
 
 const TCP: u8 = 6;
@@ -80,8 +80,8 @@ fn case(check: Check) -> Option<(Port, Vec<u8>)> {
         Check::Mtu => from_ipv4(TCP, &vec![0; 1500 - 20 + 1]),
         Check::Tag | Check::Segments | Check::SegmentCount | Check::Vtep | Check::Host => return None,
         // These checks apply only to NAT.
-        Check::Ends | Check::Gateway | Check::PathMtu => return None,
-        Check::Hops | Check::Uplink | Check::Lease | Check::Turn => return None,
+        Check::FlowKey | Check::Gateway | Check::PathMtu => return None,
+        Check::Ttl | Check::Uplink | Check::Expiry | Check::Keepalive => return None,
         Check::PacketType | Check::ReceiverMac | Check::ErrorReceiver => return None,
     };
     Some((sender, frame))
@@ -101,7 +101,7 @@ fn outcome(without: Option<Check>, sender: Port, frame: &[u8]) -> (Option<Verdic
 
 #[test]
 fn without_a_check_a_frame_is_fast_that_must_not_be() {
-    for check in Check::ALL {
+    for &check in Check::ALL {
         let Some((sender, frame)) = case(check) else { continue };
         assert_eq!(outcome(None, sender, &frame), (None, false), "{check:?}");
         let (to, is_allowed) = outcome(Some(check), sender, &frame);
@@ -185,6 +185,8 @@ fn the_host_gets_by_the_fast_path_what_decide_would_give_it() {
 #[test]
 fn a_refused_program_has_a_reason() {
     let exit_without_result = [Instruction { code: 0x95, ..Instruction::default() }];
-    let error = Program::load("broken", c"MIT", &exit_without_result, &[]).unwrap_err().to_string();
+    let error = Program::load(ProgramKind::Classifier, "broken", c"MIT", &exit_without_result)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("R0 !read_ok") && error.lines().count() == 1, "{error}");
 }

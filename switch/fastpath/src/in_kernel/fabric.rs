@@ -19,7 +19,8 @@ use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
 
-use crate::program::Check;
+use super::mutation::Check;
+use crate::layout::Settings;
 use crate::{FastPath, PortEntry, PortInterfaces};
 
 /// Runs a command in a namespace.
@@ -87,7 +88,10 @@ impl Fabric {
         // Disable IPv6, or the host ends would send their own solicitations to the containers.
         let off = || std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").unwrap();
         ns.run(off).unwrap();
-        let fast = FastPath::load_without(&ns, check).unwrap();
+        let mut fast = FastPath::load(&ns).unwrap();
+        if check.is_some() {
+            fast.from_container = fast.load_without(check, "from_container", Settings::default());
+        }
         Fabric { ns, fast, containers: Vec::new(), switch: Switch::start() }
     }
 

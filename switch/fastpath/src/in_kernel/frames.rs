@@ -1,15 +1,18 @@
 //! Helpers that build test frames and compare the eBPF program's verdict with that of `decide`.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::fd::{AsFd, AsRawFd};
 use std::time::Instant;
 
 use vswitch_datapath::forward::tables::Tables;
 use vswitch_datapath::forward::{Decision, Fdb, Ingress, Verdict, decide};
 use vswitch_datapath::frame::Frame;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
-use vswitch_sys::bpf::{Program, TestInput};
+use vswitch_sys::bpf::{Map, Program, TestInput};
+use zerocopy::IntoBytes;
 
-use crate::layout::{endpoint_key, wire_key};
+use super::mutation::{Check, TESTING};
+use crate::layout::{Settings, endpoint_key, wire_key};
 use crate::{FastPath, LOOPBACK, PortEntry};
 
 /// Placeholder interface index for the VXLAN device.
@@ -17,6 +20,16 @@ pub(super) const DEVICE: u32 = u32::MAX;
 
 /// TC_ACT_REDIRECT.
 const REDIRECTED: u32 = 7;
+
+/// Address of this host's tunnel endpoint.
+const LOCAL_VTEP: Ipv4Addr = Ipv4Addr::new(10, 8, 0, 9);
+
+/// A program that gives a frame a tunnel key, as the VXLAN device does, and then passes the frame to `from_tunnel`.
+pub(super) struct TunnelProgram {
+    entry: Program,
+    /// The program array that holds `from_tunnel`. The kernel empties it when it is closed.
+    _next: Map,
+}
 
 pub(super) fn ethernet(to: MacAddr, from: MacAddr, ethertype: u16, packet: &[u8]) -> Vec<u8> {
     [&to.0[..], &from.0, &ethertype.to_be_bytes(), packet].concat()
@@ -52,21 +65,31 @@ impl FastPath {
         let PortEntry { port, other_end, .. } = port.entry.unwrap();
         let to = endpoint_key(port.vni.get(), MacAddr(*frame.first_chunk().unwrap()));
         let remote = &self.remote[&other_end.map_or(to, |_| wire_key(port.vni.get(), from))];
-        let vtep = u32::from_ne_bytes(*remote[4..].first_chunk().unwrap());
+        let vtep = u32::from_ne_bytes(*remote.tunnel.vtep.first_chunk().unwrap());
         Some(Verdict::Tunnel(Ipv4Addr::from(vtep).into()))
     }
 
-    /// Runs a program like [`FastPath::test`], but for a frame from another host. The program reads the origin from the frame's
-    /// metadata.
+    /// Loads the program for frames from other hosts, omitting the given check.
+    pub(super) fn tunnel_program(&self, without: Option<Check>) -> TunnelProgram {
+        let settings = Settings::of_tunnel(DEVICE, LOCAL_VTEP.into(), &[LOOPBACK]);
+        let from_tunnel = self.load_without(without, "from_tunnel", settings);
+        let next = Map::create("next", TESTING.shape("program_under_test").unwrap(), None).unwrap();
+        next.update(&[0; 4], from_tunnel.as_fd().as_raw_fd().as_bytes()).unwrap();
+        let entry =
+            TESTING.load("decapsulate", "decapsulate", &[("program_under_test", &next)], settings.as_bytes());
+        TunnelProgram { entry: entry.unwrap(), _next: next }
+    }
+
+    /// Runs a program like [`FastPath::test`], but for a frame from another host.
     pub(super) fn test_tunnel(
         &self,
-        program: &Program,
+        program: &TunnelProgram,
         from: (Vni, Ipv4Addr),
         frame: &[u8],
     ) -> Option<Verdict> {
-        let scratch = [0, from.0.get(), from.1.into(), 0, 0];
+        let scratch = [0, from.0.get(), from.1.into(), LOCAL_VTEP.into(), 0];
         let input = TestInput { interface: LOOPBACK, scratch, repeat: 1, ..TestInput::default() };
-        let output = program.run(frame, input).unwrap();
+        let output = program.entry.run(frame, input).unwrap();
         assert_eq!(output.result, REDIRECTED, "the program drops nothing");
         self.receiver(output.scratch[0])
     }

@@ -17,15 +17,12 @@ use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};
 use vswitch_proto::wire::vnet_hdr;
-use vswitch_sys::bpf::Program;
 use vswitch_sys::netns::NetNs;
 
 use super::fabric::{run, tables};
 use super::frames::{DEVICE, allows, ethernet, ipv4, ipv6, ports};
-use crate::program::{Check, Origin, from_tunnel};
-use crate::{
-    FAR_END, FastPath, LICENSE, LOOPBACK, PortEntry, PortInterfaces, RemoteEndpoint, RemoteName, host_guard,
-};
+use super::mutation::Check;
+use crate::{FAR_END, FastPath, PortEntry, PortInterfaces, RemoteEndpoint, RemoteName, host_guard};
 
 const ROUNDS: u32 = 200;
 const FRAMES: u32 = 5000;
@@ -259,12 +256,6 @@ fn interfaces(ns: &NetNs) -> Vec<PortInterfaces> {
     (1..=PORTS).map(pair).collect()
 }
 
-/// Loads the program for frames from other hosts, omitting the given check. It reads the origin from the frame's metadata.
-fn tunnel_program(fast: &FastPath, without: Option<Check>) -> Program {
-    let program = from_tunnel(without, Origin::Scratch, &[LOOPBACK]);
-    Program::load("vswitch_tunnel", LICENSE, &program, &fast.maps.shared()).unwrap()
-}
-
 #[test]
 fn the_program_is_never_faster_than_decide_allows() {
     let seed = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|seed| seed.parse().ok());
@@ -276,7 +267,7 @@ fn the_program_is_never_faster_than_decide_allows() {
         fast.attach_port(PortId(id), interfaces).unwrap();
     }
     let fdb = Fdb::new(FdbConfig::default());
-    let from_tunnel = tunnel_program(&fast, None);
+    let from_tunnel = fast.tunnel_program(None);
     let mut fast_frames = 0;
     for round in 0..ROUNDS {
         let (mut tables, entries) = dice.tables();
@@ -410,7 +401,7 @@ fn a_source_is_accepted_from_its_own_tunnel_endpoint_only() {
     let header = ipv4(sender.1, receiver.1, 6);
     let frame = ethernet(mac(receiver.0), mac(sender.0), 0x0800, &[header, dice.transport(68)].concat());
     let test = |without, from| {
-        let program = tunnel_program(&fast, without);
+        let program = fast.tunnel_program(without);
         ns.run(|| fast.test_tunnel(&program, (port(sender).vni, from), &frame)).unwrap()
     };
     assert_eq!(test(None, vtep(1)), Some(Verdict::Port(PortId(1))));

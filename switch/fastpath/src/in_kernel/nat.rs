@@ -14,10 +14,11 @@ use vswitch_sys::packet::{PacketSocket, VNET_BYTES};
 
 use super::fabric::{Fabric, port, run};
 use super::frames::{ethernet, ipv4, ipv6};
+use super::mutation::Check;
 use crate::filter::{self, Place};
+use crate::layout::Settings;
 use crate::nat::{Connection, HostInterface, Nat, Sent, Translation, Uplink};
-use crate::program::{Check, from_container, from_uplink, to_container};
-use crate::{FastPath, LICENSE, LOOPBACK, ONLY_ANSWERS, PortEntry};
+use crate::{FastPath, LOOPBACK, ONLY_ANSWERS, PortEntry};
 
 mod errors;
 
@@ -117,8 +118,8 @@ impl Site {
             is_udp: false,
         };
         let translation = nat.add(connection).unwrap();
-        let program = from_uplink(check, 1);
-        let from_uplink = Program::load("uplink", LICENSE, &program, &fabric.fast.maps.shared()).unwrap();
+        let settings = Settings { nat_link: LOOPBACK, ..Settings::default() };
+        let from_uplink = fabric.fast.load_without(check, "from_uplink", settings);
         Site { fabric, connection, translation, from_uplink }
     }
 
@@ -147,7 +148,7 @@ impl Site {
     /// Returns whether `to_container`, with the given check omitted, delivers the frame to the container.
     fn enters(&self, without: Option<Check>, frame: &[u8]) -> bool {
         let fast = &self.fabric.fast;
-        let program = Program::load("home", LICENSE, &to_container(without), &fast.maps.shared()).unwrap();
+        let program = fast.load_without(without, "to_container", Settings::default());
         let mark = fast.ports[&PortId(1)].interfaces.host_end;
         let input = TestInput { interface: LOOPBACK, mark, repeat: 1, ..TestInput::default() };
         self.fabric.ns.run(|| program.run(frame, input).unwrap()).unwrap().result == REDIRECTED
@@ -414,7 +415,7 @@ fn datagrams_take_the_slow_way_once_routes_have_changed() {
 
 #[test]
 fn without_a_check_a_datagram_is_translated_that_must_not_be() {
-    for check in [Check::Hops, Check::Uplink, Check::Lease, Check::Turn] {
+    for check in [Check::Ttl, Check::Uplink, Check::Expiry, Check::Keepalive] {
         for without in [None, Some(check)] {
             let site = Site::without(without, false);
             let uplink = if check == Check::Uplink { UPLINK } else { LOOPBACK };
@@ -424,12 +425,12 @@ fn without_a_check_a_datagram_is_translated_that_must_not_be() {
             let translation = nat.add_datagrams(connection, nat.epoch()).unwrap();
             translation.complete().unwrap();
             match check {
-                Check::Lease => translation.set_times(u64::MAX, 0),
-                Check::Turn => translation.set_times(0, u64::MAX),
+                Check::Expiry => translation.set_times(u64::MAX, 0),
+                Check::Keepalive => translation.set_times(0, u64::MAX),
                 _ => {}
             }
             let mut outgoing = datagram(GATEWAY, container_mac, [container, remote], true);
-            if check == Check::Hops {
+            if check == Check::Ttl {
                 // Decrement the TTL and adjust the checksum.
                 outgoing[22] -= 1;
                 outgoing[24] += 1;
@@ -447,15 +448,15 @@ fn without_a_check_a_datagram_is_translated_that_must_not_be() {
 /// Each check is necessary: if it is omitted, a forbidden frame is translated.
 #[test]
 fn without_a_check_a_packet_leaves_that_must_not() {
-    for check in [Check::Ends, Check::Gateway, Check::PathMtu] {
+    for check in [Check::FlowKey, Check::Gateway, Check::PathMtu] {
         for without in [None, Some(check)] {
             let site = Site::without(without, false);
             let Connection { container, remote, container_mac, .. } = site.connection;
             let frame = match check {
                 // The flow map points to the slot of another connection.
-                Check::Ends => {
+                Check::FlowKey => {
                     let other = SocketAddr::new(remote.ip(), 443);
-                    let ends = crate::layout::TcpEnds::new(1, container, other);
+                    let ends = crate::layout::FlowKey::new(1, container, other);
                     site.fabric.fast.maps.add_flow(ends, site.translation.slot()).unwrap();
                     segment(GATEWAY, container_mac, [container, other], ACK, b"")
                 }
@@ -620,8 +621,8 @@ fn maps_of_another_layout_are_made_anew() {
         let Fabric { ns, fast, containers: _containers, .. } = fabric;
         let ports: Vec<_> = fast.ports().collect();
         let slot = translation.slot();
-        let program = if has_connections { from_uplink(None, LOOPBACK) } else { from_container(None, false) };
-        let program = Program::load("earlier", LICENSE, &program, &fast.maps.shared()).unwrap();
+        let function = if has_connections { "from_uplink" } else { "from_container_without_nat" };
+        let program = fast.load_without(None, function, Settings::default());
         ns.run(|| filter::attach(&program, LOOPBACK, Place::ONLY)).unwrap().unwrap();
         drop((translation, fast, program));
         let fast = FastPath::load(&ns).unwrap();

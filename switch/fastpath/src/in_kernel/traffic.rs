@@ -12,7 +12,7 @@ use vswitch_sys::netns::NetNs;
 
 use super::fabric::{Container, Fabric, port, run};
 use super::frames::{ethernet, ipv4, ports};
-use crate::program::Check;
+use super::mutation::Check;
 use crate::{FastPath, PortEntry};
 
 const TCP: u8 = 6;

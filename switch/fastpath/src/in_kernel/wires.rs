@@ -11,8 +11,8 @@ use vswitch_proto::wire::vnet_hdr;
 
 use super::fabric::{Fabric, port, run};
 use super::frames::{DEVICE, ethernet, ipv4, ports};
+use super::mutation::Check;
 use super::traffic::{eventually, is_fast, pair, received, segments, transfer};
-use crate::program::Check;
 use crate::{FAR_END, FastPath, PortEntry, RemoteEndpoint, RemoteName};
 
 const TCP: u8 = 6;
@@ -187,7 +187,7 @@ fn a_change_that_a_killed_process_began_is_completed() {
     let whole = fast.maps.read_endpoints().unwrap();
     let (key, slot) = whole.iter().next().unwrap();
     fast.maps.remove_endpoint(key).unwrap();
-    fast.maps.add_endpoint(&[0xee; _], *slot).unwrap();
+    fast.maps.add_endpoint(&crate::layout::endpoint_key(0xee, MacAddr([0xee; 6])), *slot).unwrap();
     drop(fast);
     assert_eq!(FastPath::load(&ns).unwrap().maps.read_endpoints().unwrap(), whole);
 }

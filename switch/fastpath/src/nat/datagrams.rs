@@ -16,9 +16,10 @@ use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
 use vswitch_proto::id::PortId;
+use zerocopy::transmute;
 
 use super::{Connection, Nat, Translation, lock};
-use crate::layout::{DatagramTimes, DirectionValue, NatValue, TcpEnds};
+use crate::layout::{DirectionValue, FlowKey, NatValue, UdpDirection};
 
 /// Maximum interval between the packets that an offloaded UDP flow sends through the slow path to keep its conntrack entry alive.
 /// The interval is as long as possible, because fast path packets may overtake such a packet, and some applications treat
@@ -41,13 +42,13 @@ const PER_PORT_MAX: u32 = 256;
 #[derive(Debug, Default)]
 pub(super) struct Datagrams {
     /// The flow keys of each offloaded flow, by its slot in the NAT table.
-    ends: BTreeMap<u32, Vec<TcpEnds>>,
+    ends: BTreeMap<u32, Vec<FlowKey>>,
     /// Number of offloaded flows per switch port.
     counts: HashMap<PortId, u32>,
 }
 
 impl Datagrams {
-    pub(super) fn insert(&mut self, port: PortId, slot: u32, ends: Vec<TcpEnds>) {
+    pub(super) fn insert(&mut self, port: PortId, slot: u32, ends: Vec<FlowKey>) {
         self.ends.insert(slot, ends);
         *self.counts.entry(port).or_default() += 1;
     }
@@ -72,7 +73,12 @@ fn later(now: u64, by: Duration) -> u64 {
 /// Returns the initial state for one direction of a newly offloaded UDP flow.
 pub(super) fn first_value() -> DirectionValue {
     let now = now();
-    DirectionValue::of_datagrams(0, 0, DatagramTimes { turn: later(now, turn()), until: later(now, LEASE) })
+    transmute!(UdpDirection {
+        packets: 0,
+        bytes: 0,
+        keepalive_at: later(now, turn()),
+        expires_at: later(now, LEASE)
+    })
 }
 
 impl Nat {
@@ -88,7 +94,7 @@ impl Nat {
         self.0.epoch.fetch_add(1, Ordering::Release);
         for ends in std::mem::take(&mut datagrams.ends).into_values().flatten() {
             // An error cannot be handled here.
-            let _ = self.0.maps.remove_flow(&ends.to_bytes());
+            let _ = self.0.maps.remove_flow(ends);
         }
     }
 
@@ -130,7 +136,7 @@ impl Nat {
         }
         // If the offload was already canceled, its flow keys may belong to another flow and must not be removed.
         let ends = datagrams.ends.remove(&slot).unwrap_or_default();
-        let removed: Vec<_> = ends.iter().map(|ends| self.0.maps.remove_flow(&ends.to_bytes())).collect();
+        let removed: Vec<_> = ends.iter().map(|ends| self.0.maps.remove_flow(*ends)).collect();
         removed.into_iter().collect()
     }
 }
@@ -164,26 +170,22 @@ impl Translation {
         let next_turn = if next_turns == [false; 2] { Duration::ZERO } else { turn() };
         let [sent, received] =
             [(value.sent, next_turns[0]), (value.received, next_turns[1])].map(|(value, is_next)| {
-                let turn = if is_next { later(now, next_turn) } else { value.times().turn };
-                DirectionValue::of_datagrams(
-                    value.packets,
-                    value.bytes,
-                    DatagramTimes { turn, until: later(now, LEASE) },
-                )
+                let value: UdpDirection = transmute!(value);
+                let keepalive_at = if is_next { later(now, next_turn) } else { value.keepalive_at };
+                transmute!(UdpDirection { keepalive_at, expires_at: later(now, LEASE), ..value })
             });
         maps.write_nat(self.slot, NatValue { sent, received, ..value })
     }
 
     /// Sets the deadlines of both directions.
     #[cfg(test)]
-    pub(crate) fn set_times(&self, turn: u64, until: u64) {
+    pub(crate) fn set_times(&self, keepalive_at: u64, expires_at: u64) {
         let maps = &self.nat.0.maps;
         let value = maps.read_nat(self.slot).unwrap();
-        let notes = |of: DirectionValue| {
-            DirectionValue::of_datagrams(of.packets, of.bytes, DatagramTimes { turn, until })
-        };
-        let sent = notes(value.sent);
-        let received = notes(value.received);
+        let [sent, received] =
+            [value.sent, value.received].map(|DirectionValue { packets, bytes, .. }| {
+                transmute!(UdpDirection { packets, bytes, keepalive_at, expires_at })
+            });
         maps.write_nat(self.slot, NatValue { sent, received, ..value }).unwrap();
     }
 }

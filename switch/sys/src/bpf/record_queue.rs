@@ -12,8 +12,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::ptr;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 
+use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_RINGBUF;
+
 use super::mapping::Mapping;
-use super::{Map, MapKind, MapShape};
+use super::{Map, MapShape};
 
 /// Size of a record header, which holds the record length, two flags and a field that is private to the kernel.
 const HEADER_BYTES: usize = 8;
@@ -46,7 +48,8 @@ impl RecordQueue {
         // SAFETY: `sysconf` takes no pointers.
         let page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096);
         let bytes = (bytes as usize).next_power_of_two().max(page_bytes);
-        let shape = MapShape { kind: MapKind::Ring, key_bytes: 0, value_bytes: 0, entries: bytes as u32 };
+        let kind = BPF_MAP_TYPE_RINGBUF as u32;
+        let shape = MapShape { kind, flags: 0, key_bytes: 0, value_bytes: 0, entries: bytes as u32 };
         let map = Map::create(name, shape, None)?;
         let read = Mapping::new(&map, 0, page_bytes, libc::PROT_READ | libc::PROT_WRITE)?;
         let written = Mapping::new(&map, page_bytes, page_bytes + 2 * bytes, libc::PROT_READ)?;

@@ -2,7 +2,9 @@
 
 use std::io;
 
-use super::{Program, bpf, command, number};
+use aya_obj::generated::bpf_cmd::BPF_PROG_TEST_RUN;
+
+use super::{Program, bpf, no_attributes, number};
 
 /// Maximum number of bytes that a program adds to a frame.
 const ADDED_BYTES_MAX: usize = 128;
@@ -21,29 +23,26 @@ impl Program {
         };
         context.length_to_ingress[MARK] = input.mark;
         let mut changed = vec![0; frame.len() + ADDED_BYTES_MAX];
-        let mut attributes = TestRun {
-            program: number(&self.fd),
-            frame_bytes: frame.len() as u32,
-            frame: frame.as_ptr() as u64,
-            repeat: input.repeat,
-            context_in_bytes: size_of::<TestContext>() as u32,
-            context_out_bytes: size_of::<TestContext>() as u32,
-            context_in: &raw const context as u64,
-            frame_out_bytes: changed.len() as u32,
-            frame_out: changed.as_mut_ptr() as u64,
-            ..TestRun::default()
-        };
-        attributes.context_out = &raw mut context as u64;
-        // SAFETY: the command expects a `TestRun`. The kernel copies the frame and the context first. It then overwrites the
-        // context and writes the frame to a separate buffer. All buffers have the given lengths and outlive the call.
-        unsafe { bpf(command::PROG_TEST_RUN, &mut attributes) }?;
-        changed.truncate(attributes.frame_out_bytes as usize);
+        let mut attributes = no_attributes();
+        attributes.test.prog_fd = number(self);
+        attributes.test.repeat = input.repeat;
+        attributes.test.data_in = frame.as_ptr() as u64;
+        attributes.test.data_size_in = frame.len() as u32;
+        attributes.test.data_out = changed.as_mut_ptr() as u64;
+        attributes.test.data_size_out = changed.len() as u32;
+        (attributes.test.ctx_in, attributes.test.ctx_out) = [&raw mut context as u64; 2].into();
+        (attributes.test.ctx_size_in, attributes.test.ctx_size_out) =
+            [size_of::<TestContext>() as u32; 2].into();
+        // SAFETY: the kernel copies the frame and the context first. It then overwrites the context and writes the frame to a
+        // separate buffer. All buffers have the given lengths and outlive the call. The results in the union are integers.
+        let test = unsafe { bpf(BPF_PROG_TEST_RUN, &mut attributes).map(|_| attributes.test) }?;
+        changed.truncate(test.data_size_out as usize);
         Ok(TestOutput {
-            result: attributes.result,
+            result: test.retval,
             scratch: context.scratch,
             mark: context.length_to_ingress[MARK],
             frame: changed,
-            nanoseconds: attributes.nanoseconds,
+            nanoseconds: test.duration,
         })
     }
 }
@@ -72,27 +71,6 @@ pub struct TestOutput {
     /// Frame after the run, including any changes made by the program.
     pub frame: Vec<u8>,
     pub nanoseconds: u32,
-}
-
-#[derive(Default)]
-#[repr(C)]
-struct TestRun {
-    program: u32,
-    result: u32,
-    frame_bytes: u32,
-    frame_out_bytes: u32,
-    frame: u64,
-    frame_out: u64,
-    repeat: u32,
-    nanoseconds: u32,
-    context_in_bytes: u32,
-    context_out_bytes: u32,
-    context_in: u64,
-    context_out: u64,
-    flags: u32,
-    cpu: u32,
-    batch_size: u32,
-    padding: u32,
 }
 
 /// Program context for a test run, with the layout of `struct __sk_buff`.

@@ -229,7 +229,7 @@ mod tests {
             immediate,
             ..Default::default()
         });
-        let silence = Program::load_as(ProgramKind::SocketFilter, "silence", c"GPL", &silence, &[]).unwrap();
+        let silence = Program::load(ProgramKind::SocketFilter, "silence", c"GPL", &silence).unwrap();
         ReservingSocket::open(is_ipv4, &silence, is_of_service).unwrap()
     }
 

@@ -8,8 +8,8 @@ use vswitch_proto::wire::checksum::Sum;
 
 use super::super::frames::{ethernet, ipv4, ipv6};
 use super::{ACK, GATEWAY, NONE, Site, TCP, segment};
+use crate::in_kernel::mutation::Check;
 use crate::nat::Connection;
-use crate::program::Check;
 
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;

@@ -1,0 +1,186 @@
+/* The conditions that a frame must meet for the fast path. A frame that fails one is not dropped: a worker decides about it. */
+#pragma once
+
+#include "maps.h"
+
+enum check {
+	CHECK_TAG,			/* the frame has no VLAN tag in its metadata */
+	CHECK_SOURCE_MAC,		/* the source MAC address is the sender's registered address */
+	CHECK_HAIRPIN,			/* the receiving port is not the sending port */
+	CHECK_ETHER_TYPE,		/* the frame is not ARP and has no inline VLAN tag */
+	CHECK_OPTIONS,			/* the IPv4 header has no options, so the TCP or UDP ports are at a fixed offset */
+	CHECK_SOURCE_IP,		/* the source IP address is the sender's registered address */
+	CHECK_DHCP,			/* the packet is not addressed to a DHCP client */
+	CHECK_NEIGHBOR_DISCOVERY,	/* the packet is not a neighbor discovery message */
+	CHECK_EXTENSIONS,		/* TCP, UDP or ICMPv6 directly follows the IPv6 header */
+	CHECK_MTU,			/* the packet fits the network's MTU */
+	CHECK_SEGMENTS,			/* each segment of a GSO frame fits the network's MTU */
+	CHECK_SEGMENT_COUNT,		/* a GSO frame has no more segments than a worker accepts */
+	CHECK_VTEP,			/* a frame from a tunnel comes from the host where its sender is registered */
+	CHECK_HOST,			/* a frame to the host's own switch port cannot reach vswitchd or be routed onward */
+	CHECK_FLOW_KEY,			/* the NAT entry has exactly the packet's addresses and ports */
+	CHECK_GATEWAY,			/* an outbound packet is addressed to the gateway's MAC address */
+	CHECK_PATH_MTU,			/* an outbound packet fits the path MTU */
+	CHECK_TTL,			/* an outbound UDP packet has the default TTL or hop limit */
+	CHECK_UPLINK,			/* an inbound packet arrives on the interface through which its connection leaves */
+	CHECK_EXPIRY,			/* a worker has recently renewed the offload of the UDP flow */
+	CHECK_KEEPALIVE,		/* the UDP flow is not due to send a packet through the slow path */
+	CHECK_PACKET_TYPE,		/* an inbound packet is addressed to the host interface that received it */
+	CHECK_RECEIVER_MAC,		/* a translated inbound packet is addressed to the port that receives it */
+	CHECK_ERROR_RECEIVER,		/* an ICMP error is addressed to the sender of the packet that it quotes */
+};
+
+/* CHECK(NAME, condition) is simply `condition`. The name lets testing.c omit one check, to show which frames it stops. */
+#ifndef CHECK
+#define CHECK(name, condition) likely(condition)
+#endif
+
+/* Returned instead of a tc action for a frame that goes to a worker. */
+#define SLOW_PATH (-2)
+
+#define DHCP_CLIENT_PORT 68
+#define DHCPV6_CLIENT_PORT 546
+#define NDISC_FIRST_TYPE 133	/* Router Solicitation (RFC 4861 section 4) */
+#define NDISC_LAST_TYPE 137	/* Redirect */
+
+/* With this much payload per segment, a GSO frame of 192 KiB has at most 2048 segments, the most that a worker accepts. */
+#define GSO_SIZE_MIN 96
+
+/* The kernel inserts a hop-by-hop header into a TCP frame larger than 64 KiB (BIG TCP), but not into its segments. The header
+ * starts with these bytes: TCP follows, and the only option is the jumbo payload length (RFC 2675). */
+#define JUMBO_HEADER_START 0x0600c204
+#define JUMBO_HEADER_BYTES 8
+
+static __always_inline bool is_plain_ipv4(const struct iphdr *ip, const __be32 *registered)
+{
+	const struct udphdr *udp = (void *)(ip + 1);
+
+	/* In a fragment other than the first, the "port" is payload. A false match only sends the fragment to a worker. */
+	return CHECK(OPTIONS, !has_options(ip, IPV4)) && CHECK(SOURCE_IP, ip->saddr == *registered) &&
+	       CHECK(DHCP, ip->protocol != IPPROTO_UDP || udp->dest != bpf_htons(DHCP_CLIENT_PORT));
+}
+
+static __always_inline bool is_plain_ipv6(const struct ipv6hdr *ip, const __be32 *registered)
+{
+	const struct udphdr *udp = (void *)(ip + 1);
+	const __u8 *icmp_type = (void *)(ip + 1);
+
+	if (!CHECK(SOURCE_IP, same_address(&ip->saddr, registered, IPV6)))
+		return false;
+	if (ip->nexthdr == IPPROTO_TCP)
+		return true;
+	if (ip->nexthdr == IPPROTO_UDP)
+		return CHECK(DHCP, udp->dest != bpf_htons(DHCPV6_CLIENT_PORT));
+	return CHECK(EXTENSIONS, ip->nexthdr == IPPROTO_ICMPV6) &&
+	       CHECK(NEIGHBOR_DISCOVERY, *icmp_type < NDISC_FIRST_TYPE || *icmp_type > NDISC_LAST_TYPE);
+}
+
+/* Returns whether a frame carries its sender's registered IP address, and nothing that port security must inspect: no ARP,
+ * neighbor discovery or DHCP reply, and no header behind which those could hide. */
+static __always_inline bool is_plain_packet(struct __sk_buff *skb, struct ethernet *eth, const __be32 *ipv4, const __be32 *ipv6)
+{
+	if (likely(eth->type == bpf_htons(ETH_P_IP)))
+		return is_plain_ipv4((void *)(eth + 1), ipv4);
+	if (eth->type == bpf_htons(ETH_P_IPV6))
+		return read_frame(skb, ports_end(IPV6)) && is_plain_ipv6((void *)(eth + 1), ipv6);
+	return CHECK(ETHER_TYPE, eth->type != bpf_htons(ETH_P_ARP) && eth->type != bpf_htons(ETH_P_8021Q) &&
+				 eth->type != bpf_htons(ETH_P_8021AD));
+}
+
+static __always_inline bool fits_mtu(struct __sk_buff *skb, const struct port *port)
+{
+	__u32 mtu = 0;
+
+	if (!skb->gso_size)
+		return CHECK(MTU, skb->len - ETH_HLEN <= port->mtu);
+	/* The helper accounts for the headers that each segment repeats, including those of a tunnel inside the container. */
+	return CHECK(SEGMENT_COUNT, skb->gso_size >= GSO_SIZE_MIN) &&
+	       CHECK(SEGMENTS, bpf_check_mtu(skb, port->host_end, &mtu, 0, BPF_MTU_CHK_SEGS) == 0);
+}
+
+/* Replaces is_plain_packet() and fits_mtu() for IPv6 with hop-by-hop options, of which only BIG TCP takes the fast path.
+ * bpf_check_mtu() would count the hop-by-hop header in every segment. */
+static __always_inline bool is_plain_big_tcp(struct __sk_buff *skb, const struct ipv6hdr *ip, const struct port *sender)
+{
+	const __be32 *options = (void *)(ip + 1);
+	const struct tcphdr *tcp = (void *)options + JUMBO_HEADER_BYTES;
+
+	return read_frame(skb, transport_at(IPV6) + JUMBO_HEADER_BYTES + sizeof(*tcp)) &&
+	       CHECK(SOURCE_IP, same_address(&ip->saddr, sender->ipv6, IPV6)) &&
+	       CHECK(EXTENSIONS, *options == bpf_htonl(JUMBO_HEADER_START)) &&
+	       CHECK(SEGMENT_COUNT, skb->gso_size >= GSO_SIZE_MIN) &&
+	       CHECK(SEGMENTS, sizeof(*ip) + tcp_header_bytes(tcp) + skb->gso_size <= sender->mtu);
+}
+
+/* Returns whether a local port is clearly allowed to send a frame. */
+static __always_inline bool may_send(struct __sk_buff *skb, struct ethernet *eth, const struct port *sender)
+{
+	const struct ipv6hdr *ip = (void *)(eth + 1);
+
+	if (!CHECK(TAG, !skb->vlan_present) || !CHECK(SOURCE_MAC, same_mac(eth->source, sender->mac)))
+		return false;
+	if (eth->type == bpf_htons(ETH_P_IPV6) && ip->nexthdr == IPPROTO_HOPOPTS)
+		return is_plain_big_tcp(skb, ip, sender);
+	return is_plain_packet(skb, eth, &sender->ipv4, sender->ipv6) && fits_mtu(skb, sender);
+}
+
+/* Returns whether a frame, or each of its segments, fits the tunnel of a wire to another host. A VLAN tag in the metadata
+ * counts, because the tunnel inserts it into the frame. */
+static __always_inline bool fits_wire_tunnel(struct __sk_buff *skb, const struct port *sender)
+{
+	__u32 interface_mtu = 0, longest = skb->len - ETH_HLEN;
+	long result = bpf_check_mtu(skb, sender->host_end, &interface_mtu, 0, BPF_MTU_CHK_SEGS);
+
+	if (longest > interface_mtu)
+		longest = interface_mtu;
+	return CHECK(SEGMENTS, result == 0) && CHECK(MTU, longest + skb->vlan_present * 4 <= sender->mtu);
+}
+
+static __always_inline bool is_to_high_port(void *ip, bool is_ipv6, const struct port *host)
+{
+	const struct udphdr *tcp_or_udp = ip + ip_header_bytes(is_ipv6);
+	bool has_address = is_ipv6 ? *(__u64 *)host->ipv6 != 0 : host->ipv4 != 0;
+
+	return (ip_protocol(ip, is_ipv6) == IPPROTO_TCP || ip_protocol(ip, is_ipv6) == IPPROTO_UDP) && has_address &&
+	       same_address(ip_destination(ip, is_ipv6), is_ipv6 ? host->ipv6 : &host->ipv4, is_ipv6) &&
+	       *(__u8 *)&tcp_or_udp->dest >= host->host_guard;
+}
+
+/* Returns whether a port is clearly allowed to receive a frame. Only the host's own switch port is restricted: it accepts
+ * unfragmented TCP and UDP to its address in the network, and to a port number above those that vswitchd listens on. */
+static __always_inline bool may_receive(struct __sk_buff *skb, struct ethernet *eth, const struct port *receiver)
+{
+	struct iphdr *ip = (void *)(eth + 1);
+
+	if (likely(!receiver->host_guard))
+		return true;
+	if (eth->type == bpf_htons(ETH_P_IP))
+		return CHECK(HOST, !(ip->frag_off & ~bpf_htons(IP_DF)) && is_to_high_port(ip, IPV4, receiver));
+	return CHECK(HOST, eth->type == bpf_htons(ETH_P_IPV6) && read_frame(skb, ports_end(IPV6)) &&
+			   is_to_high_port(ip, IPV6, receiver));
+}
+
+/* Returns whether a frame may be a reply that must pass through a worker, because its client connected through a published
+ * port of the host. See src/replies.rs. */
+static __always_inline bool is_diverted(struct __sk_buff *skb, struct ethernet *eth, __u32 vni)
+{
+	__u32 *count = lookup_index(&diverted_count, 0);
+	void *ip = eth + 1;
+	struct flow_key key;
+
+	if (likely(!count || !*count))
+		return false;
+	if (eth->type == bpf_htons(ETH_P_IP)) {
+		if (ip_protocol(ip, IPV4) != IPPROTO_TCP)
+			return false;
+		key = flow_key(vni, ip, IPV4, false);
+	} else {
+		/* With BIG TCP, the ports are at a different offset, so leave the frame to a worker. */
+		if (!read_frame(skb, ports_end(IPV6)) || ip_protocol(ip, IPV6) == IPPROTO_HOPOPTS)
+			return true;
+		if (ip_protocol(ip, IPV6) != IPPROTO_TCP)
+			return false;
+		key = flow_key(vni, ip, IPV6, false);
+	}
+	return bpf_map_lookup_elem(&diverted_flows, &key);
+}

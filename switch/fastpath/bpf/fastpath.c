@@ -1,0 +1,253 @@
+/* The fast path of vswitch: tc programs that forward frames between registered endpoints without leaving the kernel.
+ *
+ * A switch port is a veth pair. One end is in the container. The other, the *host end*, is in the *fabric*, a network namespace
+ * that belongs to the daemon. Each port also has a TAP there, which a *worker* thread of the daemon reads and writes. The
+ * programs forward only the obvious cases, and pass every other frame to a worker (the *slow path*).
+ *
+ *   container -> host end -> from_container -+-> local container
+ *                                            +-> VXLAN device -> other host
+ *                                            +-> external interface (nat.h)
+ *                                            +-> TAP -> worker
+ *   other host -> VXLAN device -> from_tunnel -+-> local container
+ *                                              +-> TAP -> worker
+ *   worker -> TAP -> from_worker -> local container
+ *
+ * Why a frame cannot cross from one network to another:
+ *
+ * 1. The sender cannot choose its network. from_container() finds the sending port by the interface that the frame arrived on,
+ *    and takes the network's identifier (VNI) from the entry that the daemon wrote for that port.
+ * 2. A receiver is found only by a `struct endpoint_key`, which contains that VNI. The same MAC address in another network is
+ *    a different key. A port on the slow path has the VNI 0, which matches no key.
+ * 3. A frame to another host carries the same VNI in its VXLAN header. There, from_tunnel() uses it in the receiver's key, after
+ *    checking that the sender is registered in that network on the host that the packet came from.
+ * 4. NAT translates only connections that a worker has approved. An outbound flow key contains the sending port's number, and an
+ *    inbound packet goes only to the port named in its connection's entry.
+ * 5. No frame from a container continues into the fabric's own network stack: each one is redirected or dropped.
+ *
+ * After changing a file in this directory, run `make bpf` and commit the objects. */
+
+#include "checks.h"
+#include "delivery.h"
+#include "nat.h"
+#include "sockets.h"
+
+/* bpf_check_mtu() and other helpers require a GPL-compatible license. */
+char LICENSE[] SEC("license") = "Dual MIT/GPL";
+
+static __always_inline int forward_locally(struct __sk_buff *skb, const struct port *sender, const struct port *receiver,
+					   bool is_to_own_mac)
+{
+	count_sent(skb, sender->slot, 1);
+	count_received(skb, receiver->slot, 1);
+	return deliver(skb, receiver, is_to_own_mac);
+}
+
+/* The VXLAN device adds the outer headers, with the VNI and the VTEP address from the tunnel key. */
+static __always_inline int forward_to_host(struct __sk_buff *skb, const struct port *sender, struct remote_endpoint *receiver)
+{
+	if (bpf_skb_set_tunnel_key(skb, (void *)&receiver->tunnel, sizeof(receiver->tunnel), receiver->flags))
+		return SLOW_PATH;
+	count_sent(skb, sender->slot, 1);
+	count_sent(skb, TUNNEL_SLOT, skb->gso_segs ?: 1);
+	skb->cb[0] = receiver->device;	/* lets tests see where the frame goes */
+	return bpf_redirect(receiver->device, 0);
+}
+
+/* Forwards a frame by its destination MAC address, within the sender's network. */
+static __always_inline int forward_in_network(struct __sk_buff *skb, const struct port *sender, bool with_nat)
+{
+	struct ethernet *eth = read_frame(skb, ports_end(IPV4));
+	struct remote_endpoint *remote;
+	struct endpoint_key key;
+	struct port *receiver;
+
+	if (!eth || !may_send(skb, eth, sender))
+		return SLOW_PATH;
+
+	key = mac_key(READ_ONCE(sender->network), eth->destination);
+	receiver = local_endpoint(&key);
+	if (receiver) {
+		if (!CHECK(HAIRPIN, receiver->slot != sender->slot) || !may_receive(skb, eth, receiver) ||
+		    is_diverted(skb, eth, key.vni))
+			return SLOW_PATH;
+		return forward_locally(skb, sender, receiver, true);
+	}
+	remote = bpf_map_lookup_elem(&remote_endpoints, &key);
+	if (remote)
+		return forward_to_host(skb, sender, remote);
+	return with_nat ? nat_outbound(skb, eth, sender) : SLOW_PATH;
+}
+
+/* Forwards a frame to the other end of a wire (a point-to-point network), whatever the frame contains. */
+static __always_inline int forward_in_wire(struct __sk_buff *skb, const struct port *sender)
+{
+	struct endpoint_key key = wire_key(READ_ONCE(sender->network), sender->port);
+	struct ethernet *eth = read_frame(skb, ETH_HLEN);
+	struct remote_endpoint *remote;
+	struct port *receiver;
+
+	if (!eth || !CHECK(SEGMENT_COUNT, !skb->gso_size || skb->gso_size >= GSO_SIZE_MIN))
+		return SLOW_PATH;
+
+	receiver = local_endpoint(&key);
+	if (receiver)
+		return forward_locally(skb, sender, receiver, same_mac(eth->destination, receiver->mac));
+	remote = bpf_map_lookup_elem(&remote_endpoints, &key);
+	return remote && fits_wire_tunnel(skb, sender) ? forward_to_host(skb, sender, remote) : SLOW_PATH;
+}
+
+static __always_inline int forward(struct __sk_buff *skb, bool with_nat)
+{
+	struct port *sender = port_of_interface(skb->ifindex);
+	int action;
+
+	/* The program is also attached to `lo`, where the next daemon finds it. Frames there are on their way to the relay. */
+	if (!sender)
+		return skb->ifindex == LOOPBACK ? TC_ACT_OK : TC_ACT_SHOT;
+	action = sender->wire ? forward_in_wire(skb, sender) : forward_in_network(skb, sender, with_nat);
+	return action == SLOW_PATH ? bpf_redirect(sender->tap, 0) : action;
+}
+
+/* Runs on the host end of each port, for every frame that the container sends. */
+SEC("classifier")
+int from_container(struct __sk_buff *skb)
+{
+	return forward(skb, true);
+}
+
+/* Replaces from_container() on a kernel that rejects the NAT code. */
+SEC("classifier")
+int from_container_without_nat(struct __sk_buff *skb)
+{
+	return forward(skb, false);
+}
+
+/* Runs on the TAP of each port, for every frame that a worker has decided to send to the container. */
+SEC("classifier")
+int from_worker(struct __sk_buff *skb)
+{
+	struct port *receiver = port_of_interface(skb->ifindex);
+	struct ethernet *eth = read_frame(skb, ETH_HLEN);
+
+	return receiver && eth ? deliver(skb, receiver, same_mac(eth->destination, receiver->mac)) : TC_ACT_SHOT;
+}
+
+static __always_inline bool same_vtep(const volatile __u32 *a, const __u32 *b)
+{
+	return a[0] == b[0] && a[1] == b[1] && a[2] == b[2] && a[3] == b[3];
+}
+
+static __always_inline bool is_from_host_of(const struct remote_endpoint *sender, const struct tunnel_key *origin)
+{
+	return CHECK(VTEP, same_vtep(sender->tunnel.vtep, origin->vtep) && sender->is_ipv6 == settings.is_ipv6);
+}
+
+static __always_inline int deliver_from_tunnel(struct __sk_buff *skb, const struct port *receiver, bool is_to_own_mac)
+{
+	count_received(skb, receiver->slot, 1);
+	count_received(skb, TUNNEL_SLOT, skb->gso_segs ?: 1);
+	return deliver(skb, receiver, is_to_own_mac);
+}
+
+/* Delivers a frame from another host to the local end of a wire, if its VNI is that of a wire. */
+static __always_inline int receive_in_wire(struct __sk_buff *skb, struct ethernet *eth, const struct tunnel_key *origin)
+{
+	struct endpoint_key key = wire_key(origin->vni, FAR_END);
+	struct port *receiver = local_endpoint(&key);
+	struct remote_endpoint *sender;
+
+	if (!receiver)
+		return SLOW_PATH;
+	/* The only valid sender is the endpoint to which the local end sends its own frames. */
+	key = wire_key(origin->vni, receiver->port);
+	sender = bpf_map_lookup_elem(&remote_endpoints, &key);
+	if (!sender || !is_from_host_of(sender, origin))
+		return SLOW_PATH;
+	return deliver_from_tunnel(skb, receiver, same_mac(eth->destination, receiver->mac));
+}
+
+/* Delivers a frame from another host, within the network that its VXLAN header names. */
+static __always_inline int receive(struct __sk_buff *skb, const struct tunnel_key *origin)
+{
+	struct ethernet *eth = read_frame(skb, ports_end(IPV4));
+	struct remote_endpoint *sender;
+	struct endpoint_key key;
+	struct port *receiver;
+
+	if (!eth)
+		return SLOW_PATH;
+	key = mac_key(origin->vni, eth->source);
+	sender = bpf_map_lookup_elem(&remote_endpoints, &key);
+	if (!likely(sender))
+		return receive_in_wire(skb, eth, origin);
+	if (!is_from_host_of(sender, origin) || !CHECK(TAG, !skb->vlan_present) ||
+	    !is_plain_packet(skb, eth, &sender->ipv4, sender->ipv6))
+		return SLOW_PATH;
+
+	key = mac_key(origin->vni, eth->destination);
+	receiver = local_endpoint(&key);
+	if (!receiver || !may_receive(skb, eth, receiver) || !fits_mtu(skb, receiver) || is_diverted(skb, eth, origin->vni))
+		return SLOW_PATH;
+	return deliver_from_tunnel(skb, receiver, true);
+}
+
+/* Precedes a frame from a tunnel on a worker's TAP. The module vswitch_datapath::frame::tunneled parses it. */
+struct tunnel_prefix {
+	__u8 zeros[2 * ETH_ALEN];
+	__be16 ethertype;
+	__u16 padding;
+	struct tunnel_key origin;
+	__u32 is_ipv6;
+};
+
+/* Passes a frame from a tunnel to the worker that its flow hash selects. */
+static __always_inline int pass_to_worker(struct __sk_buff *skb, const struct tunnel_key *origin)
+{
+	struct tunnel_prefix prefix = {
+		.ethertype = bpf_htons(TUNNELED_ETHERTYPE), .origin = *origin, .is_ipv6 = settings.is_ipv6
+	};
+	__u32 taps = settings.tap_count, hash = bpf_get_hash_recalc(skb);
+
+	if (!taps || bpf_skb_change_head(skb, sizeof(prefix), 0) || bpf_skb_store_bytes(skb, 0, &prefix, sizeof(prefix), 0))
+		return TC_ACT_SHOT;
+	/* The second remainder changes nothing, but proves to the verifier that the index is in range. */
+	return bpf_redirect(settings.taps[hash % taps % TUNNEL_TAPS_MAX], 0);
+}
+
+/* Runs on the VXLAN device, for every frame that it has decapsulated. */
+SEC("classifier")
+int from_tunnel(struct __sk_buff *skb)
+{
+	struct { struct tunnel_key origin; __u32 sent_to[4]; } outer;
+	int action;
+
+	/* The helper fails if the packet used the other IP version. */
+	if (bpf_skb_get_tunnel_key(skb, (void *)&outer, sizeof(outer), settings.is_ipv6 ? BPF_F_TUNINFO_IPV6 : 0))
+		return TC_ACT_SHOT;
+	/* The device accepts packets to any address of this host, but the cluster blocks only the VTEP address for containers. A
+	 * packet to another address might be forged, so clear its source, which makes a worker drop and count it. */
+	if (!likely(same_vtep(settings.local_vtep, outer.sent_to)))
+		__builtin_memset(outer.origin.vtep, 0, sizeof(outer.origin.vtep));
+	action = receive(skb, &outer.origin);
+	return action == SLOW_PATH ? pass_to_worker(skb, &outer.origin) : action;
+}
+
+struct probe_route {
+	__u32 flow_hash;		/* the VXLAN device derives the UDP source port from it */
+	struct tunnel_key tunnel;	/* has the VNI 0 */
+};
+
+/* Runs on the first tunnel TAP. The daemon writes probes of the underlay network there, and they leave like fast path frames. */
+SEC("classifier")
+int send_probe(struct __sk_buff *skb)
+{
+	__u64 flags = BPF_F_DONT_FRAGMENT | (settings.is_ipv6 ? BPF_F_TUNINFO_IPV6 : 0);
+	struct probe_route route;
+
+	if (bpf_skb_load_bytes(skb, PROBE_ROUTE_AT, &route, sizeof(route)))
+		return TC_ACT_SHOT;
+	bpf_set_hash(skb, route.flow_hash);
+	if (bpf_skb_set_tunnel_key(skb, (void *)&route.tunnel, sizeof(route.tunnel), flags))
+		return TC_ACT_SHOT;
+	return bpf_redirect(settings.vxlan_device, 0);
+}
