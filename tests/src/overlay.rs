@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::forward::tables::{Network, Overlay, Port, Tables};
+use vswitch_datapath::tables::{Network, Overlay, Port, Tables};
 use vswitch_dataplane::tap::{self, Tap, TapConfig};
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineKind};

@@ -19,9 +19,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use nix::errno::Errno;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::BindToDevice;
-use vswitch_datapath::forward::tables::{Network, Port, Tables};
 use vswitch_datapath::forward::{Verdict, wire_verdict};
 use vswitch_datapath::link::LinkSettings;
+use vswitch_datapath::tables::{Network, Port, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError};
 use vswitch_fastpath::{

@@ -12,7 +12,9 @@ use vswitch_proto::wire::vnet_hdr::{self, VnetError, VnetHdr};
 use headers::{Headers, PROTOCOL_TCP, PROTOCOL_UDP, UDP_HEADER_BYTES, VLAN_TAG_BYTES, is_vlan};
 
 mod datagrams;
+pub mod ecn;
 pub mod headers;
+pub mod packet;
 pub mod probe;
 pub mod summary;
 pub mod tunneled;

@@ -2,7 +2,7 @@
 
 use std::hash::Hash;
 
-use crate::forward::tables::Map;
+use crate::tables::Map;
 
 /// A map with two generations. When the young generation reaches `HALF_MAX` entries, it replaces the old generation, whose
 /// remaining entries are evicted.

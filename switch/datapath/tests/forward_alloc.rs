@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use segments::{Whole, vni, vtep};
 use vswitch_datapath::forward::coalesce::{self, Coalescer, Fit, Inner};
 use vswitch_datapath::forward::gso::Segmenter;
-use vswitch_datapath::forward::tables::{Network, Overlay, Port, Tables};
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Tunnel, Verdict, flood};
 use vswitch_datapath::frame::Frame;
+use vswitch_datapath::tables::{Network, Overlay, Port, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 
 #[path = "frames/segments/mod.rs"]

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use vswitch_datapath::cells::Cells;
-use vswitch_datapath::forward::verdict::DropReason;
+use vswitch_datapath::forward::DropReason;
 use vswitch_gateway::GatewayCells;
 use vswitch_proto::api::{
     GatewayStats, PortCounter, PortCounters, TrafficCounter, TrafficStats, TunnelCounter, TunnelStats,

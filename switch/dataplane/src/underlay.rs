@@ -32,8 +32,8 @@ use nix::errno::Errno;
 use nix::sys::socket::sockopt::{Ipv6V6Only, RcvBuf, RcvBufForce, ReusePort, SndBuf, SndBufForce};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket};
 
-use vswitch_datapath::forward::ecn::Ecn;
 use vswitch_datapath::frame::Datagrams;
+use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_sys::ring::SharedFd;
 use vswitch_sys::udp::{self, Received};
 

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use vswitch_datapath::forward::tables::{Network, Overlay, Port, Tables};
+use vswitch_datapath::tables::{Network, Overlay, Port, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineError, EngineKind};

@@ -51,9 +51,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use vswitch_datapath::forward::tables::Port;
 use vswitch_datapath::frame::probe::WAY_AT;
-use vswitch_datapath::gateway::egress::Outside;
+use vswitch_datapath::tables::{Outside, Port};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::wire::vxlan;
 use vswitch_sys::bpf::{LoadError, Program};

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
-use vswitch_datapath::forward::tables::Port;
+use vswitch_datapath::tables::Port;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::bpf::{LoadError, Map, Program};
 use zerocopy::{FromBytes, IntoBytes};

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::forward::tables::Map;
+use vswitch_datapath::tables::Map;
 use vswitch_proto::api::GatewayCounter;
 use vswitch_proto::id::PortId;
 

@@ -4,8 +4,8 @@ use std::io::IoSlice;
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::frame::headers::{PROTOCOL_UDP, UDP_HEADER_BYTES};
+use vswitch_datapath::frame::packet::{Envelope, HOPS};
 use vswitch_datapath::gateway::fragments;
-use vswitch_datapath::gateway::packet::{Envelope, HOPS};
 use vswitch_datapath::gateway::udp::{self, Ports};
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vnet_hdr;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::forward::tables::Tables;
+use vswitch_datapath::tables::Tables;
 use vswitch_proto::id::PortId;
 
 /// The operations that the gateway needs from the switch. The data plane implements them. This is a trait because the data plane

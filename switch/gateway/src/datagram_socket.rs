@@ -9,8 +9,8 @@ use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, getsockname, getsockopt, setsockopt, socket,
 };
 use vswitch_datapath::forward::DropReason;
+use vswitch_datapath::frame::packet::{HOPS, Packet};
 use vswitch_datapath::frame::{DATAGRAMS_MAX, SEND_BYTES_MAX};
-use vswitch_datapath::gateway::packet::{HOPS, Packet};
 use vswitch_sys::udp::{self, Failure};
 
 /// Requested size of a socket's receive buffer, in bytes. It holds the data that arrives while the worker serves other flows.

@@ -8,9 +8,9 @@ use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollEvent, EpollFlags};
 use slotmap::{Key as _, SlotMap, new_key_type};
 use vswitch_datapath::forward::ClientClaim;
-use vswitch_datapath::forward::tables::Map;
-use vswitch_datapath::gateway::packet::Envelope;
+use vswitch_datapath::frame::packet::Envelope;
 use vswitch_datapath::gateway::tcp::segment::TcpAddresses;
+use vswitch_datapath::tables::Map;
 use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::{MacAddr, PortId};
 

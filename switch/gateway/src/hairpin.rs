@@ -13,11 +13,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard};
 
-use vswitch_datapath::forward::tables::{Map, Set};
 use vswitch_datapath::forward::{Decision, EntryPoint};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::headers::{Headers, PROTOCOL_TCP};
 use vswitch_datapath::gateway::clients::LocalClient;
+use vswitch_datapath::tables::{Map, Set};
 use vswitch_proto::id::Vni;
 
 use crate::Context;

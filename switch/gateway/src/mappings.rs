@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::gateway::dns;
+use vswitch_datapath::tables::Map;
 use vswitch_proto::api::{GatewayCounter, SocketReason};
 use vswitch_proto::id::PortId;
 

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
-use vswitch_datapath::forward::tables::{Map, Tables};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP, TCP_HEADER_BYTES_MIN};
+use vswitch_datapath::frame::packet::{Envelope, HOPS, Packet};
 use vswitch_datapath::gateway::clients::ClientAddresses;
-use vswitch_datapath::gateway::packet::{Envelope, HOPS, Packet};
 use vswitch_datapath::gateway::tcp::segment::{Seq, TcpAddresses, mss};
+use vswitch_datapath::tables::{Map, Tables};
 use vswitch_fastpath::Unsupported;
 use vswitch_fastpath::first_packets::{self, FirstPackets, Received};
 use vswitch_fastpath::nat::policy::HostPolicy;

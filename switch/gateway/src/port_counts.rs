@@ -1,6 +1,6 @@
 //! Per-container counts, which enforce the gateway's per-container limits.
 
-use vswitch_datapath::forward::tables::Map;
+use vswitch_datapath::tables::Map;
 use vswitch_proto::id::PortId;
 
 /// A count for each switch port. Ports whose count is zero use no memory.

@@ -13,9 +13,9 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use nix::sys::eventfd::EventFd;
 use vswitch_datapath::budget::Readiness;
-use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
 use vswitch_datapath::forward::{ClientClaim, DropReason, EntryPoint, Ingress, Side, Tunnel};
 use vswitch_datapath::frame::Frame;
+use vswitch_datapath::tables::FIRST_REMOTE_PORT;
 use vswitch_proto::id::{PortId, Vni};
 
 use crate::{Context, Flow, FlowTuple, Gateway};

@@ -7,13 +7,13 @@ use std::io::IoSlice;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
+use vswitch_datapath::frame::packet::{Envelope, Packet};
 use vswitch_datapath::gateway::dns::{
     self, Answer, Asker, QuestionKey, Scope, Server, Servers, Silent, Transport,
 };
-use vswitch_datapath::gateway::packet::{Envelope, Packet};
 use vswitch_datapath::gateway::udp::{Datagram, HEADERS_MAX, Ports};
+use vswitch_datapath::tables::Map;
 use vswitch_proto::id::PortId;
 
 use crate::port_counts::PortCounts;

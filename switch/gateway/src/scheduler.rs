@@ -16,7 +16,7 @@ use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use slotmap::SecondaryMap;
 use vswitch_datapath::budget::{Account, Cost};
-use vswitch_datapath::forward::tables::Map;
+use vswitch_datapath::tables::Map;
 use vswitch_proto::id::PortId;
 
 use crate::FlowKey;

@@ -15,10 +15,10 @@ use nix::sys::epoll::EpollFlags;
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
+use vswitch_datapath::frame::packet::Packet;
 use vswitch_datapath::gateway::clients::LocalClient;
 use vswitch_datapath::gateway::egress::{Service, reach, source_for};
 use vswitch_datapath::gateway::icmp::Problem;
-use vswitch_datapath::gateway::packet::Packet;
 use vswitch_datapath::gateway::tcp::reorder::ReorderQueue;
 use vswitch_datapath::gateway::tcp::segment::{
     ACK, HEADERS_BYTES_MAX, RST, SYN, Segment, Seq, TcpAddresses, mss,

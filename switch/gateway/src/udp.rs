@@ -14,15 +14,15 @@ use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
 use vswitch_datapath::budget::Cost;
-use vswitch_datapath::forward::tables::Network;
 use vswitch_datapath::forward::{DropReason, EntryPoint, Fdb};
 use vswitch_datapath::frame::headers::{PROTOCOL_UDP, UDP_HEADER_BYTES};
+use vswitch_datapath::frame::packet::{Envelope, Packet};
 use vswitch_datapath::gateway::clients::{ClientAddresses, LocalClient};
 use vswitch_datapath::gateway::dns;
 use vswitch_datapath::gateway::egress::{self, Service};
 use vswitch_datapath::gateway::icmp::Problem;
-use vswitch_datapath::gateway::packet::{Envelope, Packet};
 use vswitch_datapath::gateway::udp::{Client, Datagram, Peers, Ports};
+use vswitch_datapath::tables::Network;
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::tcp::LocalPorts;
 use vswitch_sys::udp::{self, Received};

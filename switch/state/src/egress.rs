@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use vswitch_datapath::gateway::egress::Egress;
+use vswitch_datapath::tables::Egress;
 use vswitch_proto::address::{self, ParsePrefixError, Prefix};
 use vswitch_proto::command::options::{
     EGRESS_ALLOW_OPTION, EGRESS_DENY_OPTION, ROUTE_OPTION, VXLAN_REMOTE_OPTION,

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use vswitch_datapath::gateway::egress::Egress;
+use vswitch_datapath::tables::Egress;
 use vswitch_proto::api::NetworkCreate;
 use vswitch_proto::command::options::{OptionValues, is_reserved};
 use vswitch_proto::command::{Driver, NetworkKind};

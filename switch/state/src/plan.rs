@@ -42,8 +42,8 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
 use crate::names::{self, HostsFiles, name_server};
 use crate::{Container, Endpoint, Interface, Network, View};
-use vswitch_datapath::forward::tables::Tables;
 use vswitch_datapath::link::LinkSettings;
+use vswitch_datapath::tables::Tables;
 use vswitch_proto::command::options::MTU_MIN;
 
 mod announcements;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use vswitch_datapath::forward::tables::Names;
 use vswitch_datapath::gateway::dns;
+use vswitch_datapath::tables::Names;
 use vswitchd::orchestrators::docker::server as docker;
 
 const CALLS: [&str; 13] = [

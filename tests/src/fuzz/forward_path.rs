@@ -22,13 +22,13 @@ use smoltcp::wire::{
     EthernetFrame, EthernetProtocol, Icmpv4Packet, Icmpv4Repr, Icmpv6Packet, Icmpv6Repr, Ipv4Packet,
     Ipv4Repr, Ipv6Packet, Ipv6Repr,
 };
-use vswitch_datapath::forward::tables::{Gateway, Network, Port, Tables};
 use vswitch_datapath::forward::{
     Decision, DropReason, Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, StormLimit, Verdict, flood,
     neighbor,
 };
 use vswitch_datapath::frame::{BUFFER_BYTES, Frame};
 use vswitch_datapath::gateway;
+use vswitch_datapath::tables::{Gateway, Network, Port, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::PortSecurity;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Ethernet};

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use vswitch_datapath::frame::Frame;
-use vswitch_datapath::gateway::packet::Envelope;
+use vswitch_datapath::frame::packet::Envelope;
 use vswitch_datapath::gateway::tcp::segment::{SYN, Segment, Seq, TcpAddresses};
 use vswitch_datapath::gateway::tcp::{Action, Drained, Machine, Taken};
 use vswitch_proto::id::MacAddr;

@@ -13,7 +13,7 @@ use crate::host::health::HostHealth;
 use crate::host::tunnels::Tunnels;
 use crate::shared::{feed, now_ms};
 use vswitch_datapath::forward::stale::Stale;
-use vswitch_datapath::forward::tables::Tables;
+use vswitch_datapath::tables::Tables;
 use vswitch_state::Snapshot;
 use vswitch_state::plan::{self, Announcement, Left, Surroundings};
 

@@ -24,7 +24,7 @@ use crate::read::interfaces::interfaces;
 use crate::read::locations::Locations;
 use crate::shared::Daemon;
 use vswitch_consensus::service::{ClusterError, OBSERVE_TIMEOUT};
-use vswitch_datapath::forward::tables::{Network, Tables};
+use vswitch_datapath::tables::{Network, Tables};
 use vswitch_netlink::Present;
 use vswitch_state::names::HostsFiles;
 use vswitch_state::{Container, Phase, Snapshot, View, plan};

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use vswitch_datapath::forward::tables::{Network, Tables};
+use vswitch_datapath::tables::{Network, Tables};
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_fastpath::nat::{HostInterface, Nat};
 use vswitch_fastpath::{CROSSING, FastPath, OpenCrossingError, remove_uplink_program};

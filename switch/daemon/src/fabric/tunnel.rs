@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use vswitch_datapath::forward::tables::{FIRST_TUNNEL_TAP, Network, Tables};
 use vswitch_datapath::forward::{Verdict, wire_verdict};
+use vswitch_datapath::tables::{FIRST_TUNNEL_TAP, Network, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_fastpath::{Counts, RemoteEndpoint, RemoteName};

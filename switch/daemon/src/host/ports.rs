@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use nix::errno::Errno;
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, sockopt};
-use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
+use vswitch_datapath::tables::FIRST_REMOTE_PORT;
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_gateway::{Listener, Publication};
 use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};

@@ -8,7 +8,7 @@ use vswitch_proto::id::{ContainerId, Name, PortId};
 use super::socket_reasons;
 use crate::shared::{Daemon, error, find_container};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
-use vswitch_datapath::gateway::packet::{PROTOCOL_ICMP, PROTOCOL_ICMPV6};
+use vswitch_datapath::frame::packet::{PROTOCOL_ICMP, PROTOCOL_ICMPV6};
 use vswitch_gateway::FlowInfo;
 use vswitch_state::Network;
 

@@ -8,7 +8,7 @@ use vswitch_proto::id::PortId;
 use crate::config::Gateway;
 use crate::fabric::PortPath;
 use crate::shared::Daemon;
-use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
+use vswitch_datapath::tables::FIRST_REMOTE_PORT;
 use vswitch_state::Network;
 
 /// Returns the NAT mechanism for TCP over IPv4 (`kernel` or `sockets`), and a description of everything on this host that

@@ -7,14 +7,14 @@ use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::neighbor::solicited;
 
-use super::fdb::{Fdb, Location};
+use super::fdb::Fdb;
 use super::guard::{self, Refusal, Source};
-use super::ingress::{EntryPoint, Ingress, Side};
-use super::tables::{Network, Overlay, Tables};
-use super::verdict::{DropReason, Verdict};
-use super::{flood, flow, host_port, neighbor, wire};
+use super::verdict::Verdict;
+use super::{flood, flow, host_filter, neighbor, wire};
+use crate::drops::DropReason;
 use crate::frame::Frame;
 use crate::gateway;
+use crate::tables::{EntryPoint, Ingress, Location, Network, Overlay, Side, Tables};
 
 /// The verdict for a frame, and the side effects that [`Forwarder::record`](super::Forwarder::record) must apply.
 #[derive(Debug, Clone, Copy)]
@@ -125,7 +125,7 @@ fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Op
 fn is_forwarded(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
     let network = entry.network;
     let is_host = || entry.port().is_some() && entry.port() == network.host_port;
-    !network.kind.has_addresses() && is_host() && !host_port::is_own(tables, network, frame)
+    !network.kind.has_addresses() && is_host() && !host_filter::is_own(tables, network, frame)
 }
 
 #[inline]
@@ -216,7 +216,7 @@ fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdi
         return Verdict::Gateway;
     }
     match network.host_port.filter(|_| entry.port().is_some()) {
-        Some(host) if is_for_all && host_port::admits(tables, network, frame) => Verdict::Port(host),
+        Some(host) if is_for_all && host_filter::admits(tables, network, frame) => Verdict::Port(host),
         Some(host) if network.location(destination) == Some(Location::Port(host)) => {
             give(tables, network, frame, host)
         }
@@ -236,7 +236,7 @@ fn defender(entry: &EntryPoint<'_>, owner: MacAddr) -> Option<MacAddr> {
 
 #[inline]
 fn give(tables: &Tables, network: &Network, frame: &Frame<'_>, to: PortId) -> Verdict {
-    if network.host_port == Some(to) && !host_port::admits(tables, network, frame) {
+    if network.host_port == Some(to) && !host_filter::admits(tables, network, frame) {
         return Verdict::Drop(DropReason::GuardHost);
     }
     Verdict::Port(to)

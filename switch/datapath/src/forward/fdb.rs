@@ -1,7 +1,7 @@
 //! The forwarding database, which maps a MAC address to the port or remote tunnel endpoint where it was last seen.
 //!
 //! All workers and the control plane share one [`Fdb`]. Learned entries can expire and move. Static entries do neither, and take
-//! precedence over learned entries. The addresses of registered endpoints are stored in [`super::tables::Tables`] instead. They
+//! precedence over learned entries. The addresses of registered endpoints are stored in [`crate::tables::Tables`] instead. They
 //! take precedence over both kinds, and are never learned. The key is the network and the address, so the same address in two
 //! networks has two entries. VLAN tags are ignored, so one entry serves all VLANs of a network.
 //!
@@ -35,6 +35,7 @@ use vswitch_proto::id::{MacAddr, PortId, Vni};
 
 use super::flow::Flows;
 use super::slots::{SlotKey, SlotValue, Slots, SlotsGuard};
+use crate::tables::Location;
 use vteps::Vteps;
 
 /// Minimum interval between updates of an entry's timestamp.
@@ -59,13 +60,6 @@ impl Default for FdbConfig {
     fn default() -> FdbConfig {
         FdbConfig { age: Duration::from_secs(300), capacity: 65_536, capacity_per_port: 4096 }
     }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Location {
-    Port(PortId),
-    /// Another host, identified by its tunnel endpoint.
-    Vtep(IpAddr),
 }
 
 impl Location {

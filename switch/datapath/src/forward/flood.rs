@@ -7,10 +7,9 @@ use std::net::IpAddr;
 
 use vswitch_proto::id::PortId;
 
-use super::host_port;
-use super::ingress::{EntryPoint, Side};
-use super::tables::{Overlay, Tables};
+use super::host_filter;
 use crate::frame::Frame;
+use crate::tables::{EntryPoint, Overlay, Side, Tables};
 
 /// Returns the ports that receive a flooded frame, in ascending order. These are all ports of the network except the ingress
 /// port. The host's own port is included only if the host may receive the frame.
@@ -21,7 +20,7 @@ pub fn ports<'t>(
 ) -> impl Iterator<Item = PortId> + use<'t> {
     let host = entry.and_then(|entry| Some((entry.network, entry.network.host_port?)));
     let refused =
-        host.filter(|(network, _)| !host_port::admits(tables, network, frame)).map(|(_, port)| port);
+        host.filter(|(network, _)| !host_filter::admits(tables, network, frame)).map(|(_, port)| port);
     entry.into_iter().flat_map(move |entry| {
         let members = entry.network.ports.iter().copied().filter(move |&to| refused != Some(to));
         members.filter(move |&to| entry.port() != Some(to) && tables.is_member(entry.vni, to))

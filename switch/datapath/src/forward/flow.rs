@@ -23,16 +23,15 @@ use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::ethernet;
 
 use super::fdb::Fdb;
-use super::ingress::{EntryPoint, Side};
-use super::tables::{Map, Tables};
-use super::verdict::DropReason;
+use crate::drops::DropReason;
 use crate::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
+use crate::frame::packet::{Fragment, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 use crate::frame::{Frame, TCP_CHECKSUM_AT, UDP_CHECKSUM_AT};
 use crate::gateway::icmp::Quote;
-use crate::gateway::packet::{Fragment, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 use crate::gateway::tcp::IDLE_MAX;
 use crate::gateway::tcp::segment::{FIN, RST, SYN};
 use crate::recent::Recent;
+use crate::tables::{EntryPoint, Map, Side, Tables};
 
 /// Maximum number of open TCP connections that are tracked per remote node. Further connections go into the cache of recent
 /// flows.

@@ -20,7 +20,7 @@ use vswitch_proto::wire::ethernet::HEADER_BYTES;
 use vswitch_proto::wire::vnet_hdr::{GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4};
 use vswitch_proto::wire::vxlan;
 
-use super::verdict::DropReason;
+use crate::drops::DropReason;
 use crate::frame::headers::{Headers, IPV6_HEADER_BYTES, UDP_HEADER_BYTES, tcp_header_bytes};
 use crate::frame::{DATAGRAMS_MAX, Datagrams, Frame, SEND_BYTES_MAX, TCP_CHECKSUM_AT, UDP_CHECKSUM_AT};
 

@@ -44,11 +44,9 @@ use vswitch_proto::security::PortSecurity;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Ethernet};
 use vswitch_proto::wire::neighbor::solicited;
 
-use super::fdb::Location;
-use super::ingress::{EntryPoint, Side};
-use super::tables::{Network, Port};
-use super::verdict::DropReason;
+use crate::drops::DropReason;
 use crate::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
+use crate::tables::{EntryPoint, Location, Network, Port, Side};
 use layers::{Ipv6, Upper};
 
 mod layers;

@@ -22,16 +22,14 @@
 //! | Topic | File |
 //! | --- | --- |
 //! | forwarding decision | `decide.rs` |
-//! | drop reasons | `verdict.rs` |
 //! | port security | `guard.rs` |
 //! | wires (point-to-point networks) | `wire.rs` |
-//! | frames to the host itself | `host_port.rs` |
+//! | frames to the host itself | `host_filter.rs` |
 //! | storm control | `storm.rs` |
 //! | receivers of flooded frames | `flood.rs` |
 //! | flows of clients that connected through other nodes | `flow.rs` |
 //! | learned and static MAC addresses | `fdb.rs` |
 //! | tracing a frame's path | `trace.rs` |
-//! | tables from the control plane | `tables.rs` |
 //! | learned addresses that new tables invalidate | `stale.rs` |
 //!
 //! # Invariants
@@ -60,38 +58,36 @@ use std::time::Instant;
 use vswitch_proto::id::PortId;
 
 use crate::frame::{self, Frame};
+use crate::tables::Tables;
 use storm::StormControl;
-use tables::Tables;
 
 pub mod coalesce;
 mod decide;
-pub mod ecn;
 pub mod fdb;
 pub mod flood;
 mod flow;
 pub mod gso;
 mod guard;
-mod host_port;
-mod ingress;
+mod host_filter;
 pub mod neighbor;
 mod slots;
 pub mod stale;
 mod storm;
-pub mod tables;
 #[cfg(test)]
 mod tests;
 pub mod trace;
-pub mod verdict;
+mod verdict;
 pub mod vxlan;
 mod wire;
 
+pub use crate::drops::DropReason;
 pub use crate::frame::tunneled::Tunnel;
+pub use crate::tables::{EntryPoint, Ingress, Side};
 pub use decide::{Budget, Decision, decide};
 pub use fdb::{Fdb, FdbConfig, FdbStats};
 pub use flow::{ClientClaim, PortRewrite};
-pub use ingress::{EntryPoint, Ingress, Side};
 pub use storm::{ForwardConfig, StormLimit};
-pub use verdict::{DropReason, Verdict};
+pub use verdict::Verdict;
 pub use wire::wire_verdict;
 
 /// One worker's forwarding state: a handle to the shared forwarding database, and the worker's own storm control buckets.

@@ -14,8 +14,8 @@ use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::neighbor::{self, ANSWER_BYTES_MAX, ICMPV6_CHECKSUM_AT};
 use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 
-use super::tables::Network;
 use crate::frame::Frame;
+use crate::tables::Network;
 
 /// Maximum length of a reply, including its virtio-net header.
 pub const REPLY_BYTES_MAX: usize = vnet_hdr::HEADER_BYTES + ANSWER_BYTES_MAX;

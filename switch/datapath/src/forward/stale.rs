@@ -12,8 +12,8 @@ use std::net::IpAddr;
 
 use vswitch_proto::id::{MacAddr, Vni};
 
-use super::fdb::{Fdb, FdbRow, Location};
-use super::tables::{Network, Tables};
+use super::fdb::{Fdb, FdbRow};
+use crate::tables::{Location, Network, Tables};
 
 /// Maximum number of changed addresses in a [`Stale`]. Entries for additional addresses remain until they expire.
 const ADDRESSES_MAX: usize = 65_536;

@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 use vswitch_proto::id::Vni;
 
 use super::decide::{Budget, Decision};
-use super::fdb::Location;
-use super::tables::Tables;
-use super::verdict::{DropReason, Verdict};
+use super::verdict::Verdict;
+use crate::drops::DropReason;
+use crate::tables::{Location, Tables};
 
 /// Rate limit for frames from one port or tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,13 +9,13 @@ use vswitch_proto::security::PortSecurity;
 use vswitch_proto::wire::checksum::Sum;
 
 mod guard;
-mod host_port;
+mod host_filter;
 mod overlay;
 mod stale;
 mod wire;
 
-use super::tables::{Gateway, Network, Port};
 use super::*;
+use crate::tables::{Gateway, Network, Port};
 
 #[expect(clippy::disallowed_methods, reason = "there is no other first instant")]
 pub(super) fn instant() -> Instant {

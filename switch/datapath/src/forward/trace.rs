@@ -13,18 +13,18 @@ use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 use vswitch_proto::wire::vnet_hdr;
 
-use super::fdb::{Fdb, Location};
+use super::fdb::Fdb;
 use super::gso::Segmenter;
-use super::tables::{Port, Tables};
 use super::{Decision, DropReason, EntryPoint, Ingress, Side, Verdict, decide, flood, neighbor};
 use crate::frame::Frame;
 use crate::frame::headers::{Headers, PROTOCOL_TCP, PROTOCOL_UDP, TCP_HEADER_BYTES_MIN};
+use crate::frame::packet::{Envelope, HOPS, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, pseudo_header};
 use crate::gateway;
 use crate::gateway::dns::{self, Scope, Server, Transport};
 use crate::gateway::egress::{self, Service};
-use crate::gateway::packet::{Envelope, HOPS, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, pseudo_header};
 use crate::gateway::tcp::segment::{ACK, RST, SYN, Segment};
 use crate::gateway::udp::{Datagram, Ports};
+use crate::tables::{Location, Port, Tables};
 
 /// Length of an ICMP echo request without data.
 const ECHO_BYTES: usize = 8;

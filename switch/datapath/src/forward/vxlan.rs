@@ -10,7 +10,7 @@ use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, GSO_TCPV4, GSO_TCPV6, GSO_UDP_
 use vswitch_proto::wire::vxlan::Vxlan;
 
 use super::gso::{TCP_CWR, TCP_FLAGS_AT};
-use super::verdict::DropReason;
+use crate::drops::DropReason;
 use crate::frame::headers::{
     Headers, PROTOCOL_TCP, PROTOCOL_UDP, UDP_HEADER_BYTES, VLAN_TAG_BYTES, network_header, tcp_header_bytes,
 };

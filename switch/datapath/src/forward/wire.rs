@@ -2,19 +2,19 @@
 //!
 //! A wire does not inspect, learn or check addresses, and only the link settings of its ends limit its traffic. It therefore
 //! carries frames that a bridge would not forward, such as LLDP, LACP and spanning tree, and works even if both ends have the
-//! same MAC address. If one end is the host itself, the usual [host filter](super::host_port) still applies.
+//! same MAC address. If one end is the host itself, the usual [host filter](super::host_filter) still applies.
 
 use std::net::IpAddr;
 
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::PortId;
 
-use super::ingress::{EntryPoint, Ingress, Side};
-use super::tables::Tables;
-use super::verdict::{DropReason, Verdict};
+use super::verdict::Verdict;
+use crate::drops::DropReason;
+use crate::tables::{EntryPoint, Ingress, Side, Tables};
 
 /// Returns the verdict for all frames from a port at one end of a wire, or `None` if the port is not in a wire. This does not
-/// apply the filter for frames to the host (`host_port.rs`).
+/// apply the filter for frames to the host (`host_filter.rs`).
 pub fn wire_verdict(tables: &Tables, port: PortId) -> Option<Verdict> {
     let entry = EntryPoint::find(tables, Ingress::Port(port)).ok()?;
     (entry.network.kind == NetworkKind::Wire).then(|| other_end(tables, &entry))

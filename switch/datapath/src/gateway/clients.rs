@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use vswitch_proto::id::PortId;
 
-use crate::forward::tables::{FIRST_REMOTE_PORT, Network, Tables};
+use crate::tables::{FIRST_REMOTE_PORT, Network, Tables};
 
 /// The addresses used in packets between a container and a client of its published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,8 +96,7 @@ mod tests {
     use vswitch_proto::id::{MacAddr, Vni};
 
     use super::*;
-    use crate::forward::tables::{Gateway, Port, Resolver};
-    use crate::gateway::egress::Outside;
+    use crate::tables::{Gateway, Outside, Port, Resolver};
 
     /// Builds a dual-stack network with a gateway.
     fn network(subnets: [&str; 2], ipv4: &str, ipv6: &str) -> Network {

@@ -28,61 +28,15 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use vswitch_proto::id::MacAddr;
-use vswitch_proto::wire::vxlan;
 
-use crate::forward::tables::{Network, Tables};
-use crate::forward::{DropReason, EntryPoint, Side};
+use crate::drops::DropReason;
+use crate::tables::{Egress, EntryPoint, Network, Outside, Side, Tables, is_metadata};
 
-mod prefixes;
 #[cfg(test)]
 mod tests;
 
-pub use prefixes::Prefixes;
-
 /// A loopback address that no service binds to, so that a connection to it reaches only services that listen on all addresses.
 pub const ANY_LISTENER: Ipv4Addr = Ipv4Addr::new(127, 86, 83, 87);
-
-/// Addresses of cloud metadata services outside 169.254.0.0/16, taken from the documentation of AWS, Google, Oracle, Scaleway,
-/// Akamai, Alibaba and Azure.
-const METADATA_IPV4: [Ipv4Addr; 3] =
-    [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
-const METADATA_IPV6: [Ipv6Addr; 5] = [
-    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
-    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
-    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
-    Ipv6Addr::new(0xfd00, 0x100, 0, 0, 0, 0, 0x100, 0x200),
-];
-
-/// The egress rules of one network.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Egress {
-    /// Whether outbound traffic is disabled, because the network is internal or has `vswitch.egress=off`. DNS queries are not
-    /// forwarded either.
-    pub is_off: bool,
-    /// Whether the gateway's address leads to services on the host's loopback interface.
-    pub loopback: bool,
-    /// The allowed destinations, or `None` to allow all destinations.
-    allow: Option<Prefixes>,
-    /// The cloud metadata addresses that the allow list names explicitly.
-    metadata: Prefixes,
-    deny: Prefixes,
-}
-
-impl Egress {
-    /// Creates the rules from an allow list and a deny list. An empty allow list imposes no restriction.
-    pub fn new(is_off: bool, loopback: bool, allow: &[IpNet], deny: &[IpNet]) -> Egress {
-        let is_metadata = |prefix: &&IpNet| is_metadata(prefix.network()) && is_metadata(prefix.broadcast());
-        Egress {
-            is_off,
-            loopback,
-            allow: (!allow.is_empty()).then(|| allow.iter().copied().collect()),
-            metadata: allow.iter().filter(is_metadata).copied().collect(),
-            deny: deny.iter().copied().collect(),
-        }
-    }
-}
 
 /// The protocol and destination port of an outbound flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,30 +54,6 @@ impl Service {
             Service::Echo => None,
         }
     }
-}
-
-/// The addresses, ports and deny list of this host and its cluster, which the egress policy of every network uses.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Outside {
-    /// The subnets of all networks on this host and in the cluster. If a network has no subnets, the subnets of the host's
-    /// interface in that network are used.
-    pub subnets: Prefixes,
-    /// Destinations that no container may reach.
-    pub deny: Prefixes,
-    /// All addresses of this host.
-    pub host: Prefixes,
-    /// The interfaces that connect this host to a network, each as a MAC address and an IP address with its prefix length.
-    pub on_ports: Vec<(MacAddr, IpNet)>,
-    /// Addresses of the other cluster nodes and of other tunnel endpoints.
-    pub peers: Prefixes,
-    /// The TCP and UDP ports that vswitchd listens on, whether on this host or on other nodes.
-    pub own_ports: Vec<u16>,
-    /// The UDP port that all cluster nodes use for VXLAN.
-    pub vxlan_port: u16,
-    /// The host's IPv4 address that receives connections to a gateway's address. It is never a loopback address.
-    pub ipv4: Option<Ipv4Addr>,
-    /// The host's IPv6 address that receives connections to a gateway's address. It is never the loopback address.
-    pub ipv6: Option<Ipv6Addr>,
 }
 
 /// Applies the egress policy to `destination`, and returns the address that the host must connect to, in the same address family.
@@ -201,28 +131,6 @@ fn is_host(subnet: &IpNet, address: IpAddr) -> bool {
 }
 
 impl Outside {
-    /// Whether this is one of this host's addresses.
-    pub fn is_host(&self, address: IpAddr) -> bool {
-        address.is_loopback() || self.host.contains(address)
-    }
-
-    /// Returns whether the address belongs to this host or another node. A packet from such an address may be a container's
-    /// packet after NAT.
-    pub fn is_node(&self, address: IpAddr) -> bool {
-        self.is_host(address) || self.peers.contains(address)
-    }
-
-    /// Returns whether vswitchd listens on this port, on this host or on another node.
-    pub fn is_own_port(&self, port: u16) -> bool {
-        self.own_ports.contains(&port)
-    }
-
-    /// Returns whether a UDP port may be in use for VXLAN. This is true for this cluster's VXLAN port. It is also true for the
-    /// standard VXLAN port, which another daemon on this host may use.
-    pub fn is_tunnel_port(&self, port: u16) -> bool {
-        [self.vxlan_port, vxlan::PORT].contains(&port)
-    }
-
     /// Returns the host address that receives a container's connection to the gateway address `own`.
     fn stand_in(&self, own: IpAddr, loopback: bool) -> Result<IpAddr, DropReason> {
         match own {
@@ -266,15 +174,6 @@ fn is_reserved(address: IpAddr) -> bool {
         // The first 16 bits are zero in `::`, in `::1`, and in three forms of embedded IPv4 address that never appear on a link
         // (RFC 4291 section 2.5.5, RFC 2765 section 2.1). For those, the kernel connects to the IPv4 address.
         IpAddr::V6(ip) => matches!(ip.segments()[0], 0 | 0xfe80..=0xfebf | 0xff00..=0xffff),
-    }
-}
-
-/// Returns whether a cloud metadata service may use this address.
-fn is_metadata(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(ip) => ip.is_link_local() || METADATA_IPV4.contains(&ip),
-        // AWS uses a whole prefix.
-        IpAddr::V6(ip) => matches!(ip.segments(), [0xfd00, 0xec2, ..]) || METADATA_IPV6.contains(&ip),
     }
 }
 

@@ -21,9 +21,9 @@ use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::{ethernet, vnet_hdr};
 
-use super::packet::{Envelope, Fragment, HOPS, PROTOCOL_FRAGMENT, Packet};
-use crate::forward::DropReason;
+use crate::drops::DropReason;
 use crate::frame::headers::{IPV4_HEADER_BYTES_MIN, IPV6_HEADER_BYTES};
+use crate::frame::packet::{Envelope, Fragment, HOPS, PROTOCOL_FRAGMENT, Packet};
 
 pub const PACKETS_PER_PORT_MAX: usize = 16;
 

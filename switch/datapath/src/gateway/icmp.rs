@@ -14,8 +14,8 @@ use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::{ethernet, vnet_hdr};
 
-use super::packet::{Envelope, HOPS, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
-use crate::forward::DropReason;
+use crate::drops::DropReason;
+use crate::frame::packet::{Envelope, HOPS, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 
 mod outbound;
 

@@ -34,16 +34,15 @@ use smoltcp::wire::{
 use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::{ethernet, vnet_hdr};
 
-use crate::forward::tables::{Gateway, Network};
-use crate::frame::Frame;
 use crate::frame::headers::{Headers, PROTOCOL_TCP, PROTOCOL_UDP};
+use crate::frame::{Frame, packet};
+use crate::tables::{Gateway, Network};
 
 pub mod clients;
 pub mod dns;
 pub mod egress;
 pub mod fragments;
 pub mod icmp;
-pub mod packet;
 pub mod tcp;
 pub mod udp;
 

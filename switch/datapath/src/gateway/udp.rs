@@ -15,9 +15,9 @@ use foldhash::fast::RandomState;
 use vswitch_proto::wire::ethernet;
 use vswitch_proto::wire::vnet_hdr::{self, F_NEEDS_CSUM, GSO_UDP_L4, VnetHdr};
 
-use super::packet::{Envelope, HOPS, Packet, pseudo_header};
 use crate::frame::UDP_CHECKSUM_AT;
 use crate::frame::headers::{IPV6_HEADER_BYTES, PROTOCOL_UDP, UDP_HEADER_BYTES};
+use crate::frame::packet::{Envelope, HOPS, Packet, pseudo_header};
 use crate::recent::Recent;
 
 /// Maximum length of the headers of a UDP datagram to a container, including the virtio-net and Ethernet headers.

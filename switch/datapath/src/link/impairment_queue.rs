@@ -21,7 +21,7 @@ use vswitch_proto::command::Impairment;
 use vswitch_proto::wire::ethernet;
 use vswitch_proto::wire::vnet_hdr;
 
-use crate::forward::DropReason;
+use crate::drops::DropReason;
 use crate::frame;
 
 /// Capacity of the rate limiter's queue, as the time needed to transmit the queued frames. At low rates, [`LINE_BYTES_MIN`]

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use proptest::prelude::*;
-use vswitch_datapath::forward::tables::{Gateway, Network, Overlay, Port, Tables};
 use vswitch_datapath::forward::{
     DropReason, Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Tunnel, Verdict,
 };
 use vswitch_datapath::frame::Frame;
+use vswitch_datapath::tables::{Gateway, Network, Overlay, Port, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};
 

@@ -14,12 +14,12 @@ use smoltcp::socket::{icmp, tcp};
 use smoltcp::wire::{
     EthernetAddress, HardwareAddress, Icmpv4Packet, Icmpv4Repr, Icmpv6Packet, Icmpv6Repr, IpAddress, IpCidr,
 };
-use vswitch_datapath::forward::tables::{Gateway, Network, Port, Tables};
 use vswitch_datapath::forward::{
     DropReason, Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Verdict, flood,
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
+use vswitch_datapath::tables::{Gateway, Network, Port, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::wire::vnet_hdr;
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use proptest::prelude::*;
-use vswitch_datapath::forward::tables::{Gateway, Network, Port, Tables};
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Verdict, flood};
 use vswitch_datapath::frame::Frame;
+use vswitch_datapath::tables::{Gateway, Network, Port, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::PortSecurity;
 

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
-use vswitch_datapath::forward::fdb::{FdbRow, Location};
-use vswitch_datapath::forward::tables::{Gateway, Network, Port, Tables};
+use vswitch_datapath::forward::fdb::FdbRow;
 use vswitch_datapath::forward::{DropReason, Fdb, FdbConfig, FdbStats, ForwardConfig, Forwarder, Ingress};
 use vswitch_datapath::forward::{StormLimit, Verdict, flood};
 use vswitch_datapath::frame::Frame;
+use vswitch_datapath::tables::{Gateway, Location, Network, Port, Tables};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 

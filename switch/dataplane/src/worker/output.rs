@@ -10,14 +10,14 @@ use std::time::Instant;
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::cells::Cells;
-use vswitch_datapath::forward::ecn::Ecn;
 use vswitch_datapath::forward::gso::Segmenter;
-use vswitch_datapath::forward::tables::{FIRST_REMOTE_PORT, Map, Tables};
 use vswitch_datapath::forward::vxlan::flow_hash;
 use vswitch_datapath::forward::{DropReason, Tunnel};
+use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::frame::probe::Probe;
 use vswitch_datapath::frame::{Datagrams, Frame};
 use vswitch_datapath::link::LinkSettings;
+use vswitch_datapath::tables::{FIRST_REMOTE_PORT, Map, Tables};
 use vswitch_gateway::{Context, Switch};
 use vswitch_proto::api::{ImpairmentCounter, ImpairmentStats, TunnelCounter};
 use vswitch_proto::id::{PortId, Vni};

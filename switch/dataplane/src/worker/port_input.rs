@@ -2,10 +2,10 @@
 //! decapsulated.
 
 use vswitch_datapath::budget::Cost;
-use vswitch_datapath::forward::tables::FIRST_TUNNEL_TAP;
 use vswitch_datapath::forward::{DropReason, Ingress, Tunnel};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::tunneled;
+use vswitch_datapath::tables::FIRST_TUNNEL_TAP;
 use vswitch_proto::api::{PortCounter, TunnelCounter};
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vxlan::HEADER_BYTES;

@@ -14,8 +14,8 @@ use vswitch_proto::id::{MacAddr, Vni};
 use super::*;
 use crate::tap::{Offloads, Tap, TapConfig};
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::forward::tables::{Gateway, Network, Port};
 use vswitch_datapath::gateway::dns::Servers;
+use vswitch_datapath::tables::{Gateway, Network, Port};
 use vswitch_netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure, delete_link, links};
 use vswitch_sys::netns::NetNs;
 

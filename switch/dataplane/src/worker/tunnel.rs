@@ -11,9 +11,9 @@ use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::coalesce::{
     self, Coalescer, Fit, GROUPS_MAX, Inner, SEGMENTS_MAX, TunneledSegment,
 };
-use vswitch_datapath::forward::ecn::Ecn;
 use vswitch_datapath::forward::{Decision, DropReason, Ingress, Tunnel, Verdict, vxlan};
 use vswitch_datapath::frame::Frame;
+use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_proto::api::TunnelCounter;
 use vswitch_proto::wire::vnet_hdr::VnetHdr;
 use vswitch_proto::wire::vxlan::HEADER_BYTES;

@@ -302,7 +302,7 @@ fn level(arrivals: &[u64; SLOTS], target: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use vswitch_datapath::forward::ecn::Ecn;
+    use vswitch_datapath::frame::ecn::Ecn;
 
     fn slots(arrivals: &[u64]) -> SketchRow {
         let mut slots = SketchRow::default();

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
+use vswitch_datapath::tables::FIRST_REMOTE_PORT;
 use vswitch_gateway::Publication;
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;

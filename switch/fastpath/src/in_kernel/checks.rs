@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use vswitch_datapath::forward::tables::Port;
 use vswitch_datapath::forward::{Fdb, FdbConfig, Ingress, Verdict};
-use vswitch_datapath::gateway::egress::Outside;
+use vswitch_datapath::tables::{Outside, Port};
 use vswitch_proto::id::PortId;
 use vswitch_sys::bpf::{Instruction, Program, ProgramKind};
 

@@ -11,9 +11,9 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use nix::poll::{PollFd, PollFlags, poll};
-use vswitch_datapath::forward::tables::{Network, Port, Tables};
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Verdict, flood};
 use vswitch_datapath::frame::{BUFFER_BYTES, Frame};
+use vswitch_datapath::tables::{Network, Port, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::wire::vnet_hdr;

@@ -4,9 +4,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Instant;
 
-use vswitch_datapath::forward::tables::Tables;
 use vswitch_datapath::forward::{Decision, Fdb, Ingress, Verdict, decide};
 use vswitch_datapath::frame::Frame;
+use vswitch_datapath::tables::Tables;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::bpf::{Map, Program, TestInput};
 use zerocopy::IntoBytes;

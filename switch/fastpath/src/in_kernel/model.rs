@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use vswitch_datapath::forward::tables::{Gateway, Overlay, Port, Tables};
 use vswitch_datapath::forward::trace::{closer_look, closer_look_for_host, first_packet};
 use vswitch_datapath::forward::{EntryPoint, Fdb, FdbConfig, Ingress, Tunnel, Verdict};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::headers::Headers;
-use vswitch_datapath::gateway::egress::{Outside, Service};
-use vswitch_datapath::gateway::packet::Envelope;
+use vswitch_datapath::frame::packet::Envelope;
+use vswitch_datapath::gateway::egress::Service;
+use vswitch_datapath::tables::{Gateway, Outside, Overlay, Port, Tables};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use vswitch_datapath::forward::Verdict;
-use vswitch_datapath::forward::tables::Port;
+use vswitch_datapath::tables::Port;
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::vnet_hdr;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::mem::offset_of;
 
+use vswitch_datapath::frame::packet::HOPS;
 use vswitch_datapath::frame::{probe, tunneled};
-use vswitch_datapath::gateway::packet::HOPS;
 use zerocopy::IntoBytes;
 
 use super::*;

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use vswitch_datapath::forward::tables::Map;
+use vswitch_datapath::tables::Map;
 
 /// Lifetime of an entry.
 const VALID_FOR: Duration = Duration::from_secs(600);

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use vswitch_datapath::forward::tables::Map;
+use vswitch_datapath::tables::Map;
 use vswitch_proto::api::SocketReason;
 use vswitch_sys::ip::{MAIN_TABLE, Route, Routes};
 use vswitch_sys::tcp;

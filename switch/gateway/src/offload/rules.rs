@@ -3,8 +3,7 @@
 
 use std::sync::Arc;
 
-use vswitch_datapath::forward::tables::{Network, Port, Tables};
-use vswitch_datapath::gateway::egress::Outside;
+use vswitch_datapath::tables::{Network, Outside, Port, Tables};
 use vswitch_fastpath::nat::Nat;
 use vswitch_proto::id::{PortId, Vni};
 
@@ -49,7 +48,7 @@ impl CheckedRules {
 
 #[cfg(test)]
 mod tests {
-    use vswitch_datapath::gateway::egress::Egress;
+    use vswitch_datapath::tables::Egress;
     use vswitch_proto::id::MacAddr;
 
     use super::*;

@@ -9,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
-use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::forward::{EntryPoint, Ingress};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::gateway::dns::{self, Server, Transport};
+use vswitch_datapath::tables::Map;
 use vswitch_proto::id::PortId;
 use vswitch_sys::tcp;
 

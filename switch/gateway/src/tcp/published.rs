@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
 use vswitch_datapath::budget::Cost;
-use vswitch_datapath::forward::tables::Set;
 use vswitch_datapath::forward::{ClientClaim, DropReason};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
+use vswitch_datapath::frame::packet::Envelope;
 use vswitch_datapath::gateway::clients::{ClientAddresses, ReplyPath};
-use vswitch_datapath::gateway::packet::Envelope;
 use vswitch_datapath::gateway::tcp::segment::TcpAddresses;
+use vswitch_datapath::tables::Set;
 use vswitch_fastpath::first_packets::{FirstPackets, Hold};
 use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::PortId;

@@ -11,7 +11,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId};
 use super::super::shared::testing::{Fleet, into};
 use super::super::testing::{Lab, bridge, id32, pool, to};
 use super::super::{Applied, Phase, Rejected, State, View, plan};
-use vswitch_datapath::forward::tables::Tables;
+use vswitch_datapath::tables::Tables;
 
 impl Lab {
     fn docker(&mut self, change: DockerChange) -> Result<Applied, Rejected> {

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use vswitch_datapath::gateway::egress::Outside;
+use vswitch_datapath::tables::Outside;
 use vswitch_proto::id::MacAddr;
 
 use super::View;
@@ -104,9 +104,8 @@ mod tests {
             ..Surroundings::default()
         };
         let outside = outside(view(&lab, &fleet), view(&lab, &fleet), None, &here);
-        let has = |set: &vswitch_datapath::gateway::egress::Prefixes, ip: &str| {
-            set.contains(ip.parse::<IpAddr>().unwrap())
-        };
+        let has =
+            |set: &vswitch_datapath::tables::Prefixes, ip: &str| set.contains(ip.parse::<IpAddr>().unwrap());
         // The default network `bridge` has the first default pool.
         for (ip, is_inside) in [
             ("10.1.0.7", true),

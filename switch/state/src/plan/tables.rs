@@ -12,8 +12,8 @@ use super::{Settings, Tables, View};
 use crate::names::{Resolvable, resolvable, resolvable_one};
 use crate::shared::Node;
 use crate::{Interface, Network, gateway_mac};
-use vswitch_datapath::forward::tables::{self, Map, Names, Overlay, Set};
 use vswitch_datapath::gateway::dns::HOST_NAMES;
+use vswitch_datapath::tables::{self, Map, Names, Overlay, Set};
 
 mod resolvers;
 

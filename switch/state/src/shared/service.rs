@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use vswitch_datapath::forward::tables::FIRST_REMOTE_PORT;
+use vswitch_datapath::tables::FIRST_REMOTE_PORT;
 use vswitch_proto::command::{PublishMode, PublishedPort};
 use vswitch_proto::id::{EndpointId, NodeId, PortId};
 

@@ -5,8 +5,8 @@ use vswitch_proto::id::PortId;
 
 use super::*;
 use crate::forward::FdbConfig;
-use crate::forward::tables::{Network, Port};
 use crate::forward::tests::instant;
+use crate::tables::{Network, Port};
 
 const CONTAINER: [u8; 4] = [10, 0, 0, 1];
 const NODES: [[u8; 4]; 2] = [[10, 8, 0, 2], [10, 8, 0, 3]];

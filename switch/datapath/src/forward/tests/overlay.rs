@@ -1,7 +1,7 @@
 //! Tests frames from and to tunnels, and proxy replies on behalf of remote endpoints.
 
 use super::*;
-use crate::forward::tables::Overlay;
+use crate::tables::Overlay;
 
 pub(super) const NODE: &str = "10.8.0.2";
 pub(super) const STATIC: &str = "10.8.0.9";

@@ -2,8 +2,8 @@
 
 use super::overlay::{NODE, STATIC, bench, remote};
 use super::*;
-use crate::forward::fdb::Location;
 use crate::forward::stale::Stale;
+use crate::tables::{Location, Overlay};
 
 impl Bench {
     /// Changes the tables, and removes the database entries that become stale.
@@ -22,7 +22,7 @@ impl Bench {
     }
 }
 
-fn overlay(tables: &mut Tables) -> &mut tables::Overlay {
+fn overlay(tables: &mut Tables) -> &mut Overlay {
     let network = tables.networks.get_mut(&Vni::new(1).unwrap()).unwrap();
     Arc::make_mut(network).overlay.as_mut().unwrap()
 }

@@ -2,9 +2,8 @@
 
 use super::overlay::NODE;
 use super::*;
-use crate::forward::tables::Overlay;
 use crate::forward::wire_verdict;
-use crate::gateway::egress::Outside;
+use crate::tables::{Outside, Overlay};
 use vswitch_proto::command::NetworkKind;
 
 /// Creates a [`Bench`] whose network 2, with ports 4 and 5, has the given kind.

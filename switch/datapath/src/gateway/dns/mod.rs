@@ -44,9 +44,8 @@ use domain::base::{Message, MessageBuilder, Name, ParsedName, Rtype, ToName, Ttl
 use domain::rdata::{A, Aaaa, Ptr};
 use foldhash::fast::FixedState;
 
-use crate::forward::EntryPoint;
-use crate::forward::tables::{Names, Network, Resolver, Tables};
 use crate::gateway::egress::{self, Service};
+use crate::tables::{EntryPoint, Names, Network, Resolver, Tables};
 
 pub use cache::{Cache, QuestionKey};
 pub use lookup::{Lookup, LookupAction, Servers, Silent};

@@ -7,7 +7,7 @@ use vswitch_proto::id::{MacAddr, PortId, Vni};
 
 use super::*;
 use crate::forward::Ingress;
-use crate::forward::tables::{Gateway, Names, Port};
+use crate::tables::{Gateway, Names, Port, Prefixes};
 
 const PORT: PortId = PortId(1);
 const CLUSTER_PORT: u16 = 7946;

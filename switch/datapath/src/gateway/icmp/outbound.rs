@@ -12,7 +12,7 @@ use vswitch_proto::wire::{ethernet, vnet_hdr};
 
 use super::{HEADER_BYTES, Problem, ROOM_BYTES, write_error};
 use crate::frame::headers::{IPV4_HEADER_BYTES_MIN, IPV6_HEADER_BYTES, PROTOCOL_TCP, PROTOCOL_UDP};
-use crate::gateway::packet::{Envelope, PROTOCOL_FRAGMENT, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
+use crate::frame::packet::{Envelope, PROTOCOL_FRAGMENT, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 
 /// Minimum number of transport bytes that an error quotes (RFC 792). They cover the ports and the TCP sequence number.
 const QUOTED_BYTES_MIN: usize = 8;

@@ -8,7 +8,7 @@ use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 
 use crate::frame::TCP_CHECKSUM_AT;
 use crate::frame::headers::{PROTOCOL_TCP, TCP_HEADER_BYTES_MIN, tcp_header_bytes};
-use crate::gateway::packet::{Envelope, HOPS};
+use crate::frame::packet::{Envelope, HOPS};
 
 pub const FIN: u8 = 1;
 pub const SYN: u8 = 2;

@@ -7,13 +7,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use vswitch_datapath::forward::gso::Segmenter;
-use vswitch_datapath::forward::tables::{Gateway, Network};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
+use vswitch_datapath::frame::packet::{Envelope, Packet};
 use vswitch_datapath::gateway;
-use vswitch_datapath::gateway::packet::{Envelope, Packet};
 use vswitch_datapath::gateway::tcp::segment::{SYN, Segment, Seq, TcpAddresses, mss};
 use vswitch_datapath::gateway::tcp::{Action, Machine, Taken};
+use vswitch_datapath::tables::{Gateway, Network};
 use vswitch_proto::id::{MacAddr, Vni};
 use vswitch_proto::wire::{vnet_hdr, vxlan};
 

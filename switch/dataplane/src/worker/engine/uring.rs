@@ -35,8 +35,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use vswitch_datapath::budget::{Account, Readiness};
-use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::frame;
+use vswitch_datapath::tables::Map;
 use vswitch_proto::api::TrafficCounter;
 use vswitch_proto::id::PortId;
 use vswitch_sys::ring::{Completion, Filled, Ring, SharedFd};

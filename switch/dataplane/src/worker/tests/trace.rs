@@ -10,13 +10,13 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use vswitch_datapath::forward::tables::Overlay;
 use vswitch_datapath::forward::trace::{Outcome, first_packet, trace};
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Ingress, Verdict};
 use vswitch_datapath::frame::Frame;
+use vswitch_datapath::frame::packet::Envelope;
 use vswitch_datapath::frame::summary::Summary;
-use vswitch_datapath::gateway::egress::{Egress, Outside, Service};
-use vswitch_datapath::gateway::packet::Envelope;
+use vswitch_datapath::gateway::egress::Service;
+use vswitch_datapath::tables::{Egress, Outside, Overlay};
 use vswitch_netlink::disable_ipv6;
 use vswitch_proto::security::PortSecurity;
 use vswitch_proto::wire::vnet_hdr;

@@ -5,7 +5,7 @@
 use std::io::IoSlice;
 
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
-use vswitch_datapath::gateway::packet::{HOPS, pseudo_header};
+use vswitch_datapath::frame::packet::{HOPS, pseudo_header};
 use vswitch_datapath::gateway::tcp::segment::{ACK, FIN, RST, SYN, Segment, mss};
 use vswitch_fastpath::nat::{Connection, Sent};
 

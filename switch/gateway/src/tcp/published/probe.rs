@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
 use vswitch_datapath::budget::Cost;
-use vswitch_datapath::forward::tables::Map;
 use vswitch_datapath::gateway::tcp::segment::{ACK, RST, SYN, Segment, Seq, TcpAddresses};
+use vswitch_datapath::tables::Map;
 use vswitch_fastpath::Unsupported;
 use vswitch_fastpath::first_packets::{FirstPacket, HeldSyns, Hold, UNSEALED};
 

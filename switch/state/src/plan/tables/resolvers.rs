@@ -9,7 +9,7 @@ use vswitch_proto::id::{ContainerId, PortId};
 use super::super::changed_interfaces;
 use super::View;
 use crate::{Container, Network};
-use vswitch_datapath::forward::tables::{Map, Resolver};
+use vswitch_datapath::tables::{Map, Resolver};
 
 /// Updates the resolver settings of the containers that changed, or of all containers if there are no tables yet.
 pub(super) fn update(

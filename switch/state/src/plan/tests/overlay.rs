@@ -10,7 +10,7 @@ use super::*;
 use crate::Shared;
 use crate::shared::testing::{info, into};
 use crate::testing::cluster_node::{ClusterNode, ME, node_step, take};
-use vswitch_datapath::forward::tables::Map;
+use vswitch_datapath::tables::Map;
 use vswitch_proto::command::options::VXLAN_REMOTE_OPTION;
 
 /// Returns the states of a node that has never been in a cluster.

@@ -14,10 +14,17 @@ use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};
 
-use super::ecn::Ecn;
-use super::fdb::Location;
+use crate::frame::ecn::Ecn;
 use crate::frame::tunneled::Tunnel;
-use crate::gateway::egress::{Egress, Outside};
+
+mod egress;
+mod ingress;
+mod prefixes;
+
+pub(crate) use egress::is_metadata;
+pub use egress::{Egress, Outside};
+pub use ingress::{EntryPoint, Ingress, Side};
+pub use prefixes::Prefixes;
 
 /// A map with a fast keyed hash. Create one with `Map::default()` or `collect()`.
 pub type Map<K, V> = HashMap<K, V, RandomState>;
@@ -29,6 +36,14 @@ pub const FIRST_REMOTE_PORT: u32 = 1 << 31;
 
 /// Lowest ID for the TAPs that pass frames from the kernel's VXLAN device to workers. These TAPs are not switch ports.
 pub const FIRST_TUNNEL_TAP: u32 = u32::MAX - 1023;
+
+/// The place where a MAC address is attached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Location {
+    Port(PortId),
+    /// Another host, identified by its tunnel endpoint.
+    Vtep(IpAddr),
+}
 
 /// A consistent view of everything the data plane needs to know.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -132,7 +147,7 @@ pub struct Network {
     pub overlay: Option<Overlay>,
     pub names: Names,
     pub egress: Egress,
-    /// The port that connects the host itself to the network, if any. `forward/host_port.rs` filters its frames.
+    /// The port that connects the host itself to the network, if any. `forward/host_filter.rs` filters its frames.
     pub host_port: Option<PortId>,
     /// Whether the fast path is disabled, so that all frames pass through workers.
     pub is_slow: bool,
@@ -148,13 +163,13 @@ pub struct Network {
 impl Network {
     /// Returns whether this MAC address is registered to an endpoint of the network on any host.
     #[inline]
-    pub(super) fn registers(&self, mac: MacAddr) -> bool {
+    pub(crate) fn registers(&self, mac: MacAddr) -> bool {
         self.endpoints.contains_key(&mac)
             || self.overlay.as_ref().is_some_and(|overlay| overlay.remotes.contains_key(&mac))
     }
 
     /// Returns whether the endpoint with this MAC address is the next hop of a route that covers `source`.
-    pub(super) fn is_router_for(&self, mac: MacAddr, source: IpAddr) -> bool {
+    pub(crate) fn is_router_for(&self, mac: MacAddr, source: IpAddr) -> bool {
         let leads = |(prefix, router): &(IpNet, IpAddr)| {
             prefix.contains(&source) && self.neighbors.get(router) == Some(&mac)
         };
@@ -162,7 +177,7 @@ impl Network {
     }
 
     #[inline]
-    pub(super) fn location(&self, mac: MacAddr) -> Option<Location> {
+    pub(crate) fn location(&self, mac: MacAddr) -> Option<Location> {
         let here = self.endpoints.get(&mac).map(|&port| Location::Port(port));
         let there = || self.overlay.as_ref()?.remotes.get(&mac).map(|&vtep| Location::Vtep(vtep));
         here.or_else(there)

@@ -11,7 +11,7 @@ use crate::frame::headers::{Headers, IPV4_HEADER_BYTES_MIN, IPV6_HEADER_BYTES};
 
 pub const PROTOCOL_ICMP: u8 = 1;
 pub const PROTOCOL_ICMPV6: u8 = 58;
-pub(super) const PROTOCOL_FRAGMENT: u8 = 44;
+pub(crate) const PROTOCOL_FRAGMENT: u8 = 44;
 
 /// The default TTL or hop limit (RFC 1700). Packets to containers are sent with this value.
 pub const HOPS: u8 = 64;
@@ -118,7 +118,7 @@ impl<'a> Packet<'a> {
 
     /// Prepends an IP header to a transport message that a container sent. The message must be in `room` at the offset
     /// [`Envelope::transport_at`]. `answer` holds the addresses of the reply direction.
-    pub(super) fn restore(
+    pub(crate) fn restore(
         answer: &Envelope,
         protocol: u8,
         hops: u8,

@@ -30,9 +30,9 @@ use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 
 use super::guard::link_local_mac;
-use super::tables::{Network, Port, Tables};
 use crate::frame::Frame;
 use crate::frame::headers::{IPV4_HEADER_BYTES_MIN, IPV6_HEADER_BYTES, PROTOCOL_TCP, PROTOCOL_UDP};
+use crate::tables::{Network, Port, Tables};
 
 const PROTOCOL_ICMP: u8 = 1;
 const PROTOCOL_ICMPV6: u8 = 58;

@@ -4,7 +4,7 @@ use vswitch_proto::security::PortSecurity;
 
 use super::overlay::{NODE, remote};
 use super::*;
-use crate::gateway::egress::Outside;
+use crate::tables::Outside;
 
 const HOST: PortId = PortId(3);
 const HOST_IPV4: &str = "10.0.0.3";

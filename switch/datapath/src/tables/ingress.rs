@@ -4,9 +4,8 @@ use std::net::IpAddr;
 
 use vswitch_proto::id::{PortId, Vni};
 
-use super::fdb::Location;
-use super::tables::{Network, Port, Tables};
-use super::verdict::DropReason;
+use super::{Location, Network, Port, Tables};
+use crate::drops::DropReason;
 use crate::frame::tunneled::Tunnel;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +57,7 @@ impl<'t> EntryPoint<'t> {
     }
 
     #[inline]
-    pub(super) fn location(&self) -> Location {
+    pub(crate) fn location(&self) -> Location {
         match self.side {
             Side::Port(id, _) => Location::Port(id),
             Side::Tunnel(vtep) => Location::Vtep(vtep),
