@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::tables::{Network, Overlay, Port, Tables};
+use vswitch_datapath::tables::{Network, Overlay, Port, Role, Tables};
 use vswitch_dataplane::tap::{self, Tap, TapConfig};
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineKind};
@@ -214,7 +214,10 @@ impl Pair {
         let own = [false, true].map(|v6| address(host, v6));
         let [IpAddr::V4(ipv4), IpAddr::V6(ipv6)] = own else { panic!("one of each family") };
         let (ipv4, ipv6) = (Some(ipv4), Some(ipv6));
-        tables.ports.insert(PORT, Port { vni: vni(), mac: mac(host), mtu: self.cable.mtu(), ipv4, ipv6 });
+        tables.ports.insert(
+            PORT,
+            Port { role: Role::Endpoint, vni: vni(), mac: mac(host), mtu: self.cable.mtu(), ipv4, ipv6 },
+        );
         tables.networks.insert(vni(), network.into());
         tables
     }

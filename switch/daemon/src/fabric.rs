@@ -21,7 +21,7 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::BindToDevice;
 use vswitch_datapath::forward::{Verdict, wire_verdict};
 use vswitch_datapath::link::LinkSettings;
-use vswitch_datapath::tables::{Network, Port, Tables};
+use vswitch_datapath::tables::{Network, Port, Role, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError};
 use vswitch_fastpath::{
@@ -625,8 +625,8 @@ fn keeps_connections(settings: &LinkSettings) -> bool {
 /// from it.
 fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option<PortEntry> {
     if let Some((port, network)) = tables.port(id) {
-        let host_guard = match network.host_port {
-            Some(port) if port == id => host_guard(&tables.outside),
+        let host_guard = match port.role {
+            Role::Host => host_guard(&tables.outside),
             _ if open.is_slow_one_way => ONLY_ANSWERS,
             _ => 0,
         };
@@ -647,7 +647,7 @@ fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option
 
 /// Returns whether a network is a wire with the host itself at one end. Workers must filter the frames on such a wire.
 fn leads_to_host(network: &Network) -> bool {
-    network.kind == NetworkKind::Wire && network.host_port.is_some()
+    network.kind == NetworkKind::Wire && network.host.is_some()
 }
 
 /// Returns the port at the other end of a wire, or [`FAR_END`] if that end is on another host. Returns `None` if the port is not

@@ -31,12 +31,6 @@ pub type Map<K, V> = HashMap<K, V, RandomState>;
 /// A set with the same fast hash function as `Map`.
 pub type Set<K> = HashSet<K, RandomState>;
 
-/// Lowest ID of a proxy port. A proxy port represents a container on another host whose published ports this host serves.
-pub const FIRST_REMOTE_PORT: u32 = 1 << 31;
-
-/// Lowest ID for the TAPs that pass frames from the kernel's VXLAN device to workers. These TAPs are not switch ports.
-pub const FIRST_TUNNEL_TAP: u32 = u32::MAX - 1023;
-
 /// The place where a MAC address is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Location {
@@ -96,17 +90,27 @@ impl Tables {
     /// Returns the tunnel to the remote container that a proxy port represents, or `None` for a local port.
     #[inline]
     pub fn remote_endpoint(&self, id: PortId) -> Option<Tunnel> {
-        if id.0 < FIRST_REMOTE_PORT {
-            return None;
-        }
-        let (port, network) = self.port(id)?;
+        let port = self.ports.get(&id).filter(|port| port.role == Role::Remote)?;
+        let network = self.networks.get(&port.vni)?;
         let vtep = *network.overlay.as_ref()?.remotes.get(&port.mac)?;
         Some(Tunnel { vni: port.vni, vtep })
     }
 
+    /// Returns the role of a port, or `None` if the port does not exist.
+    #[inline]
+    pub fn role(&self, id: PortId) -> Option<Role> {
+        self.ports.get(&id).map(|port| port.role)
+    }
+
+    /// Returns a port if it belongs to the network with this VNI.
+    #[inline]
+    pub fn member(&self, vni: Vni, id: PortId) -> Option<&Port> {
+        self.ports.get(&id).filter(|port| port.vni == vni)
+    }
+
     #[inline]
     pub fn is_member(&self, vni: Vni, id: PortId) -> bool {
-        self.ports.get(&id).is_some_and(|port| port.vni == vni)
+        self.member(vni, id).is_some()
     }
 
     /// Returns whether an overlay network accepts packets from this tunnel endpoint. It must be a cluster node or one of the
@@ -147,8 +151,8 @@ pub struct Network {
     pub overlay: Option<Overlay>,
     pub names: Names,
     pub egress: Egress,
-    /// The port that connects the host itself to the network, if any. `forward/host_filter.rs` filters its frames.
-    pub host_port: Option<PortId>,
+    /// The network's port with the role [`Role::Host`], if any.
+    pub host: Option<PortId>,
     /// Whether the fast path is disabled, so that all frames pass through workers.
     pub is_slow: bool,
     /// Whether the network is isolated, so that its containers cannot exchange frames with each other.
@@ -251,8 +255,21 @@ impl Gateway {
     }
 }
 
+/// What a port connects to its network. The role selects the rules that apply to the port's frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// A container on this host.
+    Endpoint,
+    /// The host itself. `forward/host_filter.rs` filters its frames.
+    Host,
+    /// A container on another host whose published ports this host serves. Such a *proxy port* has no device, and the gateway
+    /// sends its frames through a tunnel.
+    Remote,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Port {
+    pub role: Role,
     pub vni: Vni,
     pub mac: MacAddr,
     /// Maximum size of an IP packet after segmentation, in bytes.

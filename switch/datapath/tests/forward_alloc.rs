@@ -12,7 +12,7 @@ use vswitch_datapath::forward::coalesce::{self, Coalescer, Fit, Inner};
 use vswitch_datapath::forward::gso::Segmenter;
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Tunnel, Verdict, flood};
 use vswitch_datapath::frame::Frame;
-use vswitch_datapath::tables::{Network, Overlay, Port, Tables};
+use vswitch_datapath::tables::{Network, Overlay, Port, Role, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 
 #[path = "frames/segments/mod.rs"]
@@ -62,7 +62,9 @@ fn known_receivers_cost_no_allocation() {
     let mut tables = Tables::default();
     let mut network = Network::default();
     for (n, mac) in [(1, mac(1)), (2, mac(2)), (3, mac(33))] {
-        tables.ports.insert(PortId(n), Port { vni, mac, mtu: 1500, ipv4: None, ipv6: None });
+        tables
+            .ports
+            .insert(PortId(n), Port { role: Role::Endpoint, vni, mac, mtu: 1500, ipv4: None, ipv6: None });
         network.ports.push(PortId(n));
     }
     network.endpoints.insert(mac(1), PortId(1));
@@ -122,7 +124,10 @@ fn tunnels_cost_no_allocation() {
         ..Network::default()
     };
     tables.networks.insert(vni(), network.into());
-    tables.ports.insert(PortId(1), Port { vni: vni(), mac: own, mtu: 1450, ipv4: None, ipv6: None });
+    tables.ports.insert(
+        PortId(1),
+        Port { role: Role::Endpoint, vni: vni(), mac: own, mtu: 1450, ipv4: None, ipv6: None },
+    );
 
     let whole = Whole::tcp(60_000).raw();
     let (datagrams, _) = segments::cut(&whole);

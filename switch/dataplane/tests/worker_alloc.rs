@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use vswitch_datapath::tables::{Network, Overlay, Port, Tables};
+use vswitch_datapath::tables::{Network, Overlay, Port, Role, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineError, EngineKind};
@@ -109,7 +109,10 @@ fn tables(ports: &[u32], remote: Option<u32>, addresses: Addresses) -> Tables {
             network.endpoints.insert(mac(port), PortId(port));
         }
         let own = if is_registered { mac(port) } else { MacAddr([6; 6]) };
-        tables.ports.insert(PortId(port), Port { vni, mac: own, mtu: MTU, ipv4: None, ipv6: None });
+        tables.ports.insert(
+            PortId(port),
+            Port { role: Role::Endpoint, vni, mac: own, mtu: MTU, ipv4: None, ipv6: None },
+        );
     }
     network.overlay = remote.map(|remote| Overlay {
         remote_ports: Default::default(),

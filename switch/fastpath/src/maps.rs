@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
-use vswitch_datapath::tables::Port;
+use vswitch_datapath::tables::{Port, Role};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::bpf::{LoadError, Map, Program};
 use zerocopy::{FromBytes, IntoBytes};
@@ -254,8 +254,10 @@ impl Maps {
             let entry = Vni::new(value.vni).map(|vni| {
                 let ipv4 = Some(Ipv4Addr::from(value.ipv4)).filter(|ip| !ip.is_unspecified());
                 let ipv6 = Some(Ipv6Addr::from(value.ipv6)).filter(|ip| !ip.is_unspecified());
+                let is_host = ![0, crate::ONLY_ANSWERS].contains(&value.host_guard);
+                let role = if is_host { Role::Host } else { Role::Endpoint };
                 PortEntry {
-                    port: Port { vni, mac: MacAddr(value.mac), mtu: value.mtu, ipv4, ipv6 },
+                    port: Port { role, vni, mac: MacAddr(value.mac), mtu: value.mtu, ipv4, ipv6 },
                     is_slow: value.network == 0,
                     host_guard: value.host_guard,
                     other_end: value.wire.checked_sub(1).map(PortId),

@@ -15,7 +15,7 @@ use nix::sys::eventfd::EventFd;
 use vswitch_datapath::budget::Readiness;
 use vswitch_datapath::forward::{ClientClaim, DropReason, EntryPoint, Ingress, Side, Tunnel};
 use vswitch_datapath::frame::Frame;
-use vswitch_datapath::tables::FIRST_REMOTE_PORT;
+use vswitch_datapath::tables::Role;
 use vswitch_proto::id::{PortId, Vni};
 
 use crate::{Context, Flow, FlowTuple, Gateway};
@@ -72,7 +72,7 @@ impl PeerWorkers {
 /// ports.
 pub(crate) fn shared_network(cx: &Context<'_>, port: PortId) -> Option<Vni> {
     let (found, network) = cx.tables.port(port)?;
-    (port.0 < FIRST_REMOTE_PORT && network.overlay.is_some()).then_some(found.vni)
+    (found.role != Role::Remote && network.overlay.is_some()).then_some(found.vni)
 }
 
 impl Gateway {

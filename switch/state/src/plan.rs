@@ -37,7 +37,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use vswitch_proto::api::Route;
-use vswitch_proto::command::{Driver, PublishedPort};
+use vswitch_proto::command::{ContainerKind, Driver, PublishedPort};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
 use crate::names::{self, HostsFiles, name_server};
@@ -151,9 +151,31 @@ pub enum Action {
     },
 }
 
-/// Interface to create in a container's network namespace.
+/// The place where a port's interface is created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backend {
+    /// The network namespace of a container that vswitchd runs or has adopted.
+    Namespace,
+    /// The host's own network namespace, for a port that connects the host itself.
+    Host,
+    /// The host's network namespace, from which Docker Engine moves the interface into its container.
+    Engine,
+}
+
+impl Backend {
+    fn of(view: View<'_>, container: &ContainerId) -> Backend {
+        match view.local.container(container).map(|container| &container.kind) {
+            Some(kind) if kind.is_host() => Backend::Host,
+            Some(ContainerKind::Owned(_)) => Backend::Engine,
+            Some(ContainerKind::Lab(_) | ContainerKind::Adopted(_)) | None => Backend::Namespace,
+        }
+    }
+}
+
+/// An interface to create for a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attach {
+    pub backend: Backend,
     pub container: ContainerId,
     pub endpoint: EndpointId,
     pub port: PortId,
@@ -318,6 +340,7 @@ fn attach(
         routes.filter(|route| route.interface == name).map(|route| route.gateway).collect()
     };
     Attach {
+        backend: Backend::of(new, &endpoint.container),
         container: endpoint.container,
         endpoint: endpoint.id,
         port: interface.port,
@@ -357,7 +380,7 @@ fn with_prefix(network: &Network, address: IpAddr) -> IpNet {
 
 /// Returns a container's default routes, IPv4 first. The host itself gets none, because they would loop back to it.
 pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
-    if is_host(view, container) {
+    if Backend::of(view, container) == Backend::Host {
         return Vec::new();
     }
     let mut ipv4 = None;
@@ -371,15 +394,11 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
     ipv4.into_iter().chain(ipv6).collect()
 }
 
-fn is_host(view: View<'_>, container: &ContainerId) -> bool {
-    view.local.container(container).is_some_and(|container| container.kind.is_host())
-}
-
 /// Returns an action that corrects a container's default routes, if attaching and detaching interfaces would leave them wrong.
 /// This applies only to a container that has interfaces both before and after the change.
 fn set_routes(old: View<'_>, new: View<'_>, container: ContainerId) -> Option<Action> {
     let has_interface = |view: View<'_>| view.interfaces_of(&container).next().is_some();
-    if !has_interface(old) || !has_interface(new) || is_host(new, &container) {
+    if !has_interface(old) || !has_interface(new) || Backend::of(new, &container) == Backend::Host {
         return None;
     }
     let routes_now = routes(new, &container);

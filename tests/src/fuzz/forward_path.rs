@@ -28,7 +28,7 @@ use vswitch_datapath::forward::{
 };
 use vswitch_datapath::frame::{BUFFER_BYTES, Frame};
 use vswitch_datapath::gateway;
-use vswitch_datapath::tables::{Gateway, Network, Port, Tables};
+use vswitch_datapath::tables::{Gateway, Network, Port, Role, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::PortSecurity;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Ethernet};
@@ -240,7 +240,8 @@ fn tables(up: [bool; PORTS as usize]) -> Tables {
     for port in (0..PORTS).filter(|port| up[usize::from(*port)]) {
         let id = PortId(port.into());
         let (own, (v4, v6)) = (own(port), addresses(port));
-        let known = Port { vni: vni(port), mac: own, mtu: MTU, ipv4: Some(v4), ipv6: Some(v6) };
+        let known =
+            Port { role: Role::Endpoint, vni: vni(port), mac: own, mtu: MTU, ipv4: Some(v4), ipv6: Some(v6) };
         tables.ports.insert(id, known);
         let network = tables.networks.get_mut(&vni(port)).expect("made above");
         let network = std::sync::Arc::make_mut(network);

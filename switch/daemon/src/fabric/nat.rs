@@ -60,9 +60,8 @@ impl Fabric {
     pub(super) fn translated<'a>(&self, tables: &'a Tables) -> BTreeSet<PortId> {
         let networks = tables.networks.values().map(|network| &**network);
         let networks = networks.filter(|network| self.translates(network));
-        let of_containers = |network: &'a Network| {
-            network.ports.iter().copied().filter(|port| network.host_port != Some(*port))
-        };
+        let of_containers =
+            |network: &'a Network| network.ports.iter().copied().filter(|port| network.host != Some(*port));
         networks.flat_map(of_containers).collect()
     }
 

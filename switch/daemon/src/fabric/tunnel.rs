@@ -8,9 +8,9 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use vswitch_datapath::forward::{Verdict, wire_verdict};
-use vswitch_datapath::tables::{FIRST_TUNNEL_TAP, Network, Tables};
+use vswitch_datapath::tables::{Network, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig};
-use vswitch_dataplane::worker::Dataplane;
+use vswitch_dataplane::worker::{Dataplane, PortConfig};
 use vswitch_fastpath::{Counts, RemoteEndpoint, RemoteName};
 use vswitch_netlink::{self as netlink, GSO_BYTES, LinkConfig, NetlinkError, TX_QUEUE_FRAMES};
 use vswitch_proto::command::NetworkKind;
@@ -25,6 +25,9 @@ const DEVICE: &str = "vxlan";
 
 /// MTU of the tunnel TAPs, which only receive packets.
 const MTU: u32 = 65_521;
+
+/// ID of the first TAP that passes frames from the kernel's VXLAN device to a worker. No switch port has such a high ID.
+const FIRST_TUNNEL_TAP: u32 = u32::MAX - 1023;
 
 impl Fabric {
     /// Creates the VXLAN device, so that the kernel receives frames from other hosts at `local`, the tunnel endpoint's address
@@ -73,7 +76,8 @@ impl Fabric {
             };
             netlink::configure(&self.namespace, &name, &link)?;
             taps.push(self.index_of(&name)?);
-            dataplane.attach(PortId(FIRST_TUNNEL_TAP + worker), tap)?;
+            let config = PortConfig { is_tunnel: true, ..PortConfig::default() };
+            dataplane.attach_with(PortId(FIRST_TUNNEL_TAP + worker), tap, config)?;
         }
         let device = self.index_of(device)?;
         self.fast().attach_tunnel(device, local, &taps)?;

@@ -12,7 +12,7 @@ use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, DetachError, SetLinkError};
 use vswitch_netlink::{self as netlink, Link, LinkConfig, NetlinkError};
 use vswitch_proto::id::{MacAddr, PortId};
-use vswitch_state::plan::Attach;
+use vswitch_state::plan::{Attach, Backend};
 use vswitch_sys::netns::{NetNs, NetNsError};
 
 pub mod docker;
@@ -105,18 +105,13 @@ pub fn create_in_container(
     let settings = attach.link;
     let new = NewInterface { port, namespace, name: &name, link: &link, settings, config };
     create(daemon, &new, || match netlink::link(namespace, &name)? {
-        Some(present) if has_own_settings(daemon, attach, &present) => {
+        Some(present) if has_own_settings(attach, &present) => {
             let mac = present.mac.unwrap_or(attach.mac);
             let kept = LinkConfig { mac, mtu: present.mtu, ..link.clone() };
             netlink::prepare(namespace, &name, &kept)
         }
         _ => set_up(daemon, namespace, &name, attach),
     })
-}
-
-/// Returns whether an interface connects the host itself to a network.
-fn is_of_host(daemon: &Daemon, attach: &Attach) -> bool {
-    daemon.state().container(&attach.container).is_some_and(|container| container.kind.is_host())
 }
 
 /// Returns whether this vswitchd created an interface, as opposed to another vswitchd on the same host.
@@ -128,15 +123,15 @@ fn is_from_here(daemon: &Daemon, link: &Link) -> bool {
 /// that is down does not count, since vswitchd may have crashed while creating it.
 fn is_foreign(daemon: &Daemon, attach: &Attach, link: &Link) -> bool {
     let is_like_ours = is_from_here(daemon, link) || link.mac == Some(attach.mac) || !link.up;
-    link.is_tap && !is_like_ours && is_of_host(daemon, attach)
+    link.is_tap && !is_like_ours && attach.backend == Backend::Host
 }
 
 /// Returns whether vswitchd leaves an interface's MAC address, MTU and up/down state to the container, which bonding requires.
 /// This is the case in a network without IP addresses, once the interface has been configured for the first time.
-fn has_own_settings(daemon: &Daemon, attach: &Attach, present: &Link) -> bool {
+fn has_own_settings(attach: &Attach, present: &Link) -> bool {
     // `is_ours` normally means that the interface has been configured. The host's own interfaces get that mark earlier, so they
     // must also be up.
-    attach.addresses.is_empty() && present.is_ours && (present.up || !is_of_host(daemon, attach))
+    attach.addresses.is_empty() && present.is_ours && (present.up || attach.backend != Backend::Host)
 }
 
 /// Applies new link settings, such as an impairment, to an attached switch port. The interface's carrier is turned on or off
@@ -164,7 +159,7 @@ fn fabric_for<'a>(daemon: &'a Daemon, present: Option<&Link>) -> Option<&'a Fabr
 
 /// Configures an interface, including its network's routes and the routes that a container runtime requested.
 pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Result<(), NetlinkError> {
-    if is_of_host(daemon, attach) {
+    if attach.backend == Backend::Host {
         netlink::sign(ns, name, &host_endpoint::signature(&daemon.config))?;
         netlink::ignore_routers(ns, name)?;
     }

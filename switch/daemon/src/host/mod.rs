@@ -22,7 +22,7 @@ use vswitch_dataplane::worker::{DetachError, PortConfig};
 use vswitch_netlink as netlink;
 use vswitch_runtime::files::{self, Written};
 use vswitch_state::names;
-use vswitch_state::plan::{Action, Attach, DefaultRoute};
+use vswitch_state::plan::{Action, Attach, Backend, DefaultRoute};
 use vswitch_state::{Container, State};
 use vswitch_sys::lock;
 
@@ -121,10 +121,13 @@ impl Host {
         let Config { tso, uso, .. } = self.daemon.config;
         let offloads = Offloads { no_tso: !tso, no_uso: !uso, no_csum: false };
         let config = TapConfig { persistent: true, must_be_new, offloads, timeout, is_down: false };
-        let owned = container.owner().map(|owner| {
-            let seen = self.daemon.snapshot();
-            OwnedInterface::new(&seen, container, owner, self.namespaces.sandbox(container), attach.clone())
-        });
+        let owned = match attach.backend {
+            Backend::Namespace | Backend::Host => None,
+            Backend::Engine => container.owner().map(|owner| {
+                let sandbox = self.namespaces.sandbox(container);
+                OwnedInterface::new(&self.daemon.snapshot(), container, owner, sandbox, attach.clone())
+            }),
+        };
         let daemon = Arc::clone(&self.daemon);
         let source = self.namespaces.of(container);
         let made = blocking(move || {
@@ -258,7 +261,7 @@ impl Host {
 }
 
 fn give_to_workers(daemon: &Daemon, attach: &Attach, tap: Tap) -> Result<(), InterfaceError> {
-    let config = PortConfig { link: attach.link, complete_checksums: attach.has_checksums };
+    let config = PortConfig { link: attach.link, complete_checksums: attach.has_checksums, is_tunnel: false };
     if let Err(error) = daemon.dataplane.attach_with(attach.port, tap, config) {
         if let Some(fabric) = daemon.fabric_of(attach.port) {
             // Report the original error, not a cleanup failure.

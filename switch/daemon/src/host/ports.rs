@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use nix::errno::Errno;
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, sockopt};
-use vswitch_datapath::tables::FIRST_REMOTE_PORT;
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_gateway::{Listener, Publication};
 use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
@@ -361,7 +360,7 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
         match bound {
             Ok(bound) => sockets.push(bound),
             // The container's node supports IPv6, but this node does not.
-            Err(e) if to.0 >= FIRST_REMOTE_PORT && port.host_ip.is_ipv6() && is_no_ipv6(&e) => {}
+            Err(e) if found.is_none() && port.host_ip.is_ipv6() && is_no_ipv6(&e) => {}
             Err(error) => {
                 let known = before.as_ref().and_then(|open| open.problem.as_deref());
                 problem.get_or_insert_with(|| describe(&name, port, error, known));

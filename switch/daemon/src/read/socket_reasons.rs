@@ -8,7 +8,7 @@ use vswitch_proto::id::PortId;
 use crate::config::Gateway;
 use crate::fabric::PortPath;
 use crate::shared::Daemon;
-use vswitch_datapath::tables::FIRST_REMOTE_PORT;
+use vswitch_datapath::tables::Role;
 use vswitch_state::Network;
 
 /// Returns the NAT mechanism for TCP over IPv4 (`kernel` or `sockets`), and a description of everything on this host that
@@ -36,12 +36,13 @@ pub fn of_host(policy: &HostPolicy, routes: Vec<String>) -> (&'static str, Strin
 /// Returns the reason why all new outbound connections from a switch port are proxied through host sockets. Returns `None` if
 /// some may be offloaded to the kernel, or if the port cannot have outbound connections.
 pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<SocketReason> {
-    if port.0 >= FIRST_REMOTE_PORT {
-        return Some(SocketReason::OtherNode);
-    }
     let tables = daemon.dataplane.tables();
-    let is_host = tables.port(port).is_some_and(|(_, network)| network.host_port == Some(port));
-    if is_host || !network.kind.has_addresses() {
+    match tables.role(port) {
+        Some(Role::Remote) => return Some(SocketReason::OtherNode),
+        Some(Role::Host) => return None,
+        Some(Role::Endpoint) | None => {}
+    }
+    if !network.kind.has_addresses() {
         return None;
     }
     let Some(fabric) = daemon.fabric_of(port) else {

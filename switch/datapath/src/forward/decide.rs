@@ -124,8 +124,7 @@ fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Op
 #[inline]
 fn is_forwarded(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
     let network = entry.network;
-    let is_host = || entry.port().is_some() && entry.port() == network.host_port;
-    !network.kind.has_addresses() && is_host() && !host_filter::is_own(tables, network, frame)
+    !network.kind.has_addresses() && entry.is_host() && !host_filter::is_own(tables, network, frame)
 }
 
 #[inline]
@@ -178,8 +177,7 @@ fn find_receiver(
             None => Verdict::Uplink,
         };
     }
-    let is_host = entry.port().is_some() && entry.port() == network.host_port;
-    if network.is_isolated && !is_host {
+    if network.is_isolated && !entry.is_host() {
         return isolated(tables, frame, entry);
     }
     if destination.is_multicast() {
@@ -215,7 +213,7 @@ fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdi
     if is_for_all && answer(frame, entry) == Some(Verdict::Gateway) {
         return Verdict::Gateway;
     }
-    match network.host_port.filter(|_| entry.port().is_some()) {
+    match network.host.filter(|_| entry.port().is_some()) {
         Some(host) if is_for_all && host_filter::admits(tables, network, frame) => Verdict::Port(host),
         Some(host) if network.location(destination) == Some(Location::Port(host)) => {
             give(tables, network, frame, host)
@@ -228,15 +226,14 @@ fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdi
 /// address, so that the container learns that the IP address is taken, but not by whom.
 fn defender(entry: &EntryPoint<'_>, owner: MacAddr) -> Option<MacAddr> {
     let network = entry.network;
-    let is_host = |location| network.host_port.is_some_and(|host| location == Some(Location::Port(host)));
-    let is_hidden =
-        network.is_isolated && !is_host(Some(entry.location())) && !is_host(network.location(owner));
+    let is_owned_by_host = network.host.is_some_and(|host| network.endpoints.get(&owner) == Some(&host));
+    let is_hidden = network.is_isolated && !entry.is_host() && !is_owned_by_host;
     if is_hidden { network.gateway.map(|gateway| gateway.mac) } else { Some(owner) }
 }
 
 #[inline]
 fn give(tables: &Tables, network: &Network, frame: &Frame<'_>, to: PortId) -> Verdict {
-    if network.host_port == Some(to) && !host_filter::admits(tables, network, frame) {
+    if network.host == Some(to) && !host_filter::admits(tables, network, frame) {
         return Verdict::Drop(DropReason::GuardHost);
     }
     Verdict::Port(to)

@@ -18,7 +18,7 @@ pub fn ports<'t>(
     frame: &Frame<'_>,
     entry: Option<EntryPoint<'t>>,
 ) -> impl Iterator<Item = PortId> + use<'t> {
-    let host = entry.and_then(|entry| Some((entry.network, entry.network.host_port?)));
+    let host = entry.and_then(|entry| Some((entry.network, entry.network.host?)));
     let refused =
         host.filter(|(network, _)| !host_filter::admits(tables, network, frame)).map(|(_, port)| port);
     entry.into_iter().flat_map(move |entry| {

@@ -16,7 +16,7 @@
 //! With [`PortSecurity::Strict`], a port may not use unregistered addresses ([`GuardUnleased`](DropReason::GuardUnleased)). The
 //! exception is the IPv6 link-local address derived from its MAC address (RFC 4291 appendix A), which belongs to the owner of
 //! that MAC address in every mode. The next hop of a network's route may also send packets from the route's prefix. The host's
-//! own port ([`Network::host_port`]) may use only registered addresses, unless port security is off. In a network without IP
+//! own port ([`Network::host`]) may use only registered addresses, unless port security is off. In a network without IP
 //! addresses, only MAC addresses are checked.
 //!
 //! Only servers send router advertisements, redirects and messages to DHCP clients. A network allows these messages either from
@@ -149,7 +149,7 @@ fn check_claims(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, 
     if network.security == PortSecurity::Off {
         return Ok(source);
     }
-    let is_host = entry.port().is_some() && entry.port() == network.host_port;
+    let is_host = entry.is_host();
     let sender = Sender { network, mac: frame.source(), location, is_port: entry.port().is_some(), is_host };
     match registered {
         Some(location) if location != sender.location => return Err(DropReason::GuardMac.into()),

@@ -1,4 +1,4 @@
-//! Filters the frames to and from the host's own port in a network ([`Network::host_port`]).
+//! Filters the frames to and from the host's own port in a network ([`Network::host`]).
 //!
 //! A frame to a container affects only that container. A frame to the host could reach the sockets of vswitchd, which carry the
 //! traffic of all networks. It could also reach the host's other addresses, or be routed elsewhere. The host therefore receives
@@ -42,7 +42,7 @@ const FRAGMENT_HEADER_BYTES: usize = 8;
 
 /// Returns whether the host may receive a frame from the network. Call this only if the host has a port in the network.
 pub(super) fn admits(tables: &Tables, network: &Network, frame: &Frame<'_>) -> bool {
-    let host = network.host_port.and_then(|id| tables.ports.get(&id));
+    let host = network.host.and_then(|id| tables.ports.get(&id));
     let Some(port) = host else { return false };
     let own = &Own { port, network, on_ports: &tables.outside.on_ports };
     let packet = frame.ethernet().payload();
@@ -60,7 +60,7 @@ pub(super) fn admits(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
 /// Returns whether the host itself originated a frame, instead of routing it for another machine. This check is used in networks
 /// without IP addresses.
 pub(super) fn is_own(tables: &Tables, network: &Network, frame: &Frame<'_>) -> bool {
-    let host = network.host_port.and_then(|id| tables.ports.get(&id));
+    let host = network.host.and_then(|id| tables.ports.get(&id));
     let Some(port) = host else { return false };
     let own = Own { port, network, on_ports: &tables.outside.on_ports };
     let packet = frame.ethernet().payload();

@@ -15,7 +15,7 @@ mod stale;
 mod wire;
 
 use super::*;
-use crate::tables::{Gateway, Network, Port};
+use crate::tables::{Gateway, Network, Port, Role};
 
 #[expect(clippy::disallowed_methods, reason = "there is no other first instant")]
 pub(super) fn instant() -> Instant {
@@ -47,7 +47,10 @@ pub(super) fn tables(networks: &[(Vni, Network)]) -> Tables {
     for (vni, network) in networks {
         let mut network = network.clone();
         for &id in &network.ports {
-            tables.ports.insert(id, Port { vni: *vni, mac: mac(id.0), mtu: 1500, ipv4: None, ipv6: None });
+            tables.ports.insert(
+                id,
+                Port { role: Role::Endpoint, vni: *vni, mac: mac(id.0), mtu: 1500, ipv4: None, ipv6: None },
+            );
             network.endpoints.insert(mac(id.0), id);
         }
         network.gateway = Some(GATEWAY);

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use vswitch_proto::id::PortId;
 
-use crate::tables::{FIRST_REMOTE_PORT, Network, Tables};
+use crate::tables::{Network, Role, Tables};
 
 /// The addresses used in packets between a container and a client of its published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl LocalClient {
 /// Returns whether the container on the switch port `to` routes packets for the address `client` through the gateway. It does so
 /// unless that address is in the subnet of one of the container's networks.
 fn is_routed(client: IpAddr, to: PortId, tables: &Tables) -> bool {
-    if to.0 >= FIRST_REMOTE_PORT {
+    if tables.role(to) == Some(Role::Remote) {
         // The container is on another host and its networks are unknown, so check the subnets of all networks.
         return !tables.outside.subnets.contains(client);
     }
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn gateway_stands_in_for_unroutable_clients() {
-        const REMOTE: u32 = FIRST_REMOTE_PORT;
+        const REMOTE: u32 = 9;
         let mut tables = Tables::default();
         let [first, second, other] = [1, 2, 3].map(|vni| Vni::new(vni).unwrap());
         tables
@@ -120,10 +120,11 @@ mod tests {
         let subnets = tables.networks.values().flat_map(|network| network.names.subnets.clone());
         tables.outside = Outside { subnets: subnets.collect(), ..Outside::default() }.into();
         let (ipv4, ipv6) = (Some("172.17.0.2".parse().unwrap()), Some("fd00::2".parse().unwrap()));
-        let both = Port { vni: first, mac: MacAddr([4; 6]), mtu: 1500, ipv4, ipv6 };
+        let both = Port { role: Role::Endpoint, vni: first, mac: MacAddr([4; 6]), mtu: 1500, ipv4, ipv6 };
         let (only_v4, only_v6) = (Port { ipv6: None, ..both }, Port { ipv4: None, ..both });
+        let remote = Port { role: Role::Remote, ..both };
         let nowhere = Port { ipv4: None, ipv6: None, ..both };
-        for (id, port) in [(1, both), (4, only_v4), (6, only_v6), (7, nowhere), (2, both), (REMOTE, both)] {
+        for (id, port) in [(1, both), (4, only_v4), (6, only_v6), (7, nowhere), (2, both), (REMOTE, remote)] {
             tables.ports.insert(PortId(id), port);
         }
         tables.resolvers.insert(PortId(2), Resolver { others: vec![second], ..Resolver::default() }.into());
@@ -163,7 +164,7 @@ mod tests {
         }
         let subnets = tables.networks.values().flat_map(|network| network.names.subnets.clone());
         tables.outside = Outside { subnets: subnets.collect(), ..Outside::default() }.into();
-        let far = FIRST_REMOTE_PORT;
+        let far = 99;
         for (port, vni, ipv4) in [
             (10, 1, "10.1.0.2"),
             (11, 1, "10.1.0.3"),
@@ -172,7 +173,8 @@ mod tests {
             (far, 1, "10.1.0.9"),
         ] {
             let (vni, ipv4) = (Vni::new(vni).unwrap(), Some(ipv4.parse().unwrap()));
-            let port_of = Port { vni, mac: MacAddr([4; 6]), mtu: 1500, ipv4, ipv6: None };
+            let role = if port == far { Role::Remote } else { Role::Endpoint };
+            let port_of = Port { role, vni, mac: MacAddr([4; 6]), mtu: 1500, ipv4, ipv6: None };
             tables.ports.insert(PortId(port), port_of);
         }
         let others = vec![Vni::new(3).unwrap()];

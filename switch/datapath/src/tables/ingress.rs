@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use vswitch_proto::id::{PortId, Vni};
 
-use super::{Location, Network, Port, Tables};
+use super::{Location, Network, Port, Role, Tables};
 use crate::drops::DropReason;
 use crate::frame::tunneled::Tunnel;
 
@@ -54,6 +54,12 @@ impl<'t> EntryPoint<'t> {
             Side::Port(id, _) => Some(id),
             Side::Tunnel(_) => None,
         }
+    }
+
+    /// Returns whether the frame came from the host itself.
+    #[inline]
+    pub fn is_host(&self) -> bool {
+        matches!(self.side, Side::Port(_, Port { role: Role::Host, .. }))
     }
 
     #[inline]

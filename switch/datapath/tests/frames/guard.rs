@@ -14,7 +14,7 @@ use vswitch_datapath::forward::{
     DropReason, Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Tunnel, Verdict,
 };
 use vswitch_datapath::frame::Frame;
-use vswitch_datapath::tables::{Gateway, Network, Overlay, Port, Tables};
+use vswitch_datapath::tables::{Gateway, Network, Overlay, Port, Role, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};
 
@@ -276,7 +276,10 @@ fn tables(rules: Rules) -> Tables {
     tables.networks.insert(vni(), Arc::new(network));
     for n in 0..PORTS {
         let (ipv4, ipv6) = (Some(v4(n)), Some(v6(n)));
-        tables.ports.insert(PortId(n.into()), Port { vni: vni(), mac: mac(n), mtu: 1500, ipv4, ipv6 });
+        tables.ports.insert(
+            PortId(n.into()),
+            Port { role: Role::Endpoint, vni: vni(), mac: mac(n), mtu: 1500, ipv4, ipv6 },
+        );
     }
     tables
 }

@@ -19,7 +19,7 @@ use vswitch_datapath::forward::{
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
-use vswitch_datapath::tables::{Gateway, Network, Port, Tables};
+use vswitch_datapath::tables::{Gateway, Network, Port, Role, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::wire::vnet_hdr;
 
@@ -236,7 +236,8 @@ impl Networks {
                 let mac = MacAddr::from_ipv4(ipv4(host));
                 let port_mac = if is_registered { mac } else { MacAddr([6, 0, 0, 0, 0, host as u8]) };
                 let (v4, v6) = (is_registered.then(|| ipv4(host)), is_registered.then(|| ipv6(host)));
-                let known = Port { vni, mac: port_mac, mtu: MTU as u32, ipv4: v4, ipv6: v6 };
+                let known =
+                    Port { role: Role::Endpoint, vni, mac: port_mac, mtu: MTU as u32, ipv4: v4, ipv6: v6 };
                 tables.ports.insert(port(n, host), known);
                 if is_registered {
                     network.endpoints.insert(mac, port(n, host));

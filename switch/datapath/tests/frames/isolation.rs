@@ -9,7 +9,7 @@ use std::time::Instant;
 use proptest::prelude::*;
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Verdict, flood};
 use vswitch_datapath::frame::Frame;
-use vswitch_datapath::tables::{Gateway, Network, Port, Tables};
+use vswitch_datapath::tables::{Gateway, Network, Port, Role, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::PortSecurity;
 
@@ -56,7 +56,10 @@ fn tables((members, endpoints): &Lies) -> Tables {
         let ports = ids.clone().collect();
         let mut network = Network { ports, gateway: Some(gateway), security, ..Network::default() };
         for id in ids {
-            tables.ports.insert(id, Port { vni: vni(n), mac: mac(id.0), mtu: 1500, ipv4: None, ipv6: None });
+            tables.ports.insert(
+                id,
+                Port { role: Role::Endpoint, vni: vni(n), mac: mac(id.0), mtu: 1500, ipv4: None, ipv6: None },
+            );
             network.endpoints.insert(mac(id.0), id);
         }
         tables.networks.insert(vni(n), network.into());

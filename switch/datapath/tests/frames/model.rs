@@ -15,7 +15,7 @@ use vswitch_datapath::forward::fdb::FdbRow;
 use vswitch_datapath::forward::{DropReason, Fdb, FdbConfig, FdbStats, ForwardConfig, Forwarder, Ingress};
 use vswitch_datapath::forward::{StormLimit, Verdict, flood};
 use vswitch_datapath::frame::Frame;
-use vswitch_datapath::tables::{Gateway, Location, Network, Port, Tables};
+use vswitch_datapath::tables::{Gateway, Location, Network, Port, Role, Tables};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 
@@ -240,7 +240,14 @@ impl Model {
         for (id, n) in ports {
             tables.ports.insert(
                 PortId(id),
-                Port { vni: vni(n), mac: MacAddr([2, 1, 0, 0, 0, 0]), mtu: MTU, ipv4: None, ipv6: None },
+                Port {
+                    role: Role::Endpoint,
+                    vni: vni(n),
+                    mac: MacAddr([2, 1, 0, 0, 0, 0]),
+                    mtu: MTU,
+                    ipv4: None,
+                    ipv6: None,
+                },
             );
             Arc::make_mut(tables.networks.get_mut(&vni(n)).unwrap()).ports.push(PortId(id));
         }

@@ -17,7 +17,7 @@ use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::frame::probe::Probe;
 use vswitch_datapath::frame::{Datagrams, Frame};
 use vswitch_datapath::link::LinkSettings;
-use vswitch_datapath::tables::{FIRST_REMOTE_PORT, Map, Tables};
+use vswitch_datapath::tables::{Map, Role, Tables};
 use vswitch_gateway::{Context, Switch};
 use vswitch_proto::api::{ImpairmentCounter, ImpairmentStats, TunnelCounter};
 use vswitch_proto::id::{PortId, Vni};
@@ -44,6 +44,9 @@ pub struct PortConfig {
     /// Whether all frames to the container have complete checksums, as on a physical link (the network option
     /// `vswitch.checksums=on`).
     pub complete_checksums: bool,
+    /// Whether the device delivers frames that the kernel's VXLAN device received from other hosts. Such a device is not a port
+    /// of any network.
+    pub is_tunnel: bool,
 }
 
 /// A port's device and counters, shared by all workers.
@@ -55,6 +58,7 @@ pub(super) struct PortLink {
     pub(super) impaired: Cells<ImpairmentCounter, { ImpairmentStats::COUNT }>,
     to_container: Meter,
     from_container: Meter,
+    pub(super) is_tunnel: bool,
     is_down: AtomicBool,
     complete_checksums: bool,
 }
@@ -67,6 +71,7 @@ impl PortLink {
             impaired: Cells::default(),
             to_container: Meter::new(None),
             from_container: Meter::new(None),
+            is_tunnel: config.is_tunnel,
             is_down: AtomicBool::default(),
             complete_checksums: config.complete_checksums,
         };
@@ -357,7 +362,7 @@ impl<'a> TxContext<'a> {
 
 impl Switch for Output {
     fn write(&self, cx: &Context<'_>, port: PortId, pieces: &[IoSlice<'_>]) -> Cost {
-        if port.0 < FIRST_REMOTE_PORT {
+        if cx.tables.role(port) != Some(Role::Remote) {
             return self.emit(port, pieces);
         }
         let Some(Tunnel { vni, vtep }) = cx.tables.remote_endpoint(port) else {

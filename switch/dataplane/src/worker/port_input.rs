@@ -5,7 +5,6 @@ use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{DropReason, Ingress, Tunnel};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::tunneled;
-use vswitch_datapath::tables::FIRST_TUNNEL_TAP;
 use vswitch_proto::api::{PortCounter, TunnelCounter};
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vxlan::HEADER_BYTES;
@@ -30,7 +29,7 @@ pub(super) struct PortInput<'a> {
 impl PortInput<'_> {
     /// Forwards one frame and returns its processing cost.
     pub(super) fn forward(&mut self, raw: RawFrame<'_>) -> Cost {
-        if self.port.0 >= FIRST_TUNNEL_TAP {
+        if self.link.is_tunnel {
             return self.forward_tunneled(raw.bytes());
         }
         let cells = self.delivery.tx.output.cells();

@@ -15,7 +15,7 @@ use super::*;
 use crate::tap::{Offloads, Tap, TapConfig};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::gateway::dns::Servers;
-use vswitch_datapath::tables::{Gateway, Network, Port};
+use vswitch_datapath::tables::{Gateway, Network, Port, Role};
 use vswitch_netlink::{GSO_BYTES, LinkConfig, TX_QUEUE_FRAMES, configure, delete_link, links};
 use vswitch_sys::netns::NetNs;
 
@@ -138,7 +138,9 @@ fn tables(ports: &[u32]) -> Tables {
         let mac = MacAddr::from_ipv4(ip(port));
         network.ports.push(PortId(port));
         network.endpoints.insert(mac, PortId(port));
-        tables.ports.insert(PortId(port), Port { vni, mac, mtu: 1500, ipv4: None, ipv6: None });
+        tables
+            .ports
+            .insert(PortId(port), Port { role: Role::Endpoint, vni, mac, mtu: 1500, ipv4: None, ipv6: None });
     }
     tables.networks.insert(vni, network.into());
     tables

@@ -8,7 +8,6 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use vswitch_datapath::tables::FIRST_REMOTE_PORT;
 use vswitch_gateway::Publication;
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;
@@ -146,8 +145,8 @@ impl WorkerLoop {
     }
 
     pub(super) fn publish(&mut self, port: PortId, publications: Vec<Publication>) -> io::Result<()> {
-        // A container on another host is never detached, so its flows end with its last published port.
-        if port.0 >= FIRST_REMOTE_PORT && publications.is_empty() {
+        // A container on another host has no device to detach, so its flows end with its last published port.
+        if self.pipeline.output.get(port).is_none() && publications.is_empty() {
             self.pipeline.gateway.remove_port(port);
         }
         self.pipeline.gateway.publish(port, publications)

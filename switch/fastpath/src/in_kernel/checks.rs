@@ -163,7 +163,8 @@ fn the_host_gets_by_the_fast_path_what_decide_would_give_it() {
             let own_ports = vec![7946];
             tables.outside = Outside { own_ports, vxlan_port: 4789, ..Outside::default() }.into();
             let network = tables.networks.get_mut(&receiver.vni).unwrap();
-            Arc::make_mut(network).host_port = Some(PortId(RECEIVER));
+            Arc::make_mut(network).host = Some(PortId(RECEIVER));
+            tables.ports.get_mut(&PortId(RECEIVER)).unwrap().role = vswitch_datapath::tables::Role::Host;
             let entry = PortEntry {
                 port: receiver,
                 is_slow: false,

@@ -13,7 +13,7 @@ use std::time::Instant;
 use nix::poll::{PollFd, PollFlags, poll};
 use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Verdict, flood};
 use vswitch_datapath::frame::{BUFFER_BYTES, Frame};
-use vswitch_datapath::tables::{Network, Port, Tables};
+use vswitch_datapath::tables::{Network, Port, Role, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::wire::vnet_hdr;
@@ -55,7 +55,7 @@ pub(super) fn port(id: u32, vni: u32, mtu: u32) -> Port {
     let ipv4 = Ipv4Addr::new(10, 0, 0, id as u8);
     let ipv6 = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, id as u16);
     let mac = MacAddr::from_ipv4(ipv4);
-    Port { vni: Vni::new(vni).unwrap(), mac, mtu, ipv4: Some(ipv4), ipv6: Some(ipv6) }
+    Port { role: Role::Endpoint, vni: Vni::new(vni).unwrap(), mac, mtu, ipv4: Some(ipv4), ipv6: Some(ipv6) }
 }
 
 /// Builds forwarding tables in which all of these ports are registered.

@@ -12,7 +12,7 @@ use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::headers::Headers;
 use vswitch_datapath::frame::packet::Envelope;
 use vswitch_datapath::gateway::egress::Service;
-use vswitch_datapath::tables::{Gateway, Outside, Overlay, Port, Tables};
+use vswitch_datapath::tables::{Gateway, Outside, Overlay, Port, Role, Tables};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};
@@ -94,6 +94,7 @@ impl Dice {
                 id => (1 + id % 2, None),
             };
             let port = Port {
+                role: Role::Endpoint,
                 vni: Vni::new(network).unwrap(),
                 mac: mac(n),
                 mtu: self.one_of(&[1280, 1500]),
@@ -107,8 +108,9 @@ impl Dice {
         tables.outside = Arc::new(Outside { own_ports, ..Outside::default() });
         for (id, entry) in all.iter_mut().take(4) {
             let network = tables.networks.get_mut(&entry.port.vni).unwrap();
-            if self.one_in(2) && network.host_port.is_none() {
-                Arc::make_mut(network).host_port = Some(*id);
+            if self.one_in(2) && network.host.is_none() {
+                Arc::make_mut(network).host = Some(*id);
+                tables.ports.get_mut(id).unwrap().role = Role::Host;
                 entry.host_guard = host_guard(&tables.outside);
             }
         }
@@ -140,6 +142,7 @@ impl Dice {
             };
             for n in REMOTE {
                 let port = Port {
+                    role: Role::Endpoint,
                     vni,
                     mac: mac(n),
                     mtu: 1500,
@@ -323,7 +326,7 @@ fn is_told_to_be_fast(tables: &Tables, ingress: Ingress, verdict: Verdict, frame
         return false;
     };
     let host = match verdict {
-        Verdict::Port(to) if entry.network.host_port == Some(to) => tables.port(to),
+        Verdict::Port(to) if entry.network.host == Some(to) => tables.port(to),
         _ => None,
     };
     let guarded = host_guard(&tables.outside);
@@ -387,8 +390,14 @@ fn a_source_is_accepted_from_its_own_tunnel_endpoint_only() {
     let ns = NetNs::create().unwrap();
     let mut fast = FastPath::load(&ns).unwrap();
     let [sender, receiver] = [5, 1].map(|n| (n, v4(n)));
-    let port =
-        |(n, ipv4)| Port { vni: Vni::new(1).unwrap(), mac: mac(n), mtu: 1500, ipv4: Some(ipv4), ipv6: None };
+    let port = |(n, ipv4)| Port {
+        role: Role::Endpoint,
+        vni: Vni::new(1).unwrap(),
+        mac: mac(n),
+        mtu: 1500,
+        ipv4: Some(ipv4),
+        ipv6: None,
+    };
     fast.attach_port(PortId(1), interfaces(&ns)[0]).unwrap();
     fast.set_ports(&[(
         PortId(1),

@@ -56,7 +56,14 @@ mod tests {
     #[test]
     fn another_container_changes_no_rule() {
         let vni = Vni::new(7).unwrap();
-        let port = Port { vni, mac: MacAddr([2; 6]), mtu: 1500, ipv4: None, ipv6: None };
+        let port = Port {
+            role: vswitch_datapath::tables::Role::Endpoint,
+            vni,
+            mac: MacAddr([2; 6]),
+            mtu: 1500,
+            ipv4: None,
+            ipv6: None,
+        };
         let mut tables = Tables::default();
         tables.ports.insert(PortId(1), port);
         tables.networks.insert(vni, Network::default().into());

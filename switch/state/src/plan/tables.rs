@@ -8,12 +8,12 @@ use vswitch_proto::command::{Addresses, Driver};
 use vswitch_proto::id::{ContainerId, Name, NetworkId, NodeId, PortId};
 
 use super::ports::far_services;
-use super::{Settings, Tables, View};
+use super::{Backend, Settings, Tables, View};
 use crate::names::{Resolvable, resolvable, resolvable_one};
 use crate::shared::Node;
 use crate::{Interface, Network, gateway_mac};
 use vswitch_datapath::gateway::dns::HOST_NAMES;
-use vswitch_datapath::tables::{self, Map, Names, Overlay, Set};
+use vswitch_datapath::tables::{self, Map, Names, Overlay, Role, Set};
 
 mod resolvers;
 
@@ -140,7 +140,7 @@ fn patch(
     for container in containers {
         if let Some(interface) = interface_of(old, container) {
             table.ports.retain(|port| *port != interface.port);
-            table.host_port.take_if(|port| *port == interface.port);
+            table.host.take_if(|port| *port == interface.port);
             table.endpoints.remove(&interface.mac);
             interface.addresses().for_each(|ip| _ = table.neighbors.remove(&ip));
             ports.remove(&interface.port);
@@ -151,8 +151,9 @@ fn patch(
     }
     for container in containers {
         if let Some(interface) = interface_of(new, container) {
-            ports.insert(interface.port, port(network, &interface, settings.mtu_of(new, network)));
-            add_interface(&mut table, &interface, super::is_host(new, container));
+            let port = port(new, container, network, &interface, settings.mtu_of(new, network));
+            add_interface(&mut table, &interface, port.role);
+            ports.insert(interface.port, port);
         }
         if let Some(member) = resolvable_one(new, &network.id, container) {
             add_names(&mut table.names, network, &member);
@@ -163,14 +164,31 @@ fn patch(
     table
 }
 
-fn port(network: &Network, interface: &Interface, mtu: u32) -> tables::Port {
-    tables::Port { vni: network.vni, mac: interface.mac, mtu, ipv4: interface.ipv4, ipv6: interface.ipv6 }
+fn port(
+    view: View<'_>,
+    container: &ContainerId,
+    network: &Network,
+    interface: &Interface,
+    mtu: u32,
+) -> tables::Port {
+    let role = match Backend::of(view, container) {
+        Backend::Namespace | Backend::Engine => Role::Endpoint,
+        Backend::Host => Role::Host,
+    };
+    tables::Port {
+        role,
+        vni: network.vni,
+        mac: interface.mac,
+        mtu,
+        ipv4: interface.ipv4,
+        ipv6: interface.ipv6,
+    }
 }
 
-fn add_interface(table: &mut tables::Network, interface: &Interface, is_host: bool) {
+fn add_interface(table: &mut tables::Network, interface: &Interface, role: Role) {
     table.ports.push(interface.port);
-    if is_host {
-        table.host_port = Some(interface.port);
+    if role == Role::Host {
+        table.host = Some(interface.port);
     }
     table.endpoints.insert(interface.mac, interface.port);
     table.neighbors.extend(interface.addresses().map(|ip| (ip, interface.mac)));
@@ -237,14 +255,18 @@ fn build(
     table.neighbors.extend(leases.flat_map(|l| l.addresses.ips().map(|ip| (ip, l.addresses.mac))));
     let mtu = settings.mtu_of(view, network);
     for (endpoint, interface) in view.interfaces_in(&network.id) {
-        add_interface(&mut table, interface, super::is_host(view, &endpoint.container));
-        tables.ports.insert(interface.port, port(network, interface, mtu));
+        let port = port(view, &endpoint.container, network, interface, mtu);
+        add_interface(&mut table, interface, port.role);
+        tables.ports.insert(interface.port, port);
     }
     table.ports.sort_unstable();
     let mut remote_ports = table.overlay.as_mut().map(|overlay| &mut overlay.remote_ports);
     for (lease, service) in far_services(view).filter(|(lease, _)| lease.network == network.id) {
         let Addresses { mac, ipv4, ipv6 } = lease.addresses;
-        tables.ports.insert(service.port(), tables::Port { vni: network.vni, mac, mtu, ipv4, ipv6 });
+        tables.ports.insert(
+            service.port(),
+            tables::Port { role: Role::Remote, vni: network.vni, mac, mtu, ipv4, ipv6 },
+        );
         if let Some(remote_ports) = &mut remote_ports {
             remote_ports.insert(mac, service.port());
         }

@@ -416,9 +416,9 @@ fn the_host_has_a_port_and_no_routes() {
         .collect();
     assert!(matches!(attached[..], [attach] if attach.gateways.is_empty()), "{attached:?}");
     let of = |network| &plan.tables.networks[&lab.state.network(&network).unwrap().vni];
-    assert_eq!(of(blue).host_port, Some(lab.interface(host, blue).port));
-    assert_ne!(of(blue).host_port, Some(lab.interface(c, blue).port));
-    assert_eq!(of(red).host_port, None);
+    assert_eq!(of(blue).host, Some(lab.interface(host, blue).port));
+    assert_ne!(of(blue).host, Some(lab.interface(c, blue).port));
+    assert_eq!(of(red).host, None);
     // The host's own default route is never changed.
     let before = lab.state.clone();
     lab.connect(host, to(red)).unwrap();

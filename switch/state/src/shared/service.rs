@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use vswitch_datapath::tables::FIRST_REMOTE_PORT;
 use vswitch_proto::command::{PublishMode, PublishedPort};
 use vswitch_proto::id::{EndpointId, NodeId, PortId};
 
@@ -25,7 +24,7 @@ vswitch_proto::record!(unleveled Service { number, ports });
 
 impl Service {
     /// Lowest switch port ID that represents a container on another node. Ports of local containers have lower IDs.
-    pub const FIRST_PORT: u32 = FIRST_REMOTE_PORT;
+    pub const FIRST_PORT: u32 = 1 << 31;
 
     /// Returns the switch port that represents the container on all other nodes.
     pub fn port(&self) -> PortId {

@@ -278,7 +278,7 @@ impl<'a> Steps<'a> {
         outcome: &Outcome,
     ) -> Option<&'static str> {
         let Outcome::Delivered(to) = outcome else { return None };
-        let (host, _) = self.tables.port(*to).filter(|_| entry.network.host_port == Some(*to))?;
+        let (host, _) = self.tables.port(*to).filter(|_| entry.network.host == Some(*to))?;
         closer_look_for_host(host, host_guard(&self.tables.outside), frame)
     }
 

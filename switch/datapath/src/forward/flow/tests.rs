@@ -6,7 +6,7 @@ use vswitch_proto::id::PortId;
 use super::*;
 use crate::forward::FdbConfig;
 use crate::forward::tests::instant;
-use crate::tables::{Network, Port};
+use crate::tables::{Network, Port, Role};
 
 const CONTAINER: [u8; 4] = [10, 0, 0, 1];
 const NODES: [[u8; 4]; 2] = [[10, 8, 0, 2], [10, 8, 0, 3]];
@@ -56,7 +56,14 @@ fn client(number: u32) -> [u8; 4] {
 impl World {
     fn new() -> World {
         let vni = Vni::new(1).unwrap();
-        let port = Port { vni, mac: vswitch_proto::id::MacAddr([4; 6]), mtu: 1500, ipv4: None, ipv6: None };
+        let port = Port {
+            role: Role::Endpoint,
+            vni,
+            mac: vswitch_proto::id::MacAddr([4; 6]),
+            mtu: 1500,
+            ipv4: None,
+            ipv6: None,
+        };
         World {
             fdb: Arc::new(Fdb::new(FdbConfig::default())),
             network: Network::default(),

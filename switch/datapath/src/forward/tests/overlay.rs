@@ -18,7 +18,7 @@ pub(super) fn bench(storm: Option<StormLimit>) -> Bench {
     bench.tables.vteps = [ip(NODE)].into_iter().collect();
     let network = Arc::make_mut(bench.tables.networks.get_mut(&Vni::new(1).unwrap()).unwrap());
     network.overlay = Some(Overlay {
-        remote_ports: [(remote(2), PortId(tables::FIRST_REMOTE_PORT))].into_iter().collect(),
+        remote_ports: [(remote(2), PortId(1 << 31))].into_iter().collect(),
         vtep: ip("10.8.0.1"),
         remotes: (1..3).map(|n| (remote(n), ip(NODE))).collect(),
         flood_vteps: vec![ip(NODE), ip(STATIC)],

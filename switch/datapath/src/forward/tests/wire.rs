@@ -77,7 +77,8 @@ fn the_host_gets_only_what_is_for_its_own_addresses_without_those_of_the_network
     const REFUSED: Verdict = Verdict::Drop(DropReason::GuardHost);
     for kind in [NetworkKind::Wire, NetworkKind::Unaddressed] {
         let mut bench = bench(kind);
-        change(&mut bench, |network| network.host_port = Some(PortId(5)));
+        change(&mut bench, |network| network.host = Some(PortId(5)));
+        bench.tables.ports.get_mut(&PortId(5)).unwrap().role = Role::Host;
         let to_host = |from: &str, to: &str, port: u16| {
             let datagram = [&[0x9c, 0x40][..], &port.to_be_bytes(), &[0; 16]].concat();
             let (ethertype, packet) = packet(from, to, UDP, &datagram);

@@ -121,7 +121,7 @@ impl<'a> Scope<'a> {
     /// Builds the scope for a query that the container at `entry` sends to `server`.
     pub fn new(tables: &'a Tables, entry: &EntryPoint<'a>, server: Server) -> Scope<'a> {
         let resolver = resolver(tables, entry);
-        let is_host = entry.port().is_some() && entry.port() == entry.network.host_port;
+        let is_host = entry.is_host();
         let has_way_out = match server {
             // The query comes from the host's own resolver, so forwarding it to the host's DNS servers would create a loop.
             _ if is_host => false,

@@ -7,7 +7,7 @@ use vswitch_proto::id::{MacAddr, PortId, Vni};
 
 use super::*;
 use crate::forward::Ingress;
-use crate::tables::{Gateway, Names, Port, Prefixes};
+use crate::tables::{Gateway, Names, Port, Prefixes, Role};
 
 const PORT: PortId = PortId(1);
 const CLUSTER_PORT: u16 = 7946;
@@ -52,6 +52,7 @@ fn tables(outside: Outside, egress: Egress) -> Tables {
         ..Network::default()
     };
     let port = Port {
+        role: Role::Endpoint,
         vni,
         mac: MacAddr([2, 0, 0, 0, 0, 2]),
         mtu: 1500,
