@@ -1,6 +1,7 @@
 //! Protocol headers that vswitch reads and writes. Each header is a validated view over bytes, tested against literal packets.
 
 pub mod checksum;
+pub mod encapsulation;
 pub mod ethernet;
 pub mod neighbor;
 pub mod pcapng;

@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::frame::ecn::Ecn;
 use crate::frame::tunneled::Tunnel;
@@ -93,7 +94,7 @@ impl Tables {
         let port = self.ports.get(&id).filter(|port| port.role == Role::Remote)?;
         let network = self.networks.get(&port.vni)?;
         let vtep = *network.overlay.as_ref()?.remotes.get(&port.mac)?;
-        Some(Tunnel { vni: port.vni, vtep })
+        Some(Tunnel { vni: port.vni, vtep, encapsulation: network.encapsulation })
     }
 
     /// Returns the role of a port, or `None` if the port does not exist.
@@ -149,6 +150,8 @@ pub struct Network {
     pub servers: Servers,
     /// The network's remote endpoints and tunnels, or `None` for a single-host network.
     pub overlay: Option<Overlay>,
+    /// The format of the network's frames between hosts. It applies only if there is an `overlay`.
+    pub encapsulation: Encapsulation,
     pub names: Names,
     pub egress: Egress,
     /// The network's port with the role [`Role::Host`], if any.

@@ -134,7 +134,7 @@ fn tunnels_cost_no_allocation() {
     let buffer = datagrams.concat();
     let mut forwarder = Forwarder::new(Arc::new(Fdb::new(FdbConfig::default())), ForwardConfig::default());
     let (mut segmenter, mut coalescer, now) = (Segmenter::default(), Coalescer::default(), Instant::now());
-    let origin = Tunnel { vni: vni(), vtep: vtep() };
+    let origin = Tunnel::vxlan(vni(), vtep());
     let mut round = || {
         let frame = Frame::parse(&whole).unwrap();
         let out = forwarder.forward(&tables, &frame, Ingress::Port(PortId(1)), now);
@@ -147,7 +147,7 @@ fn tunnels_cost_no_allocation() {
         for datagram in &datagrams {
             let inner = Frame::complete(&buffer[end + segments::VXLAN_BYTES..end + datagram.len()]).unwrap();
             end += datagram.len();
-            let ingress = Ingress::Tunnel(Tunnel { vni: vni(), vtep: vtep() });
+            let ingress = Ingress::Tunnel(Tunnel::vxlan(vni(), vtep()));
             let verdict = forwarder.forward(&tables, &inner, ingress, now).verdict;
             // Dropped: the destination is the sender's own peer, which is not on this host.
             assert!(matches!(verdict, Verdict::Drop(_)));

@@ -60,7 +60,7 @@ impl PeerWorkers {
         }
         let raw = [&frame.vnet().to_bytes()[..], frame.bytes()].concat().into();
         let (queue, wake) = &self.to[owner];
-        let tunnel = Tunnel { vni: entry.vni, vtep };
+        let tunnel = Tunnel { vni: entry.vni, vtep, encapsulation: entry.network.encapsulation };
         queue.try_send(QueuedFrame { tunnel, raw }).map_err(|_| DropReason::EgressFull)?;
         // The write fails only if the eventfd counter is saturated, in which case the worker wakes up anyway.
         let _ = wake.write(1);

@@ -10,6 +10,7 @@ use vswitch_proto::command::options::{CHECKSUM_OFFLOAD_LABEL, CONFIG_ONLY_OPTION
 use vswitch_proto::command::{Attachment, CreateNetwork, Driver, NetworkKind};
 use vswitch_proto::id::{MacAddr, Name, NetworkId, Vni};
 use vswitch_proto::security::Servers;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::ipam::{self, Pool};
 use super::options::{self, Options};
@@ -87,6 +88,11 @@ impl Network {
     /// Whether containers are isolated from each other and can reach only the gateway.
     pub fn is_isolated(&self) -> bool {
         self.options.isolate || !self.options.icc
+    }
+
+    /// Returns the format of the network's frames between hosts, or `None` if the network has no tunnels.
+    pub fn encapsulation(&self) -> Option<Encapsulation> {
+        (self.driver == Driver::Overlay).then_some(Encapsulation::Vxlan)
     }
 
     pub fn has_own_interfaces(&self) -> bool {

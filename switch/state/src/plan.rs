@@ -33,11 +33,11 @@
 #![deny(clippy::disallowed_methods)]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 use vswitch_proto::api::Route;
-use vswitch_proto::command::{ContainerKind, Driver, PublishedPort};
+use vswitch_proto::command::{ContainerKind, PublishedPort};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
 use crate::names::{self, HostsFiles, name_server};
@@ -45,6 +45,7 @@ use crate::{Container, Endpoint, Interface, Network, View};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
 use vswitch_proto::command::options::MTU_MIN;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 mod announcements;
 mod external;
@@ -70,26 +71,16 @@ pub struct Settings {
 impl Settings {
     /// Returns the MTU in bytes of a network's interfaces on this node.
     pub fn mtu_of(&self, view: View<'_>, network: &Network) -> u32 {
-        network.options.mtu.unwrap_or_else(|| self.default_mtu(view, network.driver))
+        let tunnel_mtu = || network.encapsulation().map(|encapsulation| self.tunnel_mtu(view, encapsulation));
+        network.options.mtu.or_else(tunnel_mtu).unwrap_or(self.mtu)
     }
 
-    /// Returns the default MTU in bytes for networks with this driver.
-    pub fn default_mtu(&self, view: View<'_>, driver: Driver) -> u32 {
-        match driver {
-            Driver::Overlay => {
-                let vtep = view.shared.node(view.me).map(|node| node.info.vtep);
-                let overhead = if vtep.is_some_and(|vtep| vtep.is_ipv6()) { VXLAN_IPV6 } else { VXLAN_IPV4 };
-                self.underlay_mtu.saturating_sub(overhead).max(MTU_MIN)
-            }
-            Driver::Bridge | Driver::None | Driver::Host => self.mtu,
-        }
+    /// Returns the size in bytes of the largest IP packet that fits into one of this node's tunnels.
+    pub fn tunnel_mtu(&self, view: View<'_>, encapsulation: Encapsulation) -> u32 {
+        let vtep = view.shared.node(view.me).map_or(Ipv4Addr::UNSPECIFIED.into(), |node| node.info.vtep);
+        self.underlay_mtu.saturating_sub(encapsulation.overhead_bytes(vtep)).max(MTU_MIN)
     }
 }
-
-/// Overhead of a tunnel over IPv4 in bytes: inner Ethernet header (14), VXLAN (8), UDP (8), IPv4 (20).
-const VXLAN_IPV4: u32 = 50;
-/// Overhead of a tunnel over IPv6 in bytes. The IPv6 header is 40 bytes long instead of 20.
-const VXLAN_IPV6: u32 = 70;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
@@ -182,7 +173,8 @@ pub struct Attach {
     pub interface: String,
     pub mac: MacAddr,
     pub mtu: u32,
-    pub is_overlay: bool,
+    /// The network's encapsulation, or `None` if the network has no tunnels.
+    pub encapsulation: Option<Encapsulation>,
     /// Whether the interface may send TCP frames larger than 64 KiB (BIG TCP).
     pub has_big_tcp: bool,
     pub has_checksums: bool,
@@ -346,7 +338,7 @@ fn attach(
         port: interface.port,
         mac: interface.mac,
         mtu: settings.mtu_of(new, network),
-        is_overlay: network.driver == Driver::Overlay,
+        encapsulation: network.encapsulation(),
         has_big_tcp: network.options.big_tcp,
         has_checksums: network.options.checksums || !network.has_checksum_offload(),
         has_checksum_offload: network.has_checksum_offload(),

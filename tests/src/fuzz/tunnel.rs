@@ -89,7 +89,7 @@ fn arrive(datagrams: &[Vec<u8>]) {
         end += datagram.len();
         let Ok((vni, frame)) = vxlan::decapsulate(datagram) else { continue };
         given += 1;
-        let origin = Tunnel { vni, vtep };
+        let origin = Tunnel::vxlan(vni, vtep);
         let _ = vxlan::flow_hash(frame.bytes());
         let Inner::Tcp(segment) = coalesce::read(&frame) else {
             let vnet = vxlan::unfinished(&frame, MTU);

@@ -126,7 +126,8 @@ pub async fn from_node(daemon: &Daemon, host: &Host, from: NodeId, vni: Vni, byt
     let vtep = view.shared.node(from)?.info.vtep;
     let mut steps = Steps::new(daemon, view, &tables);
     let frame = Frame::complete(bytes).ok()?;
-    let dropped = steps.follow(host, &frame, Ingress::Tunnel(Tunnel { vni, vtep })).await;
+    let encapsulation = tables.networks.get(&vni).map(|network| network.encapsulation).unwrap_or_default();
+    let dropped = steps.follow(host, &frame, Ingress::Tunnel(Tunnel { vni, vtep, encapsulation })).await;
     Some(steps.end(dropped))
 }
 

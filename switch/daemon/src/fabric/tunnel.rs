@@ -141,10 +141,12 @@ impl Fabric {
     }
 }
 
-/// Returns the registered endpoints on other hosts that the fast path may exchange frames with.
+/// Returns the registered endpoints on other hosts that the fast path may exchange frames with. The eBPF programs send to
+/// and accept from no others, so this function decides for both directions.
 pub(super) fn far_endpoints(tables: &Tables) -> Vec<((Vni, RemoteName), RemoteEndpoint)> {
     let mut all = Vec::new();
-    for (&vni, network) in tables.networks.iter().filter(|(_, network)| !network.is_slow) {
+    let is_fast = |network: &Network| !network.is_slow && network.encapsulation.may_use_kernel();
+    for (&vni, network) in tables.networks.iter().filter(|(_, network)| is_fast(network)) {
         let Some(overlay) = &network.overlay else { continue };
         if network.kind == NetworkKind::Wire {
             let ends = network.ports.iter().filter_map(|port| far_end(tables, *port));

@@ -188,7 +188,7 @@ pub fn link_config(daemon: &Daemon, attach: &Attach) -> LinkConfig {
 /// instead of veth pairs, because a worker must be able to tunnel each frame with a single UDP send.
 fn gso_bytes(daemon: &Daemon, attach: &Attach) -> u32 {
     match attach {
-        Attach { is_overlay: true, mtu, .. } if !daemon.makes_veth() => gso::frame_bytes(*mtu),
+        Attach { encapsulation: Some(_), mtu, .. } if !daemon.makes_veth() => gso::frame_bytes(*mtu),
         Attach { has_big_tcp: true, .. } => netlink::BIG_GSO_BYTES,
         _ => netlink::GSO_BYTES,
     }

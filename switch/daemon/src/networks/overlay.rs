@@ -18,6 +18,7 @@ use crate::shared::{cluster_failed, random_bytes, rejected};
 use vswitch_consensus::service::ClusterError;
 use vswitch_datapath::frame::headers::VLAN_TAG_BYTES;
 use vswitch_proto::command::options::{MTU_MIN, MTU_OPTION};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::Rejected;
 use vswitch_state::shared::SharedApplied;
 
@@ -84,7 +85,8 @@ const TAGS_BYTES: u32 = 2 * VLAN_TAG_BYTES as u32;
 /// all nodes use the same MTU, which OSPF routers require. It leaves space for VLAN tags, since VLAN interfaces inherit the MTU.
 fn store_mtu(control: &Control, command: &mut CreateNetwork) {
     let mtu = || {
-        let tunnel_mtu = control.daemon.settings().default_mtu(control.snapshot().view(), Driver::Overlay);
+        let tunnel_mtu =
+            control.daemon.settings().tunnel_mtu(control.snapshot().view(), Encapsulation::Vxlan);
         tunnel_mtu.saturating_sub(TAGS_BYTES).max(MTU_MIN)
     };
     command.options.entry(MTU_OPTION.into()).or_insert_with(|| mtu().to_string());
@@ -93,8 +95,9 @@ fn store_mtu(control: &Control, command: &mut CreateNetwork) {
 /// Returns a warning if the network's MTU does not fit into this node's VXLAN packets.
 fn oversized_mtu(control: &Control, network: &NetworkId) -> Option<String> {
     let seen = control.snapshot();
-    let mtu = seen.shared.network(network)?.options.mtu?;
-    let limit = control.daemon.settings().default_mtu(seen.view(), Driver::Overlay);
+    let network = seen.shared.network(network)?;
+    let mtu = network.options.mtu?;
+    let limit = control.daemon.settings().tunnel_mtu(seen.view(), network.encapsulation()?);
     let has_other_hosts = seen.shared.nodes().nth(1).is_some();
     (has_other_hosts && mtu > limit).then(|| {
         format!(

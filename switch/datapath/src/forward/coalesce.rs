@@ -260,7 +260,7 @@ impl Coalescer {
 impl Group {
     fn unused() -> Group {
         Group {
-            origin: Tunnel { vni: Vni::new(1).expect("1 is a VNI"), vtep: IpAddr::V4([0; 4].into()) },
+            origin: Tunnel::vxlan(Vni::new(1).expect("1 is a VNI"), IpAddr::V4([0; 4].into())),
             port: PortId(0),
             headers: [0; vnet_hdr::HEADER_BYTES + HEADERS_BYTES_MAX],
             header_bytes: 0,

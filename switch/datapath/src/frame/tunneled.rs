@@ -6,6 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use vswitch_proto::id::Vni;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vnet_hdr;
 
 use super::headers::{VLAN_TAG_BYTES, is_vlan};
@@ -19,11 +20,20 @@ pub const ETHERTYPE: u16 = 0x88b5;
 /// and a word that is 1 for IPv6 or 0 for IPv4. An IPv4 address is stored as a `u32`. Numbers are in native byte order.
 pub const ORIGIN_AT: usize = 16;
 
-/// Identifies a VXLAN tunnel by its network and the other host's tunnel endpoint.
+/// Identifies a tunnel by its network, the other host's tunnel endpoint and its format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tunnel {
     pub vni: Vni,
     pub vtep: IpAddr,
+    /// How the frame arrived or must be sent. A received frame is dropped if its network has a different encapsulation.
+    pub encapsulation: Encapsulation,
+}
+
+impl Tunnel {
+    /// Returns an unencrypted VXLAN tunnel.
+    pub const fn vxlan(vni: Vni, vtep: IpAddr) -> Tunnel {
+        Tunnel { vni, vtep, encapsulation: Encapsulation::Vxlan }
+    }
 }
 
 /// Strips the origin prefix from a frame read from a TAP, and writes the virtio-net header and the original frame, with its VLAN

@@ -39,9 +39,12 @@ impl<'t> EntryPoint<'t> {
                 let (port, network) = tables.port(id).ok_or(DropReason::UnknownPort)?;
                 Ok(EntryPoint { vni: port.vni, network, side: Side::Port(id, port) })
             }
-            Ingress::Tunnel(Tunnel { vni, vtep }) => {
+            Ingress::Tunnel(Tunnel { vni, vtep, encapsulation }) => {
                 let network = tables.networks.get(&vni).filter(|network| network.overlay.is_some());
                 let network = network.ok_or(DropReason::UnknownVni)?;
+                if encapsulation != network.encapsulation {
+                    return Err(DropReason::UnknownVni);
+                }
                 Ok(EntryPoint { vni, network, side: Side::Tunnel(vtep) })
             }
         }

@@ -10,7 +10,7 @@ use vswitch_proto::id::{PortId, Vni};
 use crate::segments::{self, ACK, CWR, ECE, FIN, PSH, SYN, VXLAN_BYTES, Whole, cut, sum, vni, vtep, wholes};
 
 fn origin() -> Tunnel {
-    Tunnel { vni: vni(), vtep: vtep() }
+    Tunnel::vxlan(vni(), vtep())
 }
 
 /// Passes inner frames through a coalescer as a worker does, and returns the written frames with their

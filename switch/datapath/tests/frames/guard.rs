@@ -351,7 +351,7 @@ proptest! {
             let frame = Frame::parse(&raw).unwrap();
             let ingress = match sent.from {
                 From::Port(port) => Ingress::Port(PortId(port.into())),
-                From::Tunnel(vtep) => Ingress::Tunnel(Tunnel { vni: vni(), vtep }),
+                From::Tunnel(vtep) => Ingress::Tunnel(Tunnel::vxlan(vni(), vtep)),
             };
             let verdict = forwarder.forward(&tables, &frame, ingress, now).verdict;
             let mut model = GuardModel { rules, from: sent.from, wrong: BTreeSet::new() };

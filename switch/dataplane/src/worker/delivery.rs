@@ -196,7 +196,9 @@ impl<'a> Delivery<'a> {
         entry: Option<EntryPoint<'_>>,
         to: impl Iterator<Item = IpAddr> + Clone,
     ) -> Cost {
-        entry.map_or_else(Cost::default, |entry| self.tx.encapsulate(entry.vni, frame, to))
+        entry.map_or_else(Cost::default, |entry| {
+            self.tx.encapsulate(entry.vni, entry.network.encapsulation, frame, to)
+        })
     }
 
     fn drop(&self, inbound: &Inbound<'_>, reason: DropReason) -> Cost {

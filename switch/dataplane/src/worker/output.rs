@@ -21,6 +21,7 @@ use vswitch_datapath::tables::{Map, Role, Tables};
 use vswitch_gateway::{Context, Switch};
 use vswitch_proto::api::{ImpairmentCounter, ImpairmentStats, TunnelCounter};
 use vswitch_proto::id::{PortId, Vni};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::{vnet_hdr, vxlan};
 
 use super::device::{Device, RawFrame};
@@ -325,11 +326,12 @@ impl<'a> TxContext<'a> {
         output.sample_drop(reason, DropPlace::FromHost(from), frame);
     }
 
-    /// Encapsulates a frame in VXLAN and sends it to the given tunnel endpoints. A GSO frame is segmented only once for all
+    /// Encapsulates a frame in its network's format and sends it to the given tunnel endpoints. A GSO frame is segmented only once for all
     /// endpoints.
     pub(super) fn encapsulate(
         &self,
         vni: Vni,
+        encapsulation: Encapsulation,
         frame: &Frame<'_>,
         to: impl Iterator<Item = IpAddr> + Clone,
     ) -> Cost {
@@ -338,7 +340,10 @@ impl<'a> TxContext<'a> {
             return cost;
         }
         let drops = &self.output.cells().drops;
-        let Some(underlay) = self.output.underlay() else {
+        let underlay = match encapsulation {
+            Encapsulation::Vxlan => self.output.underlay(),
+        };
+        let Some(underlay) = underlay else {
             drops.add(DropReason::UnderlayAbsent, to.clone().count() as u64);
             to.for_each(|vtep| {
                 self.output.sample_drop(DropReason::UnderlayAbsent, DropPlace::ToHost(vtep), frame.bytes());
@@ -365,7 +370,7 @@ impl Switch for Output {
         if cx.tables.role(port) != Some(Role::Remote) {
             return self.emit(port, pieces);
         }
-        let Some(Tunnel { vni, vtep }) = cx.tables.remote_endpoint(port) else {
+        let Some(Tunnel { vni, vtep, encapsulation }) = cx.tables.remote_endpoint(port) else {
             self.cells().dropped(None, DropReason::UnknownPort);
             return Cost::default();
         };
@@ -374,6 +379,7 @@ impl Switch for Output {
         let Ok(frame) = Frame::parse(buffer) else { return Cost::default() };
         TxContext { tables: cx.tables, output: self, now: cx.now }.encapsulate(
             vni,
+            encapsulation,
             &frame,
             std::iter::once(vtep),
         )

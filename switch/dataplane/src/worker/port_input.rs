@@ -73,7 +73,7 @@ impl PortInput<'_> {
         if datagrams > 1 {
             cells.tunnel.add(TunnelCounter::CoalescedFrames, 1);
         }
-        let ingress = Ingress::Tunnel(Tunnel { vni, vtep });
+        let ingress = Ingress::Tunnel(Tunnel::vxlan(vni, vtep));
         let form = Form::Raw(RawFrame::Scratch(self.restored));
         Cost::READ + self.delivery.forward(&Inbound { frame: &frame, ingress, cell: None, form })
     }

@@ -69,7 +69,7 @@ impl TunnelInput<'_> {
             match message.segment_bytes.and_then(|segment_bytes| vxlan::uncut(bytes, segment_bytes)) {
                 Some((_, frame, _)) if message.ecn.refuses(frame.bytes()) => self.refuse_marked(),
                 Some((vni, frame, vnet)) => {
-                    self.forward(Tunnel { vni, vtep: message.source }, &frame, &|_| vnet);
+                    self.forward(Tunnel::vxlan(vni, message.source), &frame, &|_| vnet);
                 }
                 None => message.datagrams().for_each(|range| self.datagram(&message, range)),
             }
@@ -105,7 +105,7 @@ impl TunnelInput<'_> {
     fn datagram(&mut self, message: &Message, range: Range<usize>) {
         match vxlan::decapsulate(&self.batch.buffer()[range.clone()]) {
             Ok((_, frame)) if message.ecn.refuses(frame.bytes()) => self.refuse_marked(),
-            Ok((vni, frame)) => self.pass(Tunnel { vni, vtep: message.source }, &frame, range.end),
+            Ok((vni, frame)) => self.pass(Tunnel::vxlan(vni, message.source), &frame, range.end),
             Err(DropReason::UnknownVni) => {
                 let frame = &self.batch.buffer()[range][HEADER_BYTES..];
                 self.delivery.tx.take_probe(message.source, frame);

@@ -291,7 +291,7 @@ fn the_program_is_never_faster_than_decide_allows() {
                     let vtep = if dice.one_in(10) { self::vtep(dice.one_of(&[1, 2, 3])) } else { vtep };
                     let frame = dice.frame(&port);
                     let verdict = fast.test_tunnel(&from_tunnel, (port.vni, vtep), &frame);
-                    (Ingress::Tunnel(Tunnel { vni: port.vni, vtep: vtep.into() }), false, frame, verdict)
+                    (Ingress::Tunnel(Tunnel::vxlan(port.vni, vtep.into())), false, frame, verdict)
                 } else {
                     let (id, entry) = dice.one_of(&entries);
                     let frame = dice.frame(&entry.port);

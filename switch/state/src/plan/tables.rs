@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use vswitch_proto::command::{Addresses, Driver};
 use vswitch_proto::id::{ContainerId, Name, NetworkId, NodeId, PortId};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::ports::far_services;
 use super::{Backend, Settings, Tables, View};
@@ -36,7 +37,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         resolvers: known.resolvers.clone(),
         vteps: peers().map(|node| node.info.vtep).collect(),
         marked_vteps: peers().filter(takes_marks).map(|node| node.info.vtep).collect(),
-        tunnel_mtu: settings.default_mtu(new, Driver::Overlay),
+        tunnel_mtu: settings.tunnel_mtu(new, Encapsulation::Vxlan),
         outside: Arc::clone(&known.outside),
     };
     let is_first = known.networks.is_empty();
@@ -240,6 +241,7 @@ fn build(
     let mut table = tables::Network {
         gateway,
         overlay,
+        encapsulation: network.encapsulation().unwrap_or_default(),
         names,
         security,
         servers,

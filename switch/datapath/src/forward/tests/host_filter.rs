@@ -21,7 +21,7 @@ fn bench() -> Bench {
     network.names.subnets = vec!["10.0.0.0/16".parse().unwrap(), "fd00::/64".parse().unwrap()];
     network.neighbors.extend([(ip(HOST_IPV4), mac(3)), (ip(HOST_IPV6), mac(3))]);
     let port = bench.tables.ports.get_mut(&HOST).unwrap();
-    port.role = Role::Host;
+    port.role = crate::tables::Role::Host;
     (port.ipv4, port.ipv6) = (HOST_IPV4.parse().ok(), HOST_IPV6.parse().ok());
     bench.tables.outside = Outside { own_ports: vec![7946], vxlan_port: 4790, ..Outside::default() }.into();
     bench

@@ -34,7 +34,7 @@ pub(super) fn bench(storm: Option<StormLimit>) -> Bench {
 impl Bench {
     pub(super) fn arrive(&mut self, vni: u32, vtep: &str, raw: &[u8]) -> Verdict {
         let frame = Frame::complete(&raw[12..]).unwrap();
-        let ingress = Ingress::Tunnel(Tunnel { vni: Vni::new(vni).unwrap(), vtep: ip(vtep) });
+        let ingress = Ingress::Tunnel(Tunnel::vxlan(Vni::new(vni).unwrap(), ip(vtep)));
         self.forwarder.forward(&self.tables, &frame, ingress, self.now).verdict
     }
 
@@ -106,7 +106,7 @@ fn frame_from_a_tunnel_never_enters_a_tunnel() {
     }
     let broadcast = ipv4(MacAddr::BROADCAST, remote(1), 46);
     assert_eq!(bench.arrive(1, NODE, &broadcast), Verdict::Flood);
-    let ingress = Ingress::Tunnel(Tunnel { vni: Vni::new(1).unwrap(), vtep: ip(NODE) });
+    let ingress = Ingress::Tunnel(Tunnel::vxlan(Vni::new(1).unwrap(), ip(NODE)));
     let entry = EntryPoint::find(&bench.tables, ingress).ok();
     let frame = Frame::parse(&broadcast).unwrap();
     assert_eq!(flood::vteps(&bench.tables, &frame, entry).count(), 0);

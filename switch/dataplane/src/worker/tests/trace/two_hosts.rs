@@ -132,7 +132,7 @@ fn both_hosts_do_what_they_tell(engine: EngineKind) {
         let vni = told.decision.entry.unwrap().vni;
         let copies = add_sent(&mut expected[0], from, &frame, &told.outcome);
         let arrived = Frame::complete(frame.bytes()).unwrap();
-        let outcome = there.trace(&far_tables, &arrived, Ingress::Tunnel(Tunnel { vni, vtep: VTEPS[0] }));
+        let outcome = there.trace(&far_tables, &arrived, Ingress::Tunnel(Tunnel::vxlan(vni, VTEPS[0])));
         for _ in 0..copies {
             match &outcome {
                 Outcome::Flooded { ports, .. } => ports.iter().for_each(|to| expected[1].send(*to)),
