@@ -1,37 +1,26 @@
 //! Internet checksum (RFC 1071), with the pseudo-headers of RFC 9293 section 3.1 and RFC 8200 section 8.1.
 //!
 //! The sum does not depend on the order of the words nor, except for a final swap, on their byte order (RFC
-//! 1071 section 2). It is therefore computed over little-endian 32-bit words in independent lanes, which
-//! compilers vectorize, and is folded and swapped once at the end.
+//! 1071 section 2). It is therefore computed over little-endian 32-bit words in a loop that compilers
+//! vectorize, and is folded and swapped once at the end.
 
 /// Running one's complement sum, not yet folded to 16 bits. It can hold the sum of up to 2^30 bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sum(u64);
 
-const LANES: usize = 8;
 const WORD_BYTES: usize = 4;
+
+/// Maximum number of words whose 16-bit halves can be summed in 32 bits without overflow.
+const BLOCK_WORDS: usize = 1 << 16;
 
 impl Sum {
     /// Adds a slice to the sum. The slice must start at an even offset in the checksummed data, so only the last slice may have
     /// an odd length.
     #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Sum {
-        let mut lanes = [0u64; LANES];
-        let (blocks, rest) = bytes.as_chunks::<{ LANES * WORD_BYTES }>();
-        for block in blocks {
-            let (words, _) = block.as_chunks::<WORD_BYTES>();
-            for (lane, word) in lanes.iter_mut().zip(words) {
-                *lane += u64::from(u32::from_le_bytes(*word));
-            }
-        }
-        let mut sum = self.0 + lanes.iter().sum::<u64>();
-        let (words, tail) = rest.as_chunks::<WORD_BYTES>();
-        for word in words {
-            sum += u64::from(u32::from_le_bytes(*word));
-        }
-        let mut word = [0; WORD_BYTES];
-        word[..tail.len()].copy_from_slice(tail);
-        Sum(sum + u64::from(u32::from_le_bytes(word)))
+        let (words, tail) = bytes.as_chunks::<WORD_BYTES>();
+        let last = tail.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte));
+        Sum(self.0 + words.chunks(BLOCK_WORDS).map(sum_halves).sum::<u64>() + last)
     }
 
     /// Adds a 16-bit number as it would appear in a header, in network byte order.
@@ -77,6 +66,20 @@ impl Sum {
     }
 }
 
+/// Sums the 16-bit halves of at most [`BLOCK_WORDS`] words.
+///
+/// The sum of the whole words may wrap, but subtracting the upper halves from it leaves the exact sum of the lower halves. Nothing
+/// is widened to 64 bits inside the loop, so each vector of words costs only one shift and two additions.
+fn sum_halves(words: &[[u8; WORD_BYTES]]) -> u64 {
+    let (mut whole, mut upper) = (0u32, 0u32);
+    for word in words {
+        let word = u32::from_le_bytes(*word);
+        whole = whole.wrapping_add(word);
+        upper = upper.wrapping_add(word >> 16);
+    }
+    u64::from(whole.wrapping_sub(upper << 16)) + u64::from(upper)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -118,11 +121,22 @@ mod tests {
         assert_eq!(Sum::default().checksum_not_zero(), 0xffff);
     }
 
+    #[test]
+    fn long_slices_of_large_words_lose_no_carry() {
+        let block = BLOCK_WORDS * WORD_BYTES;
+        for byte in [0xfe, 0xff] {
+            for length in [block - 1, block, block + 5, 3 * block + 2] {
+                let bytes = alloc::vec![byte; length];
+                assert_eq!(Sum::default().bytes(&bytes).folded(), naive(&bytes), "{length} times {byte}");
+            }
+        }
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn lanes_sum_what_words_do(bytes in prop::collection::vec(any::<u8>(), 0..300), cut in 0usize..150) {
+        fn the_sum_matches_the_reference(bytes in prop::collection::vec(any::<u8>(), 0..300), cut in 0usize..150) {
             prop_assert_eq!(Sum::default().bytes(&bytes).folded(), naive(&bytes));
             let (head, tail) = bytes.split_at((2 * cut).min(bytes.len()));
             prop_assert_eq!(Sum::default().bytes(head).bytes(tail).folded(), naive(&bytes));
