@@ -8,6 +8,7 @@
 //! | [`run`] | A complete benchmark run |
 //! | [`cluster`] | Benchmarks of the replicated control plane |
 //! | [`captures`] | The effect of a packet capture on throughput |
+//! | [`encryption`] | An encrypted overlay network compared with other tunnels |
 //! | [`fairness`] | The effect of a container at full load on others |
 //! | [`impairments`] | The accuracy of configured delay, rate and loss |
 //! | [`mod@compare`] | Comparison of two runs |
@@ -31,6 +32,7 @@ mod captures;
 mod closeness;
 mod cluster;
 mod compare;
+mod encryption;
 mod fairness;
 mod impairments;
 mod lab;
@@ -88,6 +90,9 @@ enum Command {
     /// Measure the accuracy of delay, rate and loss, compared with VDE's wirefilter (needs root)
     #[command(after_help = "Example: vswitch-perf impairments --rounds 3")]
     Impairments(impairments::Impairments),
+    /// Compare an encrypted overlay network with wireguard-go, Nebula and unencrypted VXLAN (needs root)
+    #[command(after_help = "Example: vswitch-perf encryption --rounds 3")]
+    Encryption(encryption::Encryption),
     #[command(hide = true)]
     Member(cluster::member::MemberArgs),
     #[command(hide = true)]
@@ -137,6 +142,10 @@ fn act(command: Command) -> anyhow::Result<bool> {
         Command::Fairness(args) => return fairness::run(&args),
         Command::Captures(args) => return captures::run(&args),
         Command::Impairments(args) => impairments::run(&args),
+        Command::Encryption(args) => {
+            stop::watch()?;
+            return encryption::run(&args);
+        }
         Command::Member(args) => cluster::member::run(&args),
         Command::Inside(args) => lab::inside::become_command(args),
         Command::Hold { count } => lab::inside::hold(count),

@@ -183,6 +183,14 @@ impl Results {
         self.summary(Key { metric, peer, at: None })
     }
 
+    /// Returns the summary of the ratios between two peers. Each ratio compares two samples of the same round.
+    pub fn ratio(&self, metric: Metric, peer: PeerKind, baseline: PeerKind) -> Option<Summary> {
+        let [ours, theirs] = [peer, baseline].map(|peer| self.samples(Key { metric, peer, at: None }));
+        let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
+        // If a sample is missing, the remaining samples cannot be paired by round.
+        Summary::of(&ratios).filter(|_| ours.len() == theirs.len())
+    }
+
     /// Returns the peers that have at least one result, in run order.
     pub fn measured_peers(&self) -> Vec<PeerKind> {
         let mut peers: Vec<PeerKind> = self.series.iter().map(|series| series.key.peer).collect();

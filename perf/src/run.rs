@@ -6,7 +6,7 @@
 //! peers, starting with a different peer each time. Drift in the machine's speed (clock rate, temperature, load from other
 //! machines) therefore affects all peers equally.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -16,7 +16,7 @@ use nix::unistd::geteuid;
 use crate::cluster::{self, Cluster};
 use crate::measure::alone::Alone;
 use crate::measure::{Measurement, Passage};
-use crate::peers::{Peer, PeerKind, Setting, Unavailable};
+use crate::peers::{Peer, PeerKind, Setting, Unavailable, Wire};
 use crate::record::Record;
 use crate::report;
 use crate::results::{PeerInfo, Suite};
@@ -89,11 +89,7 @@ fn is_named(title: &str, name: &str) -> bool {
 
 /// Runs all measurements and writes the report, even if interrupted by a signal. Returns whether every measurement succeeded.
 pub fn run(args: &Run) -> anyhow::Result<bool> {
-    ensure!(
-        geteuid().is_root(),
-        "vswitch-perf creates network namespaces and TAP devices, which requires root: run it with sudo"
-    );
-    let setting = Setting { bin_dir: bin_dir(args)?, is_rootless: false };
+    let setting = setting(args.bin_dir.as_deref())?;
     let chosen = Chosen::of(args)?;
     let mut record = Record::begin(args.suite, args.out.join("results.json"))?;
     let is_cluster_complete = !chosen.cluster || cluster::run(&Cluster::quick(&args.out))?;
@@ -112,18 +108,24 @@ pub fn run(args: &Run) -> anyhow::Result<bool> {
 fn measure(args: &Run, chosen: &Chosen, setting: &Setting, record: &mut Record) -> anyhow::Result<()> {
     let kinds = kinds(args, chosen);
     alone(&chosen.alone, &kinds, setting, record)?;
-    let mut peers = set_up(args, kinds, setting, record)?;
+    let mut peers = set_up(&kinds, setting, args.congestion.as_deref(), record)?;
     rounds(args, &chosen.rounds, &mut peers, record)
 }
 
-fn bin_dir(args: &Run) -> anyhow::Result<PathBuf> {
+/// Checks that this process can set up peers, and returns their default settings.
+pub fn setting(bin_dir: Option<&Path>) -> anyhow::Result<Setting> {
+    ensure!(
+        geteuid().is_root(),
+        "vswitch-perf creates network namespaces and TAP devices, which requires root: run it with sudo"
+    );
     let own = || {
         let path = std::env::current_exe().context("cannot find the directory of vswitch-perf")?;
         Ok(path.parent().context("the path of vswitch-perf has no parent directory")?.to_owned())
     };
     // The daemon runs in another directory, so the path must be absolute.
-    let dir = args.bin_dir.clone().map_or_else(own, Ok::<PathBuf, anyhow::Error>)?;
-    std::path::absolute(&dir).with_context(|| format!("cannot use {}", dir.display()))
+    let dir = bin_dir.map(Path::to_owned).map_or_else(own, Ok::<PathBuf, anyhow::Error>)?;
+    let bin_dir = std::path::absolute(&dir).with_context(|| format!("cannot use {}", dir.display()))?;
+    Ok(Setting { bin_dir, is_rootless: false, wire: Wire::PassesGso })
 }
 
 /// Returns the peers to measure: the selected peers, and the vswitch variants to compare them with.
@@ -144,18 +146,22 @@ fn kinds(args: &Run, chosen: &Chosen) -> Vec<PeerKind> {
     kinds
 }
 
-fn set_up(
-    args: &Run,
-    kinds: Vec<PeerKind>,
+/// Sets up the peers, and records their versions. A peer that cannot be set up is skipped with a message.
+pub fn set_up(
+    kinds: &[PeerKind],
     setting: &Setting,
+    congestion: Option<&str>,
     record: &mut Record,
 ) -> anyhow::Result<Vec<Peer>> {
+    if let Some(name) = congestion {
+        name.clone_into(&mut record.results.machine.congestion_control);
+    }
     let mut peers = Vec::new();
-    for kind in kinds {
+    for &kind in kinds {
         eprintln!("setting up {kind}");
         let mut info = PeerInfo { peer: kind, version: None, skipped: None };
         let set_up = Peer::set_up(kind, setting).and_then(|peer| {
-            args.congestion.iter().try_for_each(|name| peer.set_congestion_control(name))?;
+            congestion.iter().try_for_each(|name| peer.set_congestion_control(name))?;
             Ok(peer)
         });
         match set_up {
@@ -230,7 +236,7 @@ fn rounds(
 }
 
 /// Indices of all peers, starting with a different one in each round.
-fn order(peers: usize, round: usize) -> impl Iterator<Item = usize> {
+pub fn order(peers: usize, round: usize) -> impl Iterator<Item = usize> {
     (0..peers).map(move |at| (at + round) % peers)
 }
 

@@ -12,7 +12,7 @@ mod iperf;
 mod passage;
 mod rate;
 mod rtt;
-mod tcp;
+pub mod tcp;
 
 pub use passage::Passage;
 
@@ -57,6 +57,7 @@ impl Measurement {
     pub fn concerns(self, kind: PeerKind) -> bool {
         match self {
             Measurement::Passage(passage) => passage.concerns(kind),
+            Measurement::Frames => !kind.is_gateway() && !kind.is_ip_tunnel(),
             _ => !kind.is_gateway(),
         }
     }
@@ -65,7 +66,7 @@ impl Measurement {
         peer.warm()?;
         match self {
             Measurement::RoundTrip => rtt::measure(peer, samples),
-            Measurement::Tcp { streams } => tcp::measure(peer, streams, samples),
+            Measurement::Tcp { streams } => tcp::measure(peer, streams, tcp::SECONDS, samples),
             Measurement::Frames => rate::saturated(peer, samples),
             Measurement::Memory => memory(peer, samples),
             Measurement::Passage(passage) => passage.take(peer, samples),

@@ -57,7 +57,8 @@ pub fn send_to_any(from: &Station, to: &[Station], load: &Load) -> anyhow::Resul
     let before = received()?;
     let mut command = from.netns.rig();
     command.args(["blast", "--interface", crate::peers::INTERFACE]);
-    command.args(["--source", &from.mac.to_string(), "--destination", &first.mac.to_string()]);
+    let (source, destination) = from.mac.zip(first.mac).context("the interface has no MAC address")?;
+    command.args(["--source", &source.to_string(), "--destination", &destination.to_string()]);
     command.args(["--seconds", &load.seconds.to_string()]).args(&load.extra);
     if let Some(rate) = load.frames_per_s {
         command.args(["--rate", &rate.to_string()]);

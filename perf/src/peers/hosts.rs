@@ -3,21 +3,41 @@
 use std::fs;
 use std::path::Path;
 
+use anyhow::ensure;
+
 use super::vswitch::{Daemon, NETWORK, version};
 use super::wire::{self, Wire};
-use super::{Parts, Setting, TIMEOUT, host};
+use super::{INTERFACE, Parts, Setting, TAP, TIMEOUT, container, host};
 use crate::lab::Lab;
 use crate::lab::process;
 
 /// TCP port for cluster traffic.
 const PORT: u16 = 7946;
 
+/// MTU of the containers in an encrypted network, whose packets have an additional header and tag of 16 bytes each.
+const ENCRYPTED_MTU: usize = wire::INNER_MTU - 32;
+
+/// Sets up an encrypted network with TAP interfaces. Fails if the MTU shows that vswitchd ignored the option.
+pub(super) fn set_up_encrypted(lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Result<Parts> {
+    let parts = set_up(lab, dir, setting, setting.wire, &TAP, &["-o", "encrypted"])?;
+    for index in 0..2 {
+        let mtu = &container(lab, index).ip_json(&["link", "show", INTERFACE])?[0]["mtu"];
+        ensure!(
+            *mtu == ENCRYPTED_MTU,
+            "the network is not encrypted: its MTU is {mtu} instead of {ENCRYPTED_MTU}"
+        );
+    }
+    Ok(parts)
+}
+
+/// Starts vswitchd with `args` on both hosts, and creates the network with `options`.
 pub(super) fn set_up(
     lab: &mut Lab,
     dir: &Path,
     setting: &Setting,
     wire: Wire,
     args: &[&str],
+    options: &[&str],
 ) -> anyhow::Result<Parts> {
     wire::lay(lab, wire)?;
     let mut daemons = Vec::with_capacity(2);
@@ -35,7 +55,8 @@ pub(super) fn set_up(
     one.ctl(&["cluster", "init"])?;
     one.ctl(&["cluster", "token", "show", "--output", &token])?;
     two.ctl(&["cluster", "join", "--token-file", &token, &founder])?;
-    one.ctl(&["network", "create", "-d", "overlay", "--subnet", "10.99.0.0/16", NETWORK])?;
+    let create = ["network", "create", "-d", "overlay", "--subnet", "10.99.0.0/16"];
+    one.ctl(&[&create[..], options, &[NETWORK]].concat())?;
     // Wait until the network is replicated to the second host.
     process::wait_until("the network on the other host", TIMEOUT, || {
         Ok(two.ctl(&["network", "inspect", NETWORK]).ok())

@@ -2,7 +2,7 @@
 //! named `eth0`.
 
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, fs};
 
@@ -20,14 +20,16 @@ mod bare;
 mod bridge;
 mod hosts;
 mod macvlan;
+mod nebula;
 pub mod outside;
 mod ovs;
 mod user;
 pub mod vswitch;
 mod vxlan;
 mod wire;
+mod wireguard;
 
-use wire::Wire;
+pub use wire::Wire;
 
 /// Name of the interface in every container.
 pub const INTERFACE: &str = "eth0";
@@ -77,6 +79,12 @@ pub enum PeerKind {
     VswitchVxlanVeth,
     /// vswitch-vxlan-veth over a link that requires segmentation
     VswitchVxlanVethSeg,
+    /// vswitch-vxlan in a network with `-o encrypted`
+    VswitchEncrypted,
+    /// wireguard-go between two hosts, with TUN and UDP offloads
+    WireguardGo,
+    /// Nebula between two hosts, with AES-GCM
+    Nebula,
     /// vswitch gateway to an external server, proxied through host sockets (`--gateway sockets`)
     VswitchGateway,
     /// vswitch gateway to an external server, offloaded to the kernel (`--gateway auto`)
@@ -117,6 +125,7 @@ impl PeerKind {
                 | PeerKind::VswitchVxlanSeg
                 | PeerKind::VswitchVxlanVeth
                 | PeerKind::VswitchVxlanVethSeg
+                | PeerKind::VswitchEncrypted
                 | PeerKind::VswitchGateway
                 | PeerKind::VswitchGatewayKernel
         ) || self.is_rootless()
@@ -135,26 +144,36 @@ impl PeerKind {
         self as u8 >= PeerKind::VswitchGateway as u8
     }
 
+    /// Whether this peer carries IP packets instead of Ethernet frames.
+    pub const fn is_ip_tunnel(self) -> bool {
+        matches!(self, PeerKind::WireguardGo | PeerKind::Nebula)
+    }
+
     /// Whether this peer supports published ports.
     pub const fn leads_in(self) -> bool {
         self.is_gateway() && !matches!(self, PeerKind::Slirp)
     }
 
-    /// Whether this peer appears in docs/performance.md. The other peers exist to compare versions and settings.
+    /// Whether `run` measures this peer for docs/performance.md. The encrypted peers have [their own benchmark](crate::encryption),
+    /// and the others exist to compare versions and settings.
     pub const fn is_published(self) -> bool {
         let is_variant = matches!(
             self,
             PeerKind::Bare | PeerKind::VswitchEpoll | PeerKind::VswitchVethSlow | PeerKind::VswitchBigTcp
         );
-        !is_variant && !self.is_rootless()
+        let is_encrypted = matches!(self, PeerKind::VswitchEncrypted) || self.is_ip_tunnel();
+        !is_variant && !is_encrypted && !self.is_rootless()
     }
 
     /// Returns the vswitch variant to compare with this peer, or `None` for the default variant.
     pub const fn counterpart(self) -> Option<PeerKind> {
         match self {
             PeerKind::Bare => Some(PeerKind::VswitchEpoll),
-            PeerKind::KernelVxlan | PeerKind::VswitchVxlanRootless => Some(PeerKind::VswitchVxlan),
+            PeerKind::KernelVxlan | PeerKind::VswitchVxlanRootless | PeerKind::VswitchEncrypted => {
+                Some(PeerKind::VswitchVxlan)
+            }
             PeerKind::KernelVxlanSeg => Some(PeerKind::VswitchVxlanSeg),
+            _ if self.is_ip_tunnel() => Some(PeerKind::VswitchEncrypted),
             _ if self.is_gateway() => Some(PeerKind::VswitchGateway),
             _ => None,
         }
@@ -190,7 +209,8 @@ fn need_program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
 pub struct Station {
     pub netns: Netns,
     pub ip: Ipv4Addr,
-    pub mac: MacAddr,
+    /// The MAC address, or `None` for the interface of an IP tunnel.
+    pub mac: Option<MacAddr>,
 }
 
 impl Station {
@@ -206,8 +226,8 @@ impl Station {
             link["addr_info"].as_array().into_iter().flatten().find(|info| info["family"] == "inet");
         let ip =
             address.and_then(|info| info["local"].as_str()).context("the interface has no IPv4 address")?;
-        let mac = link["address"].as_str().context("the interface has no MAC address")?;
-        Ok(Station { netns: netns.clone(), ip: ip.parse()?, mac: mac.parse()? })
+        let mac = link["address"].as_str().map(str::parse).transpose()?;
+        Ok(Station { netns: netns.clone(), ip: ip.parse()?, mac })
     }
 
     /// Reads the receive counters of the station's interface.
@@ -252,58 +272,24 @@ struct Parts {
     helpers: Vec<Process>,
 }
 
-/// Settings for running vswitch: the location of its binaries, and whether it is rootless.
+/// Settings for setting up a peer.
 #[derive(Debug, Clone)]
 pub struct Setting {
+    /// Directory that contains vswitchd and vswitchctl.
     pub bin_dir: PathBuf,
     /// Whether vswitchd runs as an unprivileged user.
     pub is_rootless: bool,
+    /// Link between two hosts, unless the peer's kind specifies a link that requires segmentation.
+    pub wire: Wire,
 }
 
 impl Peer {
     pub fn set_up(kind: PeerKind, setting: &Setting) -> anyhow::Result<Peer> {
         let dir = tempfile::Builder::new().prefix("vswitch-perf-").tempdir()?;
-        // Two containers, and up to two hosts for the switch.
-        let mut lab = Lab::new(4, dir.path())?;
+        // Two containers, up to two hosts for the switch, and a bridge between the hosts.
+        let mut lab = Lab::new(5, dir.path())?;
         let setting = &Setting { is_rootless: kind.is_rootless(), ..setting.clone() };
-        let parts = match kind {
-            PeerKind::Vswitch | PeerKind::VswitchRootless => {
-                vswitch::set_up(&mut lab, dir.path(), setting, &TAP, &[])
-            }
-            PeerKind::VswitchEpoll => vswitch::set_up(
-                &mut lab,
-                dir.path(),
-                setting,
-                &[&TAP[..], &["--engine", "epoll"]].concat(),
-                &[],
-            ),
-            PeerKind::VswitchVeth => vswitch::set_up(&mut lab, dir.path(), setting, &VETH, &[]),
-            PeerKind::VswitchVethSlow => {
-                vswitch::set_up(&mut lab, dir.path(), setting, &VETH, &["-o", "vswitch.fastpath=off"])
-            }
-            PeerKind::VswitchBigTcp => {
-                vswitch::set_up(&mut lab, dir.path(), setting, &VETH, &["-o", "vswitch.big-tcp=on"])
-            }
-            PeerKind::Bridge => bridge::set_up(&lab),
-            PeerKind::Macvlan => macvlan::set_up(&lab),
-            PeerKind::Bare => bare::set_up(&lab, dir.path()),
-            PeerKind::OvsTso => ovs::set_up(&lab, dir.path()),
-            PeerKind::VswitchVxlan | PeerKind::VswitchVxlanRootless => {
-                hosts::set_up(&mut lab, dir.path(), setting, Wire::PassesGso, &TAP)
-            }
-            PeerKind::VswitchVxlanSeg => {
-                hosts::set_up(&mut lab, dir.path(), setting, Wire::MustSegment, &TAP)
-            }
-            PeerKind::VswitchVxlanVeth => {
-                hosts::set_up(&mut lab, dir.path(), setting, Wire::PassesGso, &VETH)
-            }
-            PeerKind::VswitchVxlanVethSeg => {
-                hosts::set_up(&mut lab, dir.path(), setting, Wire::MustSegment, &VETH)
-            }
-            PeerKind::KernelVxlan => vxlan::set_up(&lab, Wire::PassesGso),
-            PeerKind::KernelVxlanSeg => vxlan::set_up(&lab, Wire::MustSegment),
-            _ => outside::set_up(kind, &mut lab, dir.path(), setting),
-        }?;
+        let parts = start(kind, &mut lab, dir.path(), setting)?;
         let a = Station::of(container(&lab, 0))?;
         let b = Station::of(container(&lab, 1))?;
         let Parts { version, switch, mut helpers } = parts;
@@ -371,6 +357,38 @@ impl Peer {
     }
 }
 
+/// Starts a peer's switch in the namespaces of `lab`, and connects the containers to it.
+fn start(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Result<Parts> {
+    let wire = setting.wire;
+    match kind {
+        PeerKind::Vswitch | PeerKind::VswitchRootless => vswitch::set_up(lab, dir, setting, &TAP, &[]),
+        PeerKind::VswitchEpoll => {
+            vswitch::set_up(lab, dir, setting, &[&TAP[..], &["--engine", "epoll"]].concat(), &[])
+        }
+        PeerKind::VswitchVeth => vswitch::set_up(lab, dir, setting, &VETH, &[]),
+        PeerKind::VswitchVethSlow => {
+            vswitch::set_up(lab, dir, setting, &VETH, &["-o", "vswitch.fastpath=off"])
+        }
+        PeerKind::VswitchBigTcp => vswitch::set_up(lab, dir, setting, &VETH, &["-o", "vswitch.big-tcp=on"]),
+        PeerKind::Bridge => bridge::set_up(lab),
+        PeerKind::Macvlan => macvlan::set_up(lab),
+        PeerKind::Bare => bare::set_up(lab, dir),
+        PeerKind::OvsTso => ovs::set_up(lab, dir),
+        PeerKind::VswitchVxlan | PeerKind::VswitchVxlanRootless => {
+            hosts::set_up(lab, dir, setting, wire, &TAP, &[])
+        }
+        PeerKind::VswitchVxlanSeg => hosts::set_up(lab, dir, setting, Wire::MustSegment, &TAP, &[]),
+        PeerKind::VswitchVxlanVeth => hosts::set_up(lab, dir, setting, wire, &VETH, &[]),
+        PeerKind::VswitchVxlanVethSeg => hosts::set_up(lab, dir, setting, Wire::MustSegment, &VETH, &[]),
+        PeerKind::KernelVxlan => vxlan::set_up(lab, wire),
+        PeerKind::KernelVxlanSeg => vxlan::set_up(lab, Wire::MustSegment),
+        PeerKind::VswitchEncrypted => hosts::set_up_encrypted(lab, dir, setting),
+        PeerKind::WireguardGo => wireguard::set_up(lab, dir, wire),
+        PeerKind::Nebula => nebula::set_up(lab, dir, wire),
+        _ => outside::set_up(kind, lab, dir, setting),
+    }
+}
+
 fn container(lab: &Lab, index: usize) -> &Netns {
     &lab.namespaces[index]
 }
@@ -379,9 +397,21 @@ fn host(lab: &Lab, index: usize) -> &Netns {
     &lab.namespaces[2 + index]
 }
 
+/// Makes the two hosts the endpoints of the measurements, for tunnels that connect hosts instead of containers.
+fn use_hosts_as_containers(lab: &mut Lab) {
+    for index in 0..2 {
+        lab.namespaces[index] = host(lab, index).clone();
+    }
+}
+
 /// Returns a container's IP address, for switches that do not assign addresses.
+fn ip(index: usize) -> String {
+    format!("10.99.0.{}", index + 1)
+}
+
+/// Returns [`ip`] with its prefix length.
 fn address(index: usize) -> String {
-    format!("10.99.0.{}/24", index + 1)
+    format!("{}/24", ip(index))
 }
 
 /// Assigns an address to a container's interface and brings the interface up.

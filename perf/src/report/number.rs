@@ -22,6 +22,12 @@ pub fn with_spread(summary: &Summary) -> String {
     format!("{} ({}-{})", short(summary.median), short(low), short(high))
 }
 
+/// Formats the median of ratios with its spread, with two decimals.
+pub fn ratio(summary: &Summary) -> String {
+    let (low, high) = summary.spread();
+    format!("{:.2} ({low:.2}-{high:.2})", summary.median)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

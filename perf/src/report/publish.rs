@@ -14,7 +14,6 @@ use crate::cluster::report as cluster;
 use crate::metric::Metric;
 use crate::peers::PeerKind;
 use crate::results::{Key, Machine, Results};
-use crate::stats::Summary;
 
 /// Definition of a table in the document: its name, its columns (peers) and its rows (metrics).
 type Contents = (&'static str, &'static [(PeerKind, &'static str)], &'static [Metric]);
@@ -113,14 +112,19 @@ const SUMMARY: [Comparison; 8] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 3] = ["captures", "impairments", "impaired-links"];
+const SAVED: [&str; 4] = ["captures", "encryption", "impairments", "impaired-links"];
 
 /// Prints a finished table and stores it in the directory of a run, where [`publish`] finds it.
 pub fn save(table: &Table, run: &Path, name: &str) -> anyhow::Result<()> {
     println!("{}", table.to_terminal());
+    save_markdown(&table.to_markdown(), run, name)
+}
+
+/// Stores Markdown text in the directory of a run, where [`publish`] finds it.
+pub fn save_markdown(text: &str, run: &Path, name: &str) -> anyhow::Result<()> {
     let file = run.join(format!("{name}.md"));
     fs::create_dir_all(run)
-        .and_then(|()| fs::write(&file, table.to_markdown()))
+        .and_then(|()| fs::write(&file, text))
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
@@ -177,7 +181,7 @@ fn replaced(text: &str, name: &str, table: &str) -> Option<String> {
 }
 
 /// Formats a line that describes the machine and the software versions.
-fn machine(results: &Results) -> String {
+pub fn machine(results: &Results) -> String {
     let machine = &results.machine;
     let versions = results.peers.iter().filter_map(|info| info.version.clone());
     let known = versions.filter(|version| *version != machine.kernel && !version.contains("unknown"));
@@ -227,15 +231,7 @@ fn table(results: &Results, (_, columns, metrics): Contents) -> Table {
 fn summary(results: &Results) -> Table {
     let mut table = Table::new(["Measurement (baseline)", "Kernel fast path", "Userspace"]);
     for (title, metric, [kernel, userspace, baseline]) in SUMMARY {
-        let samples = |peer| results.samples(Key { metric, peer, at: None });
-        let ratio = |peer| {
-            // If a sample is missing, the remaining samples cannot be paired by round.
-            let (ours, theirs) = (samples(peer), samples(baseline));
-            let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
-            let summary = Summary::of(&ratios).filter(|_| ours.len() == theirs.len())?;
-            let (low, high) = summary.spread();
-            Some(format!("{:.2} ({low:.2}-{high:.2})", summary.median))
-        };
+        let ratio = |peer| results.ratio(metric, peer, baseline).map(|ratio| number::ratio(&ratio));
         let cells = [ratio(kernel), ratio(userspace)];
         if cells.iter().any(Option::is_some) {
             table.push([title.to_owned()].into_iter().chain(cells.map(|cell| cell.unwrap_or("-".into()))));
