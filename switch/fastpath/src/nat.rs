@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6};
-use zerocopy::transmute;
+use zerocopy::{IntoBytes, transmute};
 
 use crate::layout::{
     DirectionValue, FlowKey, NOT_OFFLOADED, NatValue, SEEN, TRANSLATIONS_MAX, UDP_SCOPE, UdpDirection,
@@ -60,8 +60,8 @@ const UDP: u32 = 2;
 
 /// Byte range of the settings in a [`NatValue`], which only workers write.
 const SETTINGS: Range<usize> = offset_of!(NatValue, host_end)..offset_of!(NatValue, sent);
-/// Byte range of the inbound direction's counters and TCP state in a `NatValue`.
-const RECEIVED: Range<usize> = offset_of!(NatValue, received)..size_of::<NatValue>();
+/// Size of the units in which parts of a NAT entry are written.
+const WORD_BYTES: usize = size_of::<u64>();
 
 /// Flags in [`DirectionValue::ended`].
 const FIN: u32 = 1;
@@ -486,19 +486,29 @@ impl Translation {
         maps.write_nat_part(self.slot, NatValue { flags, ..value }, SETTINGS)
     }
 
-    /// Overwrites the counters and TCP state of the remote peer's packets. Call this after handling a packet that the eBPF
-    /// programs did not translate.
-    pub fn set_received(&self, sent: Sent) -> io::Result<()> {
-        let received = DirectionValue {
+    /// Updates the counters and TCP state of the remote peer's packets from `before` to `after`. Call this after handling a
+    /// packet that the eBPF programs did not translate.
+    ///
+    /// Only the words that differ are written. The programs may have recorded a FIN or the last ACK since `before` was read, and
+    /// no later packet would record it again.
+    pub fn update_received(&self, before: Sent, after: Sent) -> io::Result<()> {
+        let [before, received] = [before, after].map(|sent| DirectionValue {
             packets: sent.packets,
             bytes: sent.bytes,
             acknowledged: sent.acknowledged.to_be_bytes(),
             ended: sent.finished_at.map_or(0, |_| FIN) | sent.reset_at.map_or(0, |_| RST),
             reset_at: sent.reset_at.unwrap_or(0).to_be_bytes(),
             finished_at: sent.finished_at.unwrap_or(0),
-        };
+        });
+        let words = before.as_bytes().chunks(WORD_BYTES).zip(received.as_bytes().chunks(WORD_BYTES));
         let maps = &self.nat.0.maps;
-        maps.write_nat_part(self.slot, NatValue { received, ..maps.read_nat(self.slot)? }, RECEIVED)
+        for (at, (old, new)) in (offset_of!(NatValue, received)..).step_by(WORD_BYTES).zip(words) {
+            if old != new {
+                let value = NatValue { received, ..maps.read_nat(self.slot)? };
+                maps.write_nat_part(self.slot, value, at..at + WORD_BYTES)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether the program on the external interface saw a packet from the remote peer while the connection was not
@@ -576,7 +586,7 @@ impl Drop for Disabled {
 
 #[cfg(test)]
 mod tests {
-    use zerocopy::{FromBytes, IntoBytes};
+    use zerocopy::FromBytes;
 
     use super::*;
 

@@ -203,6 +203,17 @@ fn packets_get_the_other_address_in_both_directions() {
 }
 
 #[test]
+fn a_worker_s_update_keeps_a_fin_that_arrived_meanwhile() {
+    let site = Site::without(None, false);
+    site.receive(&site.incoming(ACK, b"first")).expect("it arrives");
+    let [_, before] = site.translation.sent().unwrap();
+    site.receive(&site.incoming(ACK | FIN, b"")).expect("it arrives");
+    site.translation.update_received(before, Sent { bytes: 100, ..before }).unwrap();
+    let [_, after] = site.translation.sent().unwrap();
+    assert_eq!(after, Sent { packets: 2, bytes: 100, finished_at: Some(5 + 1), ..before });
+}
+
+#[test]
 fn a_connection_that_is_not_offloaded_is_left_to_worker_and_host() {
     for is_ipv6 in [false, true] {
         let site = Site::without(None, is_ipv6);

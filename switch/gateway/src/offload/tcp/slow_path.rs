@@ -43,7 +43,8 @@ impl OffloadedConnection {
             return;
         }
         // If this fails, the connection is closed at its next check.
-        let _ = self.translation.set_received(add(before, &segment, payload.len(), container.finished_at));
+        let after = add(before, &segment, payload.len(), container.finished_at);
+        let _ = self.translation.update_received(before, after);
         self.record_passed(Direction::Inbound, kernel, cx.now);
         if payload.is_empty() {
             return self.send_to_container(transport, HOPS, io, cx);
