@@ -194,7 +194,7 @@ fn strangers_on_the_network_between_hosts_are_told() {
 
     // Probes from that host are dropped too.
     let lost = one.dropped("unknown_vtep");
-    let probe = Probe { trial: 7, sender: NodeId(9), is_by_device: false }.to_datagram(0);
+    let probe = Probe { run_id: 7, sender: NodeId(9), is_by_device: false }.to_datagram(0);
     eventually("a stranger's probe is counted", || {
         socket.send_to(&probe, (address(0), vxlan::PORT))?;
         ensure!(one.dropped("unknown_vtep") > lost);

@@ -25,7 +25,7 @@ use vswitch_datapath::tables::{Network, Port, Role, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError};
 use vswitch_fastpath::{
-    AttachTunnelError, Counts, FAR_END, FastPath, FastPathError, ONLY_ANSWERS, OpenCrossingError, PORTS_MAX,
+    AttachTunnelError, Counts, EnableNatError, FAR_END, FastPath, FastPathError, ONLY_ANSWERS, PORTS_MAX,
     PortEntry, PortInterfaces, Unsupported, host_guard,
 };
 use vswitch_gateway::Divert;
@@ -91,7 +91,7 @@ pub struct Fabric {
     tunnels_before: Counts,
 }
 
-/// Position of the periodic repair ([`Fabric::mend`]), which checks a few ports on each call.
+/// Position of the periodic repair ([`Fabric::repair`]), which checks a few ports on each call.
 #[derive(Debug, Clone, Copy)]
 enum Mended {
     /// The port that was checked last.
@@ -144,7 +144,7 @@ pub enum FabricError {
     #[error(transparent)]
     AttachTunnel(#[from] AttachTunnelError),
     #[error(transparent)]
-    OpenCrossing(#[from] OpenCrossingError),
+    EnableNat(#[from] EnableNatError),
     #[error(transparent)]
     Attach(#[from] AttachError),
     #[error(transparent)]
@@ -191,7 +191,7 @@ impl Fabric {
                 nat::remove_programs_of(lost);
             }
             pin::mount(&namespace, &pin).map_err(pin_failed)?;
-        } else if !fast.knows_left_connections() {
+        } else if !fast.has_inherited_connections() {
             // Removing kernel NAT ends the offloaded connections. The host then rejects their inbound packets, and the workers
             // reject their outbound packets.
             nat::remove(&namespace, &mut fast);
@@ -575,7 +575,7 @@ impl Fabric {
     ///
     /// Each call checks the eBPF programs of the next [`MENDED_AT_ONCE`] ports. It also checks the bind mount that keeps the
     /// namespace alive after this process exits.
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         // An earlier call may still be blocked by a change in progress.
         let Ok(mut mended) = self.mended.try_lock() else { return };
         let Mended::Until(last) = *mended else { return };
@@ -591,7 +591,7 @@ impl Fabric {
             .map(|(port, _)| *port)
             .collect();
         *mended = Mended::Until(next.last().copied());
-        if let Err(error) = restored.and_then(|()| self.fast().mend(&next)) {
+        if let Err(error) = restored.and_then(|()| self.fast().repair(&next)) {
             tracing::warn!(%error, "cannot repair the fast path");
         }
         self.repair_nat();

@@ -51,7 +51,7 @@ impl ProbeLog {
     /// Returns the received probes that belong to the probe run `run`.
     pub(crate) fn of(&self, run: u64) -> Vec<ReceivedProbe> {
         let sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        sources.values().flatten().filter(|received| received.probe.trial == run).copied().collect()
+        sources.values().flatten().filter(|received| received.probe.run_id == run).copied().collect()
     }
 }
 
@@ -63,8 +63,8 @@ mod tests {
 
     use super::*;
 
-    fn received(source: u32, trial: u64, frame_bytes: usize) -> ReceivedProbe {
-        let probe = Probe { trial, sender: NodeId(1), is_by_device: false };
+    fn received(source: u32, run_id: u64, frame_bytes: usize) -> ReceivedProbe {
+        let probe = Probe { run_id, sender: NodeId(1), is_by_device: false };
         ReceivedProbe { probe, from: Ipv4Addr::from_bits(source).into(), frame_bytes }
     }
 
@@ -80,7 +80,7 @@ mod tests {
         let log = ProbeLog::default();
         log.record(received(1, 7, 100));
         log.record(received(2, 7, 100));
-        (100..100 + PER_SOURCE_MAX as u64).for_each(|trial| log.record(received(2, trial, 100)));
+        (100..100 + PER_SOURCE_MAX as u64).for_each(|run_id| log.record(received(2, run_id, 100)));
         assert_eq!(log.of(7), [received(1, 7, 100)]);
         (0..2 * SOURCES_MAX as u32).for_each(|source| log.record(received(source, 8, 100)));
         assert_eq!(log.of(8).len(), SOURCES_MAX);

@@ -14,11 +14,11 @@ use crate::layout::{RecordHeader, Settings};
 use crate::{Unsupported, program};
 
 /// Value that replaces the interface index for a SYN whose connection cannot use kernel NAT.
-pub const UNSEALED: u32 = u32::MAX;
+pub const UNTAGGED_SYN: u32 = u32::MAX;
 
 /// TTL or hop limit that marks a SYN as reinjected by a worker, so that the socket filter does not queue it again. If a client's
 /// original SYN happens to have this value, the listening socket accepts the connection before the container is contacted.
-pub const RELEASED_HOPS: u8 = 199;
+pub const RELEASED_TTL: u8 = 199;
 
 /// Size in bytes of the queue of SYNs that wait for a worker, enough for a few thousand. When the queue is full, the listening
 /// sockets reply to clients directly.
@@ -54,7 +54,7 @@ pub enum Received {
 pub struct FirstPacket {
     /// Cookie of the socket that received the SYN. See [`vswitch_sys::tcp::cookie`].
     pub socket: u64,
-    /// Index of the interface that the SYN arrived on, or [`UNSEALED`].
+    /// Index of the interface that the SYN arrived on, or [`UNTAGGED_SYN`].
     pub interface: u32,
     /// The packet, starting at its IP header. The IP header has no options.
     pub packet: Vec<u8>,
@@ -143,7 +143,7 @@ pub enum Hold {
     /// Clients on this host.
     Local,
     /// Clients on this host, and clients whose connections can use kernel NAT.
-    LocalAndSealed,
+    LocalAndTagged,
 }
 
 /// One worker's queue of client SYNs that are held back from the listening sockets, and the socket filters that fill the queue.
@@ -165,7 +165,7 @@ impl HeldSyns {
         let queue = RecordQueue::create("vswitch_held", SYN_QUEUE_BYTES)?;
         let load = |hold| load_filter("filter_listener", "vswitch_hold", &queue, Some(hold));
         let (all, local) = (load(Hold::All)?, load(Hold::Local)?);
-        let local_and_sealed = load(Hold::LocalAndSealed)?;
+        let local_and_sealed = load(Hold::LocalAndTagged)?;
         Ok(HeldSyns { queue, all, local, local_and_sealed })
     }
 
@@ -174,7 +174,7 @@ impl HeldSyns {
         match hold {
             Hold::All => &self.all,
             Hold::Local => &self.local,
-            Hold::LocalAndSealed => &self.local_and_sealed,
+            Hold::LocalAndTagged => &self.local_and_sealed,
         }
     }
 

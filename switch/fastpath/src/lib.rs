@@ -87,7 +87,7 @@ const LOOPBACK: u32 = 1;
 
 /// Interface index, in the fabric, of the veth pair that leads to the host. It cannot collide with a port's interfaces, because
 /// the kernel assigns indexes upward from 1.
-pub const CROSSING: u32 = (1 << 30) - 1;
+pub const NAT_LINK: u32 = (1 << 30) - 1;
 
 /// Indexes of a port's two interfaces in the fabric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -188,7 +188,7 @@ pub enum AttachTunnelError {
 
 /// The reason why connections to external hosts cannot be offloaded to the kernel.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenCrossingError {
+pub enum EnableNatError {
     #[error(transparent)]
     Load(#[from] Arc<LoadError>),
     #[error("cannot attach the eBPF programs for kernel NAT: {0}")]
@@ -211,8 +211,8 @@ pub struct FastPath {
     /// Accumulated counters of the ports that were removed.
     removed: Counts,
     nat: Nat,
-    /// See [`FastPath::knows_left_connections`].
-    knows_left_connections: bool,
+    /// See [`FastPath::has_inherited_connections`].
+    has_inherited_connections: bool,
     /// The eBPF programs to attach once the new maps are filled, by interface index. They replace the previous daemon's programs.
     /// `None` if no such takeover is in progress.
     postponed: Option<BTreeMap<u32, Postponed>>,
@@ -220,7 +220,7 @@ pub struct FastPath {
     translates: Result<(), Arc<LoadError>>,
     /// Ports whose connections to external hosts may use kernel NAT.
     translated: BTreeSet<PortId>,
-    crossing: Option<Crossing>,
+    nat_programs: Option<NatPrograms>,
 }
 
 /// An eBPF program to attach once the takeover from the previous daemon is finished. The variants stand for `from_container`,
@@ -234,7 +234,7 @@ enum Postponed {
 
 /// The veth pair that links the fabric to the host (`vswitch0`), and the NAT programs that use it.
 #[derive(Debug)]
-struct Crossing {
+struct NatPrograms {
     /// Index of the pair's interface in the host's namespace.
     host_end: u32,
     to_uplink: Program,
@@ -329,11 +329,11 @@ impl FastPath {
             remote,
             removed: Counts::default(),
             nat,
-            knows_left_connections: taken_over.connections,
+            has_inherited_connections: taken_over.connections,
             postponed: (!taken_over.ports).then(BTreeMap::new),
             translates,
             translated: BTreeSet::new(),
-            crossing: None,
+            nat_programs: None,
         };
         let keys: Vec<_> = fast.ports.values().filter_map(AttachedPort::key).collect();
         fast.endpoints = keys.into_iter().filter_map(|key| Some((key, fast.owner(key)?))).collect();
@@ -413,7 +413,7 @@ impl FastPath {
     }
 
     /// Reattaches any programs that are missing from the loopback interface or from the given ports, and restores the relay.
-    pub fn mend(&self, ids: &[PortId]) -> io::Result<()> {
+    pub fn repair(&self, ids: &[PortId]) -> io::Result<()> {
         self.delivery.restore_relay()?;
         let ports = ids.iter().filter_map(|id| self.ports.get(id)).map(|port| port.interfaces);
         let of_ports =
@@ -479,9 +479,9 @@ impl FastPath {
     }
 
     /// Returns whether the NAT maps of the previous daemon were reused. If not, that daemon's eBPF programs would keep
-    /// translating inbound packets, and must be detached from the host's interfaces with [`FastPath::close_crossing`].
-    pub fn knows_left_connections(&self) -> bool {
-        self.knows_left_connections
+    /// translating inbound packets, and must be detached from the host's interfaces with [`FastPath::disable_nat`].
+    pub fn has_inherited_connections(&self) -> bool {
+        self.has_inherited_connections
     }
 
     /// Sets the ports that may use kernel NAT while they are on the fast path. Connections that are already translated continue
@@ -494,14 +494,14 @@ impl FastPath {
     /// Enables kernel NAT by attaching its programs to the host's external interfaces and to the veth pair between the fabric and
     /// the host. Calling it again restores any programs that were removed.
     ///
-    /// The calling thread must be in the host's network namespace. The pair has the index [`CROSSING`] in the fabric and the
+    /// The calling thread must be in the host's network namespace. The pair has the index [`NAT_LINK`] in the fabric and the
     /// index `host_end` on the host.
-    pub fn open_crossing(&mut self, host_end: u32) -> Result<(), OpenCrossingError> {
+    pub fn enable_nat(&mut self, host_end: u32) -> Result<(), EnableNatError> {
         self.translates.clone()?;
-        if self.crossing.as_ref().is_none_or(|crossing| crossing.host_end != host_end) {
+        if self.nat_programs.as_ref().is_none_or(|nat_programs| nat_programs.host_end != host_end) {
             let settings = Settings { nat_link: host_end, ..Settings::default() };
             let load = |function, name| self.maps.load(function, name, &settings).map_err(Arc::new);
-            self.crossing = Some(Crossing {
+            self.nat_programs = Some(NatPrograms {
                 host_end,
                 to_uplink: load("to_uplink", "vswitch_up")?,
                 from_uplink: load("from_uplink", "vswitch_down")?,
@@ -511,15 +511,15 @@ impl FastPath {
                 self.nat.set_uplink(uplink, Uplink::Awaited);
             }
         }
-        let Some(crossing) = &self.crossing else { return Ok(()) };
+        let Some(nat_programs) = &self.nat_programs else { return Ok(()) };
         let keep = |program: &Program, interface, place| match filter::attached(interface, place)? {
             Some(id) if program.id()? == id => Ok(()),
             _ => filter::attach(program, interface, place),
         };
-        self.fabric.run(|| keep(&crossing.to_container, CROSSING, Place::ONLY))??;
-        keep(&crossing.to_uplink, host_end, Place::ONLY)?;
+        self.fabric.run(|| keep(&nat_programs.to_container, NAT_LINK, Place::ONLY))??;
+        keep(&nat_programs.to_uplink, host_end, Place::ONLY)?;
         for uplink in self.nat.uplinks() {
-            match keep(&crossing.from_uplink, uplink, place_in_uplinks(self.fabric.id().inode)) {
+            match keep(&nat_programs.from_uplink, uplink, place_in_uplinks(self.fabric.id().inode)) {
                 Ok(()) => self.nat.set_uplink(uplink, Uplink::Ready),
                 // The interface was deleted, and a new interface may reuse its index.
                 Err(error) if error.raw_os_error() == Some(filter::ENODEV) => self.nat.forget_uplink(uplink),
@@ -531,9 +531,9 @@ impl FastPath {
     }
 
     /// Disables kernel NAT for new connections, and detaches the NAT program from the given host interfaces. Idempotent.
-    pub fn close_crossing(&mut self, interfaces: impl IntoIterator<Item = u32>) -> io::Result<()> {
+    pub fn disable_nat(&mut self, interfaces: impl IntoIterator<Item = u32>) -> io::Result<()> {
         self.nat.set_open(false);
-        self.crossing = None;
+        self.nat_programs = None;
         interfaces.into_iter().try_for_each(|interface| {
             self.nat.forget_uplink(interface);
             self.leave_uplink(interface)

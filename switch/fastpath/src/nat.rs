@@ -85,7 +85,7 @@ pub struct Sent {
     pub reset_at: Option<u32>,
     /// For a UDP flow, whether a packet has taken the slow path to keep the conntrack entry alive, and the worker has not yet
     /// scheduled the next such packet.
-    pub has_taken_turn: bool,
+    pub has_sent_keepalive: bool,
 }
 
 impl From<DirectionValue> for Sent {
@@ -96,7 +96,7 @@ impl From<DirectionValue> for Sent {
             acknowledged: u32::from_be_bytes(value.acknowledged),
             finished_at: (value.ended & FIN != 0).then_some(value.finished_at),
             reset_at: (value.ended & RST != 0).then(|| u32::from_be_bytes(value.reset_at)),
-            has_taken_turn: false,
+            has_sent_keepalive: false,
         }
     }
 }
@@ -104,8 +104,8 @@ impl From<DirectionValue> for Sent {
 impl Sent {
     fn of_datagrams(value: DirectionValue) -> Sent {
         let value: UdpDirection = transmute!(value);
-        let has_taken_turn = value.keepalive_at == u64::MAX;
-        Sent { packets: value.packets, bytes: value.bytes, has_taken_turn, ..Sent::default() }
+        let has_sent_keepalive = value.keepalive_at == u64::MAX;
+        Sent { packets: value.packets, bytes: value.bytes, has_sent_keepalive, ..Sent::default() }
     }
 }
 
@@ -151,7 +151,7 @@ pub enum Uplink {
     Ready,
     /// Kernel NAT cannot use the interface. The possible reasons are that it is not an Ethernet interface (a VPN, for example),
     /// that the eBPF program would not see its original frames, or that attaching the program failed.
-    Unfit,
+    Unsuitable,
 }
 
 /// An interface of this host.
@@ -159,7 +159,7 @@ pub enum Uplink {
 pub struct HostInterface {
     pub index: u32,
     /// Whether the interface is suitable for kernel NAT.
-    pub is_fit: bool,
+    pub is_suitable: bool,
     /// Whether a default route uses the interface. If so, the NAT program is attached before any connection needs it.
     pub is_usual: bool,
 }
@@ -324,12 +324,12 @@ impl Nat {
         let is_there = |index: u32| found.iter().any(|interface| interface.index == index);
         // This may also remove an interface that is newer than `found`. The next connection through that interface adds it again.
         uplinks.retain(|index, _| is_there(*index));
-        for HostInterface { index, is_fit, is_usual } in found.iter().copied() {
+        for HostInterface { index, is_suitable, is_usual } in found.iter().copied() {
             let uplink = match uplinks.get(&index).copied() {
-                Some(_) if !is_fit => Some(Uplink::Unfit),
+                Some(_) if !is_suitable => Some(Uplink::Unsuitable),
                 Some(Uplink::Ready) => Some(Uplink::Ready),
                 Some(_) => Some(Uplink::Awaited),
-                None => Some(Uplink::Awaited).filter(|_| is_fit && is_usual),
+                None => Some(Uplink::Awaited).filter(|_| is_suitable && is_usual),
             };
             uplinks.extend(uplink.map(|uplink| (index, uplink)));
         }
@@ -350,7 +350,7 @@ impl Nat {
     /// allowed.
     pub(crate) fn miss_uplink(&self, interface: u32) {
         let had_program = self.uplink(interface) == Uplink::Ready;
-        self.set_uplink(interface, if had_program { Uplink::Awaited } else { Uplink::Unfit });
+        self.set_uplink(interface, if had_program { Uplink::Awaited } else { Uplink::Unsuitable });
     }
 
     pub(crate) fn forget_uplink(&self, interface: u32) {
@@ -461,7 +461,7 @@ impl Translation {
     }
 
     /// Updates the connection's outgoing interface and path MTU.
-    pub fn set_way(&mut self, uplink: u32, mtu: u32) -> io::Result<()> {
+    pub fn set_route(&mut self, uplink: u32, mtu: u32) -> io::Result<()> {
         if (self.connection.uplink, self.connection.mtu) == (uplink, mtu) {
             return Ok(());
         }

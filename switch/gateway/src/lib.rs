@@ -11,7 +11,8 @@
 //! - An *offloaded* flow is translated by eBPF programs (kernel NAT). [`host_policy`] decides whether the host allows this.
 //!
 //! # Example: a container opens a TCP connection
-//! 1. [`Gateway::handle_packet`] checks the source address of the SYN, and calls `tcp::handle_segment`.
+//! 1. The eBPF programs pass the SYN to the worker. [`Gateway::handle_packet`] checks its source address, and calls
+//!    `tcp::handle_segment`.
 //! 2. No flow has these addresses, so `tcp::open_outbound` checks the egress rules and the container's flow limits. It then tries
 //!    to offload the connection, and proxies the connection if that fails.
 //!
@@ -19,9 +20,13 @@
 //!
 //! 3. `offload::tcp::open_outbound` reserves a host port, installs the translation in the eBPF maps, and sends the translated SYN
 //!    through a raw socket, so that the host's firewall sees it.
-//! 4. The eBPF programs translate the SYN-ACK and the packets that follow, without the worker.
+//! 4. The eBPF programs (`switch/fastpath/bpf/nat.h`) translate the SYN-ACK and the packets that follow, without the worker. If
+//!    the host's firewall might drop the connection, the worker first passes one packet in each direction through the firewall
+//!    (`offload::tcp::bypass`).
 //! 5. A timer calls `OffloadedConnection::check`, which reads the connection's counters from the maps and removes the flow once
-//!    it is closed or forbidden. If the SYN gets no reply, `tcp::restart_proxied` starts again with a host socket.
+//!    it is closed or forbidden.
+//! 6. If the container retransmits the SYN, and the destination has not replied to any recent offloaded connection,
+//!    `OffloadedConnection::handle_segment` gives up, and `tcp::restart_proxied` starts again with a host socket.
 //!
 //! If the connection is proxied:
 //!

@@ -362,7 +362,7 @@ impl KernelNat {
     pub fn follow_route(&mut self, translation: &mut Translation, now: Instant) -> Result<(), SocketReason> {
         let Connection { host, remote, .. } = *translation.connection();
         let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_UDP, [host, remote], now)?;
-        translation.set_way(uplink, mtu).map_err(not_ready)
+        translation.set_route(uplink, mtu).map_err(not_ready)
     }
 
     /// Finds the route for a flow that is to be offloaded.
@@ -404,7 +404,7 @@ impl KernelNat {
             if protocol == PROTOCOL_TCP { policy.for_tcp(remote) } else { policy.for_udp(remote) };
         let of_host = assessment.obstacle.as_ref().map(|obstacle| obstacle.reason);
         of_host.or(route.obstacle).or_else(|| match self.nat.uplink(route.uplink) {
-            nat::Uplink::Unfit => Some(SocketReason::Interface(route.uplink)),
+            nat::Uplink::Unsuitable => Some(SocketReason::Interface(route.uplink)),
             _ if policy.filtered_uplinks.contains(&route.uplink) => Some(SocketReason::TcFilter),
             nat::Uplink::Asked | nat::Uplink::Awaited => Some(SocketReason::NotReady),
             nat::Uplink::Ready => None,

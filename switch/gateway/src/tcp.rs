@@ -185,6 +185,7 @@ fn open_outbound(
     packet: &Packet<'_>,
     syn: &Segment,
 ) -> Result<(), DropReason> {
+    // `addresses` describes segments to the container, so its source is the destination of the SYN.
     let ip = addresses.envelope.source;
     let port = addresses.source_port;
     let is_resolver = resolver::stream::is_for(entry, ip, port);

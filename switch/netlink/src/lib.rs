@@ -53,7 +53,7 @@ pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings};
 pub use resolved_route::{ResolvedRoute, resolve_route};
 pub use veth::{
-    HostEnd, add_crossing, add_veth, delete_links, disable_checksum_offload, disable_ipv6, is_joined,
+    HostEnd, add_nat_link, add_veth, delete_links, disable_checksum_offload, disable_ipv6, is_joined,
     is_marked, leads_to, mark, rename_link, set_up,
 };
 pub use vxlan::add_vxlan;

@@ -64,7 +64,7 @@ pub fn add_veth(
 ///
 /// One end is created in `ns`, with the given `name` and `index`. The other end is created in `far` as `far_name`, in which the
 /// kernel replaces `%d` with the first free number. Returns the interface index of the end in `far`.
-pub fn add_crossing(
+pub fn add_nat_link(
     ns: &NetNs,
     name: &str,
     index: u32,

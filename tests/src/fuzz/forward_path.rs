@@ -183,7 +183,7 @@ impl ForwardWorld {
                 assert!(ethernet.destination() == GATEWAY.mac || ethernet.destination().is_multicast());
                 check_answer(&self.tables.networks[&vni(port)], frame);
             }
-            Verdict::Uplink => assert_eq!(ethernet.destination(), GATEWAY.mac),
+            Verdict::Nat => assert_eq!(ethernet.destination(), GATEWAY.mac),
             Verdict::Neighbor(owner) => {
                 assert!(owner != own(port), "no other host may answer for its own address");
                 let mut reply = [0; neighbor::REPLY_BYTES_MAX];

@@ -54,7 +54,7 @@ pub fn check(control: &Control, last: &mut LastChecked) {
     }
     if control.daemon.fabric.is_ok() {
         let daemon = Arc::clone(&control.daemon);
-        tokio::task::spawn_blocking(move || daemon.fabric.iter().for_each(Fabric::mend));
+        tokio::task::spawn_blocking(move || daemon.fabric.iter().for_each(Fabric::repair));
     }
     let seen = control.snapshot();
     let settings = control.daemon.settings();

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use vswitch_datapath::tables::{Network, Tables};
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_fastpath::nat::{HostInterface, Nat};
-use vswitch_fastpath::{CROSSING, FastPath, OpenCrossingError, remove_uplink_program};
+use vswitch_fastpath::{EnableNatError, FastPath, NAT_LINK, remove_uplink_program};
 use vswitch_netlink::{self as netlink, Interface};
 use vswitch_proto::id::PortId;
 use vswitch_sys::lock;
@@ -117,7 +117,7 @@ impl Fabric {
         let fabric_end = netlink::link(&self.namespace, FABRIC_END)?;
         let host_end =
             fabric_end.as_ref().and_then(|link| link.peer).map(|index| netlink::link_at(here, index));
-        if let Some(host_end) = host_end.transpose()?.flatten().filter(|link| link.peer == Some(CROSSING)) {
+        if let Some(host_end) = host_end.transpose()?.flatten().filter(|link| link.peer == Some(NAT_LINK)) {
             if !host_end.up {
                 tracing::warn!(
                     interface = host_end.name,
@@ -130,7 +130,7 @@ impl Fabric {
         if fabric_end.is_some() {
             netlink::delete_link(&self.namespace, FABRIC_END)?;
         }
-        Ok(netlink::add_crossing(&self.namespace, FABRIC_END, CROSSING, here, HOST_END)?)
+        Ok(netlink::add_nat_link(&self.namespace, FABRIC_END, NAT_LINK, here, HOST_END)?)
     }
 
     /// Sets up or repairs kernel NAT. A failure is only logged once, since connections fall back to host sockets.
@@ -140,7 +140,7 @@ impl Fabric {
         }
         let nat_failure = self.open_nat().err().map(|error| SetupFailure {
             reason: error.to_string(),
-            is_final: matches!(error, FabricError::OpenCrossing(OpenCrossingError::Load(_))),
+            is_final: matches!(error, FabricError::EnableNat(EnableNatError::Load(_))),
         });
         let before = std::mem::replace(&mut *lock(&self.nat_failure), nat_failure.clone());
         if let Some(SetupFailure { reason, is_final }) =
@@ -169,7 +169,7 @@ impl Fabric {
             };
             let chosen = found.iter().map(|interface| HostInterface {
                 index: interface.index,
-                is_fit: interface.is_ethernet && !is_left(interface),
+                is_suitable: interface.is_ethernet && !is_left(interface),
                 is_usual: interface.is_usual,
             });
             nat.choose_uplinks(&chosen.collect::<Vec<_>>());
@@ -178,7 +178,7 @@ impl Fabric {
             // Check the interfaces for other programs' tc filters before any connection is offloaded to them.
             self.publish_policy(&nat, !nat.is_open());
         }
-        fast.open_crossing(host_end)?;
+        fast.enable_nat(host_end)?;
         Ok(fast.recycle()?)
     }
 
@@ -193,7 +193,7 @@ pub(super) fn remove(fabric: &NetNs, fast: &mut FastPath) {
     let mut close = || {
         // A previous daemon may have attached to any of the interfaces.
         let interfaces = netlink::interfaces(&NetNs::current()?)?;
-        fast.close_crossing(interfaces.into_iter().map(|interface| interface.index))?;
+        fast.disable_nat(interfaces.into_iter().map(|interface| interface.index))?;
         netlink::delete_link(fabric, FABRIC_END)?;
         Ok::<_, FabricError>(())
     };

@@ -182,7 +182,7 @@ async fn run(daemon: &Arc<Daemon>, run_id: u64) -> Underlay {
         let watch = move || capture::senders(local, run_id, PAUSE * (ROUNDS - 2));
         if is_lacking { try_capture(watch).await } else { None }
     };
-    let probe = Probe { trial: run_id, sender: me.id, is_by_device: false };
+    let probe = Probe { run_id, sender: me.id, is_by_device: false };
     let (sent, rival, seen) = tokio::join!(send_all(daemon, probe, local, mtu, others), asking, watching);
     Underlay {
         vtep: Some((me.info.vtep, daemon.config.vxlan_port).into()),

@@ -96,7 +96,7 @@ pub fn decide<'t>(
     // node.
     let is_carried = matches!(verdict, Verdict::Tunnel(_)) && is_for_gateway(entry.network, frame);
     let charge = match verdict {
-        Verdict::Port(_) | Verdict::Tunnel(_) | Verdict::Uplink | Verdict::Drop(_) => None,
+        Verdict::Port(_) | Verdict::Tunnel(_) | Verdict::Nat | Verdict::Drop(_) => None,
         Verdict::Flood | Verdict::Neighbor(_) => Some(Budget::Storm),
         Verdict::Gateway => Some(Budget::Gateway),
     };
@@ -174,7 +174,7 @@ fn find_receiver(
         }
         return match &network.overlay {
             Some(overlay) => leave(tables, overlay, fdb, frame, entry, now),
-            None => Verdict::Uplink,
+            None => Verdict::Nat,
         };
     }
     if network.is_isolated && !entry.is_host() {
@@ -252,11 +252,11 @@ fn leave(
 ) -> Verdict {
     if entry.port().is_none() {
         let is_answer = overlay.remote_ports.contains_key(&frame.ethernet().source());
-        return if is_answer { Verdict::Uplink } else { Verdict::Drop(DropReason::GatewayUnhandled) };
+        return if is_answer { Verdict::Nat } else { Verdict::Drop(DropReason::GatewayUnhandled) };
     }
     match fdb.flows().find(entry.vni, frame, now) {
         Some(vtep) if tables.vteps.contains(&vtep) => Verdict::Tunnel(vtep),
-        _ => Verdict::Uplink,
+        _ => Verdict::Nat,
     }
 }
 

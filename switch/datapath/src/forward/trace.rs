@@ -103,7 +103,7 @@ pub fn trace<'t>(
             }
         }
         (Verdict::Gateway, Some(entry)) => ask_gateway(tables, &entry, frame),
-        (Verdict::Uplink, Some(entry)) => leave(tables, &entry, frame).unwrap_or_else(Outcome::Dropped),
+        (Verdict::Nat, Some(entry)) => leave(tables, &entry, frame).unwrap_or_else(Outcome::Dropped),
     };
     let found = decision.entry.and_then(|entry| find(fdb, &decision, &entry, frame, now));
     Trace { decision, found, outcome }

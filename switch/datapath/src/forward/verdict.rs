@@ -19,7 +19,7 @@ pub enum Verdict {
     /// Deliver the frame only to the network's gateway. Any reply ([`crate::gateway::answer`]) goes back to the sender's port.
     Gateway,
     /// Pass the packet to the NAT gateway, which sends it out of the network through this host.
-    Uplink,
+    Nat,
     /// Reply to an ARP request or neighbor solicitation on behalf of the endpoint with this MAC address
     /// ([`super::neighbor::answer`]).
     Neighbor(MacAddr),

@@ -27,7 +27,7 @@ const BEGIN: [u8; 22] = *b"\x02\0\0\0\0\x01\x02\0\0\0\0\x02\x88\xb6vswprobe";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Probe {
     /// Random ID of the test run. The sender uses it to ask the other nodes which probes they received.
-    pub trial: u64,
+    pub run_id: u64,
     pub sender: NodeId,
     /// Whether the probe was sent through the kernel's VXLAN device, like the frames of the fast path.
     pub is_by_device: bool,
@@ -36,7 +36,7 @@ pub struct Probe {
 impl Probe {
     /// Builds a probe frame that is padded to at least `bytes` bytes.
     pub fn to_frame(self, bytes: usize) -> Vec<u8> {
-        let fields = [self.trial.to_be_bytes(), self.sender.0.to_be_bytes()].concat();
+        let fields = [self.run_id.to_be_bytes(), self.sender.0.to_be_bytes()].concat();
         let mut frame = [&BEGIN[..], &fields, &[u8::from(self.is_by_device)]].concat();
         frame.resize(bytes.max(frame.len()), 0);
         frame
@@ -49,10 +49,10 @@ impl Probe {
 
     /// Parses the inner frame of a VXLAN packet with the VNI 0 as a probe.
     pub fn read(frame: &[u8]) -> Option<Probe> {
-        let (trial, rest) = frame.strip_prefix(&BEGIN)?.split_first_chunk()?;
+        let (run_id, rest) = frame.strip_prefix(&BEGIN)?.split_first_chunk()?;
         let sender = NodeId(u64::from_be_bytes(*rest.first_chunk()?));
         let is_by_device = frame.get(DEVICE_AT) == Some(&1);
-        Some(Probe { trial: u64::from_be_bytes(*trial), sender, is_by_device })
+        Some(Probe { run_id: u64::from_be_bytes(*run_id), sender, is_by_device })
     }
 }
 
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn a_probe_is_read_from_a_datagram_that_is_in_no_network() {
-        let probe = Probe { trial: 7 << 40, sender: NodeId(3), is_by_device: false };
+        let probe = Probe { run_id: 7 << 40, sender: NodeId(3), is_by_device: false };
         for bytes in [0, 100, 1472] {
             let probe = Probe { is_by_device: bytes == 100, ..probe };
             let datagram = probe.to_datagram(bytes);

@@ -293,7 +293,7 @@ impl Networks {
                 vec![]
             }
             Verdict::Tunnel(_) | Verdict::Neighbor(_) => panic!("there is no overlay"),
-            Verdict::Uplink => panic!("no host sends out of the network"),
+            Verdict::Nat => panic!("no host sends out of the network"),
             // Both networks are complete, so no other frame may be dropped.
             Verdict::Drop(reason) => panic!("{} from host {host}", reason.name()),
         };

@@ -100,7 +100,7 @@ proptest! {
             let receivers: Vec<PortId> = match decision.verdict {
                 Verdict::Port(to) => vec![to],
                 Verdict::Flood => flood::ports(&tables, &frame, decision.entry).collect(),
-                Verdict::Gateway | Verdict::Uplink | Verdict::Drop(_) => vec![],
+                Verdict::Gateway | Verdict::Nat | Verdict::Drop(_) => vec![],
                 Verdict::Tunnel(_) | Verdict::Neighbor(_) => panic!("there is no overlay"),
             };
             for to in receivers {

@@ -81,7 +81,7 @@ impl<'a> Delivery<'a> {
         let mut decision = self.forwarder.forward(self.tx.tables, frame, ingress, self.tx.now);
         if matches!(decision.verdict, Verdict::Port(_)) && self.gateway.is_hairpinned_reply(&decision, frame)
         {
-            decision.verdict = Verdict::Uplink;
+            decision.verdict = Verdict::Nat;
         }
         decision
     }
@@ -119,7 +119,7 @@ impl<'a> Delivery<'a> {
                 });
                 Cost::REQUEST + cost
             }
-            Verdict::Uplink => {
+            Verdict::Nat => {
                 let handled = entry.map(|entry| self.gateway.handle_packet(&tx.for_gateway(), &entry, frame));
                 self.gateway_cost(inbound, handled)
             }

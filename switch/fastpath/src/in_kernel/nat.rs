@@ -164,7 +164,7 @@ impl Site {
         let index = |name: &str| ns.run(|| nix::net::if_::if_nametoindex(name)).unwrap().unwrap();
         let near = index("near");
         ns.run(|| filter::attach(&self.from_uplink, near, Place::ONLY)).unwrap().unwrap();
-        self.translation.set_way(near, self.connection.mtu).unwrap();
+        self.translation.set_route(near, self.connection.mtu).unwrap();
         PacketSocket::open(ns, index("wire"), 1 << 20).unwrap()
     }
 
@@ -369,7 +369,7 @@ fn one_datagram_of_each_direction_takes_the_slow_way_at_its_turn() {
     translation.complete().unwrap();
     let send = || site.send(&datagram(GATEWAY, container_mac, [container, remote], true)).is_some();
     let receive = || site.receive(&datagram(NONE, GATEWAY, [remote, host], true)).is_some();
-    let have_taken_turns = || translation.sent().unwrap().map(|sent| sent.has_taken_turn);
+    let have_taken_turns = || translation.sent().unwrap().map(|sent| sent.has_sent_keepalive);
     translation.set_times(0, u64::MAX);
     assert_eq!([receive(), receive(), receive()], [false, true, true]);
     assert_eq!(have_taken_turns(), [false, true]);
@@ -491,7 +491,7 @@ fn without_a_check_a_packet_arrives_that_must_not() {
                 // The frame is addressed to another machine.
                 frame[..6].copy_from_slice(&UPLINK_MAC.0);
             } else if check == Check::Uplink {
-                site.translation.set_way(UPLINK, 1400).unwrap();
+                site.translation.set_route(UPLINK, 1400).unwrap();
             } else {
                 // Four bytes of IP options imitate the ports.
                 frame[14] = 0x46;
@@ -637,7 +637,7 @@ fn maps_of_another_layout_are_made_anew() {
         ns.run(|| filter::attach(&program, LOOPBACK, Place::ONLY)).unwrap().unwrap();
         drop((translation, fast, program));
         let fast = FastPath::load(&ns).unwrap();
-        assert_eq!(fast.knows_left_connections(), has_connections);
+        assert_eq!(fast.has_inherited_connections(), has_connections);
         let expected =
             if has_connections { (vec![(connection, slot)], Vec::new()) } else { (Vec::new(), ports) };
         assert_eq!((take_over(&fast), fast.ports().collect::<Vec<_>>()), expected);
@@ -647,21 +647,21 @@ fn maps_of_another_layout_are_made_anew() {
 #[test]
 fn connections_wait_for_interfaces_that_can_serve() {
     let nat = Fabric::without(None).fast.nat();
-    let interface = |index, is_fit, is_usual| HostInterface { index, is_fit, is_usual };
+    let interface = |index, is_suitable, is_usual| HostInterface { index, is_suitable, is_usual };
     let state = |index| nat.uplink(index);
     // Interface 10 appears after the interfaces were listed.
     assert_eq!([7, 10].map(state), [Uplink::Asked; 2]);
     nat.choose_uplinks(&[interface(7, false, true), interface(8, true, true), interface(9, true, false)]);
     assert_eq!(nat.uplinks(), [8]);
-    assert_eq!([7, 10].map(state), [Uplink::Unfit, Uplink::Asked]);
+    assert_eq!([7, 10].map(state), [Uplink::Unsuitable, Uplink::Asked]);
     [8, 10].into_iter().for_each(|index| nat.set_uplink(index, Uplink::Ready));
     assert!(!nat.lacks_uplink());
     nat.choose_uplinks(&[interface(7, true, false), interface(8, false, true)]);
     assert_eq!(nat.uplinks(), [7]);
-    assert_eq!([7, 8].map(state), [Uplink::Awaited, Uplink::Unfit]);
+    assert_eq!([7, 8].map(state), [Uplink::Awaited, Uplink::Unsuitable]);
     // Attaching is retried once, because other software may have just removed the interface's qdisc.
     nat.set_uplink(7, Uplink::Ready);
-    for expected in [Uplink::Awaited, Uplink::Unfit] {
+    for expected in [Uplink::Awaited, Uplink::Unsuitable] {
         nat.miss_uplink(7);
         assert_eq!(state(7), expected);
     }

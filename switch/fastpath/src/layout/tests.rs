@@ -8,10 +8,10 @@ use vswitch_datapath::frame::{probe, tunneled};
 use zerocopy::IntoBytes;
 
 use super::*;
-use crate::first_packets::{Hold, RELEASED_HOPS, UNSEALED};
+use crate::first_packets::{Hold, RELEASED_TTL, UNTAGGED_SYN};
 use crate::in_kernel::mutation::{Check, TESTING};
 use crate::maps::{NAT_MAPS, PORT_MAPS};
-use crate::{CROSSING, FAR_END, LOOPBACK, ONLY_ANSWERS, program};
+use crate::{FAR_END, LOOPBACK, NAT_LINK, ONLY_ANSWERS, program};
 
 /// Returns the size of a C struct and the offset of each field, or the size of a C enum and the value of each constant. The
 /// fields of anonymous members are included. The format is described in the kernel's Documentation/bpf/btf.rst.
@@ -124,7 +124,7 @@ fn c_and_rust_agree_on_the_constants() {
         ("TUNNEL_SLOT", TUNNEL_SLOT),
         ("RELAY_FLAG", RELAY_FLAG),
         ("LOOPBACK", LOOPBACK),
-        ("NAT_LINK", CROSSING),
+        ("NAT_LINK", NAT_LINK),
         ("FAR_END", FAR_END.0),
         ("ONLY_ANSWERS", ONLY_ANSWERS.into()),
         ("INBOUND_SCOPE", inbound_scope(0)),
@@ -134,14 +134,14 @@ fn c_and_rust_agree_on_the_constants() {
         ("DEFAULT_TTL", HOPS.into()),
         ("TUNNELED_ETHERTYPE", tunneled::ETHERTYPE.into()),
         ("PROBE_ROUTE_AT", probe::WAY_AT as u32),
-        ("UNTAGGED_SYN", UNSEALED),
-        ("RELEASED_TTL", RELEASED_HOPS.into()),
+        ("UNTAGGED_SYN", UNTAGGED_SYN),
+        ("RELEASED_TTL", RELEASED_TTL.into()),
     ];
     assert_eq!(c_type("shared_constant").1, shared.map(|(name, value)| (name.into(), value as usize)).into());
 
     let holds =
         ["HOLD_TAGGED", "HOLD_ALL", "HOLD_LOCAL", "HOLD_LOCAL_AND_TAGGED"].map(|name| c_type("hold").1[name]);
-    assert_eq!(holds, [0, Hold::All as usize, Hold::Local as usize, Hold::LocalAndSealed as usize]);
+    assert_eq!(holds, [0, Hold::All as usize, Hold::Local as usize, Hold::LocalAndTagged as usize]);
 
     let in_c = c_type("check").1.into_iter().map(|(name, value)| (name.replace('_', ""), value));
     let in_rust = Check::ALL.iter().map(|check| (format!("CHECK{check:?}").to_uppercase(), *check as usize));

@@ -33,7 +33,7 @@ const TIMEOUTS: [&str; 2] = [
 ];
 
 /// How long a UDP flow stays offloaded unless the worker renews the offload.
-pub const LEASE: Duration = Duration::from_secs(10);
+pub const OFFLOAD_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Maximum number of offloaded UDP flows per switch port.
 const PER_PORT_MAX: u32 = 256;
@@ -77,7 +77,7 @@ pub(super) fn first_value() -> DirectionValue {
         packets: 0,
         bytes: 0,
         keepalive_at: later(now, turn()),
-        expires_at: later(now, LEASE)
+        expires_at: later(now, OFFLOAD_LIFETIME)
     })
 }
 
@@ -160,7 +160,7 @@ impl Translation {
         !lock(&self.nat.0.datagrams).ends.contains_key(&self.slot)
     }
 
-    /// Extends the offload of a UDP flow by `LEASE`. `next_turns` selects the directions (outbound, inbound) in which to schedule
+    /// Extends the offload of a UDP flow by `OFFLOAD_LIFETIME`. `next_turns` selects the directions (outbound, inbound) in which to schedule
     /// the next slow path packet, which keeps the conntrack entry alive. Concurrent counter updates by the eBPF programs may be
     /// lost.
     pub fn renew(&self, next_turns: [bool; 2]) -> io::Result<()> {
@@ -172,7 +172,7 @@ impl Translation {
             [(value.sent, next_turns[0]), (value.received, next_turns[1])].map(|(value, is_next)| {
                 let value: UdpDirection = transmute!(value);
                 let keepalive_at = if is_next { later(now, next_turn) } else { value.keepalive_at };
-                transmute!(UdpDirection { keepalive_at, expires_at: later(now, LEASE), ..value })
+                transmute!(UdpDirection { keepalive_at, expires_at: later(now, OFFLOAD_LIFETIME), ..value })
             });
         maps.write_nat(self.slot, NatValue { sent, received, ..value })
     }

@@ -6,7 +6,8 @@
 //! that, the worker only checks periodically whether the connection is still alive. Inbound connections to published ports are
 //! set up in [`inbound`].
 //!
-//! [`bypass`] decides whether a connection's packets may bypass the host's network stack.
+//! [`bypass`] decides whether a connection's packets may bypass the host's network stack. While they may not, the connection is
+//! still an [`OffloadedConnection`], but its NAT entry is marked as not offloaded and the worker translates its packets.
 //!
 //! All other connections are proxied by [`tcp`](crate::tcp). These are connections to the host itself, connections from ports
 //! without the fast path, and connections that start while the host or the route is not plain. A connection also restarts as a

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use vswitch_datapath::frame::headers::PROTOCOL_UDP;
 use vswitch_datapath::gateway::dns;
 use vswitch_datapath::gateway::egress::{Service, reach};
-use vswitch_fastpath::nat::datagrams::LEASE;
+use vswitch_fastpath::nat::datagrams::OFFLOAD_LIFETIME;
 use vswitch_fastpath::nat::{Connection, Sent, Translation};
 use vswitch_proto::api::SocketReason;
 use vswitch_proto::id::PortId;
@@ -113,11 +113,11 @@ struct Samples {
 impl Samples {
     /// Whether the datagram that the eBPF programs left to the host socket as a sample has got through the firewall. If so, the
     /// next sample can be scheduled.
-    fn has_passed(&mut self, has_taken_turn: bool, now: Instant) -> bool {
+    fn has_passed(&mut self, has_sent_keepalive: bool, now: Instant) -> bool {
         let have_passed = std::mem::take(&mut self.have_passed);
-        let is_missing = has_taken_turn && !have_passed;
+        let is_missing = has_sent_keepalive && !have_passed;
         self.missing_since = self.missing_since.or(Some(now)).filter(|_| is_missing);
-        has_taken_turn && have_passed
+        has_sent_keepalive && have_passed
     }
 
     /// Whether the sample datagram is overdue, which suggests that the host's firewall has started to drop the flow.
@@ -407,11 +407,11 @@ impl UdpMapping {
             }
         }
         let turns =
-            [SENT, RECEIVED].map(|at| flow.samples[at].has_passed(flow.sent[at].has_taken_turn, cx.now));
+            [SENT, RECEIVED].map(|at| flow.samples[at].has_passed(flow.sent[at].has_sent_keepalive, cx.now));
         if flow.samples.iter().any(|samples| samples.is_lost(cx.now)) {
             return CheckResult::Stop;
         }
-        if turns == [false; 2] && cx.now.saturating_duration_since(flow.renewed_at) < LEASE / 3 {
+        if turns == [false; 2] && cx.now.saturating_duration_since(flow.renewed_at) < OFFLOAD_LIFETIME / 3 {
             return CheckResult::Keep;
         }
         flow.renewed_at = cx.now;

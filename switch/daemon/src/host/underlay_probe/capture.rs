@@ -35,7 +35,7 @@ pub fn senders(vtep: IpAddr, run_id: u64, limit: Duration) -> io::Result<BTreeSe
     let mut found = BTreeSet::new();
     let deadline = Instant::now() + limit;
     while let Some(frame) = next(&socket, deadline)? {
-        let probe = probe_in(&frame).filter(|probe| probe.trial == run_id);
+        let probe = probe_in(&frame).filter(|probe| probe.run_id == run_id);
         found.extend(probe.map(|probe| probe.sender));
     }
     Ok(found)
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_probe_is_found_in_its_packet() {
-        let probe = Probe { trial: 9, sender: NodeId(2), is_by_device: false };
+        let probe = Probe { run_id: 9, sender: NodeId(2), is_by_device: false };
         let datagram = probe.to_datagram(100);
         let ip = [&[0x45, 0, 0, 128, 0, 0, 0x40, 0, 64, 17, 0, 0][..], &[10, 8, 0, 1, 10, 8, 0, 2]].concat();
         let udp = [&[0xfc, 0, 0x12, 0xb5][..], &108u16.to_be_bytes(), &[0; 2]].concat();

@@ -228,24 +228,24 @@ fn answers_go_back_to_the_node_that_the_client_has_connected_to() {
     let mut bench = bench(None);
     let client = "192.0.2.1";
     let answer = segment(GATEWAY.mac, mac(1), ["10.0.0.1", client], true);
-    assert_eq!(bench.send(1, &answer), Verdict::Uplink, "no client has asked");
+    assert_eq!(bench.send(1, &answer), Verdict::Nat, "no client has asked");
     let question = segment(mac(1), GATEWAY.mac, [client, "10.0.0.1"], false);
     assert_eq!(bench.arrive(1, STATIC, &question), Verdict::Drop(DropReason::BadSource), "no node");
     assert_eq!(bench.send(2, &question), Verdict::Drop(DropReason::BadSource), "a container");
     assert_eq!(bench.arrive(1, NODE, &question), Verdict::Port(PortId(1)));
     assert_eq!(bench.send(1, &answer), Verdict::Tunnel(ip(NODE)));
     let other = segment(GATEWAY.mac, mac(1), ["10.0.0.1", "192.0.2.2"], true);
-    assert_eq!(bench.send(1, &other), Verdict::Uplink, "another client");
+    assert_eq!(bench.send(1, &other), Verdict::Nat, "another client");
     bench.now += Duration::from_secs(24 * 3600);
     assert_eq!(bench.send(1, &answer), Verdict::Tunnel(ip(NODE)), "after a day without a packet");
 
     // On the accepting node, compare replies from a container whose port this host publishes and from one whose port it does not.
     let far = segment(GATEWAY.mac, remote(2), ["10.0.1.2", client], true);
-    assert_eq!(bench.arrive(1, NODE, &far), Verdict::Uplink);
+    assert_eq!(bench.arrive(1, NODE, &far), Verdict::Nat);
     let stray = segment(GATEWAY.mac, remote(1), ["10.0.1.1", client], true);
     assert_eq!(bench.arrive(1, NODE, &stray), Verdict::Drop(DropReason::GatewayUnhandled));
     bench.tables.vteps.clear();
-    assert_eq!(bench.send(1, &answer), Verdict::Uplink, "the node has left");
+    assert_eq!(bench.send(1, &answer), Verdict::Nat, "the node has left");
 }
 
 #[test]

@@ -241,7 +241,7 @@ fn a_trace_says_what_a_worker_does(engine: EngineKind) {
             send(senders[at].as_raw_fd(), bytes, MsgFlags::empty()).unwrap();
         }
         // The container may get an ICMP error or a reset because its packet is undeliverable.
-        let is_told = told.decision.verdict == Verdict::Uplink && told.outcome != Outcome::Answered;
+        let is_told = told.decision.verdict == Verdict::Nat && told.outcome != Outcome::Answered;
         let begin = Instant::now();
         loop {
             let mut seen = Seen::now(&dataplane, &PORTS);

@@ -194,7 +194,7 @@ impl OffloadedConnection {
                 self.apply_bypass();
             }
             // After an error, the next check tries again.
-            let _ = self.translation.set_way(route.uplink, route.mtu);
+            let _ = self.translation.set_route(route.uplink, route.mtu);
         }
         After::Keep
     }

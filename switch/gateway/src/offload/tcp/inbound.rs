@@ -19,7 +19,7 @@ use vswitch_datapath::frame::packet::{Envelope, pseudo_header};
 use vswitch_datapath::gateway::clients::ClientAddresses;
 use vswitch_datapath::gateway::egress::{Service, reach};
 use vswitch_datapath::gateway::tcp::segment::{HEADERS_BYTES_MAX, Segment, TcpAddresses, mss};
-use vswitch_fastpath::first_packets::{FirstPacket, RELEASED_HOPS, Received};
+use vswitch_fastpath::first_packets::{FirstPacket, RELEASED_TTL, Received};
 use vswitch_proto::api::{GatewayCounter, SocketReason};
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::{ethernet, vnet_hdr};
@@ -121,7 +121,7 @@ impl Io {
         let at = packet.len() - transport.len();
         // Recompute the checksum, because the received packet may have only a partial one.
         write_checksum(&mut packet[at..], pseudo_header(client.ip(), host.ip(), PROTOCOL_TCP, length));
-        packet[if host.is_ipv4() { 8 } else { 7 }] = RELEASED_HOPS;
+        packet[if host.is_ipv4() { 8 } else { 7 }] = RELEASED_TTL;
         // If the packet is lost, the client retransmits it, and the socket receives the retransmission directly.
         self.cost += Cost::written(packet.len());
         let _ = self.raw_sender().map(|sender| sender.send(packet, host.ip()));

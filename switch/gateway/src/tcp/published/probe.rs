@@ -25,7 +25,7 @@ use vswitch_datapath::budget::Cost;
 use vswitch_datapath::gateway::tcp::segment::{ACK, RST, SYN, Segment, Seq, TcpAddresses};
 use vswitch_datapath::tables::Map;
 use vswitch_fastpath::Unsupported;
-use vswitch_fastpath::first_packets::{FirstPacket, HeldSyns, Hold, UNSEALED};
+use vswitch_fastpath::first_packets::{FirstPacket, HeldSyns, Hold, UNTAGGED_SYN};
 
 use crate::flow_io::HELD_SYNS;
 use crate::offload::tcp::inbound;
@@ -126,7 +126,7 @@ impl ProbeState {
             return Some(Hold::All);
         }
         let holds_local = !self.loses_released && self.busy_until(now).is_none();
-        holds_local.then_some(if offloads { Hold::LocalAndSealed } else { Hold::Local })
+        holds_local.then_some(if offloads { Hold::LocalAndTagged } else { Hold::Local })
     }
 
     fn busy_until(&self, now: Instant) -> Option<Instant> {
@@ -205,7 +205,7 @@ pub(crate) fn serve(gateway: &mut Gateway, cx: &Context<'_>, round: u64) -> bool
         let Some(mut syn) = prober.held.take() else { return false };
         let listener = prober.listeners.get(&syn.socket).copied();
         gateway.io.cost = Cost::REQUEST;
-        let is_offloaded = syn.interface != UNSEALED && inbound::offload_client(gateway, cx, &syn);
+        let is_offloaded = syn.interface != UNTAGGED_SYN && inbound::offload_client(gateway, cx, &syn);
         if !is_offloaded && listener.and_then(|key| begin_probe(gateway, cx, key, &syn)).is_none() {
             gateway.io.release_syn(&mut syn.packet);
         }

@@ -125,7 +125,7 @@ fn both_hosts_do_what_they_tell(engine: EngineKind) {
         let raw = random_frame(random, from.0, 10_000 + number);
         let frame = Frame::parse(&raw).unwrap();
         let told = trace(&near_tables, &here.fdb, &frame, Ingress::Port(from), Instant::now());
-        if told.decision.verdict == Verdict::Uplink {
+        if told.decision.verdict == Verdict::Nat {
             // No part of this frame goes to the other host.
             continue;
         }
