@@ -1,4 +1,5 @@
-/* The conditions that a frame must meet for the fast path. A frame that fails one is not dropped: a worker decides about it. */
+/* The conditions that a frame must meet for the fast path. A frame from a container or a tunnel that fails one goes to a worker.
+ * A frame from an external interface that fails one is left to the host, except that to_container() drops it. */
 #pragma once
 
 #include "maps.h"
@@ -168,14 +169,15 @@ static __always_inline bool is_diverted(struct __sk_buff *skb, struct ethernet *
 	void *ip = eth + 1;
 	struct flow_key key;
 
-	if (likely(!count || !*count))
+	if (likely(count && !*count))
 		return false;
 	if (eth->type == bpf_htons(ETH_P_IP)) {
 		if (ip_protocol(ip, IPV4) != IPPROTO_TCP)
 			return false;
 		key = flow_key(vni, ip, IPV4, false);
 	} else {
-		/* With BIG TCP, the ports are at a different offset, so leave the frame to a worker. */
+		/* Frames that are not IP are also read as IPv6 here. A false match only sends them to a worker.
+		 * With BIG TCP, the ports are at a different offset, so leave the frame to a worker. */
 		if (!read_frame(skb, ports_end(IPV6)) || ip_protocol(ip, IPV6) == IPPROTO_HOPOPTS)
 			return true;
 		if (ip_protocol(ip, IPV6) != IPPROTO_TCP)

@@ -15,14 +15,17 @@
  * Why a frame cannot cross from one network to another:
  *
  * 1. The sender cannot choose its network. from_container() finds the sending port by the interface that the frame arrived on,
- *    and takes the network's identifier (VNI) from the entry that the daemon wrote for that port.
+ *    and takes the network's identifier (VNI) from `port.network`, which only the daemon writes.
  * 2. A receiver is found only by a `struct endpoint_key`, which contains that VNI. The same MAC address in another network is
  *    a different key. A port on the slow path has the VNI 0, which matches no key.
  * 3. A frame to another host carries the same VNI in its VXLAN header. There, from_tunnel() uses it in the receiver's key, after
- *    checking that the sender is registered in that network on the host that the packet came from.
- * 4. NAT translates only connections that a worker has approved. An outbound flow key contains the sending port's number, and an
- *    inbound packet goes only to the port named in its connection's entry.
- * 5. No frame from a container continues into the fabric's own network stack: each one is redirected or dropped.
+ *    checking that the sender is registered in that network on the host that the packet came from. (The header's VNI comes from
+ *    `remote_endpoint.tunnel`, which the daemon must set to the VNI in that entry's key.)
+ * 4. NAT translates only connections that a worker has approved. An outbound flow key contains the number of the sending switch
+ *    port, and an inbound packet goes only to the switch port named in its connection's entry.
+ * 5. No frame from a container continues into the fabric's own network stack: each one is redirected or dropped. A frame that is
+ *    redirected to `lo` is taken by the relay (delivery.h), which sends it to the receiver that has already been chosen.
+ * 6. from_worker() checks nothing, so the worker must keep the networks apart for frames on the slow path.
  *
  * After changing a file in this directory, run `make bpf` and commit the objects. */
 

@@ -1,7 +1,8 @@
 /* The maps, their keys and values, and the constants that the programs share with the daemon.
  *
  * src/layout.rs has the same definitions in Rust, and a test compares the two. Read the notes there before you change a map,
- * because maps outlive an upgrade of the daemon. */
+ * because maps outlive an upgrade of the daemon. Some constants are in other Rust modules;
+ * src/layout/tests.rs compares them all. */
 #pragma once
 
 #include "headers.h"
@@ -35,7 +36,7 @@ enum shared_constant {
 /* A switch port on this host. */
 struct port {
 	__u32 slot;		/* index of this entry in `ports` */
-	__u32 port;		/* port number, which is never reused */
+	__u32 port;		/* number of the switch port (not a TCP or UDP port), which is never reused */
 	__u32 host_end;		/* interface index of the veth whose peer is in the container */
 	__u32 tap;		/* interface index of the TAP that a worker reads */
 	__u32 network;		/* VNI of the port's network, or 0 while the port is on the slow path */
@@ -43,7 +44,7 @@ struct port {
 	__u8 mac[ETH_ALEN];
 	__u16 host_guard;	/* if not 0, the port receives only TCP and UDP to port numbers from host_guard * 256 upward */
 	__be32 ipv4;		/* registered addresses, or all zeros if there is none */
-	__u32 vni;		/* used only by the daemon */
+	__u32 vni;		/* like `network`, but stays set on the slow path; only the daemon reads it */
 	__be32 ipv6[4];
 	__u32 wire;		/* in a wire (a point-to-point network), the port number of the other end plus 1; otherwise 0 */
 };
@@ -83,7 +84,7 @@ struct counts {
 
 /* One direction of a TCP connection or UDP flow. An IPv4 address is followed by zeros. */
 struct flow_key {
-	__u32 scope;		/* the VNI within a network, the container's port number for outbound NAT, or INBOUND_SCOPE */
+	__u32 scope;		/* the VNI within a network, the sender's port.port for outbound NAT, or INBOUND_SCOPE */
 	__be16 source_port, destination_port;
 	__be32 source[4], destination[4];
 } __attribute__((aligned(8)));

@@ -16,6 +16,9 @@
  *    container's. to_container() delivers it.
  * 4. translate_outbound() does the reverse for the container's later packets, and to_uplink() sends them.
  *
+ * While the entry has the flag NOT_OFFLOADED, the worker translates the packets of steps 3 and 4, so that they pass through the
+ * host's firewall. A new connection starts that way if the firewall might drop it. See switch/gateway/src/offload/tcp/bypass.rs.
+ *
  * When an external client connects to a published port:
  * 1. nat_inbound_ip() tags the SYN with syn_tag() and leaves it to the host, so that the host's firewall sees it.
  * 2. The SYN reaches the port's listening socket, whose filter (sockets.h) queues it for a worker instead.
@@ -61,6 +64,8 @@ static __always_inline struct nat_entry *find_nat_entry(struct flow_key key, boo
 	return nat && CHECK(FLOW_KEY, same_flow(&key, is_inbound ? &nat->inbound : &nat->outbound)) ? nat : NULL;
 }
 
+/* Returns whether a port's NAT entries may be used. A port on the slow path with ONLY_ANSWERS still receives translated packets,
+ * but its own packets go to a worker. */
 static __always_inline bool keeps_nat_connections(const struct port *port)
 {
 	return READ_ONCE(port->network) || port->host_guard == ONLY_ANSWERS;
@@ -77,7 +82,7 @@ static __always_inline bool may_bypass_socket(struct __sk_buff *skb, struct dire
 	if (now < keepalive_at || (skb->gso_size && now <= keepalive_at + KEEPALIVE_PATIENCE_NS))
 		return true;
 	direction->keepalive_at = ~0ULL;	/* until the worker schedules the next keepalive */
-	return CHECK(KEEPALIVE, false);
+	return CHECK(KEEPALIVE, false);	/* false, unless a test omits this check */
 }
 
 /* Records a packet's length and TCP state. */
@@ -204,7 +209,8 @@ static __always_inline int nat_outbound(struct __sk_buff *skb, struct ethernet *
 	return eth->type == bpf_htons(ETH_P_IPV6) ? nat_outbound_ip(skb, eth, sender, IPV6) : SLOW_PATH;
 }
 
-/* Runs on the host's end of the veth pair. It sends a translated packet, using the host's routes to find the next hop. */
+/* Runs in the host's namespace, on the veth pair to the fabric (not on a port's host end). It sends a translated packet, using
+ * the host's routes to find the next hop. */
 SEC("classifier")
 int to_uplink(struct __sk_buff *skb)
 {
