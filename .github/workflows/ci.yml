@@ -48,3 +48,16 @@ jobs:
             PATH="$HOME/.cargo/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin" \
             CARGO_HOME="$HOME/.cargo" RUSTUP_HOME="$HOME/.rustup" RUSTUP_TOOLCHAIN="$RUSTUP_TOOLCHAIN" \
             .ci/run
+
+  # Only Debian 12's compiler reproduces the committed eBPF objects. On other systems, `make lint` compares only checksums.
+  ebpf:
+    runs-on: ubuntu-24.04
+    container: debian:12
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - name: Compare the eBPF objects with their source
+        run: packaging/setup bpf && switch/fastpath/bpf/build check
