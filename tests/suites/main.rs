@@ -53,6 +53,7 @@ mod insight;
 mod isolated;
 mod isolation;
 mod kill_switches;
+mod lab_compatibility;
 mod lab_links;
 mod labs;
 mod labs_over_hosts;

@@ -48,6 +48,23 @@ impl LabFile {
         read(&text, &environment).map_err(|problem| failed(&problem))
     }
 
+    /// Prints the warnings about this file. With `strict`, returns the first one as an error instead.
+    pub fn report(&self, warnings: &[Problem], strict: bool) -> Result<(), Failure> {
+        if let Some(first) = warnings.first().filter(|_| strict) {
+            return Err(Failure::usage(format_args!("{}: {first}", self.shown())));
+        }
+        warnings.iter().for_each(|warning| warn(format_args!("{}: {warning}", self.shown())));
+        Ok(())
+    }
+
+    /// Reads the lab, prints its warnings and checks the paths that its local nodes need.
+    pub fn check(&self, strict: bool) -> Result<Lab, Failure> {
+        let (lab, warnings) = self.read("")?;
+        self.report(&warnings, strict)?;
+        check(&lab.part(None)).map_err(|failure| crate::about(&self.shown(), &failure))?;
+        Ok(lab)
+    }
+
     pub fn directory(&self) -> String {
         self.path.parent().unwrap_or(Path::new("/")).display().to_string()
     }

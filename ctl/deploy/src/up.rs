@@ -44,10 +44,7 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     let file = LabFile::find(args.file.as_ref())?;
     let here = LocalHost::of(&client).await?;
     let (directory, mut lab, warnings) = lock(&file, &here).await?;
-    if let Some(first) = warnings.first().filter(|_| args.strict) {
-        return Err(Failure::usage(format_args!("{}: {first}", file.shown())));
-    }
-    warnings.iter().for_each(|warning| warn(format_args!("{}: {warning}", file.shown())));
+    file.report(&warnings, args.strict)?;
     let stop = catch_signals()?;
     let known = hosts_of(&here.labs, &lab.name);
     let agent = Agent::new(client, Some(directory), Some(args.parse_run));

@@ -28,6 +28,13 @@ vswitchctl lab up\n  \
 vswitchctl lab up frr01.clab.yml"
     )]
     Up(LabUpArgs),
+    /// Check topology files without starting anything
+    #[command(
+        after_help = "This command does not need vswitchd. It prints the warnings and errors that 'lab up' would print \
+about each file and the paths in it, and lists the files that are accepted.\n\n\
+Example: vswitchctl lab check --strict */*.clab.yml"
+    )]
+    Check(LabCheckArgs),
     /// Remove a lab
     #[command(visible_alias = "destroy")]
     Down {
@@ -99,6 +106,19 @@ pub struct LabUpArgs {
     /// Output format: table, 'table TEMPLATE', json or a Go template
     #[arg(short, long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
     pub format: ListFormat,
+}
+
+#[derive(Debug, Args)]
+pub struct LabCheckArgs {
+    /// Topology files, or the directories that contain them [default: the only *.clab.yml in the current directory]
+    #[arg(value_name = "FILE", value_parser = parse::path())]
+    pub files: Vec<PathBuf>,
+    /// Topology file; an alternative to the FILE argument
+    #[arg(short = 't', long = "topo", value_name = "FILE", value_parser = parse::path())]
+    pub topology: Option<PathBuf>,
+    /// Reject a topology file that has unknown or ignored keys
+    #[arg(long)]
+    pub strict: bool,
 }
 
 /// Topology file of a lab.

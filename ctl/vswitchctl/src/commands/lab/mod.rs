@@ -4,11 +4,12 @@ mod graph;
 
 use std::io::IsTerminal;
 
-use vswitch_deploy::{LabRow, NodeStatus, Selector, UpOptions};
+use vswitch_deploy::{LabFile, LabRow, NodeStatus, Selector, UpOptions};
 use vswitch_proto::api::Run;
 
+use super::outcome::Outcomes;
 use super::run;
-use crate::args::{Command, LabArgs, LabCommand, LabExecArgs, LabUpArgs, Verb, parse_from};
+use crate::args::{Command, LabArgs, LabCheckArgs, LabCommand, LabExecArgs, LabUpArgs, Verb, parse_from};
 use crate::client::Client;
 use crate::failure::{Failure, print};
 use crate::listing::{ListFormat, Listing};
@@ -66,6 +67,7 @@ pub async fn execute(client: Client, command: LabCommand) -> Result<u8, Failure>
             let options = UpOptions { file: source.path().cloned(), strict, runtime, parse_run };
             show(&vswitch_deploy::up(client, options).await?, &format)
         }
+        LabCommand::Check(args) => check(args),
         LabCommand::Down { lab, force } => {
             let name = vswitch_deploy::down(client, &selector(lab), force).await?;
             print(format!("{name}\n")).map(|()| 0)
@@ -82,6 +84,21 @@ pub async fn execute(client: Client, command: LabCommand) -> Result<u8, Failure>
         LabCommand::Exec(args) => exec(&client, args).await,
         LabCommand::Part { .. } => vswitch_deploy::serve(client, parse_run).await,
     }
+}
+
+fn check(args: LabCheckArgs) -> Result<u8, Failure> {
+    let mut paths: Vec<_> = args.files.iter().chain(&args.topology).map(Some).collect();
+    if paths.is_empty() {
+        paths.push(None);
+    }
+    let mut outcomes = Outcomes::default();
+    for path in paths {
+        outcomes.note(LabFile::find(path).and_then(|file| {
+            let lab = file.check(args.strict)?;
+            print(format!("{}: lab {} is valid\n", file.shown(), lab.name))
+        }))?;
+    }
+    Ok(outcomes.code())
 }
 
 fn selector(args: LabArgs) -> Selector {

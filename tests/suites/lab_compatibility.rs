@@ -1,0 +1,31 @@
+//! The behavior that containerlab's users, their scripts and their images rely on.
+
+use std::fs;
+
+use vswitch_tests::Host;
+use vswitch_tests::ctl::assert_says;
+
+const FILE: &str = "/tmp/x.clab.yml";
+
+/// Writes the lab `x` with these nodes and links, both in YAML's flow style.
+fn write(host: &Host, nodes: &str, links: &str) {
+    let text = format!("name: x\ntopology:\n  nodes: {{{nodes}}}\n  links: [{links}]\n");
+    fs::write(host.path(FILE), text).unwrap();
+}
+
+#[test]
+fn files_are_checked_without_a_daemon() {
+    let host = Host::new();
+    let check = |args: &[&str]| host.run(&[&["vswitchctl", "lab", "check"], args].concat());
+    write(&host, "a: {imgae: y}", "");
+    let warned = check(&[FILE]);
+    assert_eq!((warned.code, warned.stdout.as_str()), (0, "/tmp/x.clab.yml: lab x is valid\n"));
+    assert_says(&warned.stderr, &["warning: /tmp/x.clab.yml: line 3", "did you mean image?"]);
+    assert_eq!(check(&["--strict", "-t", FILE]).code, 2);
+
+    host.sh("cp /tmp/x.clab.yml /tmp/good.yml");
+    write(&host, "a: {binds: ['nothing:/nothing']}", "");
+    let refused = check(&[FILE, "/tmp/good.yml"]);
+    assert_eq!((refused.code, refused.stdout.as_str()), (2, "/tmp/good.yml: lab x is valid\n"));
+    assert_says(&refused.stderr, &["/tmp/x.clab.yml: node a needs /tmp/nothing"]);
+}
