@@ -28,4 +28,10 @@ fn files_are_checked_without_a_daemon() {
     let refused = check(&[FILE, "/tmp/good.yml"]);
     assert_eq!((refused.code, refused.stdout.as_str()), (2, "/tmp/good.yml: lab x is valid\n"));
     assert_says(&refused.stderr, &["/tmp/x.clab.yml: node a needs /tmp/nothing"]);
+
+    fs::write(host.path(FILE), "name: '{{ .name }}'\ntopology: {nodes: {a: {} } }\n").unwrap();
+    assert_says(&check(&[FILE]).stderr, &["undefined variable", "name: '<no value>'"]);
+    host.sh("echo 'name: beside' >/tmp/x.clab_vars.yml; echo 'name: given' >/tmp/given.yml");
+    assert_says(&check(&[FILE]).stdout, &["lab beside is valid"]);
+    assert_says(&check(&[FILE, "--vars=/tmp/given.yml"]).stdout, &["lab given is valid"]);
 }

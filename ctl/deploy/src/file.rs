@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use vswitch_cli::failure::{FAILED, Failure, NOT_FOUND, warn};
 use vswitch_lab::limits::FILE_BYTES_MAX;
+use vswitch_lab::template::{Variables, is_template};
 use vswitch_lab::{Environment, Kind, Lab, Problem, read};
 use vswitch_proto::text::{decode, nearest};
 
@@ -15,12 +16,14 @@ const ENDINGS: [&str; 2] = [".clab.yml", ".clab.yaml"];
 pub struct LabFile {
     /// Absolute path of the topology file.
     path: PathBuf,
+    /// Files with the variables of a template. If there are none, they are looked for beside the topology file.
+    vars: Vec<PathBuf>,
 }
 
 impl LabFile {
     /// Finds the topology file. If the path is a directory, or is not given, that directory must contain exactly one topology
     /// file.
-    pub fn find(given: Option<&PathBuf>) -> Result<LabFile, Failure> {
+    pub fn find(given: Option<&PathBuf>, vars: &[PathBuf]) -> Result<LabFile, Failure> {
         let given = given.map_or(Path::new("."), PathBuf::as_path);
         let path = if given.is_dir() { only_one_in(given)? } else { given.into() };
         let path = std::path::absolute(&path).map_err(|error| unreadable(&path, &error))?;
@@ -29,23 +32,40 @@ impl LabFile {
         let known = directory.zip(path.file_name()).map(|(directory, name)| directory.join(name));
         let path = known.unwrap_or(path);
         path.metadata().map_err(|error| unreadable(&path, &error))?;
-        Ok(LabFile { path })
+        Ok(LabFile { path, vars: vars.into() })
     }
 
     /// Reads the lab, and returns it with warnings about ignored settings. `here` is this host's name in the cluster.
     pub fn read(&self, here: &str) -> Result<(Lab, Vec<Problem>), Failure> {
-        let failed =
-            |error: &dyn std::fmt::Display| Failure::usage(format_args!("{}: {error}", self.shown()));
-        let mut bytes = Vec::new();
-        let file = File::open(&self.path).map_err(|error| unreadable(&self.path, &error))?;
-        let read_all = file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
-        read_all.map_err(|error| unreadable(&self.path, &error))?;
-        let text = decode(&bytes).map_err(|error| failed(&error))?;
+        let mut text = read_text(&self.path)?;
+        if is_template(&text) {
+            text = self.variables()?.render(&text).map_err(|problem| invalid(&self.path, problem))?;
+        }
         let variable = |name: &str| std::env::var(name).ok();
         let directory = self.directory();
         let home = std::env::var("HOME").unwrap_or_default();
         let environment = Environment { variable: &variable, directory: &directory, home: &home, host: here };
-        read(&text, &environment).map_err(|problem| failed(&problem))
+        read(&text, &environment).map_err(|problem| invalid(&self.path, problem))
+    }
+
+    /// Reads the variables of a template. For `NAME.EXTENSION`, they default to all YAML and JSON files named `NAME_vars.*`.
+    fn variables(&self) -> Result<Variables, Failure> {
+        let mut paths = self.vars.clone();
+        if paths.is_empty() {
+            let prefix = format!("{}_vars.", self.path.file_stem().unwrap_or_default().to_string_lossy());
+            let entries = fs::read_dir(self.directory()).into_iter().flatten().flatten();
+            let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
+            paths.extend(named.map(|entry| entry.path()));
+            paths.retain(|path| {
+                path.extension().is_some_and(|end| end == "yml" || end == "yaml" || end == "json")
+            });
+            paths.sort();
+        }
+        let mut variables = Variables::default();
+        for path in paths {
+            variables.add(&read_text(&path)?).map_err(|problem| invalid(&path, problem))?;
+        }
+        Ok(variables)
     }
 
     /// Prints the warnings about this file. With `strict`, returns the first one as an error instead.
@@ -72,6 +92,17 @@ impl LabFile {
     pub fn shown(&self) -> String {
         self.path.display().to_string()
     }
+}
+
+fn read_text(path: &Path) -> Result<String, Failure> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+    read.map_err(|error| unreadable(path, &error))?;
+    decode(&bytes).map_err(|error| invalid(path, error))
+}
+
+fn invalid(path: &Path, problem: impl std::fmt::Display) -> Failure {
+    Failure::usage(format_args!("{}: {problem}", path.display()))
 }
 
 fn unreadable(path: &Path, error: &std::io::Error) -> Failure {

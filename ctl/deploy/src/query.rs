@@ -20,6 +20,8 @@ use crate::file::LabFile;
 pub struct Selector {
     pub name: Option<Name>,
     pub file: Option<PathBuf>,
+    /// Files with the variables of a template.
+    pub vars: Vec<PathBuf>,
 }
 
 /// A row of `lab ls`.
@@ -41,11 +43,11 @@ pub struct SelectedLab {
 }
 
 impl SelectedLab {
-    pub fn of(here: &LocalHost, Selector { name, file }: &Selector) -> Result<SelectedLab, Failure> {
+    pub fn of(here: &LocalHost, Selector { name, file, vars }: &Selector) -> Result<SelectedLab, Failure> {
         if let Some(name) = name {
             return Ok(SelectedLab { name: name.clone(), file: None, hosts: hosts_of(&here.labs, name) });
         }
-        let file = LabFile::find(file.as_ref())?;
+        let file = LabFile::find(file.as_ref(), vars)?;
         let (lab, _) = file.read(&here.hello.name)?;
         let hosts = hosts_of(&here.labs, &lab.name).into_iter().chain(lab.hosts()).collect();
         Ok(SelectedLab { name: lab.name, file: Some(file.shown()), hosts })

@@ -1,7 +1,6 @@
 //! `vswitchctl lab up`: creates the missing parts of a lab on all of its hosts.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use vswitch_cli::client::Client;
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, complain, warn};
@@ -30,8 +29,7 @@ struct Up {
 
 /// The options of `lab up`.
 pub struct UpOptions {
-    /// The topology file, or the directory that contains it.
-    pub file: Option<PathBuf>,
+    pub file: LabFile,
     /// Whether a warning about the file is an error.
     pub strict: bool,
     /// The container engine for nodes that do not specify one.
@@ -41,7 +39,7 @@ pub struct UpOptions {
 
 /// Creates, updates or repairs a lab, and returns its nodes.
 pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Failure> {
-    let file = LabFile::find(args.file.as_ref())?;
+    let file = args.file;
     let here = LocalHost::of(&client).await?;
     let (directory, mut lab, warnings) = lock(&file, &here).await?;
     file.report(&warnings, args.strict)?;

@@ -1,7 +1,7 @@
 //! Parses containerlab topology files and plans how to deploy them. This crate does no I/O. It turns the text of a file into a
 //! [`Lab`], and compares that with what already exists to compute the remaining [steps](plan).
 //!
-//! A file is read in four stages:
+//! A file that is a Go template is first rendered by [`template`]. The text is then read in four stages:
 //!
 //! 1. [`variables`] expands environment variables.
 //! 2. [`yaml`] parses the text into a tree that records the position of every value.
@@ -21,6 +21,7 @@ pub mod links;
 pub mod node;
 pub mod plan;
 pub mod run_args;
+pub mod template;
 pub mod topology;
 pub mod variables;
 pub mod yaml;

@@ -279,7 +279,6 @@ fn impossible_values_are_refused_by_name() {
     for (message, expected) in [
         (refused("topology: {nodes: {a: {}}}"), "no 'name'"),
         (refused("name: x"), "no 'topology'"),
-        (refused("name: x\n{{- if .more }}\nmgmt: {}\n{{- end }}\n"), "line 2, column 1: Go templates"),
         (refused("name: x y\ntopology: {nodes: {a: {}}}"), "line 1, column 7: a lab name may only contain"),
         (refused("name: x\ntopology: {}"), "0 nodes"),
         (with("srl: {kind: nokia_srlinux}", ""), "nodes of kind nokia_srlinux are not supported"),

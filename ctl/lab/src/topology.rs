@@ -77,13 +77,6 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
         let message = format!("the variable {name} is not set, so ${{{name}}} is not expanded");
         warnings.push(Problem::of_file(message));
     }
-    if let Some(line) = expanded.text.lines().position(|line| line.trim_start().starts_with("{{")) {
-        let place = Place { line: line as u64 + 1, column: 1 };
-        return Err(Problem::at(
-            place,
-            "Go templates are not supported; render the template first and use the resulting file",
-        ));
-    }
     let file = File::read(parse(&expanded.text)?, &mut warnings)?;
     let Text { place, text: name } = &file.name;
     let bad = |_| Problem::at(*place, "a lab name may only contain letters, digits, '_', '.' and '-'");

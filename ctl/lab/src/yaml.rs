@@ -41,6 +41,11 @@ pub struct Entry {
 /// # Errors
 /// When the text is not valid YAML, or exceeds a [limit](crate::limits).
 pub fn parse(text: &str) -> Result<Yaml, Problem> {
+    Ok(located(deserialize(text)?, text))
+}
+
+/// Parses a YAML document into any type, within the same limits as [`parse`].
+pub(crate) fn deserialize<T: for<'de> Deserialize<'de>>(text: &str) -> Result<T, Problem> {
     if text.len() > FILE_BYTES_MAX {
         return Err(Problem::of_file(format!("the file has more than {FILE_BYTES_MAX} bytes")));
     }
@@ -60,9 +65,7 @@ pub fn parse(text: &str) -> Result<Yaml, Problem> {
         duplicate_keys: DuplicateKeyPolicy::Error,
         with_snippet: false,
     };
-    let tree: Spanned<Tree> =
-        serde_saphyr::from_str_with_options(text, options).map_err(|error| problem(&error))?;
-    Ok(located(tree, text))
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| problem(&error))
 }
 
 fn problem(error: &serde_saphyr::Error) -> Problem {

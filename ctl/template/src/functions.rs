@@ -1,8 +1,8 @@
-//! The functions that templates can call: Go's built-in functions and Docker's additions.
+//! The functions that templates can call: Go's built-in functions, and the additions of Docker and containerlab.
 
 use std::cmp::Ordering;
 
-use crate::problem::{OUTPUT_BYTES_MAX, Problem};
+use crate::problem::{OUTPUT_BYTES_MAX, Problem, STEPS_MAX};
 use crate::value::Value;
 use crate::{printf, text};
 
@@ -70,6 +70,14 @@ functions! {
     Html "html" (0..=ARGUMENTS_MAX),
     Js "js" (0..=ARGUMENTS_MAX),
     Urlquery "urlquery" (0..=ARGUMENTS_MAX),
+    Add "add" (2..=2),
+    Subtract "subtract" (2..=2),
+    Mul "mul" (2..=2),
+    Div "div" (2..=2),
+    Idiv "idiv" (2..=2),
+    Rem "rem" (2..=2),
+    Seq "seq" (1..=3),
+    ToJson "ToJSON" (1..=1),
 }
 
 impl Function {
@@ -86,7 +94,9 @@ impl Function {
 pub(crate) fn call(function: Function, arguments: &[Value]) -> Result<Value, Problem> {
     let wrong = |value: &Value| Problem::WrongKind { function: function.name(), of: value.kind() };
     match (function, arguments) {
-        (Function::Json, [value]) => serde_json::to_string(value).map(Value::from).map_err(|_| wrong(value)),
+        (Function::Json | Function::ToJson, [value]) => {
+            serde_json::to_string(value).map(Value::from).map_err(|_| wrong(value))
+        }
         (Function::Len, [value]) => value.len().map(|n| Value::from(to_i64(n))).ok_or_else(|| wrong(value)),
         (Function::Join, [list, separator]) => join(list, separator),
         (Function::Print, values) => Ok(Value::from(printf::print(values))),
@@ -115,6 +125,16 @@ pub(crate) fn call(function: Function, arguments: &[Value]) -> Result<Value, Pro
         (Function::Html, values) => Ok(Value::from(text::html(&printf::print(values)))),
         (Function::Js, values) => Ok(Value::from(text::js(&printf::print(values)))),
         (Function::Urlquery, values) => Ok(Value::from(text::urlquery(&printf::print(values)))),
+        (
+            Function::Add
+            | Function::Subtract
+            | Function::Mul
+            | Function::Div
+            | Function::Idiv
+            | Function::Rem,
+            [a, b],
+        ) => arithmetic(function, a, b),
+        (Function::Seq, bounds) => sequence(bounds),
         (_, [value, rest @ ..]) => {
             let of = value.text().ok_or_else(|| wrong(value))?;
             of_text(function, of, rest)
@@ -149,6 +169,59 @@ fn of_text(function: Function, of: &str, rest: &[Value]) -> Result<Value, Proble
         }
         _ => Err(Problem::Arguments(function.name())),
     }
+}
+
+/// Returns the integer that a value is, or that it spells as a string.
+fn whole_number(value: &Value) -> Option<i64> {
+    value.integer().and_then(|number| number.try_into().ok()).or_else(|| value.text()?.parse().ok())
+}
+
+/// Calculates with integers if both operands are integers, and otherwise with floating-point numbers, as `div` always does.
+fn arithmetic(function: Function, a: &Value, b: &Value) -> Result<Value, Problem> {
+    let result = match (whole_number(a), whole_number(b)) {
+        (Some(a), Some(b)) if function != Function::Div => match function {
+            Function::Add => a.checked_add(b),
+            Function::Subtract => a.checked_sub(b),
+            Function::Mul => a.checked_mul(b),
+            Function::Idiv => a.checked_div(b),
+            _ => a.checked_rem(b),
+        }
+        .map(Value::from),
+        _ => {
+            let number = |value: &Value| {
+                let number = value.decimal_value().or_else(|| value.text()?.parse().ok());
+                number.ok_or(Problem::WrongKind { function: function.name(), of: value.kind() })
+            };
+            let (a, b) = (number(a)?, number(b)?);
+            Value::decimal(match function {
+                Function::Add => a + b,
+                Function::Subtract => a - b,
+                Function::Mul => a * b,
+                Function::Div => a / b,
+                Function::Idiv => (a.trunc() / b.trunc()).trunc(),
+                _ => a.trunc() % b.trunc(),
+            })
+        }
+    };
+    result.ok_or(Problem::NoResult(function.name()))
+}
+
+/// Evaluates `seq LAST`, `seq FIRST LAST` and `seq FIRST LAST STEP`. The sequence counts down if `LAST` is below `FIRST`.
+fn sequence(bounds: &[Value]) -> Result<Value, Problem> {
+    let number =
+        |value: &Value| whole_number(value).ok_or(Problem::WrongKind { function: "seq", of: value.kind() });
+    let (first, last, step) = match bounds.iter().map(number).collect::<Result<Vec<i64>, _>>()?[..] {
+        [last] => (1, last, 1),
+        [first, last] => (first, last, 1),
+        [first, last, step] => (first, last, step.unsigned_abs()),
+        _ => return Err(Problem::Arguments("seq")),
+    };
+    let count = first.abs_diff(last).checked_div(step).map_or(0, |steps| steps.saturating_add(1));
+    if count > STEPS_MAX as u64 {
+        return Err(Problem::TooExpensive);
+    }
+    let advance = if last < first { i64::wrapping_sub_unsigned } else { i64::wrapping_add_unsigned };
+    Ok((0..count).map(|n| Value::from(advance(first, n * step))).collect())
 }
 
 fn to_i64(number: usize) -> i64 {

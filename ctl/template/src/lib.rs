@@ -6,6 +6,7 @@
 //! | `{{json X}}` `{{join X "sep"}}` `{{split X "sep"}}` `{{lower X}}` `{{upper X}}` `{{title X}}` `{{pad X 1 2}}` `{{truncate X 3}}` | Docker's functions |
 //! | `{{print X ...}}` `{{printf "%s" X}}` `{{println X ...}}` `{{len X}}` `{{index X "key"}}` `{{slice X 1 2}}` | Go's functions |
 //! | `{{eq X Y}}` `{{ne X Y}}` `{{lt X Y}}` `{{le X Y}}` `{{gt X Y}}` `{{ge X Y}}` `{{and X Y}}` `{{or X Y}}` `{{not X}}` `{{html X}}` `{{js X}}` `{{urlquery X}}` | |
+//! | `{{add X Y}}` `{{subtract X Y}}` `{{mul X Y}}` `{{div X Y}}` `{{idiv X Y}}` `{{rem X Y}}` `{{seq 1 9 2}}` `{{ToJSON X}}` | containerlab's functions |
 //! | `{{if X}}..{{else if Y}}..{{else}}..{{end}}`, `{{with X}}..{{else with Y}}..{{else}}..{{end}}` | conditions |
 //! | `{{range X}}..{{break}}..{{continue}}..{{else}}..{{end}}`, `{{range $v := X}}`, `{{range $k, $v := X}}` | loops over lists, maps and numbers |
 //! | `{{$v := X}}`, `{{$v = X}}` | variables |

@@ -71,6 +71,8 @@ pub enum Problem {
     NoField { field: String, of: &'static str },
     #[error("'{function}' cannot be applied to {of}")]
     WrongKind { function: &'static str, of: &'static str },
+    #[error("'{0}' overflows or divides by zero")]
+    NoResult(&'static str),
     #[error("index or count {0} is out of range")]
     NoElement(String),
     #[error(

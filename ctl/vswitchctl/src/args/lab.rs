@@ -119,6 +119,9 @@ pub struct LabCheckArgs {
     /// Reject a topology file that has unknown or ignored keys
     #[arg(long)]
     pub strict: bool,
+    /// YAML or JSON file with the variables of a Go template [default: NAME_vars.* beside NAME.EXTENSION]
+    #[arg(long, value_name = "FILE", value_parser = parse::path())]
+    pub vars: Vec<PathBuf>,
 }
 
 /// Topology file of a lab.
@@ -130,6 +133,9 @@ pub struct TopologyArgs {
     /// Topology file; an alternative to the FILE argument
     #[arg(short = 't', long = "topo", value_name = "FILE", value_parser = parse::path(), conflicts_with = "file")]
     topology: Option<PathBuf>,
+    /// YAML or JSON file with the variables of a Go template [default: NAME_vars.* beside NAME.EXTENSION]
+    #[arg(long, value_name = "FILE", value_parser = parse::path())]
+    pub vars: Vec<PathBuf>,
 }
 
 impl TopologyArgs {

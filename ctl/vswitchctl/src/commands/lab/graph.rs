@@ -12,7 +12,7 @@ use crate::graph::{self, Diagram, Edge, Host};
 use crate::private_file;
 
 pub fn execute(args: LabGraphArgs) -> Result<u8, Failure> {
-    let (lab, _) = LabFile::find(args.source.path())?.read("")?;
+    let (lab, _) = LabFile::find(args.source.path(), &args.source.vars)?.read("")?;
     let diagram = diagram(&lab);
     // File extensions select the same formats as in `vswitchctl graph`.
     let args = GraphArgs { format: args.format, output: args.output, local: true, watch: false };

@@ -64,7 +64,8 @@ pub async fn execute(client: Client, command: LabCommand) -> Result<u8, Failure>
     match command {
         LabCommand::Up(LabUpArgs { source, strict, runtime, format }) => {
             NODES.check(&format, &NodeStatus::default())?;
-            let options = UpOptions { file: source.path().cloned(), strict, runtime, parse_run };
+            let file = LabFile::find(source.path(), &source.vars)?;
+            let options = UpOptions { file, strict, runtime, parse_run };
             show(&vswitch_deploy::up(client, options).await?, &format)
         }
         LabCommand::Check(args) => check(args),
@@ -93,7 +94,7 @@ fn check(args: LabCheckArgs) -> Result<u8, Failure> {
     }
     let mut outcomes = Outcomes::default();
     for path in paths {
-        outcomes.note(LabFile::find(path).and_then(|file| {
+        outcomes.note(LabFile::find(path, &args.vars).and_then(|file| {
             let lab = file.check(args.strict)?;
             print(format!("{}: lab {} is valid\n", file.shown(), lab.name))
         }))?;
@@ -102,7 +103,7 @@ fn check(args: LabCheckArgs) -> Result<u8, Failure> {
 }
 
 fn selector(args: LabArgs) -> Selector {
-    Selector { file: args.source.path().cloned(), name: args.name }
+    Selector { file: args.source.path().cloned(), vars: args.source.vars, name: args.name }
 }
 
 /// Builds the request for a node by passing its arguments through the parser of `vswitchctl run`.
@@ -128,7 +129,7 @@ async fn exec(client: &Client, mut args: LabExecArgs) -> Result<u8, Failure> {
             })?;
         }
     }
-    let selector = Selector { file: args.topology, name: args.name };
+    let selector = Selector { file: args.topology, vars: Vec::new(), name: args.name };
     let (lab, status, host) = vswitch_deploy::locate(client, &selector, &args.node).await?;
     let is_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     if let Some(host) = host {
