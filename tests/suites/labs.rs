@@ -110,6 +110,9 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     };
     assert_eq!((mtu("r1", "eth1"), mtu("pc2", "up0")), ("9500\n".into(), "1400\n".into()));
 
+    let variables = "echo $CLAB_INTFS $CLAB_LABEL_CLAB_NODE_NAME";
+    assert_eq!(bench.ok(&["lab", "exec", "-t", &bench.file, "r1", "sh", "-c", variables]), "2 r1\n");
+
     let picture = bench.ok(&["lab", "graph", "--format=mermaid", &bench.file]);
     assert_says(&picture, &["pc1", "up0", "sw"]);
 
@@ -343,6 +346,16 @@ fn half_a_failure_takes_back_what_it_made() {
         assert_eq!(lab.ok(&["network", "ls", "--format={{.Name}}"]), networks);
     };
     fails("cmd: no-such-program", 127, &["node b: ", "no-such-program"]);
+    fails(
+        "cmd: sh -c 'echo one; echo two; exit 7'",
+        1,
+        &["node b: its command exited immediately: one | two (exit code 7)"],
+    );
+    fails(
+        "cmd: 'true', exec: [sleep 9], restart-policy: always",
+        1,
+        &["node b: its command exited immediately"],
+    );
     fails("ports: ['x:y']", 2, &["node b: ", "--publish"]);
     fails("sysctls: {kernel.panic: 1}", 2, &["node b: ", "kernel.panic"]);
     fails("binds: ['nothing:/nothing']", 2, &["node b needs /tmp/nothing, which does not exist"]);

@@ -1,21 +1,20 @@
 //! Creates the nodes and links of a lab.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::process::Stdio;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use ipnet::IpNet;
+use tokio::time::{Instant, sleep_until};
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
 use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
-use vswitch_proto::api::stream::Frame;
 use vswitch_proto::api::{
-    Adopt, Connect, ContainerSummary, Created, EndpointConfig, Exec, Network, NetworkCreate, Pool, Run,
-    RunNetwork,
+    Adopt, Connect, ContainerSummary, Created, EndpointConfig, Network, NetworkCreate, Pool, Run, RunNetwork,
 };
 use vswitch_proto::command::options::MTU_OPTION;
 use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE};
@@ -23,8 +22,12 @@ use vswitch_proto::id::Name;
 
 use crate::RunParser;
 use crate::about;
+use crate::container::Container;
 use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
 use crate::remove::Remover;
+
+/// Time for which a new node must keep running to count as started.
+const STARTUP: Duration = Duration::from_millis(500);
 
 /// The state needed to create a lab's nodes and links on this host.
 #[derive(Debug)]
@@ -41,8 +44,9 @@ pub struct Creator {
     pub runtime: Runtime,
     stop: Stop,
     parse_run: RunParser,
-    /// Nodes that this command has started. Their container names still have the [`STARTING_SUFFIX`].
-    started: Mutex<BTreeSet<String>>,
+    /// Nodes that this command has started. Their container names still have the [`STARTING_SUFFIX`]. The value is the
+    /// time at which this command created the node's container, if it has.
+    started: Mutex<BTreeMap<String, Option<Instant>>>,
 }
 
 impl Creator {
@@ -202,7 +206,13 @@ impl Creator {
         if matches!(node.kind, Kind::ExtContainer | Kind::Host) {
             return self.link(node).await;
         }
-        self.started.lock().unwrap_or_else(PoisonError::into_inner).insert(node.name.clone());
+        self.started().insert(node.name.clone(), None);
+        self.start(node).await?;
+        self.started().insert(node.name.clone(), Some(Instant::now()));
+        Ok(())
+    }
+
+    async fn start(&self, node: &Node) -> Result<(), Failure> {
         let (joined, is_joined) = match &node.network_mode {
             NetworkMode::Container(other) => (Some(other), true),
             mode => (None, *mode == NetworkMode::Host),
@@ -231,17 +241,15 @@ impl Creator {
                 return adopted;
             }
         }
-        let last_line = engine.call(&["logs", "--tail=1", &id], None).await.unwrap_or_default();
-        let last_line = if last_line.is_empty() { "it printed nothing".into() } else { last_line };
-        Err(Failure::new(FAILED, format_args!("its command exited immediately: {last_line}")))
+        let container = Container::Engine(engine, id);
+        Err(container.exit_failure(&container.process().await?).await)
     }
 
     /// Returns the current name of a node's container in `vswitchd`. The name of a container outside the lab is returned
     /// unchanged.
     fn current_name(&self, name: &str) -> String {
         let Some(node) = self.lab.nodes.get(name) else { return name.into() };
-        let started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
-        if started.contains(name) {
+        if self.started().contains_key(name) {
             format!("{}{STARTING_SUFFIX}", node.container)
         } else {
             node.container.to_string()
@@ -338,61 +346,55 @@ impl Creator {
         Err(Failure::new(FAILED, "no container with this name is running in vswitch, Docker or Podman"))
     }
 
+    async fn container(&self, node: &Node) -> Result<Container, Failure> {
+        Ok(match node.kind {
+            Kind::Host => Container::Host,
+            Kind::ExtContainer => match self.external(node).await? {
+                External::Builtin => Container::Builtin(self.client.clone(), node.name.clone()),
+                External::Of(engine, ..) => Container::Engine(engine, node.name.clone()),
+            },
+            _ if node.image.is_some() => Container::Engine(self.engine(node), node.container.to_string()),
+            _ => Container::Builtin(self.client.clone(), self.current_name(&node.name)),
+        })
+    }
+
     /// Runs a node's `exec` commands. As in containerlab, a failed command only causes a warning.
     async fn exec(&self, node: &Node) -> Result<(), Failure> {
-        let container = self.current_name(&node.name);
-        let external = match node.kind {
-            Kind::ExtContainer => Some(self.external(node).await?),
-            _ => None,
-        };
+        let container = self.container(node).await?;
         for command in &node.exec {
-            let done = async {
-                match (&external, &node.image) {
-                    _ if node.kind == Kind::Host => exec_on_host(command).await,
-                    (Some(External::Of(engine, ..)), _) => exec_in_engine(engine, &node.name, command).await,
-                    (Some(External::Builtin), _) => self.exec_builtin(&node.name, command).await,
-                    (None, Some(_)) => {
-                        exec_in_engine(&self.engine(node), node.container.as_str(), command).await
-                    }
-                    (None, None) => self.exec_builtin(&container, command).await,
-                }
-            };
-            let done = tokio::select! {
-                done = done => done,
-                () = stopped(self.stop.clone()) => return Err(interrupted()),
-            };
-            if let Err(reason) = done {
+            if let Err(reason) = self.interruptible(container.exec(command)).await? {
+                self.check_running(node).await?;
                 warn(format_args!("node {}: {}: {reason}", node.name, command.join(" ")));
             }
         }
         Ok(())
     }
 
-    /// Runs a command in a container that `vswitchd` manages.
-    async fn exec_builtin(&self, container: &str, command: &[String]) -> Result<(), String> {
-        let request = Exec { command: command.to_vec(), ..Exec::default() };
-        let (mut stream, _) =
-            self.client.exec(container, &request, None).await.map_err(|failure| failure.to_string())?;
-        let mut output = Vec::new();
-        loop {
-            match stream.reader.next().await.map_err(|error| error.to_string())? {
-                Some(Frame::Stdout(data) | Frame::Stderr(data)) => {
-                    output.extend(data);
-                    // Keep only the end of the output, because only its last line is reported.
-                    output.drain(..output.len().saturating_sub(OUTPUT_BYTES_MAX));
-                }
-                Some(Frame::Exit(0)) => return Ok(()),
-                Some(Frame::Exit(code)) => return Err(failed(Some(code), &output)),
-                Some(Frame::Error(reason)) => return Err(String::from_utf8_lossy(&reason).into_owned()),
-                Some(_) => {}
-                None => return Err("vswitchd closed the connection before the command ended".into()),
-            }
+    async fn interruptible<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
+        tokio::select! {
+            done = work => Ok(done),
+            () = stopped(self.stop.clone()) => Err(interrupted()),
         }
     }
 
-    /// Marks a node as ready by removing the [`STARTING_SUFFIX`] from its container name. Does nothing for a Docker or Podman
-    /// node that shares another network namespace and has no links, because `vswitchd` has no container for it.
+    fn started(&self) -> MutexGuard<'_, BTreeMap<String, Option<Instant>>> {
+        self.started.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks that a node that this command created is still running [`STARTUP`] after its start.
+    async fn check_running(&self, node: &Node) -> Result<(), Failure> {
+        let is_idle = node.image.is_none() && node.cmd.is_empty() && node.entrypoint.is_empty();
+        let Some(start) = self.started().get(&node.name).copied().flatten() else { return Ok(()) };
+        if !is_idle {
+            sleep_until(start + STARTUP).await;
+        }
+        self.container(node).await?.check_running().await
+    }
+
+    /// Marks a node as ready by removing the [`STARTING_SUFFIX`] from its container name. `vswitchd` has no container to rename
+    /// for a Docker or Podman node that shares another network namespace and has no links.
     async fn finish(&self, node: &Node) -> Result<(), Failure> {
+        self.check_running(node).await?;
         let call = Call::post(&["containers", &self.current_name(&node.name), "rename"]);
         match self.client.perform(call.query("name", node.container.as_str())).await {
             Err(failure) if failure.is_not_found() && node.image.is_some() => Ok(()),
@@ -407,29 +409,4 @@ enum External {
     Builtin,
     /// The container runs in an engine. The other fields are its PID and its container ID.
     Of(Engine, u32, String),
-}
-
-/// Maximum number of bytes kept from the end of a command's output. The last line is reported if the command fails.
-const OUTPUT_BYTES_MAX: usize = 4096;
-
-fn failed(code: Option<i32>, output: &[u8]) -> String {
-    let output = String::from_utf8_lossy(output);
-    let last = output.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("it printed nothing");
-    code.map_or_else(|| last.to_owned(), |code| format!("exit code {code}: {last}"))
-}
-
-/// Runs a command in a Docker or Podman container.
-async fn exec_in_engine(engine: &Engine, container: &str, command: &[String]) -> Result<(), String> {
-    let words: Vec<&str> =
-        ["exec", container].into_iter().chain(command.iter().map(String::as_str)).collect();
-    engine.call(&words, None).await.map(drop).map_err(|failure| failure.to_string())
-}
-
-async fn exec_on_host(command: &[String]) -> Result<(), String> {
-    let (program, arguments) = command.split_first().ok_or("the command is empty")?;
-    let mut command = tokio::process::Command::new(program);
-    let output = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = output.map_err(|error| error.to_string())?;
-    let all = [output.stdout, output.stderr].concat();
-    if output.status.success() { Ok(()) } else { Err(failed(output.status.code(), &all)) }
 }

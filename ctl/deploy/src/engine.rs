@@ -44,27 +44,31 @@ pub struct Engine {
 }
 
 /// A container as reported by the engine's `inspect` command.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Inspected {
     pub id: String,
     /// The container's name. Docker prefixes it with a slash.
     pub name: String,
     pub state: InspectedState,
+    #[serde(default)]
+    pub restart_count: u32,
     pub config: InspectedConfig,
     pub host_config: InspectedHostConfig,
     #[serde(default)]
     pub network_settings: InspectedNetworks,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InspectedState {
     pub status: String,
     pub pid: u32,
+    #[serde(default)]
+    pub exit_code: i32,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InspectedConfig {
     #[serde(default)]
@@ -72,7 +76,7 @@ pub struct InspectedConfig {
     pub labels: Option<BTreeMap<String, String>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InspectedHostConfig {
     #[serde(default)]

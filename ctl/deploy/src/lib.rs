@@ -4,11 +4,12 @@
 //! `directory` locks the lab.
 //!
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
-//! of each stage, and `engine` calls `docker` and `podman`. The `coordinator` sends requests to all agents. It reaches other
-//! hosts over ssh through `remote`, and `transfer` copies the nodes' files to them.
+//! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. The `coordinator` sends
+//! requests to all agents. It reaches other hosts over ssh through `remote`, and `transfer` copies files to them.
 #![forbid(unsafe_code)]
 
 mod agent;
+mod container;
 mod coordinator;
 mod create;
 mod directory;

@@ -131,6 +131,23 @@ pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> 
     words
 }
 
+/// Returns the environment variables that containerlab sets in every node. Images wait until `CLAB_INTFS` links exist.
+fn automatic_variables(lab: &Lab, node: &Node) -> BTreeMap<String, String> {
+    let own = [
+        ("containerlab", lab.name.as_str()),
+        ("clab-node-name", &node.name),
+        ("clab-node-longname", node.container.as_str()),
+        ("clab-node-kind", node.kind.as_str()),
+    ];
+    let variable = |(label, value): (&str, &str)| {
+        let mut name = label.to_ascii_uppercase().replace(['-', '+', '.', '/'], "_");
+        name.retain(|c| c.is_ascii_alphanumeric() || c == '_');
+        (format!("CLAB_LABEL_{name}"), value.to_owned())
+    };
+    let labels = node.labels.iter().map(|(label, value)| (label.as_str(), value.as_str())).chain(own);
+    labels.map(variable).chain([("CLAB_INTFS".into(), lab.links_of(&node.name).len().to_string())]).collect()
+}
+
 /// Quotes one field of a comma-separated flag value, as in CSV.
 fn quoted(setting: &str) -> String {
     if setting.contains([',', '"']) {
@@ -150,6 +167,7 @@ fn common(lab: &Lab, node: &Node, file: &str, is_joined: bool) -> Vec<String> {
     let pair = |flag: &str, (key, value): (&String, &String)| format!("--{flag}={key}={value}");
     words.extend(labels(lab, node, file).iter().map(|label| pair("label", label)));
     words.extend(node.env.iter().map(|variable| pair("env", variable)));
+    words.extend(automatic_variables(lab, node).iter().map(|variable| pair("env", variable)));
     words.extend(node.sysctls.iter().map(|setting| pair("sysctl", setting)));
     words.extend(node.binds.iter().map(|Bind { source, target, options }| {
         let colon = if options.is_empty() { "" } else { ":" };

@@ -83,6 +83,8 @@ fn links_of_a_ring_become_networks_of_two() {
         format!(
             "run --detach --hostname=r2 --label=lab=ring --label=lab.digest={digest} \
              --label=lab.file=/srv/labs/ring.clab.yml --label=lab.kind=linux --label=lab.node=r2 \
+             --env=CLAB_INTFS=2 --env=CLAB_LABEL_CLAB_NODE_KIND=linux --env=CLAB_LABEL_CLAB_NODE_LONGNAME=clab-ring-r2 \
+             --env=CLAB_LABEL_CLAB_NODE_NAME=r2 --env=CLAB_LABEL_CONTAINERLAB=ring \
              --volume=/srv/labs/cfg/r2.conf:/etc/frr/frr.conf:ro --volume=/srv/labs/own/daemons:/etc/frr/daemons \
              --name=clab-ring-r2 --label=lab.container=clab-ring-r2 --tty --pull=never --privileged --network=clab --network-alias=clab-ring-r2 --sysctl=net.ipv6.conf.all.disable_ipv6=0 \
              --sysctl=net.ipv4.ip_forward=1 \

@@ -78,8 +78,14 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     docker.wait_for_ping("far", "203.0.113.1");
     docker.wait_for_ping("outside", "198.18.0.1");
     assert_eq!(
-        docker.does(&["exec", "clab-images-r1", "sh", "-c", "cat /data/file; echo $WORD; hostname"]),
-        "bound\ntwo words\nr1"
+        docker.does(&[
+            "exec",
+            "clab-images-r1",
+            "sh",
+            "-c",
+            "cat /data/file; echo $WORD $CLAB_INTFS; hostname"
+        ]),
+        "bound\ntwo words 2\nr1"
     );
     assert_eq!(docker.ok(&["lab", "exec", "-t", FILE, "r2", "cat", "/sys/class/net/eth1/mtu"]), "9500\n");
     let ids = || docker.does(&["ps", "-q", "--no-trunc"]);
