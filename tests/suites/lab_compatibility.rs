@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use vswitch_tests::Host;
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::{Host, Lab};
 
 const FILE: &str = "/tmp/x.clab.yml";
 
@@ -34,4 +34,23 @@ fn files_are_checked_without_a_daemon() {
     host.sh("echo 'name: beside' >/tmp/x.clab_vars.yml; echo 'name: given' >/tmp/given.yml");
     assert_says(&check(&[FILE]).stdout, &["lab beside is valid"]);
     assert_says(&check(&[FILE, "--vars=/tmp/given.yml"]).stdout, &["lab given is valid"]);
+}
+
+#[test]
+fn nodes_get_their_first_link_and_lose_their_last_one_live() {
+    let lab = Lab::new();
+    let nodes = "a: {network-mode: none}, b: {network-mode: none}";
+    let link = |mac: &str| format!("{{endpoints: [{{node: a, interface: eth1, mac: '{mac}'}}, 'b:eth1']}}");
+    write(&lab, nodes, "");
+    lab.ok(&["lab", "up", FILE]);
+    let ids = lab.ok(&["ps", "-q"]);
+    for mac in ["02:00:00:00:00:01", "02:00:00:00:00:02"] {
+        write(&lab, nodes, &link(mac));
+        lab.ok(&["lab", "up", FILE]);
+        assert_eq!(lab.exec_ok("clab-x-a", &["cat", "/sys/class/net/eth1/address"]).trim(), mac);
+    }
+    write(&lab, nodes, "");
+    lab.ok(&["lab", "up", FILE]);
+    assert_eq!(lab.exec_ok("clab-x-b", &["ls", "/sys/class/net"]), "lo\n");
+    assert_eq!(lab.ok(&["ps", "-q"]), ids);
 }

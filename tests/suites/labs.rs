@@ -59,8 +59,14 @@ impl Bench<'_> {
     }
 
     fn up(&self) -> String {
+        self.up_saying(&[])
+    }
+
+    /// Runs `lab up`, which must report exactly these changes.
+    fn up_saying(&self, changes: &[&str]) -> String {
         let output = self.ctl(&["lab", "up", &self.file]);
-        assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
+        let lines: String = changes.iter().map(|change| format!("vswitchctl: {change}\n")).collect();
+        assert_eq!((output.code, &output.stderr), (0, &lines), "{output:?}");
         output.stdout
     }
 
@@ -88,6 +94,27 @@ impl Bench<'_> {
         wait_until("pc1 reaches pc2 through r1", ping, |ping| ping.received == 1);
         assert_eq!(self.ok(&["lab", "exec", "-t", &self.file, "pc1", "cat", "/tmp/count"]), "once\n");
     }
+}
+
+/// Adds a link and changes the MTU of another. No node is recreated, and the other links keep their impairments.
+fn links_change_live(bench: &Bench<'_>, write: &dyn Fn(&str)) {
+    let before = bench.nodes();
+    bench.ok(&["impair", "set", "clab-routed-pc2:up0", "--delay=1ms"]);
+    let text = format!("{ROUTED}    - endpoints: ['pc1:eth5', 'pc2:eth5']\n");
+    write(&text);
+    bench.up_saying(&[
+        "changing the links of node pc1: adding eth5",
+        "changing the links of node pc2: adding eth5",
+    ]);
+    assert_eq!(bench.ok(&["exec", "clab-routed-pc2", "cat", "/sys/class/net/eth5/carrier"]), "1\n");
+    write(&text.replace("'pc1:eth1']\n", "'pc1:eth1']\n      mtu: 1300\n"));
+    bench.up_saying(&[
+        "changing the links of node pc1: removing eth1, adding eth1",
+        "changing the links of node r1: removing eth1, adding eth1",
+    ]);
+    bench.assert_works();
+    assert_eq!(bench.nodes(), before);
+    assert_eq!(bench.ok(&["impair", "ls", "-q"]), "clab-routed-pc2:up0\n");
 }
 
 /// Runs a lab through its life cycle: it works, is repaired, follows changes to its file, and leaves nothing behind.
@@ -121,24 +148,37 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     assert_eq!(bench.nodes(), before);
 
     // A node is recreated if it was removed, has exited or has lost its link. No other node is recreated.
-    let repairs = |args: &[&str], names: &[&str]| {
+    let repairs = |args: &[&str], names: &[&str], changes: &[&str]| {
         let before = bench.nodes();
         bench.ok(args);
-        bench.up();
+        bench.up_saying(changes);
         bench.assert_works();
         let after = bench.nodes();
         let new = after.iter().filter(|node| !before.contains(node)).map(|node| node.0.as_str());
         assert_eq!(new.collect::<Vec<_>>(), names, "after {args:?}");
     };
-    repairs(&["rm", "-f", "clab-routed-pc1"], &["/clab-routed-pc1"]);
-    repairs(&["stop", "-t", "0", "clab-routed-pc2"], &["/clab-routed-pc2"]);
-    repairs(&["network", "disconnect", "routed-pc1.eth1", "clab-routed-r1"], &["/clab-routed-r1"]);
+    repairs(&["rm", "-f", "clab-routed-pc1"], &["/clab-routed-pc1"], &[]);
+    repairs(
+        &["stop", "-t", "0", "clab-routed-pc2"],
+        &["/clab-routed-pc2"],
+        &["recreating node pc2: it is not running"],
+    );
+    repairs(
+        &["network", "disconnect", "routed-pc1.eth1", "clab-routed-r1"],
+        &["/clab-routed-r1"],
+        &["recreating node r1: it lost the link on eth1"],
+    );
+    links_change_live(bench, write);
 
     // A node that is removed from the file is removed together with its link.
     let smaller = ROUTED.replace("    - endpoints: ['sw:eth2', 'pc2:up0']\n      mtu: 1400\n", "");
     let (start, end) = (smaller.find("    pc2:").unwrap(), smaller.find("    sw:").unwrap());
     write(&format!("{}{}", &smaller[..start], &smaller[end..]));
-    bench.up();
+    bench.up_saying(&[
+        "changing the links of node pc1: removing eth1, removing eth5, adding eth1",
+        "removing node pc2: it is not in the file",
+        "changing the links of node r1: removing eth1, removing eth2, adding eth1, adding eth2",
+    ]);
     let names: Vec<String> = bench.nodes().into_iter().map(|node| node.0).collect();
     assert_eq!(names, ["/clab-routed-pc1", "/clab-routed-r1"]);
 

@@ -36,6 +36,10 @@ use crate::transfer::{self, Archive, Entry};
 /// Version of the protocol between the hosts of a lab. Hosts with different versions refuse to work together.
 pub const VERSION: u32 = 1;
 
+/// Revision of the protocol, which counts the additions to [`VERSION`]. Only `lab up` needs them, so that a lab can still be
+/// inspected and removed while its hosts are being upgraded.
+pub const REVISION: u32 = 1;
+
 /// Maximum size of a request or response, in bytes. Even the largest lab needs only a fraction of this.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
@@ -96,6 +100,8 @@ pub enum Response {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Hello {
     pub version: u32,
+    #[serde(default)]
+    pub revision: u32,
     /// Name of the host in the cluster.
     pub name: String,
     /// ID of the host's cluster. Empty if the host is not in a cluster.
@@ -114,7 +120,7 @@ impl Hello {
         let node = info.cluster.node_id.clone();
         let overhead = info.data_plane.vtep.parse().ok().map(overhead_bytes);
         let tunnel_mtu = overhead.map(|overhead| info.data_plane.underlay_mtu.saturating_sub(overhead));
-        Hello { version: VERSION, name: info.name.clone(), cluster, node, tunnel_mtu }
+        Hello { version: VERSION, revision: REVISION, name: info.name.clone(), cluster, node, tunnel_mtu }
     }
 }
 
@@ -353,6 +359,29 @@ pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn messages_of_the_first_revision_are_understood() {
+        for request in
+            [r#"{"Begin":"x"}"#, r#"{"Look":{"lab":"x","first":"h"}}"#, r#"{"Do":[{"RemoveNode":"a"}]}"#]
+        {
+            assert_eq!(
+                serde_json::to_string(&serde_json::from_str::<Request>(request).unwrap()).unwrap(),
+                request
+            );
+        }
+        let node = r#"{"is_stranger":true,"is_ready":true,"is_running":true,"digest":"","links":{}}"#;
+        let state =
+            format!(r#"{{"Seen":{{"members":[],"found":{{"nodes":{{"a":{node}}},"networks":{{}}}}}}}}"#);
+        assert!(
+            matches!(serde_json::from_str(&state), Ok(Response::State(state)) if state.found.nodes["a"].is_external)
+        );
+        let hello = r#"{"Hello":{"version":1,"name":"h","cluster":"","node":""}}"#;
+        assert!(matches!(
+            serde_json::from_str(hello),
+            Ok(Response::Hello(Hello { version: VERSION, revision: 0, .. }))
+        ));
+    }
 
     #[tokio::test]
     async fn a_first_host_that_is_silent_has_gone_away() {

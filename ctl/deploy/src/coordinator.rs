@@ -13,10 +13,10 @@ use vswitch_lab::plan::{Found, Hosts, Plan, Step};
 use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 
-use crate::agent::{Agent, Hello, HostState, Request, Response};
+use crate::agent::{Agent, Hello, HostState, REVISION, Request, Response};
 use crate::directory::labs;
 use crate::discovery::NodeStatus;
-use crate::remote::Remote;
+use crate::remote::{Remote, other_version};
 
 /// Information about the local host.
 #[derive(Debug)]
@@ -146,6 +146,15 @@ impl Coordinator {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the hosts in the topology file understand every step of a plan.
+    pub fn check_revisions(&self) -> Result<(), Failure> {
+        let is_older = |host: &&HostName| {
+            let connection = self.connections.get(&Some((*host).clone()));
+            matches!(connection, Some(Connection::Remote(remote)) if remote.hello.revision < REVISION)
+        };
+        self.named.iter().find(is_older).map_or(Ok(()), |host| Err(other_version(host)))
     }
 
     /// The [largest MTU](Hello::tunnel_mtu) of each host that reports one.

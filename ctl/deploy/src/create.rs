@@ -10,11 +10,13 @@ use tokio::time::{Instant, sleep_until};
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
+use vswitch_lab::change::commands_for;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
 use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
 use vswitch_proto::api::{
-    Adopt, Connect, ContainerSummary, Created, EndpointConfig, Network, NetworkCreate, Pool, Run, RunNetwork,
+    self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Network, NetworkCreate,
+    Pool, Run, RunNetwork,
 };
 use vswitch_proto::command::options::MTU_OPTION;
 use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE};
@@ -69,11 +71,12 @@ impl Creator {
         let (name, done) = match &step {
             Step::Fetch(name) => (name, self.fetch(node(name)).await),
             Step::AddNode(name) => (name, self.add(node(name)).await),
+            Step::Connect(name, networks) => (name, self.add_links(node(name), networks, remover).await),
             Step::Exec(name) => (name, self.exec(node(name)).await),
             Step::Finish(name) => (name, self.finish(node(name)).await),
             Step::AddNetwork(name) => return self.add_network(name).await,
             Step::AddManagement => return self.add_management().await,
-            Step::RemoveNode(_) | Step::RemoveNetwork(_) | Step::RemoveManagement => {
+            Step::RemoveNode(_) | Step::Disconnect(..) | Step::RemoveNetwork(_) | Step::RemoveManagement => {
                 return remover.step(&step).await;
             }
         };
@@ -304,18 +307,54 @@ impl Creator {
     /// Docker, Podman or `vswitchd`.
     async fn link(&self, node: &Node) -> Result<(), Failure> {
         if node.kind == Kind::Host {
-            return self.connect(node, HOST_NAMESPACE).await;
+            return self.connect(self.links(node), HOST_NAMESPACE).await;
         }
         match self.external(node).await? {
-            External::Builtin => self.connect(node, &node.name).await,
+            External::Builtin => self.connect(self.links(node), &node.name).await,
             External::Of(..) if self.links(node).is_empty() => Ok(()),
             External::Of(engine, pid, id) => self.adopt(node, &engine, pid, &id).await,
         }
     }
 
-    /// Connects a node's links to `container`, which `vswitchd` already knows.
-    async fn connect(&self, node: &Node, container: &str) -> Result<(), Failure> {
-        for RunNetwork { network, endpoint } in self.links(node) {
+    /// Connects a running node to more of the lab's networks, and runs the `exec` commands that configure the new interfaces.
+    async fn add_links(&self, node: &Node, networks: &[Name], remover: &Remover) -> Result<(), Failure> {
+        let status = remover.status(&node.name).expect("the plan connects only existing nodes");
+        let id = status.id_in_daemon().expect("only nodes that vswitchd knows can have links");
+        let interfaces: Vec<_> =
+            networks.iter().map(|name| &self.lab.networks[name].ends[&node.name].interface).collect();
+        let commands = commands_for(node, &interfaces);
+        if !commands.is_empty() {
+            self.mark_starting(node, id).await?;
+        }
+        // A node without links is on the network `none`, which cannot be combined with other networks.
+        if status.links.is_empty() {
+            let found: api::Container = self.client.fetch(Call::get(&["containers", id])).await?;
+            if found.network_settings.networks.contains_key("none") {
+                let request = Disconnect { container: id.clone(), force: true };
+                self.client.perform(Call::post(&["networks", "none", "disconnect"]).body(&request)).await?;
+            }
+        }
+        let mut links = self.links(node);
+        links.retain(|link| networks.iter().any(|name| name.as_str() == link.network));
+        self.connect(links, id).await?;
+        if commands.is_empty() {
+            return Ok(());
+        }
+        self.run_commands(node, commands).await?;
+        self.finish(node).await
+    }
+
+    /// Adds the [`STARTING_SUFFIX`] to the name of a running node, so that the next `lab up` recreates the node if this command
+    /// is killed before it has configured the node.
+    async fn mark_starting(&self, node: &Node, id: &str) -> Result<(), Failure> {
+        self.started().insert(node.name.clone(), None);
+        let call = Call::post(&["containers", id, "rename"]);
+        self.client.perform(call.query("name", &self.current_name(&node.name))).await
+    }
+
+    /// Connects links to `container`, which `vswitchd` already knows.
+    async fn connect(&self, links: Vec<RunNetwork>, container: &str) -> Result<(), Failure> {
+        for RunNetwork { network, endpoint } in links {
             let request = Connect { container: container.into(), endpoint };
             let call = Call::post(&["networks", &network, "connect"]).body(&request);
             self.client.perform_warned(call).await?;
@@ -358,11 +397,17 @@ impl Creator {
         })
     }
 
-    /// Runs a node's `exec` commands. As in containerlab, a failed command only causes a warning.
     async fn exec(&self, node: &Node) -> Result<(), Failure> {
+        self.run_commands(node, node.exec.iter().map(|command| (&command[..], false)).collect()).await
+    }
+
+    /// Runs commands in a node. As in containerlab, a failed command only causes a warning. A command's flag suppresses it.
+    async fn run_commands(&self, node: &Node, commands: Vec<(&[String], bool)>) -> Result<(), Failure> {
         let container = self.container(node).await?;
-        for command in &node.exec {
-            if let Err(reason) = self.interruptible(container.exec(command)).await? {
+        for (command, may_fail) in commands {
+            if let Err(reason) = self.interruptible(container.exec(command)).await?
+                && !may_fail
+            {
                 self.check_running(node).await?;
                 warn(format_args!("node {}: {}: {reason}", node.name, command.join(" ")));
             }
@@ -396,6 +441,7 @@ impl Creator {
     async fn finish(&self, node: &Node) -> Result<(), Failure> {
         self.check_running(node).await?;
         let call = Call::post(&["containers", &self.current_name(&node.name), "rename"]);
+        self.started().remove(&node.name);
         match self.client.perform(call.query("name", node.container.as_str())).await {
             Err(failure) if failure.is_not_found() && node.image.is_some() => Ok(()),
             finished => finished,

@@ -8,7 +8,7 @@ use vswitch_cli::failure::{Failure, warn};
 use vswitch_lab::plan::{Found, FoundNode, STARTING_SUFFIX};
 use vswitch_lab::{HOST, Kind, labels};
 use vswitch_proto::api::{ContainerSummary, Network, Port};
-use vswitch_proto::id::{InterfaceName, Name};
+use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
 use crate::engine::{Engine, Inspected, Runtime};
 
@@ -34,6 +34,8 @@ pub struct NodeStatus {
     #[serde(skip)]
     pub digest: String,
     #[serde(skip)]
+    pub settings: String,
+    #[serde(skip)]
     pub is_ready: bool,
     /// The engine that runs the container, or `None` if `vswitchd` runs it.
     #[serde(skip)]
@@ -41,6 +43,9 @@ pub struct NodeStatus {
     /// Interfaces by the name of their network.
     #[serde(skip)]
     pub links: BTreeMap<Name, InterfaceName>,
+    /// MAC addresses of the interfaces, by the name of their network.
+    #[serde(skip)]
+    pub macs: BTreeMap<Name, MacAddr>,
     /// ID under which `vswitchd` adopted the network namespace, if another program runs the container.
     #[serde(skip)]
     pub adopted: Option<String>,
@@ -58,6 +63,11 @@ pub struct NodeStatus {
 impl NodeStatus {
     pub fn is_running(&self) -> bool {
         self.state == "running"
+    }
+
+    /// Returns the ID of the node's container in `vswitchd`, if it has one.
+    pub fn id_in_daemon(&self) -> Option<&String> {
+        if self.runtime.is_none() { Some(&self.container_id) } else { self.adopted.as_ref() }
     }
 }
 
@@ -139,6 +149,7 @@ impl Discovery {
                     // vswitchd does not know about a container that shares another network namespace.
                     is_ready: if known.adopted.is_some() { is_same && known.is_ready } else { is_joined },
                     links: if is_same { known.links } else { BTreeMap::new() },
+                    macs: known.macs,
                     adopted: known.adopted,
                     ..status
                 };
@@ -159,7 +170,9 @@ impl Discovery {
                 is_ready: status.is_ready,
                 is_running: status.is_running(),
                 digest: status.digest.clone(),
+                settings: status.settings.clone(),
                 links: status.links.clone(),
+                macs: status.macs.clone(),
             };
             (status.node.clone(), there)
         };
@@ -188,6 +201,7 @@ impl NodeStatus {
             kind: label(labels, labels::KIND),
             file: label(labels, labels::FILE),
             digest: label(labels, labels::DIGEST),
+            settings: label(labels, labels::SETTINGS),
             is_own: true,
             ..NodeStatus::default()
         }
@@ -209,6 +223,7 @@ impl NodeStatus {
         let is_external = container.labels.get(labels::KIND).is_some_and(|kind| kind == EXTERNAL);
         NodeStatus {
             links: own().filter(is_link).filter_map(link).collect(),
+            macs: own().map(|port| (port.network.clone(), port.mac)).collect(),
             ipv4_address: address(management.and_then(|port| Some(port.ipv4?.to_string()))),
             ipv6_address: address(management.and_then(|port| Some(port.ipv6?.to_string()))),
             adopted: is_adopted.then(|| container.id.clone()),

@@ -43,6 +43,10 @@ impl Remover {
                 Some(status) => self.remove(status).await,
                 None => Ok(()),
             },
+            Step::Disconnect(name, networks) => match self.statuses.get(name) {
+                Some(status) => self.disconnect(status, |network| networks.contains(network)).await,
+                None => Ok(()),
+            },
             Step::RemoveNetwork(name) if self.networks.contains_key(name) => self.remove_network(name).await,
             Step::RemoveManagement => self.remove_management().await,
             _ => Ok(()),
@@ -71,18 +75,33 @@ impl Remover {
         }
     }
 
-    async fn remove(&self, status: &NodeStatus) -> Result<(), Failure> {
-        if !status.is_own {
-            for network in status.links.keys() {
-                let request = Disconnect { container: status.container_id.clone(), force: true };
+    /// Returns a node as it was discovered.
+    pub fn status(&self, node: &str) -> Option<&NodeStatus> {
+        self.statuses.get(node)
+    }
+
+    /// Disconnects a node from the networks that `is_selected` accepts.
+    async fn disconnect(
+        &self,
+        status: &NodeStatus,
+        is_selected: impl Fn(&Name) -> bool,
+    ) -> Result<(), Failure> {
+        let Some(id) = status.id_in_daemon() else { return Ok(()) };
+        for network in status.links.keys() {
+            if is_selected(network) {
+                let request = Disconnect { container: id.clone(), force: true };
                 self.perform(Call::post(&["networks", network.as_str(), "disconnect"]).body(&request))
                     .await?;
             }
-            return Ok(());
         }
-        let here =
-            if status.runtime.is_none() { Some(&status.container_id) } else { status.adopted.as_ref() };
-        if let Some(id) = here {
+        Ok(())
+    }
+
+    async fn remove(&self, status: &NodeStatus) -> Result<(), Failure> {
+        if !status.is_own {
+            return self.disconnect(status, |_| true).await;
+        }
+        if let Some(id) = status.id_in_daemon() {
             self.perform(Call::delete(&["containers", id]).query("force", "true")).await?;
         }
         let Some(runtime) = status.runtime else { return Ok(()) };

@@ -83,6 +83,7 @@ impl Up {
         self.check_reachable(coordinator)?;
         coordinator.unreachable.values().for_each(warn);
         coordinator.check_cluster(&self.here.hello)?;
+        coordinator.check_revisions()?;
         let hosts: BTreeSet<HostName> =
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
@@ -156,7 +157,9 @@ impl Up {
     /// Creates the missing parts of the lab. On failure, removes what it created.
     async fn apply(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
         let state = self.discover(coordinator).await?;
-        let plans = plan::up(&self.lab, &found(&state));
+        let found = found(&state);
+        plan::explain(&self.lab, &found).iter().for_each(complain);
+        let plans = plan::up(&self.lab, &found);
         let mut started = Hosts::new();
         let Err(failure) = coordinator.run_steps(&plans, &mut started, &self.stop).await else {
             return Ok(());

@@ -15,8 +15,12 @@ pub const CONTAINER: &str = "lab.container";
 /// Label that holds the absolute path of the topology file. If other hosts can see the label, the path is prefixed with `HOST:`.
 pub const FILE: &str = "lab.file";
 
-/// Label that holds the [digest](crate::Lab::digest) of the settings that a node was created with.
+/// Label that holds the [digest](crate::Lab::digest) of the settings and links that a node was created with.
 pub const DIGEST: &str = "lab.digest";
+
+/// Label that holds the [digests](crate::Lab::setting_digests) of the individual settings that a node was created with. Nodes
+/// that were created by version 0.1 do not have it.
+pub const SETTINGS: &str = "lab.settings";
 
 /// Label that holds the [summary](crate::Network::summary) of a link or bridge.
 pub const NETWORK: &str = "lab.network";

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
+pub mod change;
 pub mod hosts;
 pub mod labels;
 pub mod levels;

@@ -1,8 +1,8 @@
 //! Computes the steps that bring a running lab in line with its topology file.
 //!
-//! A node is recreated, with all of its links, if it differs from the file, has exited or has lost a link. Other nodes are left
-//! alone. While a node is being created, its container name in `vswitchd` has a [suffix](STARTING_SUFFIX), which is removed after its
-//! `exec` commands have run. A node whose start was interrupted at any point is therefore detected and also recreated.
+//! [`change`](crate::change) decides what happens to each node. While a node is being created, its container name in `vswitchd`
+//! has a [suffix](STARTING_SUFFIX), which is removed after its `exec` commands have run. A node whose start was interrupted at
+//! any point is therefore detected and recreated.
 //!
 //! A multi-host lab has one plan per host, and all hosts finish a stage before any host starts the next. Only the first host,
 //! where the command runs, creates and removes the networks that span hosts.
@@ -10,10 +10,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use vswitch_proto::id::{InterfaceName, Name};
+use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
+use crate::change::{Change, has_network};
 use crate::hosts::HostName;
-use crate::links::{End, Network, OVERLAY};
+use crate::links::{End, OVERLAY};
 use crate::node::{HOST, Kind, NetworkMode, Node};
 use crate::topology::Lab;
 
@@ -44,9 +45,15 @@ pub struct FoundNode {
     pub is_external: bool,
     pub is_ready: bool,
     pub is_running: bool,
-    /// [Digest](Lab::digest) of the settings that the node was created with.
+    /// [Digest](Lab::digest) of the settings and links that the node was created with.
     pub digest: String,
+    /// [Digests](Lab::setting_digests) of the node's settings. Empty if the node does not have that label.
+    #[serde(default)]
+    pub settings: String,
     pub links: BTreeMap<Name, InterfaceName>,
+    /// MAC addresses of the node's links, by network name.
+    #[serde(default)]
+    pub macs: BTreeMap<Name, MacAddr>,
 }
 
 /// One step of a plan. Nodes are identified by their name in the topology file.
@@ -63,6 +70,10 @@ pub enum Step {
     AddNetwork(Name),
     /// Starts a node with its links, or connects the links of an external container.
     AddNode(String),
+    /// Removes a running node's interfaces on these networks.
+    Disconnect(String, Vec<Name>),
+    /// Adds a running node's interfaces on these networks.
+    Connect(String, Vec<Name>),
     /// Runs a node's `exec` commands.
     Exec(String),
     /// Marks a node as ready by removing the suffix from its container name.
@@ -76,6 +87,7 @@ impl Step {
             Step::AddManagement => Some(Step::RemoveManagement),
             Step::AddNetwork(name) => Some(Step::RemoveNetwork(name.clone())),
             Step::AddNode(name) => Some(Step::RemoveNode(name.clone())),
+            Step::Connect(name, networks) => Some(Step::Disconnect(name.clone(), networks.clone())),
             _ => None,
         }
     }
@@ -96,13 +108,36 @@ impl Lab {
 /// A map with one value per host of a lab. The key `None` is the local host.
 pub type Hosts<T> = BTreeMap<Option<HostName>, T>;
 
-/// Computes, for each host, the plan that brings the lab in line with its topology file.
-pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
-    // `exec` commands on the host and in external containers run whenever the lab as a whole starts, including after a reboot.
+/// Whether the lab as a whole is starting, as it also does after a reboot. In that case, the `exec` commands of the host and of
+/// external containers run.
+fn is_starting(lab: &Lab, found: &Hosts<Found>) -> bool {
     let has_own = lab.nodes.values().any(|node| node.kind == Kind::Linux);
     let nodes = || found.values().flat_map(|found| found.nodes.values());
     let has_ended = |node: &FoundNode| has_own && (node.is_external || !node.is_running);
-    let begins = nodes().all(has_ended) || nodes().any(|node| !node.is_ready);
+    nodes().all(has_ended) || nodes().any(|node| !node.is_ready)
+}
+
+/// Describes what [`up`] does to the lab's existing nodes and why, one line for each node.
+pub fn explain(lab: &Lab, found: &Hosts<Found>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (host, found) in found {
+        let part = lab.part(host.as_ref());
+        for (name, there) in found.nodes.iter().filter(|(_, there)| !there.is_external) {
+            lines.extend(match part.nodes.get(name) {
+                Some(node) => Change::of(&part, node, found, false).describe(&part, name, there),
+                None if lab.nodes.contains_key(name) => {
+                    Some(format!("recreating node {name}: its host changed"))
+                }
+                None => Some(format!("removing node {name}: it is not in the file")),
+            });
+        }
+    }
+    lines
+}
+
+/// Computes, for each host, the plan that brings the lab in line with its topology file.
+pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
+    let is_starting = is_starting(lab, found);
     let plan = |host: &Option<HostName>, found: &Found| {
         let shared = |step: &Step| match step {
             Step::AddNetwork(name) => lab.networks.get(name).is_some_and(|network| network.is_overlay),
@@ -113,46 +148,27 @@ pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
         if host.is_some() && nodes.nodes.is_empty() {
             return down(found, false);
         }
-        let mut plan = part(&nodes, found, begins);
+        let mut plan = for_host(&nodes, found, is_starting);
         plan.iter_mut().for_each(|stage| stage.retain(|step| host.is_none() || !shared(step)));
         plan
     };
     found.iter().map(|(host, found)| (host.clone(), plan(host, found))).collect()
 }
 
-/// Computes the plan for one host. `begins` is true if the lab as a whole is starting, in which case the `exec` commands of the
-/// host and of external containers also run.
-fn part(lab: &Lab, found: &Found, begins: bool) -> Plan {
-    let is_there = |name: &Name| {
-        let wanted = lab.networks.get(name).map(Network::summary);
-        wanted.is_some() && wanted.as_ref() == found.networks.get(name)
-    };
-    let has_links = |node: &Node, links: &BTreeMap<Name, InterfaceName>| {
-        let wanted = lab.links_of(&node.name);
-        wanted.keys().all(|network| is_there(network))
-            && wanted.into_iter().map(|(network, end)| (network, &end.interface)).eq(links)
-    };
-    let is_as_wanted = |node: &Node| match (node.kind, found.nodes.get(&node.name)) {
-        (Kind::Bridge, _) => true,
-        (Kind::Host | Kind::ExtContainer, there) => {
-            !begins && has_links(node, &there.map(|there| there.links.clone()).unwrap_or_default())
-        }
-        (Kind::Linux, None) => false,
-        (Kind::Linux, Some(there)) => {
-            there.is_ready
-                && there.is_running
-                && there.digest == lab.digest(node)
-                && has_links(node, &there.links)
-        }
-    };
-    let keeps = |node: &Node| {
-        let other = match &node.network_mode {
-            NetworkMode::Container(other) => lab.nodes.get(other),
-            _ => None,
-        };
-        is_as_wanted(node) && other.is_none_or(is_as_wanted)
-    };
+/// Computes the plan for one host's part of a lab.
+fn for_host(lab: &Lab, found: &Found, is_starting: bool) -> Plan {
+    let is_there = |name: &Name| has_network(lab, found, name);
+    let changes: BTreeMap<&String, Change> =
+        lab.nodes.iter().map(|(name, node)| (name, Change::of(lab, node, found, is_starting))).collect();
+    let keeps = |node: &Node| !matches!(changes[&node.name], Change::Create(_));
     let new: Vec<&Node> = lab.nodes.values().filter(|node| !keeps(node)).collect();
+    let (mut disconnects, mut connects) = (Vec::new(), Vec::new());
+    for (&name, change) in &changes {
+        if let Change::Relink { old, new } = change {
+            disconnects.extend((!old.is_empty()).then(|| Step::Disconnect(name.clone(), old.clone())));
+            connects.extend((!new.is_empty()).then(|| Step::Connect(name.clone(), new.clone())));
+        }
+    }
     let own = || new.iter().copied().filter(|node| node.kind == Kind::Linux);
     let goes = |name: &String, there: &FoundNode| match lab.nodes.get(name) {
         Some(node) => !keeps(node),
@@ -173,12 +189,13 @@ fn part(lab: &Lab, found: &Found, begins: bool) -> Plan {
     let with_interfaces = || new.iter().copied().filter(has_interfaces);
     vec![
         steps(images(own()), Step::Fetch),
-        gone,
+        [gone, disconnects].concat(),
         old_networks.chain(leaves_management.then_some(Step::RemoveManagement)).collect(),
         needs_management.then_some(Step::AddManagement).into_iter().chain(networks).collect(),
         // Start nodes with static addresses first, so that nodes with dynamic addresses cannot take those addresses.
         steps(with_interfaces().filter(|node| !joins(node) && has_address(node)), Step::AddNode),
-        steps(with_interfaces().filter(|node| !joins(node) && !has_address(node)), Step::AddNode),
+        [steps(with_interfaces().filter(|node| !joins(node) && !has_address(node)), Step::AddNode), connects]
+            .concat(),
         steps(with_interfaces().filter(joins), Step::AddNode),
         steps(new.iter().copied().filter(|node| !node.exec.is_empty()), Step::Exec),
         steps(own(), Step::Finish),
@@ -202,7 +219,7 @@ pub fn undo(steps: &[Step]) -> Plan {
         steps.iter().filter_map(Step::undo).filter(is_meant).collect::<Vec<Step>>()
     };
     vec![
-        undone(|step| matches!(step, Step::RemoveNode(_))),
+        undone(|step| matches!(step, Step::RemoveNode(_) | Step::Disconnect(..))),
         undone(|step| matches!(step, Step::RemoveNetwork(_))),
         undone(|step| matches!(step, Step::RemoveManagement)),
     ]

@@ -24,6 +24,7 @@ pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
         (labels::KIND, node.kind.as_str().into()),
         (labels::FILE, file.into()),
         (labels::DIGEST, lab.digest(node)),
+        (labels::SETTINGS, lab.setting_digests(node)),
     ];
     let own = own.into_iter().map(|(key, value)| (key.to_owned(), value));
     // Container engines split `--label=KEY=VALUE` at the first '='. Split the same way here, so that a user's key that contains

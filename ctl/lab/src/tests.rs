@@ -77,12 +77,12 @@ fn links_of_a_ring_become_networks_of_two() {
     let mtu = |name: &str| lab.networks[name].mtu.unwrap();
     assert_eq!((mtu("ring-r1.eth1"), mtu("ring-r1.eth2")), (9500, 1500));
     let words = run_image(&lab, &lab.nodes["r2"], "/srv/labs/ring.clab.yml", None).join(" ");
-    let digest = lab.digest(&lab.nodes["r2"]);
+    let (digest, settings) = (lab.digest(&lab.nodes["r2"]), lab.setting_digests(&lab.nodes["r2"]));
     assert_eq!(
         words,
         format!(
             "run --detach --hostname=r2 --label=lab=ring --label=lab.digest={digest} \
-             --label=lab.file=/srv/labs/ring.clab.yml --label=lab.kind=linux --label=lab.node=r2 \
+             --label=lab.file=/srv/labs/ring.clab.yml --label=lab.kind=linux --label=lab.node=r2 --label=lab.settings={settings} \
              --env=CLAB_INTFS=2 --env=CLAB_LABEL_CLAB_NODE_KIND=linux --env=CLAB_LABEL_CLAB_NODE_LONGNAME=clab-ring-r2 \
              --env=CLAB_LABEL_CLAB_NODE_NAME=r2 --env=CLAB_LABEL_CONTAINERLAB=ring \
              --volume=/srv/labs/cfg/r2.conf:/etc/frr/frr.conf:ro --volume=/srv/labs/own/daemons:/etc/frr/daemons \

@@ -41,13 +41,42 @@ pub struct Management {
 }
 
 impl Lab {
-    /// Returns a digest of a node's settings and links. A node whose digest has changed must be recreated.
+    /// Returns a digest of a node's settings and links. Running nodes carry it as a label, so the way it is computed must not
+    /// change.
     pub fn digest(&self, node: &Node) -> String {
         let all = (node, self.links_of(&node.name), &self.management);
         let json = serde_json::to_vec(&all).expect("a node is plain data");
         digest(&json)
     }
+
+    /// Returns a digest of each of a node's settings, as a list of `KEY:DIGEST`. A node must be recreated if one of them changes.
+    /// Empty settings are left out, so that support for a new key does not change the result.
+    pub fn setting_digests(&self, node: &Node) -> String {
+        let mut settings = serde_json::to_value(node).expect("a node is plain data");
+        settings["mgmt"] = serde_json::to_value(&self.management).expect("it is plain data");
+        let entry = |(field, value): (&String, &serde_json::Value)| {
+            let key = KEYS_OF_FIELDS
+                .iter()
+                .find(|(known, _)| known == field)
+                .map_or(field.as_str(), |(_, key)| key);
+            let json = value.to_string();
+            let is_empty = matches!(json.as_str(), "null" | "\"\"" | "[]" | "{}");
+            (!is_empty).then(|| format!("{}:{:.8}", key.replace('_', "-"), digest(json.as_bytes())))
+        };
+        settings.as_object().into_iter().flatten().filter_map(entry).collect::<Vec<_>>().join(",")
+    }
 }
+
+/// The fields of a [`Node`] whose keys in a topology file have other names.
+const KEYS_OF_FIELDS: [(&str, &str); 7] = [
+    ("container", "prefix"),
+    ("pull", "image-pull-policy"),
+    ("is_privileged", "privileged"),
+    ("capabilities", "cap-add"),
+    ("restart", "restart-policy"),
+    ("ipv4", "mgmt-ipv4"),
+    ("ipv6", "mgmt-ipv6"),
+];
 
 /// Returns the first 64 bits of a SHA-256 hash in hexadecimal, for detecting changes.
 pub fn digest(bytes: &[u8]) -> String {

@@ -96,6 +96,14 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert_eq!(up(), first);
     assert_eq!(ids(), running);
 
+    // A link is added and removed while the containers keep running.
+    for (more, has_link) in [("    - endpoints: ['r1:eth7', 'r2:eth7']\n", true), ("", false)] {
+        fs::write(docker.path(FILE), [IMAGES, more].concat()).expect("it can be written again");
+        assert_eq!(up().code, 0);
+        assert_eq!(docker.within("clab-images-r1", &["ls", "/sys/class/net"]).contains("eth7"), has_link);
+        assert_eq!(ids(), running);
+    }
+
     // A container loses its links when Docker restarts it.
     docker.does(&["restart", "-t", "0", "clab-images-r2"]);
     assert_eq!(up().code, 0);

@@ -51,11 +51,31 @@ fn apply(lab: &Lab, found: &mut Found, step: &Step) {
                 "{name} has no networks"
             );
             let is_external = matches!(node.kind, Kind::ExtContainer | Kind::Host);
-            let digest = lab.digest(node);
-            let there = FoundNode { is_external, is_ready: is_external, is_running: true, digest, links };
+            let there = FoundNode {
+                is_external,
+                is_ready: is_external,
+                is_running: true,
+                digest: lab.digest(node),
+                settings: lab.setting_digests(node),
+                links,
+                ..FoundNode::default()
+            };
             assert!(found.nodes.insert(name.clone(), there).is_none(), "{name} is there already");
         }
         Step::RemoveNode(name) => assert!(found.nodes.remove(name).is_some(), "{name}"),
+        Step::Disconnect(name, networks) => {
+            let links = &mut found.nodes.get_mut(name).unwrap().links;
+            assert!(networks.iter().all(|network| links.remove(network).is_some()), "{step:?}");
+        }
+        Step::Connect(name, networks) => {
+            for network in networks {
+                assert!(found.networks.contains_key(network), "{step:?}");
+                let interface = lab.networks[network].ends[name].interface.clone();
+                assert!(
+                    found.nodes.get_mut(name).unwrap().links.insert(network.clone(), interface).is_none()
+                );
+            }
+        }
         Step::Finish(name) => found.nodes.get_mut(name).unwrap().is_ready = true,
         Step::Fetch(_) | Step::AddManagement | Step::RemoveManagement | Step::Exec(_) => {}
     }
@@ -68,7 +88,10 @@ fn do_all(lab: &Lab, found: &mut Found) -> Vec<Step> {
 }
 
 fn named(steps: &[Step]) -> String {
-    format!("{steps:?}").replace("Name(\"", "\"").replace("\"))", "\")").replace('"', "")
+    let parts = format!("{steps:?}");
+    let mut parts = parts.split("Name(");
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |text, part| text + &part.replacen(')', "", 1)).replace('"', "")
 }
 
 #[test]
@@ -132,14 +155,14 @@ fn only_what_differs_is_made_anew() {
         repaired(&|found| found.nodes.get_mut("c").unwrap().is_running = false),
         "[AddNode(c), AddNode(d)]"
     );
-    assert_eq!(repaired(&|found| found.nodes.get_mut("b").unwrap().digest.clear()), "[AddNode(b)]");
+    assert_eq!(repaired(&|found| found.nodes.get_mut("b").unwrap().settings.push('x')), "[AddNode(b)]");
     let cut = |found: &mut Found| drop(found.nodes.get_mut("b").unwrap().links.remove(&network("x-a.eth1")));
     assert_eq!(repaired(&cut), "[AddNode(b)]");
     let lost = |found: &mut Found| {
         found.networks.remove(&network("x-a.eth1"));
         found.nodes.values_mut().for_each(|node| drop(node.links.remove(&network("x-a.eth1"))));
     };
-    assert_eq!(repaired(&lost), "[AddNetwork(x-a.eth1), AddNode(a), AddNode(b)]");
+    assert_eq!(repaired(&lost), "[AddNetwork(x-a.eth1)]");
     let other = |found: &mut Found| {
         found.networks.insert(network("x-old"), "wire 9500".into());
         found.nodes.insert("old".into(), FoundNode::default());
@@ -156,8 +179,7 @@ fn another_file_of_the_same_lab_changes_only_its_part() {
     let steps = do_all(&smaller, &mut found);
     assert_eq!(
         named(&steps),
-        "[Fetch(b), RemoveNode(a), RemoveNode(b), RemoveNetwork(x-a.eth1), RemoveManagement, AddManagement, AddNode(a), \
-         AddNode(b), Exec(a), Finish(a), Finish(b)]"
+        "[Disconnect(a, [x-a.eth1]), Disconnect(b, [x-a.eth1]), RemoveNetwork(x-a.eth1)]"
     );
     down(&found, true).concat().iter().for_each(|step| apply(&smaller, &mut found, step));
     assert_eq!(found, Found::default());
@@ -264,11 +286,78 @@ fn hosts_share_stages_and_the_networks_between_them() {
     assert_eq!(
         steps(&super::up(&moved, &found)),
         [
-            "here: [RemoveNode(a)] [RemoveNetwork(x-sw), RemoveManagement] [AddManagement, AddNetwork(x-b.eth2), AddNetwork(x-sw)] \
-             [AddNode(a), AddNode(c)] [Finish(a), Finish(c)]",
-            "h2: [RemoveNode(b), RemoveNode(c)] [RemoveNetwork(x-b.eth2), RemoveManagement] [AddManagement] [AddNode(b)] \
-             [Finish(b)]",
+            "here: [Disconnect(a, [x-sw])] [RemoveNetwork(x-sw)] [AddManagement, AddNetwork(x-b.eth2), AddNetwork(x-sw)] \
+             [AddNode(c), Connect(a, [x-sw])] [Finish(c)]",
+            "h2: [RemoveNode(c), Disconnect(b, [x-b.eth2])] [RemoveNetwork(x-b.eth2)] [Connect(b, [x-b.eth2])]",
         ]
     );
     assert_eq!(named(&down(&found[&h2], false)[1]), "[RemoveNetwork(x-b.eth2)]");
+}
+
+fn explained(text: &str, found: &Found) -> Vec<String> {
+    explain(&lab(text), &[(None, found.clone())].into())
+}
+
+#[test]
+fn links_change_live_wherever_the_change_is_cut_short() {
+    let mut before = Found::default();
+    do_all(&lab(LAB), &mut before);
+    let text = LAB.replace("['a:eth1', 'b:eth1']", "['a:eth7', 'c:eth7']");
+    assert_eq!(
+        explained(&text, &before),
+        [
+            "changing the links of node a: removing eth1, adding eth7",
+            "changing the links of node b: removing eth1",
+            "changing the links of node c: adding eth7",
+        ]
+    );
+    let changed = lab(&text);
+    let all = up(&changed, &before).concat();
+    for done in 0..=all.len() {
+        let mut found = before.clone();
+        all[..done].iter().for_each(|step| apply(&changed, &mut found, step));
+        assert_eq!(do_all(&changed, &mut found), all[done..]);
+        assert_eq!(up(&changed, &found), Plan::new());
+    }
+}
+
+#[test]
+fn recreated_nodes_have_a_reason() {
+    let mut found = Found::default();
+    do_all(&lab(LAB), &mut found);
+    found.nodes.get_mut("c").unwrap().is_running = false;
+    assert_eq!(
+        explained(&LAB.replace("b: {image: one}", "b: {image: two, cap-add: [NET_RAW]}"), &found),
+        [
+            "recreating node b: cap-add, image changed",
+            "recreating node c: it is not running",
+            "recreating node d: it shares the network of c",
+        ]
+    );
+}
+
+#[test]
+fn nodes_of_version_0_1_are_kept_until_they_change() {
+    let text = "name: x\ntopology: {nodes: {a: {exec: [ip link]}, b: {}}, links: [{endpoints: ['a:eth1', 'b:eth1']}]}\n";
+    let mut found = Found::default();
+    do_all(&lab(text), &mut found);
+    // That version gave the nodes these digests, and no digests of their settings.
+    for (node, digest) in found.nodes.values_mut().zip(["382f264c18a76b71", "f39c0b1e68171a49"]) {
+        (node.digest, node.settings) = (digest.into(), String::new());
+    }
+    assert_eq!(up(&lab(text), &found), Plan::new());
+    assert_eq!(
+        explained(&text.replace("ip link", "ip addr"), &found),
+        ["recreating node a: its settings or links changed"]
+    );
+}
+
+#[test]
+fn a_new_interface_gets_the_commands_that_name_it_and_the_routes() {
+    let exec = "[ip a add 10.0.0.1/8 dev eth1, ip l set eth10 up, 'sysctl net.ipv4.conf.eth1.x=1', ip -4 r add default, reboot]";
+    let lab = lab(&format!("name: x\ntopology: {{nodes: {{a: {{exec: {exec}}}}}}}\n"));
+    let exec = &lab.nodes["a"].exec;
+    let commands = |name: &str| crate::change::commands_for(&lab.nodes["a"], &[&name.parse().unwrap()]);
+    assert_eq!(commands("eth1"), [(&exec[0][..], false), (&exec[2][..], false), (&exec[3][..], true)]);
+    assert_eq!(commands("eth2"), []);
 }

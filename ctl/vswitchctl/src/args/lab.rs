@@ -18,8 +18,8 @@ pub enum LabCommand {
         visible_alias = "deploy",
         after_help = "The topology file uses containerlab's format. Nodes with an image run in Docker or Podman. Nodes without \
 an image use the programs installed on the host.\n\n\
-Run the command again after you edit the file or a node exits. It recreates what differs from the file and leaves the rest \
-running.\n\n\
+Run the command again after you edit the file or a node exits. It adds and removes links while the nodes keep running, \
+and recreates only the nodes whose other settings differ from the file.\n\n\
 A node with a 'host' key is created on that host, through 'ssh HOST vswitchctl lab part -'. Set VSWITCH_SSH to use a different \
 ssh command or to add flags.\n\n\
 The template fields are the same as for 'lab inspect'.\n\n\
