@@ -4,11 +4,13 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::path::PathBuf;
 use std::process::Command;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use crate::cluster::{address, daemon};
+use crate::lab::DATA_DIR;
 use crate::process::{Output, Process};
 use crate::wait::wait_until;
 use crate::{Cluster, Host};
@@ -37,6 +39,19 @@ pub struct Ssh<'a> {
     first: &'a Host,
     /// Open namespace files, which the script refers to by file descriptor number.
     _namespaces: Vec<File>,
+    _watchers: Watchers,
+}
+
+/// The directories of the labs on the other machines. Dropping this value ends the watchers of those labs, which are outside the
+/// pid namespaces of the machines and would outlive them.
+struct Watchers(Vec<PathBuf>);
+
+impl Drop for Watchers {
+    fn drop(&mut self) {
+        for lab in self.0.iter().flat_map(fs::read_dir).flatten().flatten() {
+            let _ = fs::remove_file(lab.path().join("watcher"));
+        }
+    }
 }
 
 impl<'a> Ssh<'a> {
@@ -62,7 +77,8 @@ impl<'a> Ssh<'a> {
         let path = hosts[0].path(SCRIPT);
         fs::write(&path, script + AFTER).expect("the machine has a /tmp");
         fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("it is there");
-        Ssh { first: hosts[0], _namespaces: namespaces }
+        let labs = hosts[1..].iter().map(|host| host.path(format!("{DATA_DIR}-labs"))).collect();
+        Ssh { first: hosts[0], _namespaces: namespaces, _watchers: Watchers(labs) }
     }
 
     /// Command prefix that runs `vswitchctl` on the first machine with the stand-in for ssh.

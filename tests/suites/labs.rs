@@ -117,6 +117,27 @@ fn links_change_live(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     assert_eq!(bench.ok(&["impair", "ls", "-q"]), "clab-routed-pc2:up0\n");
 }
 
+/// Restarts the router, first with the lab's watcher and then without it.
+fn restarted_nodes_are_restored(bench: &Bench<'_>) {
+    let ids = bench.ok(&["ps", "-q"]);
+    let states = || bench.ok(&["lab", "inspect", "--format={{.name}} {{.state}}", &bench.file]);
+    let running = states();
+    bench.ok(&["restart", "-t0", "clab-routed-r1"]);
+    wait_until("the watcher restores r1", states, |states| *states == running);
+    bench.assert_works();
+
+    // A watcher exits when it finds that it is not the lab's current one.
+    let labs =
+        format!("{}-labs ~/.local/share/vswitch-labs", bench.ok(&["info", "--format={{.data_dir}}"]).trim());
+    (bench.run)(&["sh", "-c", &format!("for labs in {labs}; do rm -f $labs/routed/watcher; done")]);
+    bench.ok(&["restart", "-t0", "clab-routed-r1"]);
+    assert_says(&states(), &["clab-routed-r1 restarted"]);
+    assert_says(&bench.ctl(&["doctor"]).stdout, &["node r1 of lab routed has restarted"]);
+    bench.up_saying(&["restoring node r1: it restarted"]);
+    bench.assert_works();
+    assert_eq!((states(), bench.ok(&["ps", "-q"])), (running, ids));
+}
+
 /// Runs a lab through its life cycle: it works, is repaired, follows changes to its file, and leaves nothing behind.
 fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     write(ROUTED);
@@ -169,6 +190,7 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
         &["recreating node r1: it lost the link on eth1"],
     );
     links_change_live(bench, write);
+    restarted_nodes_are_restored(bench);
 
     // A node that is removed from the file is removed together with its link.
     let smaller = ROUTED.replace("    - endpoints: ['sw:eth2', 'pc2:up0']\n      mtu: 1400\n", "");
@@ -589,7 +611,9 @@ mod with_users {
         let _daemon = user.starts_daemon("", &[]);
         let file = user.home("routed.clab.yml");
         let write = |text: &str| fs::write(host.path(&file), text).unwrap();
-        let run = |args: &[&str]| user.run(&[&["/mnt/vswitchctl"], &args[1..]].concat());
+        let run = |args: &[&str]| {
+            user.run(&[&[args[0].replace("vswitchctl", "/mnt/vswitchctl").as_str()], &args[1..]].concat())
+        };
         lives(&Bench { run: Box::new(run), file: file.clone() }, &write);
     }
 

@@ -22,6 +22,10 @@ impl Client {
         Client(vswitch_client::Client::new(socket))
     }
 
+    pub fn socket(&self) -> &Path {
+        self.0.socket()
+    }
+
     pub async fn fetch<T: DeserializeOwned>(&self, call: Call) -> Result<T, Failure> {
         self.0.fetch(call).await.map_err(|error| self.failure(error))
     }

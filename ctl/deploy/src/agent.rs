@@ -67,11 +67,13 @@ pub enum Request {
     /// Run the given steps of the lab's plan.
     #[serde(rename = "Do")]
     Run(Vec<Step>),
+    /// Start a [watcher](crate::watch) for the lab that was defined.
+    Watch,
     /// Abort the current request.
     Stop,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Definition {
     pub lab: Lab,
     /// Value of the `lab.file` label on nodes, which identifies the topology file.
@@ -139,13 +141,24 @@ pub struct Agent {
     directory: Option<Directory>,
     /// Needed only by a command that creates nodes.
     parse_run: Option<RunParser>,
+    /// Whether discovery leaves out the check for restarted nodes.
+    pub is_quick: bool,
+    definition: Option<Definition>,
     creator: Option<Arc<Creator>>,
     remover: Option<Arc<Remover>>,
 }
 
 impl Agent {
     pub fn new(client: Client, directory: Option<Directory>, parse_run: Option<RunParser>) -> Agent {
-        Agent { client, directory, parse_run, creator: None, remover: None }
+        Agent {
+            client,
+            directory,
+            parse_run,
+            is_quick: false,
+            definition: None,
+            creator: None,
+            remover: None,
+        }
     }
 
     /// Handles one request. The request is aborted when `stop` becomes true.
@@ -179,6 +192,11 @@ impl Agent {
             Request::Discover { lab, first } => {
                 return self.discover(lab.as_ref(), &first).await.map(Response::State);
             }
+            Request::Watch => {
+                if let Some(definition) = &self.definition {
+                    crate::watch::spawn(&self.client, self.locked()?, definition)?;
+                }
+            }
             Request::Run(_) | Request::Stop => {}
         }
         Ok(Response::Done)
@@ -190,7 +208,8 @@ impl Agent {
             .ok_or_else(|| Failure::usage("protocol error: received a request before the lab was opened"))
     }
 
-    fn define(&mut self, definition: Definition, stop: &Stop) -> Result<(), Failure> {
+    pub fn define(&mut self, definition: Definition, stop: &Stop) -> Result<(), Failure> {
+        self.definition = Some(definition.clone());
         let Definition { mut lab, file, shared_file, directory, runtime } = definition;
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
@@ -198,6 +217,7 @@ impl Agent {
             lab.copies = Some(Copies { from: directory, to: own.files().display().to_string() });
         }
         check(&lab)?;
+        let records = own.records.clone();
         let lock = own.lock.try_clone();
         let lock = lock.map_err(|error| {
             Failure::new(
@@ -207,13 +227,22 @@ impl Agent {
         })?;
         let runtime = runtime.unwrap_or_else(default_runtime);
         let parse_run = self.parse_run.expect("commands that create nodes pass a parser");
-        let creator =
-            Creator::new(self.client.clone(), lab, file, shared_file, lock, runtime, stop.clone(), parse_run);
+        let creator = Creator::new(
+            self.client.clone(),
+            lab,
+            file,
+            shared_file,
+            lock,
+            records,
+            runtime,
+            stop.clone(),
+            parse_run,
+        );
         self.creator = Some(Arc::new(creator));
         Ok(())
     }
 
-    async fn discover(&mut self, lab: Option<&Name>, first: &str) -> Result<HostState, Failure> {
+    pub async fn discover(&mut self, lab: Option<&Name>, first: &str) -> Result<HostState, Failure> {
         // Containers that use the host's network are unknown to vswitchd, so they must be looked up in the container engines.
         let (wanted, is_all) = match &self.creator {
             Some(creator) if !creator.lab.nodes.is_empty() => {
@@ -227,12 +256,18 @@ impl Agent {
         if !is_all && !discovery.statuses.iter().any(|status| status.is_own) {
             discovery = Discovery::of(&self.client, lab, first, installed()).await?;
         }
+        if !self.is_quick {
+            discovery.inspect_builtin(&self.client).await?;
+        }
+        if let Some(directory) = &self.directory {
+            directory.records.update(&discovery.statuses)?;
+        }
         let state = HostState { found: discovery.found(), statuses: discovery.statuses.clone() };
         self.remover = Some(Arc::new(Remover::of(self.client.clone(), discovery)));
         Ok(state)
     }
 
-    async fn run_steps(&self, steps: Vec<Step>, stop: &Stop) -> Result<(), Failure> {
+    pub async fn run_steps(&self, steps: Vec<Step>, stop: &Stop) -> Result<(), Failure> {
         let out_of_order = || Failure::usage("protocol error: received a request before the lab was opened");
         let remover = self.remover.as_ref().ok_or_else(out_of_order)?;
         run_steps(steps, stop, |step| {
@@ -248,12 +283,19 @@ impl Agent {
         .await
     }
 
-    /// Finishes the work on a lab. If the lab has no nodes left on this host, removes the files copied from another host.
+    /// Finishes the work on a lab. If the lab has no nodes left on this host, ends its watcher and removes the nodes' records and
+    /// the files copied from another host.
     pub async fn end(&mut self, lab: &Name) -> Result<(), Failure> {
         let Some(directory) = &self.directory else { return Ok(()) };
-        if directory.files().exists()
-            && Discovery::of(&self.client, Some(lab), "", installed()).await?.statuses.is_empty()
-        {
+        // `lab up` ends with a discovery, so there is no need to ask again if that found nodes.
+        if self.creator.is_some() && self.remover.as_ref().is_some_and(|remover| remover.has_nodes()) {
+            return Ok(());
+        }
+        let engines = if directory.files().exists() { installed() } else { Vec::new() };
+        if Discovery::of(&self.client, Some(lab), "", engines).await?.statuses.is_empty() {
+            // There is no such file if the lab never came up.
+            let _ = std::fs::remove_file(directory.watcher());
+            directory.records.update(&[])?;
             directory.remove_files()?;
         }
         Ok(())

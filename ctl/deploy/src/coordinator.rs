@@ -111,10 +111,16 @@ impl Coordinator {
         coordinator
     }
 
-    /// Connects to `hosts` for a command that changes nothing.
-    pub async fn for_queries(client: &Client, here: &Hello, hosts: BTreeSet<HostName>) -> Coordinator {
-        Coordinator::connect(Agent::new(client.clone(), None, None), here, BTreeSet::new(), hosts, &never())
-            .await
+    /// Connects to `hosts` for a command that changes nothing. With `is_quick`, restarted local nodes may appear as running.
+    pub async fn for_queries(
+        client: &Client,
+        here: &Hello,
+        hosts: BTreeSet<HostName>,
+        is_quick: bool,
+    ) -> Coordinator {
+        let mut agent = Agent::new(client.clone(), None, None);
+        agent.is_quick = is_quick;
+        Coordinator::connect(agent, here, BTreeSet::new(), hosts, &never()).await
     }
 
     /// Checks that the hosts in the topology file are distinct members of the same cluster, which links between hosts require.

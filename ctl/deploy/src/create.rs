@@ -8,24 +8,25 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::time::{Instant, sleep_until};
 use vswitch_cli::client::{Call, Client};
-use vswitch_cli::failure::{CONFLICT, FAILED, Failure, complain, warn};
+use vswitch_cli::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::change::commands_for;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
 use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
 use vswitch_proto::api::{
-    self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Network, NetworkCreate,
-    Pool, Run, RunNetwork,
+    self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Impaired, Network,
+    NetworkCreate, Pool, Run, RunNetwork,
 };
 use vswitch_proto::command::options::MTU_OPTION;
-use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE};
+use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE, Impairment};
 use vswitch_proto::id::Name;
 
 use crate::RunParser;
 use crate::about;
 use crate::container::Container;
 use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
+use crate::records::{Records, run_of};
 use crate::remove::Remover;
 
 /// Time for which a new node must keep running to count as started.
@@ -42,6 +43,7 @@ pub struct Creator {
     shared_file: String,
     /// The lock that prevents concurrent changes to the lab. `docker` and `podman` child processes inherit it.
     lock: File,
+    records: Records,
     /// The container engine for nodes that do not specify one.
     pub runtime: Runtime,
     stop: Stop,
@@ -58,11 +60,23 @@ impl Creator {
         file: String,
         shared_file: String,
         lock: File,
+        records: Records,
         runtime: Runtime,
         stop: Stop,
         parse_run: RunParser,
     ) -> Creator {
-        Creator { client, lab, file, shared_file, lock, runtime, stop, parse_run, started: Mutex::default() }
+        Creator {
+            client,
+            lab,
+            file,
+            shared_file,
+            lock,
+            records,
+            runtime,
+            stop,
+            parse_run,
+            started: Mutex::default(),
+        }
     }
 
     /// Runs one step of the plan. Removal steps are delegated to `remover`.
@@ -72,6 +86,7 @@ impl Creator {
             Step::Fetch(name) => (name, self.fetch(node(name)).await),
             Step::AddNode(name) => (name, self.add(node(name)).await),
             Step::Connect(name, networks) => (name, self.add_links(node(name), networks, remover).await),
+            Step::Restore(name) => (name, self.restore(node(name), remover).await),
             Step::Exec(name) => (name, self.exec(node(name)).await),
             Step::Finish(name) => (name, self.finish(node(name)).await),
             Step::AddNetwork(name) => return self.add_network(name).await,
@@ -229,7 +244,7 @@ impl Creator {
             let request = Run { start: true, ..(self.parse_run)(words)? };
             let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
             created.warnings.iter().for_each(warn);
-            return Ok(());
+            return self.record_run(node, &created.id).await;
         }
         let engine = self.engine(node);
         let of_lab = |other: &String| self.lab.nodes.get(other).map(|node| node.container.as_str());
@@ -246,6 +261,44 @@ impl Creator {
         }
         let container = Container::Engine(engine, id);
         Err(container.exit_failure(&container.process().await?).await)
+    }
+
+    async fn record_run(&self, node: &Node, id: &str) -> Result<(), Failure> {
+        let container: api::Container = self.client.fetch(Call::get(&["containers", id])).await?;
+        self.records.set(node.container.as_str(), &run_of(&container))
+    }
+
+    /// Prepares a restarted node for its `exec` commands. A Docker or Podman container has a new network namespace, which gets
+    /// the node's links with the impairments and link states that they had.
+    async fn restore(&self, node: &Node, remover: &Remover) -> Result<(), Failure> {
+        let status = remover.status(&node.name).expect("the plan restores only existing nodes");
+        if status.runtime.is_none() {
+            self.mark_starting(node, &status.container_id).await?;
+            return self.record_run(node, &status.container_id).await;
+        }
+        let mut impaired: Vec<Impaired> = self.client.fetch(Call::get(&["impairments"])).await?;
+        impaired.retain(|link| status.adopted == Some(link.container_id.to_string()));
+        impaired.retain(|link| self.lab.links_of(&node.name).contains_key(&link.network));
+        if let Some(id) = &status.adopted {
+            self.client.perform(Call::delete(&["containers", id]).query("force", "true")).await?;
+        }
+        self.started().insert(node.name.clone(), None);
+        let (engine, name) = (self.engine(node), self.current_name(&node.name));
+        let pid = engine.inspect(&[&status.container_id]).await?.pop().unwrap_or_default().state.pid;
+        if pid == 0 {
+            return Err(Failure::new(NOT_FOUND, "it exited while it was being restored"));
+        }
+        self.adopt(node, &engine, pid, &status.container_id).await?;
+        for Impaired { network, up, impairment, .. } in impaired {
+            let path = |part| ["containers", &name, "interfaces", network.as_str(), part];
+            if impairment != Impairment::default() {
+                self.client.perform(Call::put(&path("impairment")).body(&impairment)).await?;
+            }
+            if !up {
+                self.client.perform(Call::post(&path("link")).query("up", "false")).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the current name of a node's container in `vswitchd`. The name of a container outside the lab is returned

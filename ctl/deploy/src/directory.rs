@@ -1,8 +1,8 @@
 //! A lab's lock and state directory.
 //!
 //! The lock is shared by all users of one `vswitchd`. The directory belongs to one user and is next to the daemon's data
-//! directory. It lists the other hosts on which the lab has nodes, and holds the files copied from another host. It is removed
-//! when it is empty and no longer in use.
+//! directory. It lists the other hosts on which the lab has nodes, and holds the files copied from another host, the
+//! [records](Records) of the nodes and the ID of the [watcher](crate::watch). It is removed when it is empty and not in use.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -23,6 +23,11 @@ use vswitch_lab::{HostName, digest};
 use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 
+use crate::records::Records;
+
+/// Name of the file that holds the process ID of the lab's watcher.
+pub const WATCHER: &str = "watcher";
+
 /// Name of the file that lists the lab's other hosts, one per line.
 const HOSTS: &str = "hosts";
 
@@ -35,6 +40,8 @@ const COPIED: &str = "copied";
 /// Maximum time to wait for a lab lock that another command holds. The limit prevents a deadlock between two commands that lock
 /// the same hosts in a different order.
 const LOCK_WAIT: Duration = Duration::from_secs(30);
+/// Time after which the user is told about waiting for a lab lock. The lab's watcher holds it for shorter moments.
+const LOCK_NOTICE: Duration = Duration::from_secs(1);
 /// Interval between attempts to acquire a lab lock.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
@@ -86,6 +93,7 @@ pub fn set_hosts(labs: &Path, lab: &Name, hosts: &BTreeSet<HostName>) -> Result<
 pub struct Directory {
     path: PathBuf,
     pub lock: File,
+    pub records: Records,
 }
 
 impl Directory {
@@ -94,12 +102,13 @@ impl Directory {
     /// # Errors
     /// When the lock is still held after [`LOCK_WAIT`].
     pub async fn lock(info: &Info, lab: &Name) -> Result<Directory, Failure> {
-        let path = labs(info)?.join(lab.as_str());
+        let labs = labs(info)?;
+        let path = labs.join(lab.as_str());
         let name = format!("vswitch-lab-{}-{lab}", digest(info.data_dir.as_bytes()));
         let lock = wait_for(&name, lab, LOCK_WAIT).await?;
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
         made.map_err(|error| failed(&path, &error))?;
-        Ok(Directory { path, lock })
+        Ok(Directory { path, lock, records: Records::of(&labs, lab) })
     }
 
     /// Returns the directory for the files copied from another host.
@@ -110,6 +119,10 @@ impl Directory {
     /// Returns the file in which [`transfer`](super::transfer) records the digests of the copied files.
     pub fn copied(&self) -> PathBuf {
         self.path.join(COPIED)
+    }
+
+    pub fn watcher(&self) -> PathBuf {
+        self.path.join(WATCHER)
     }
 
     /// Removes the files copied from another host.
@@ -177,7 +190,7 @@ async fn wait_for(name: &str, lab: &Name, limit: Duration) -> Result<File, Failu
                 let message = format!("{holder} is working on lab {lab}; try again when it has finished");
                 return Err(Failure::new(CONFLICT, message));
             }
-            Err(_) if is_announced => {}
+            Err(_) if is_announced || start.elapsed() < LOCK_NOTICE => {}
             Err(_) => {
                 complain(format_args!("waiting for another command that is working on lab {lab}"));
                 is_announced = true;

@@ -7,13 +7,18 @@ use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{Failure, warn};
 use vswitch_lab::plan::{Found, FoundNode, STARTING_SUFFIX};
 use vswitch_lab::{HOST, Kind, labels};
-use vswitch_proto::api::{ContainerSummary, Network, Port};
+use vswitch_proto::api::{Container, ContainerSummary, Network, Port};
 use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
+use crate::directory::labs;
 use crate::engine::{Engine, Inspected, Runtime};
+use crate::records::{Records, run_of};
 
 /// State of a node whose container no longer exists, but whose network namespace does.
 const GONE: &str = "gone";
+
+/// State of a running node that has restarted, and has not been configured again.
+pub const RESTARTED: &str = "restarted";
 
 /// An existing lab node. The fields have containerlab's names where containerlab has an equivalent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -49,6 +54,9 @@ pub struct NodeStatus {
     /// ID under which `vswitchd` adopted the network namespace, if another program runs the container.
     #[serde(skip)]
     pub adopted: Option<String>,
+    /// Identifies the current run of a node without an image. See [`run_of`].
+    #[serde(skip)]
+    pub run: String,
     /// Path of the network namespace.
     #[serde(skip)]
     pub namespace: String,
@@ -145,9 +153,12 @@ impl Discovery {
                 let known = statuses.remove(&key).unwrap_or_default();
                 // A restarted container has a new network namespace, even if vswitchd has not noticed yet.
                 let is_same = status.namespace == known.namespace;
+                // vswitchd does not know about a container that shares another network namespace and has no links.
+                let is_unknown = is_joined && known.adopted.is_none();
+                let is_restarted = status.is_running() && !is_same && !is_unknown;
                 let status = NodeStatus {
-                    // vswitchd does not know about a container that shares another network namespace.
-                    is_ready: if known.adopted.is_some() { is_same && known.is_ready } else { is_joined },
+                    is_ready: is_unknown || known.is_ready && (is_same || is_restarted),
+                    state: if is_restarted { RESTARTED.into() } else { status.state },
                     links: if is_same { known.links } else { BTreeMap::new() },
                     macs: known.macs,
                     adopted: known.adopted,
@@ -162,13 +173,43 @@ impl Discovery {
         Ok(Discovery { engines, statuses, networks })
     }
 
+    /// Finds out which nodes without an image have restarted. This takes one request for each such node.
+    pub async fn inspect_builtin(&mut self, client: &Client) -> Result<(), Failure> {
+        let is_builtin = |status: &NodeStatus| {
+            status.kind == Kind::Linux.as_str() && status.runtime.is_none() && status.is_running()
+        };
+        if !self.statuses.iter().any(is_builtin) {
+            return Ok(());
+        }
+        let labs = labs(&client.fetch(Call::get(&["info"])).await?)?;
+        for status in &mut self.statuses {
+            if !is_builtin(status) {
+                continue;
+            }
+            let container: Container =
+                match client.fetch(Call::get(&["containers", &status.container_id])).await {
+                    Err(failure) if failure.is_not_found() => continue,
+                    found => found?,
+                };
+            status.run = run_of(&container);
+            status.namespace = format!("/proc/{}/ns/net", container.state.pid);
+            // The lab's name comes from a label, so it is checked before it becomes part of a path.
+            let Ok(lab) = status.lab_name.parse() else { continue };
+            if container.state.running && Records::of(&labs, &lab).has_restarted(status) {
+                status.state = RESTARTED.into();
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the nodes and networks in the form that the planner uses.
     pub fn found(&self) -> Found {
         let node = |status: &NodeStatus| {
             let there = FoundNode {
                 is_external: !status.is_own,
                 is_ready: status.is_ready,
-                is_running: status.is_running(),
+                is_running: status.is_running() || status.state == RESTARTED,
+                is_restarted: status.state == RESTARTED,
                 digest: status.digest.clone(),
                 settings: status.settings.clone(),
                 links: status.links.clone(),

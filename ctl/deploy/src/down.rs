@@ -36,6 +36,7 @@ pub async fn down(client: Client, selector: &Selector, force: bool) -> Result<Na
     if state.values().all(is_empty) && coordinator.unreachable.is_empty() {
         set_hosts(&here.labs, &lab, &[].into())?;
         if forgotten.is_empty() {
+            coordinator.close(&lab).await?;
             return Err(no_lab(&lab));
         }
     }

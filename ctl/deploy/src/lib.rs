@@ -1,7 +1,7 @@
 //! Deploys labs: runs the plans that `vswitch_lab` computes, on one host or on several.
 //!
 //! `up` and `down` implement the commands that make changes, and `query` those that do not. `file` finds the topology file, and
-//! `directory` locks the lab.
+//! `directory` locks the lab. `watch` is the background process that restores restarted nodes, which it detects with `records`.
 //!
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
 //! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. The `coordinator` sends
@@ -18,20 +18,23 @@ mod down;
 mod engine;
 mod file;
 mod query;
+mod records;
 mod remote;
 mod remove;
 mod stages;
 mod transfer;
 mod up;
+mod watch;
 
 pub use agent::serve;
 pub use discovery::NodeStatus;
 pub use down::down;
 pub use engine::{Engine, Runtime};
 pub use file::LabFile;
-pub use query::{LabRow, Selector, inspect, list, locate};
+pub use query::{LabRow, Selector, inspect, list, locate, restart_problems};
 pub use remote::{decode, exec as exec_over_ssh};
 pub use up::{UpOptions, up};
+pub use watch::watch;
 
 use vswitch_cli::failure::{FAILED, Failure};
 

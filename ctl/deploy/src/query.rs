@@ -13,7 +13,7 @@ use vswitch_proto::text::natural_key;
 
 use crate::coordinator::{Coordinator, LocalHost, check};
 use crate::directory::{hosts_of, hosts_of_all};
-use crate::discovery::NodeStatus;
+use crate::discovery::{Discovery, NodeStatus, RESTARTED};
 use crate::file::LabFile;
 
 /// Selects a lab by its name, or else by its topology file. The default is the only topology file in the current directory.
@@ -59,8 +59,9 @@ impl SelectedLab {
         client: &Client,
         here: &LocalHost,
         hosts: BTreeSet<HostName>,
+        is_quick: bool,
     ) -> Result<Vec<NodeStatus>, Failure> {
-        let mut coordinator = Coordinator::for_queries(client, &here.hello, hosts).await;
+        let mut coordinator = Coordinator::for_queries(client, &here.hello, hosts, is_quick).await;
         let state = coordinator.discover(Some(&self.name), &here.hello, &never()).await?;
         if let Some(file) = &self.file {
             check(&state, &self.name, here, file)?;
@@ -82,7 +83,7 @@ impl SelectedLab {
 pub async fn inspect(client: &Client, selector: &Selector) -> Result<Vec<NodeStatus>, Failure> {
     let here = LocalHost::of(client).await?;
     let lab = SelectedLab::of(&here, selector)?;
-    lab.statuses(client, &here, lab.hosts.clone()).await
+    lab.statuses(client, &here, lab.hosts.clone(), false).await
 }
 
 /// Lists the labs that were started from this host.
@@ -90,7 +91,7 @@ pub async fn list(client: &Client) -> Result<Vec<LabRow>, Failure> {
     let here = LocalHost::of(client).await?;
     let elsewhere: BTreeMap<Name, BTreeSet<HostName>> = hosts_of_all(&here.labs).into_iter().collect();
     let hosts: BTreeSet<HostName> = elsewhere.values().flatten().cloned().collect();
-    let mut coordinator = Coordinator::for_queries(client, &here.hello, hosts).await;
+    let mut coordinator = Coordinator::for_queries(client, &here.hello, hosts, false).await;
     let state = coordinator.discover(None, &here.hello, &never()).await?;
     coordinator.unreachable.values().for_each(warn);
     let mut labs: BTreeMap<String, LabRow> = BTreeMap::new();
@@ -119,9 +120,9 @@ pub async fn locate(
     let here = LocalHost::of(client).await?;
     let lab = SelectedLab::of(&here, selector)?;
     let is_node = |status: &NodeStatus| status.node == node;
-    let mut statuses = lab.statuses(client, &here, BTreeSet::new()).await;
+    let mut statuses = lab.statuses(client, &here, BTreeSet::new(), true).await;
     if !lab.hosts.is_empty() && !statuses.as_ref().is_ok_and(|statuses| statuses.iter().any(is_node)) {
-        statuses = lab.statuses(client, &here, lab.hosts.clone()).await;
+        statuses = lab.statuses(client, &here, lab.hosts.clone(), true).await;
     }
     let statuses = statuses?;
     let Some(status) = statuses.iter().find(|status| is_node(status)) else {
@@ -131,6 +132,18 @@ pub async fn locate(
     };
     let host = lab.hosts.into_iter().find(|host| host.as_str() == status.host);
     Ok((lab.name, status.clone(), host))
+}
+
+/// Returns a message for each lab node on this host that has restarted and has not been configured again.
+pub async fn restart_problems(client: &Client) -> Result<Vec<String>, Failure> {
+    let mut discovery = Discovery::of(client, None, "", []).await?;
+    discovery.inspect_builtin(client).await?;
+    let message = |NodeStatus { node, lab_name, file, .. }| {
+        format!(
+            "node {node} of lab {lab_name} has restarted and lost its configuration: run vswitchctl lab up {file}"
+        )
+    };
+    Ok(discovery.statuses.into_iter().filter(|status| status.state == RESTARTED).map(message).collect())
 }
 
 pub fn no_lab(name: &Name) -> Failure {

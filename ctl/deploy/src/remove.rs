@@ -75,6 +75,10 @@ impl Remover {
         }
     }
 
+    pub fn has_nodes(&self) -> bool {
+        !self.statuses.is_empty()
+    }
+
     /// Returns a node as it was discovered.
     pub fn status(&self, node: &str) -> Option<&NodeStatus> {
         self.statuses.get(node)

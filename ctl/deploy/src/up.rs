@@ -6,7 +6,7 @@ use vswitch_cli::client::Client;
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, catch_signals, never};
 use vswitch_lab::plan::{self, Hosts, Plan};
-use vswitch_lab::{HostName, Lab, Problem};
+use vswitch_lab::{HostName, Kind, Lab, Problem};
 
 use crate::RunParser;
 use crate::agent::{Agent, Definition, HostState, Request};
@@ -92,7 +92,10 @@ impl Up {
         // Retry once on a conflict or a missing object. The cause may be a concurrent command for another lab, or an operation
         // still in progress from a killed command.
         let is_transient = matches!(&result, Err(failure) if matches!(failure.code(), CONFLICT | NOT_FOUND));
-        if is_transient { self.apply(coordinator).await } else { result }
+        if is_transient { self.apply(coordinator).await } else { result }?;
+        let nodes = self.lab.nodes.values().filter(|node| node.kind == Kind::Linux);
+        let watches = nodes.map(|node| (node.host.clone(), (Request::Watch, Vec::new()))).collect();
+        coordinator.ask(watches, &never()).await
     }
 
     /// Checks that all hosts in the topology file are reachable. A host that was removed from the file may be unreachable; a

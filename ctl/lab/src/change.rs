@@ -1,6 +1,7 @@
 //! Decides what `lab up` does to one node, by comparing the topology file with what exists.
 //!
-//! Links are added and removed while the node runs. Any other difference recreates the node.
+//! Links are added and removed while the node runs. A node that has restarted is configured again. Any other difference
+//! recreates the node.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,8 @@ use crate::topology::Lab;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     Keep,
+    /// Gives a node that has restarted its links and its `exec` commands again.
+    Restore,
     /// Creates the node, after removing it if it exists. For the host or an external container, this replaces only its links. The
     /// value is the reason.
     Create(String),
@@ -61,14 +64,23 @@ impl Change {
         let (old, new) = link_changes(lab, node, there, found);
         // A link that disappeared although the file did not change may have been configured by a script that only a start runs.
         let lost = new.iter().find(|name| is_as_created && has_network(lab, found, name));
+        let is_unlinked = there.is_restarted && node.image.is_some();
         Change::Create(if !there.is_running {
             "it is not running".into()
-        } else if !there.is_ready {
+        } else if !(there.is_ready || is_unlinked) {
             "its start was interrupted".into()
         } else if there.settings.is_empty() && !is_as_created {
             "its settings or links changed".into()
         } else if !there.settings.is_empty() && there.settings != settings {
             format!("{} changed", changed_keys(&there.settings, &settings))
+        } else if there.is_restarted {
+            let mut networks = found.networks.keys().chain(&new);
+            if old.is_empty()
+                && (new.is_empty() || is_unlinked && networks.all(|name| has_network(lab, found, name)))
+            {
+                return Change::Restore;
+            }
+            "it restarted, and the lab's links changed".into()
         } else if old.is_empty() && new.is_empty() {
             return Change::Keep;
         } else if let Some(name) = lost {
@@ -84,6 +96,7 @@ impl Change {
     pub fn describe(&self, lab: &Lab, name: &str, there: &FoundNode) -> Option<String> {
         match self {
             Change::Keep => None,
+            Change::Restore => Some(format!("restoring node {name}: it restarted")),
             Change::Create(reason) => Some(format!("recreating node {name}: {reason}")),
             Change::Relink { old, new } => {
                 let old = old.iter().map(|network| format!("removing {}", there.links[network]));

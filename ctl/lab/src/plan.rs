@@ -45,6 +45,9 @@ pub struct FoundNode {
     pub is_external: bool,
     pub is_ready: bool,
     pub is_running: bool,
+    /// Whether the container has restarted since its `exec` commands ran. A Docker or Podman container then has no links.
+    #[serde(default)]
+    pub is_restarted: bool,
     /// [Digest](Lab::digest) of the settings and links that the node was created with.
     pub digest: String,
     /// [Digests](Lab::setting_digests) of the node's settings. Empty if the node does not have that label.
@@ -74,6 +77,8 @@ pub enum Step {
     Disconnect(String, Vec<Name>),
     /// Adds a running node's interfaces on these networks.
     Connect(String, Vec<Name>),
+    /// Prepares a restarted node for its `exec` commands, and connects its links again if it has lost them.
+    Restore(String),
     /// Runs a node's `exec` commands.
     Exec(String),
     /// Marks a node as ready by removing the suffix from its container name.
@@ -162,6 +167,7 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool) -> Plan {
         lab.nodes.iter().map(|(name, node)| (name, Change::of(lab, node, found, is_starting))).collect();
     let keeps = |node: &Node| !matches!(changes[&node.name], Change::Create(_));
     let new: Vec<&Node> = lab.nodes.values().filter(|node| !keeps(node)).collect();
+    let restored = || lab.nodes.values().filter(|node| changes[&node.name] == Change::Restore);
     let (mut disconnects, mut connects) = (Vec::new(), Vec::new());
     for (&name, change) in &changes {
         if let Change::Relink { old, new } = change {
@@ -194,12 +200,30 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool) -> Plan {
         needs_management.then_some(Step::AddManagement).into_iter().chain(networks).collect(),
         // Start nodes with static addresses first, so that nodes with dynamic addresses cannot take those addresses.
         steps(with_interfaces().filter(|node| !joins(node) && has_address(node)), Step::AddNode),
-        [steps(with_interfaces().filter(|node| !joins(node) && !has_address(node)), Step::AddNode), connects]
-            .concat(),
+        [
+            steps(with_interfaces().filter(|node| !joins(node) && !has_address(node)), Step::AddNode),
+            connects,
+            steps(restored(), Step::Restore),
+        ]
+        .concat(),
         steps(with_interfaces().filter(joins), Step::AddNode),
-        steps(new.iter().copied().filter(|node| !node.exec.is_empty()), Step::Exec),
-        steps(own(), Step::Finish),
+        steps(new.iter().copied().chain(restored()).filter(|node| !node.exec.is_empty()), Step::Exec),
+        steps(own().chain(restored()), Step::Finish),
     ]
+}
+
+/// Computes the plan that only restores the restarted nodes of one host. It omits nodes that share their network namespace with
+/// other nodes, because those would have to be recreated.
+pub fn restore(lab: &Lab, found: &Found) -> Plan {
+    let is_shared = |node: &Node| {
+        let shares =
+            |other: &Node| matches!(&other.network_mode, NetworkMode::Container(name) if *name == node.name);
+        lab.nodes.values().any(shares)
+    };
+    let is_restored =
+        |node: &&Node| Change::of(lab, node, found, false) == Change::Restore && !is_shared(node);
+    let nodes: Vec<&Node> = lab.nodes.values().filter(is_restored).collect();
+    [Step::Restore, Step::Exec, Step::Finish].map(|step| steps(nodes.iter().copied(), step)).into()
 }
 
 fn steps<'a>(nodes: impl Iterator<Item = &'a Node>, step: fn(String) -> Step) -> Vec<Step> {

@@ -104,10 +104,12 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
         assert_eq!(ids(), running);
     }
 
-    // A container loses its links when Docker restarts it.
+    // A container that Docker restarts gets its links, their impairments and its addresses back.
+    docker.ok(&["impair", "set", "clab-images-r2:eth1", "--delay=1ms"]);
     docker.does(&["restart", "-t", "0", "clab-images-r2"]);
-    assert_eq!(up().code, 0);
     docker.wait_for_ping("clab-images-r1", "192.0.2.2");
+    assert_eq!(up().code, 0);
+    assert_eq!((ids(), docker.ok(&["impair", "ls", "-q"]).as_str()), (running, "clab-images-r2:eth1\n"));
 
     docker.ok(&["lab", "down", FILE]);
     docker.does(&["rm", "saved"]);

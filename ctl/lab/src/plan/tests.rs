@@ -76,6 +76,12 @@ fn apply(lab: &Lab, found: &mut Found, step: &Step) {
                 );
             }
         }
+        Step::Restore(name) => {
+            let there = found.nodes.get_mut(name).unwrap();
+            let links = lab.links_of(name).into_iter();
+            there.links = links.map(|(network, end)| (network.clone(), end.interface.clone())).collect();
+            (there.is_restarted, there.is_ready) = (false, false);
+        }
         Step::Finish(name) => found.nodes.get_mut(name).unwrap().is_ready = true,
         Step::Fetch(_) | Step::AddManagement | Step::RemoveManagement | Step::Exec(_) => {}
     }
@@ -360,4 +366,24 @@ fn a_new_interface_gets_the_commands_that_name_it_and_the_routes() {
     let commands = |name: &str| crate::change::commands_for(&lab.nodes["a"], &[&name.parse().unwrap()]);
     assert_eq!(commands("eth1"), [(&exec[0][..], false), (&exec[2][..], false), (&exec[3][..], true)]);
     assert_eq!(commands("eth2"), []);
+}
+
+#[test]
+fn restarted_nodes_are_restored_in_place() {
+    let (lab, mut found) = (lab(LAB), Found::default());
+    do_all(&lab, &mut found);
+    let whole = found.clone();
+    found.nodes.get_mut("a").unwrap().links.clear();
+    ["a", "c"].iter().for_each(|name| found.nodes.get_mut(*name).unwrap().is_restarted = true);
+    assert_eq!(named(&restore(&lab, &found).concat()), "[Restore(a), Exec(a), Finish(a)]");
+    assert_eq!(
+        explained(LAB, &found),
+        [
+            "restoring node a: it restarted",
+            "restoring node c: it restarted",
+            "recreating node d: it shares the network of c"
+        ]
+    );
+    do_all(&lab, &mut found);
+    assert_eq!(found, whole);
 }

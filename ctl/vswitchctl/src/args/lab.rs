@@ -88,6 +88,16 @@ file names, and communicates with it over standard input and output. It stops wh
         #[arg(value_name = "-", value_parser = ["-"])]
         input: String,
     },
+    /// Restore the nodes of a lab when they restart (used internally by lab up)
+    #[command(
+        after_help = "You do not need to run this command yourself. 'lab up' starts it in the background on each host of \
+the lab. It stops when the lab is removed."
+    )]
+    Watch {
+        /// Name of the lab, whose definition is read from standard input
+        #[arg(value_name = "LAB")]
+        lab: Name,
+    },
 }
 
 const FIELDS: &str = "Template fields: {{.lab_name}} {{.node}} {{.name}} {{.container_id}} {{.kind}} {{.image}} {{.state}} \

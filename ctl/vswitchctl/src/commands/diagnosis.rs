@@ -10,7 +10,15 @@ use crate::listing::show;
 
 /// Prints the findings returned by `GET /v1/PATH`. The exit code is 1 if there is an error or if something could not be checked.
 pub async fn execute(client: &Client, path: &str, args: DiagnosisArgs) -> Result<u8, Failure> {
-    let found: Diagnosis = client.fetch(Call::get(&[path])).await?;
+    let mut found: Diagnosis = client.fetch(Call::get(&[path])).await?;
+    if path == "doctor" {
+        // vswitchd knows nothing about labs, so the client checks those on its host.
+        let finding = |message| Finding { node: None, severity: Severity::Error, message };
+        match vswitch_deploy::restart_problems(client).await {
+            Ok(problems) => found.findings.extend(problems.into_iter().map(finding)),
+            Err(failure) => found.unseen.push(format!("the labs on this host: {failure}")),
+        }
+    }
     print(show(args.format.as_ref(), &found, for_people)?)?;
     let is_error = |finding: &Finding| finding.severity == Severity::Error;
     Ok(if found.findings.iter().any(is_error) || !found.unseen.is_empty() { FAILED } else { 0 })

@@ -83,6 +83,7 @@ pub async fn execute(client: Client, command: LabCommand) -> Result<u8, Failure>
         }
         LabCommand::Graph(args) => graph::execute(args),
         LabCommand::Exec(args) => exec(&client, args).await,
+        LabCommand::Watch { .. } => vswitch_deploy::watch(client, parse_run).await,
         LabCommand::Part { .. } => vswitch_deploy::serve(client, parse_run).await,
     }
 }

@@ -1,0 +1,76 @@
+//! Records of a lab's nodes on this host, one file for each container.
+//!
+//! The record of a node without an image identifies the run of the container in which the `exec` commands ran. Such a node keeps
+//! its links when it restarts, so nothing else shows that the commands must run again. A node without a record counts as
+//! configured.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use vswitch_cli::failure::{FAILED, Failure};
+use vswitch_lab::Kind;
+use vswitch_lab::plan::STARTING_SUFFIX;
+use vswitch_proto::api::Container;
+use vswitch_proto::id::Name;
+
+use crate::discovery::NodeStatus;
+
+/// Returns a text that differs for each start of each container.
+pub fn run_of(container: &Container) -> String {
+    format!("{} {}", container.id, container.state.started_at)
+}
+
+#[derive(Debug, Clone)]
+pub struct Records {
+    directory: PathBuf,
+}
+
+impl Records {
+    /// `labs` is the directory that holds the state of this user's labs.
+    pub fn of(labs: &Path, lab: &Name) -> Records {
+        Records { directory: labs.join(lab.as_str()).join("nodes") }
+    }
+
+    /// Returns the run that is recorded for a node's container, unless the record is about an earlier container of that name.
+    fn run(&self, status: &NodeStatus) -> Option<String> {
+        let run = fs::read_to_string(self.directory.join(name_of(status))).ok();
+        run.filter(|run| run.starts_with(&status.container_id))
+    }
+
+    pub fn has_restarted(&self, status: &NodeStatus) -> bool {
+        self.run(status).is_some_and(|run| run != status.run)
+    }
+
+    pub fn set(&self, container: &str, run: &str) -> Result<(), Failure> {
+        let path = self.directory.join(container);
+        let written = fs::create_dir_all(&self.directory).and_then(|()| fs::write(&path, run));
+        written
+            .map_err(|error| Failure::new(FAILED, format_args!("cannot write {}: {error}", path.display())))
+    }
+
+    /// Returns the names of the containers that have records.
+    fn containers(&self) -> impl Iterator<Item = String> + use<> {
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        entries.map(|entry| entry.file_name().to_string_lossy().into_owned())
+    }
+
+    /// Adds the missing records for the lab's existing nodes, and removes all others. The caller must hold the lab's lock.
+    pub fn update(&self, statuses: &[NodeStatus]) -> Result<(), Failure> {
+        let nodes = || statuses.iter().filter(|status| status.kind == Kind::Linux.as_str());
+        for container in self.containers().filter(|name| !nodes().any(|status| name_of(status) == name)) {
+            // A record that remains is harmless, because it names the container's ID.
+            let _ = fs::remove_file(self.directory.join(&container));
+        }
+        // This fails, as intended, if any records remain.
+        let _ = fs::remove_dir(&self.directory);
+        for status in nodes().filter(|status| status.is_running() && self.run(status).is_none()) {
+            self.set(name_of(status), &status.run)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the name that a node's container has once it is ready.
+fn name_of(status: &NodeStatus) -> &str {
+    status.name.strip_suffix(STARTING_SUFFIX).unwrap_or(&status.name)
+}

@@ -1,0 +1,177 @@
+//! The watcher, a background process that restores the links and `exec` commands of nodes that restart.
+//!
+//! `lab up` starts one watcher on each host of the lab, and passes it the lab's definition on standard input. The watcher only
+//! does what the next `lab up` would do, under the same lock, so nothing is lost if it is killed. It exits when the lab's
+//! directory names another watcher or none, when the lab has no nodes, or when `vswitchd` has been unreachable for a long time.
+
+use std::fs;
+use std::io::{self, Write};
+use std::os::fd::RawFd;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use nix::fcntl::OFlag;
+use tokio::time::{sleep, timeout};
+use vswitch_cli::client::Client;
+use vswitch_cli::failure::{FAILED, Failure};
+use vswitch_cli::interrupt::never;
+use vswitch_lab::plan::{self, STARTING_SUFFIX};
+use vswitch_proto::api::Event;
+
+use crate::RunParser;
+use crate::agent::{Agent, Definition, HostState, line};
+use crate::coordinator::LocalHost;
+use crate::directory::{Directory, WATCHER};
+use crate::discovery::Discovery;
+use crate::discovery::NodeStatus;
+use crate::engine::{default_runtime, runtimes};
+
+/// Time without events after which the watcher checks the nodes that the events were about, and whether it should exit.
+const QUIET: Duration = Duration::from_millis(300);
+
+/// Maximum interval between checks for a stopped Docker or Podman node. `vswitchd` has no event for the start of such a node.
+const POLL_MAX: Duration = Duration::from_secs(5);
+
+/// Time after which the watcher gives up on an unreachable `vswitchd`.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(600);
+
+/// Starts a watcher, which replaces the lab's current one.
+pub fn spawn(client: &Client, directory: &Directory, definition: &Definition) -> Result<(), Failure> {
+    let start = || -> io::Result<()> {
+        let host = format!("unix://{}", std::path::absolute(client.socket())?.display());
+        // `current_exe` needs /proc.
+        let mut command = Command::new(std::env::current_exe().unwrap_or_else(|_| "vswitchctl".into()));
+        command.args(["-H", &host, "lab", "watch", definition.lab.name.as_str()]).current_dir("/");
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        fs::write(directory.watcher(), child.id().to_string())?;
+        child.stdin.take().expect("it was piped").write_all(&line(definition))
+    };
+    start().map_err(|error| {
+        Failure::new(FAILED, format_args!("cannot start the process that watches the lab: {error}"))
+    })
+}
+
+/// Runs as the watcher of the lab that is defined on standard input.
+pub async fn watch(client: Client, parse_run: RunParser) -> Result<u8, Failure> {
+    detach();
+    let definition: Definition = serde_json::from_reader(io::stdin().lock())
+        .map_err(|_| Failure::usage("lab watch is only for internal use by lab up"))?;
+    let here = LocalHost::of(&client).await?;
+    let file = here.labs.join(definition.lab.name.as_str()).join(WATCHER);
+    let watcher = Watcher { client, here, definition, file, parse_run };
+    let mut reached = Instant::now();
+    while watcher.is_current() && reached.elapsed() < UNREACHABLE_MAX {
+        match watcher.follow_events().await {
+            Ok(Next::Exit) => break,
+            Ok(_) => reached = Instant::now(),
+            Err(_) => {}
+        }
+        sleep(QUIET).await;
+    }
+    Ok(0)
+}
+
+/// Leaves the terminal's session and closes inherited file descriptors, such as a lock or a pipe of the calling script.
+fn detach() {
+    // This fails only for the leader of a process group, which a spawned watcher is not.
+    let _ = nix::unistd::setsid();
+    let is_inherited = |entry: fs::DirEntry| {
+        let text = fs::read_to_string(entry.path()).ok()?;
+        let flags =
+            i32::from_str_radix(text.lines().find_map(|line| line.strip_prefix("flags:"))?.trim(), 8).ok()?;
+        let descriptor: RawFd = entry.file_name().to_str()?.parse().ok()?;
+        // All descriptors that this process opens have the flag.
+        (descriptor > 2 && flags & OFlag::O_CLOEXEC.bits() == 0).then_some(descriptor)
+    };
+    for descriptor in
+        fs::read_dir("/proc/self/fdinfo").into_iter().flatten().flatten().filter_map(is_inherited)
+    {
+        let _ = nix::unistd::close(descriptor);
+    }
+}
+
+struct Watcher {
+    client: Client,
+    here: LocalHost,
+    definition: Definition,
+    /// The file that holds the process ID of the lab's current watcher.
+    file: PathBuf,
+    parse_run: RunParser,
+}
+
+/// The watcher's next action after a check of the lab.
+enum Next {
+    WaitForEvent,
+    CheckAgain,
+    Exit,
+}
+
+impl Watcher {
+    fn is_current(&self) -> bool {
+        fs::read_to_string(&self.file).is_ok_and(|id| id == std::process::id().to_string())
+    }
+
+    fn concerns_node(&self, event: &Event) -> bool {
+        let name = event.name.strip_suffix(STARTING_SUFFIX).unwrap_or(&event.name);
+        let is_node = || self.definition.lab.nodes.values().any(|node| node.container.as_str() == name);
+        event.kind == "stream" || matches!(event.action.as_str(), "start" | "die" | "destroy") && is_node()
+    }
+
+    /// Checks the lab at once and after each event about one of its nodes, until the event stream ends.
+    async fn follow_events(&self) -> Result<Next, Failure> {
+        let mut events = self.client.events(None, None).await?;
+        let (mut due, mut pause) = (Some(Instant::now()), QUIET);
+        while self.is_current() {
+            match timeout(QUIET, events.next()).await {
+                Ok(Ok(Some(event))) if self.concerns_node(&event) => {
+                    (due, pause) = (due.into_iter().chain([Instant::now() + QUIET]).min(), QUIET);
+                }
+                Ok(Ok(None) | Err(_)) => return Ok(Next::CheckAgain),
+                Ok(Ok(Some(_))) | Err(_) => {}
+            }
+            if due.is_some_and(|due| due <= Instant::now()) {
+                due = match self.check().await.unwrap_or(Next::CheckAgain) {
+                    Next::WaitForEvent => None,
+                    Next::CheckAgain => Some(Instant::now() + pause),
+                    Next::Exit => break,
+                };
+                pause = POLL_MAX.min(pause * 2);
+            }
+        }
+        Ok(Next::Exit)
+    }
+
+    /// Restores the nodes that have restarted. It takes the lab's lock only if there are any.
+    async fn check(&self) -> Result<Next, Failure> {
+        let lab = &self.definition.lab;
+        let first = self.definition.shared_file.split(':').next().unwrap_or_default();
+        let engines = runtimes(lab, self.definition.runtime.unwrap_or_else(default_runtime));
+        let mut discovery = Discovery::of(&self.client, Some(&lab.name), first, engines).await?;
+        discovery.inspect_builtin(&self.client).await?;
+        let state = HostState { found: discovery.found(), statuses: discovery.statuses };
+        if !state.statuses.iter().any(|status| status.file == self.definition.file) {
+            return Ok(Next::Exit);
+        }
+        if plan::restore(lab, &state.found).iter().all(Vec::is_empty) {
+            let is_stopped =
+                |status: &NodeStatus| status.runtime.is_some() && !state.found.nodes[&status.node].is_running;
+            return Ok(if state.statuses.iter().any(is_stopped) {
+                Next::CheckAgain
+            } else {
+                Next::WaitForEvent
+            });
+        }
+        let directory = Directory::lock(&self.here.info, &lab.name).await?;
+        if !self.is_current() {
+            return Ok(Next::Exit);
+        }
+        let mut agent = Agent::new(self.client.clone(), Some(directory), Some(self.parse_run));
+        agent.define(self.definition.clone(), &never())?;
+        let state = agent.discover(Some(&lab.name), first).await?;
+        for stage in plan::restore(lab, &state.found) {
+            agent.run_steps(stage, &never()).await?;
+        }
+        Ok(Next::CheckAgain)
+    }
+}
