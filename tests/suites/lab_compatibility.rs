@@ -3,6 +3,7 @@
 use std::fs;
 
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
 const FILE: &str = "/tmp/x.clab.yml";
@@ -53,4 +54,48 @@ fn nodes_get_their_first_link_and_lose_their_last_one_live() {
     lab.ok(&["lab", "up", FILE]);
     assert_eq!(lab.exec_ok("clab-x-b", &["ls", "/sys/class/net"]), "lo\n");
     assert_eq!(lab.ok(&["ps", "-q"]), ids);
+}
+
+#[test]
+fn scripts_for_containerlab_find_their_flags_files_and_namespaces() {
+    let lab = Lab::new();
+    let nodes =
+        "a: {labels: {ansible-group: routers}, binds: ['__clabNodeDir__:/run/own']}, b: {network-mode: none}";
+    write(&lab, nodes, "{endpoints: ['b:eth1', 'a:eth2']}");
+    let deploy = || {
+        lab.ok(&["lab", "deploy", "--reconfigure", "-t", FILE]);
+        lab.inspect("clab-x-a").id
+    };
+    assert_ne!(deploy(), deploy());
+
+    let read = |name: &str| fs::read_to_string(lab.path(format!("/tmp/clab-x/{name}"))).unwrap();
+    let management = lab.endpoint("clab-x-a", "clab");
+    let host =
+        format!("      hosts:\n        clab-x-a:\n          ansible_host: {}\n", management.ip_address);
+    let groups = format!("  children:\n    linux:\n{host}        clab-x-b:\n    routers:\n{host}");
+    assert!(read("ansible-inventory.yml").ends_with(&groups), "{}", read("ansible-inventory.yml"));
+    let data: serde_json::Value = serde_json::from_str(&read("topology-data.json")).unwrap();
+    assert_eq!(data["nodes"]["a"]["mgmt-ipv4-address"], management.ip_address);
+    assert_eq!(data["nodes"]["a"]["mgmt-ipv4-prefix-length"], management.ip_prefix_len);
+    let end = &data["links"][0]["endpoints"]["z"];
+    assert_eq!((&end["node"], &end["interface"]), (&"a".into(), &"eth2".into()));
+
+    let has_interface = || lab.run(&["ip", "-n", "clab-x-a", "link", "show", "eth2"]).stdout;
+    assert_says(&has_interface(), &[end["mac"].as_str().unwrap()]);
+    lab.ok(&["restart", "-t0", "clab-x-a"]);
+    wait_until("the name leads to the new namespace", has_interface, |link| link.contains("eth2"));
+    assert_says(&lab.sh("ip netns exec clab-x-b ip link"), &["eth1"]);
+    lab.ok(&["lab", "up", FILE]);
+
+    assert_eq!(lab.ok(&["impair", "set", "a:eth2", "--delay=1ms"]), "clab-x-a:eth2\n");
+    lab.sh("mkdir /tmp/y; sed 's/name: x/name: y/' /tmp/x.clab.yml >/tmp/y/y.clab.yml");
+    lab.ok(&["lab", "up", "/tmp/y"]);
+    assert_says(&lab.fails(&["link", "down", "a:eth2"], 4), &["several labs", "clab-x-a", "clab-y-a"]);
+    assert_eq!(lab.sh("cd /tmp/y; /mnt/vswitchctl link down a:eth2"), "clab-y-a:eth2\n");
+
+    lab.ok(&["lab", "destroy", "--cleanup", "--name=y"]);
+    for _ in 0..2 {
+        lab.ok(&["lab", "destroy", "--cleanup", "-t", FILE]);
+    }
+    assert_eq!(lab.sh("ls /tmp/y; ip netns; find /tmp -name 'clab-*'"), "y.clab.yml\n");
 }

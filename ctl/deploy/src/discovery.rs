@@ -57,6 +57,9 @@ pub struct NodeStatus {
     /// Identifies the current run of a node without an image. See [`run_of`].
     #[serde(skip)]
     pub run: String,
+    /// Prefix lengths of the IPv4 and the IPv6 address.
+    #[serde(skip)]
+    pub prefix_lengths: [u8; 2],
     /// Path of the network namespace.
     #[serde(skip)]
     pub namespace: String,
@@ -191,6 +194,13 @@ impl Discovery {
                     Err(failure) if failure.is_not_found() => continue,
                     found => found?,
                 };
+            let management = container
+                .network_settings
+                .networks
+                .values()
+                .find(|found| found.ip_address == status.ipv4_address);
+            status.prefix_lengths =
+                management.map_or([0; 2], |found| [found.ip_prefix_len, found.global_ipv6_prefix_len]);
             status.run = run_of(&container);
             status.namespace = format!("/proc/{}/ns/net", container.state.pid);
             // The lab's name comes from a label, so it is checked before it becomes part of a path.
@@ -293,6 +303,10 @@ impl NodeStatus {
             namespace: format!("/proc/{}/ns/net", container.state.pid),
             ipv4_address: first(|endpoint| &endpoint.ipv4),
             ipv6_address: first(|endpoint| &endpoint.ipv6),
+            prefix_lengths: endpoints
+                .values()
+                .next()
+                .map_or([0; 2], |found| [found.ipv4_length, found.ipv6_length]),
             runtime: Some(runtime),
             ..NodeStatus::labeled(&container.config.labels.unwrap_or_default())
         }

@@ -10,12 +10,14 @@ use vswitch_lab::plan::{self, Hosts, Plan};
 use vswitch_proto::id::Name;
 
 use crate::agent::{Agent, HostState, Request};
+use crate::artifacts;
 use crate::coordinator::{Coordinator, LocalHost, check};
 use crate::directory::{Directory, hosts_of, set_hosts};
 use crate::query::{SelectedLab, Selector, no_lab};
 
-/// Removes a lab and returns its name. With `force`, unreachable hosts are skipped and no longer tracked.
-pub async fn down(client: Client, selector: &Selector, force: bool) -> Result<Name, Failure> {
+/// Removes a lab and returns its name. With `force`, unreachable hosts are skipped and no longer tracked. With `cleanup`, the
+/// lab's directory beside the topology file is removed too, even if the lab does not exist.
+pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: bool) -> Result<Name, Failure> {
     let here = LocalHost::of(&client).await?;
     let SelectedLab { name: lab, .. } = SelectedLab::of(&here, selector)?;
     let directory = Directory::lock(&here.info, &lab).await?;
@@ -29,13 +31,16 @@ pub async fn down(client: Client, selector: &Selector, force: bool) -> Result<Na
     let locks = coordinator.others().map(lock).collect();
     coordinator.ask(locks, &never()).await?;
     let state = coordinator.discover(Some(&lab), &here.hello, &never()).await?;
-    if let Some(file) = file {
-        check(&state, &lab, &here, &file)?;
+    if let Some(file) = &file {
+        check(&state, &lab, &here, file)?;
     }
+    // The nodes of a lab that was started from this host have the absolute path of its file.
+    let mut files = state.get(&None).into_iter().flat_map(|state| &state.statuses).map(|status| &status.file);
+    let file = file.or_else(|| files.find(|file| file.starts_with('/')).cloned());
     let is_empty = |state: &HostState| state.found.nodes.is_empty() && state.found.networks.is_empty();
     if state.values().all(is_empty) && coordinator.unreachable.is_empty() {
         set_hosts(&here.labs, &lab, &[].into())?;
-        if forgotten.is_empty() {
+        if forgotten.is_empty() && !cleanup {
             coordinator.close(&lab).await?;
             return Err(no_lab(&lab));
         }
@@ -62,6 +67,9 @@ pub async fn down(client: Client, selector: &Selector, force: bool) -> Result<Na
             last.code(),
             format_args!("{last}; run lab down again later to remove the nodes on that host"),
         ));
+    }
+    if cleanup && let Some(file) = file {
+        artifacts::remove(&lab, &file)?;
     }
     Ok(lab)
 }

@@ -113,6 +113,10 @@ pub struct InspectedEndpoint {
     pub ipv4: String,
     #[serde(rename = "GlobalIPv6Address", default)]
     pub ipv6: String,
+    #[serde(rename = "IPPrefixLen", default)]
+    pub ipv4_length: u8,
+    #[serde(rename = "GlobalIPv6PrefixLen", default)]
+    pub ipv6_length: u8,
 }
 
 /// Whether a local process belongs to the container `id`, judging by the names of its cgroups and mounts. If the engine runs on

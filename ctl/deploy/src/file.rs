@@ -10,6 +10,8 @@ use vswitch_lab::template::{Variables, is_template};
 use vswitch_lab::{Environment, Kind, Lab, Problem, read};
 use vswitch_proto::text::{decode, nearest};
 
+use crate::artifacts::is_generated;
+
 /// File name suffixes of topology files.
 const ENDINGS: [&str; 2] = [".clab.yml", ".clab.yaml"];
 
@@ -147,7 +149,11 @@ pub fn check(lab: &Lab) -> Result<(), Failure> {
                 node.name
             ));
         }
-        let binds = node.binds.iter().map(|bind| lab.source(&bind.source));
+        let binds = node
+            .binds
+            .iter()
+            .filter(|bind| !is_generated(lab, node, &bind.source))
+            .map(|bind| lab.source(&bind.source));
         binds.chain(node.rootfs.clone()).try_for_each(|path| check_path(&node.name, &path))?;
     }
     Ok(())

@@ -2,6 +2,7 @@
 //!
 //! `up` and `down` implement the commands that make changes, and `query` those that do not. `file` finds the topology file, and
 //! `directory` locks the lab. `watch` is the background process that restores restarted nodes, which it detects with `records`.
+//! `artifacts` writes the files that other tools read.
 //!
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
 //! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. The `coordinator` sends
@@ -9,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod agent;
+mod artifacts;
 mod container;
 mod coordinator;
 mod create;
@@ -31,7 +33,7 @@ pub use discovery::NodeStatus;
 pub use down::down;
 pub use engine::{Engine, Runtime};
 pub use file::LabFile;
-pub use query::{LabRow, Selector, inspect, list, locate, restart_problems};
+pub use query::{LabRow, Selector, inspect, list, locate, resolve_links, restart_problems};
 pub use remote::{decode, exec as exec_over_ssh};
 pub use up::{UpOptions, up};
 pub use watch::watch;

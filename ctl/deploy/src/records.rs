@@ -3,8 +3,12 @@
 //! The record of a node without an image identifies the run of the container in which the `exec` commands ran. Such a node keeps
 //! its links when it restarts, so nothing else shows that the commands must run again. A node without a record counts as
 //! configured.
+//!
+//! Each running node also gets a symbolic link to its network namespace in `/run/netns`, for `ip netns exec`. The records show
+//! which of the links there belong to the lab. Only root can write to that directory, so errors are ignored.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use vswitch_cli::failure::{FAILED, Failure};
@@ -13,7 +17,9 @@ use vswitch_lab::plan::STARTING_SUFFIX;
 use vswitch_proto::api::Container;
 use vswitch_proto::id::Name;
 
-use crate::discovery::NodeStatus;
+use crate::discovery::{NodeStatus, RESTARTED};
+
+const NAMESPACES: &str = "/run/netns";
 
 /// Returns a text that differs for each start of each container.
 pub fn run_of(container: &Container) -> String {
@@ -57,16 +63,37 @@ impl Records {
     /// Adds the missing records for the lab's existing nodes, and removes all others. The caller must hold the lab's lock.
     pub fn update(&self, statuses: &[NodeStatus]) -> Result<(), Failure> {
         let nodes = || statuses.iter().filter(|status| status.kind == Kind::Linux.as_str());
+        let is_running = |status: &&NodeStatus| status.is_running() || status.state == RESTARTED;
+        self.unlink(|name, target| {
+            !nodes()
+                .filter(is_running)
+                .any(|node| name_of(node) == name && target == Path::new(&node.namespace))
+        });
         for container in self.containers().filter(|name| !nodes().any(|status| name_of(status) == name)) {
             // A record that remains is harmless, because it names the container's ID.
             let _ = fs::remove_file(self.directory.join(&container));
         }
         // This fails, as intended, if any records remain.
         let _ = fs::remove_dir(&self.directory);
-        for status in nodes().filter(|status| status.is_running() && self.run(status).is_none()) {
-            self.set(name_of(status), &status.run)?;
+        for status in nodes().filter(is_running) {
+            if self.run(status).is_none() {
+                self.set(name_of(status), &status.run)?;
+            }
+            let link = Path::new(NAMESPACES).join(name_of(status));
+            let _ = fs::create_dir_all(NAMESPACES).and_then(|()| symlink(&status.namespace, link));
         }
         Ok(())
+    }
+
+    /// Removes the lab's links in `/run/netns` that `is_stale` selects by their name and target. A namespace that `ip netns add`
+    /// created is not a symbolic link, so it is left alone.
+    pub fn unlink(&self, is_stale: impl Fn(&str, &Path) -> bool) {
+        for container in self.containers() {
+            let link = Path::new(NAMESPACES).join(&container);
+            if fs::read_link(&link).is_ok_and(|target| is_stale(&container, &target)) {
+                let _ = fs::remove_file(link).and_then(|()| fs::remove_dir(NAMESPACES));
+            }
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use vswitch_lab::{HostName, Kind, Lab, Problem};
 
 use crate::RunParser;
 use crate::agent::{Agent, Definition, HostState, Request};
+use crate::artifacts;
 use crate::coordinator::{Coordinator, LocalHost, check, found};
 use crate::directory::{Directory, hosts_of, set_hosts};
 use crate::discovery::NodeStatus;
@@ -24,6 +25,7 @@ struct Up {
     file: LabFile,
     lab: Lab,
     runtime: Option<Runtime>,
+    reconfigure: bool,
     stop: Stop,
 }
 
@@ -32,6 +34,8 @@ pub struct UpOptions {
     pub file: LabFile,
     /// Whether a warning about the file is an error.
     pub strict: bool,
+    /// Whether to remove the existing lab first.
+    pub reconfigure: bool,
     /// The container engine for nodes that do not specify one.
     pub runtime: Option<Runtime>,
     pub parse_run: RunParser,
@@ -43,12 +47,13 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     let here = LocalHost::of(&client).await?;
     let (directory, mut lab, warnings) = lock(&file, &here).await?;
     file.report(&warnings, args.strict)?;
+    artifacts::create_bound_directories(&lab, &file.directory())?;
     let stop = catch_signals()?;
     let known = hosts_of(&here.labs, &lab.name);
     let agent = Agent::new(client, Some(directory), Some(args.parse_run));
     let mut coordinator = Coordinator::connect(agent, &here.hello, lab.hosts(), known, &stop).await;
     lab.fit_mtus(&coordinator.tunnel_mtus(&here.hello)).iter().for_each(warn);
-    let up = Up { here, file, lab, runtime: args.runtime, stop };
+    let up = Up { here, file, lab, runtime: args.runtime, reconfigure: args.reconfigure, stop };
     let result = up.deploy(&mut coordinator).await;
     let state = coordinator.discover(Some(&up.lab.name), &up.here.hello, &never()).await;
     if let Ok(state) = &state {
@@ -63,6 +68,7 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
         return Err(no_lab(&up.lab.name));
     }
     statuses.sort_by_cached_key(|status| (!status.is_own, vswitch_proto::text::natural_key(&status.node)));
+    artifacts::write(&up.lab, &up.file.directory(), &statuses).unwrap_or_else(warn);
     Ok(statuses)
 }
 
@@ -88,6 +94,12 @@ impl Up {
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
         self.prepare(coordinator).await?;
+        if self.reconfigure {
+            let state = self.discover(coordinator).await?;
+            let plans =
+                state.iter().map(|(host, state)| (host.clone(), plan::down(&state.found, host.is_none())));
+            coordinator.remove(&plans.collect()).await?;
+        }
         let result = self.apply(coordinator).await;
         // Retry once on a conflict or a missing object. The cause may be a concurrent command for another lab, or an operation
         // still in progress from a killed command.

@@ -26,6 +26,7 @@ use crate::directory::{Directory, WATCHER};
 use crate::discovery::Discovery;
 use crate::discovery::NodeStatus;
 use crate::engine::{default_runtime, runtimes};
+use crate::records::Records;
 
 /// Time without events after which the watcher checks the nodes that the events were about, and whether it should exit.
 const QUIET: Duration = Duration::from_millis(300);
@@ -150,6 +151,8 @@ impl Watcher {
         let mut discovery = Discovery::of(&self.client, Some(&lab.name), first, engines).await?;
         discovery.inspect_builtin(&self.client).await?;
         let state = HostState { found: discovery.found(), statuses: discovery.statuses };
+        // The ID of a process that has exited will be reused, so a link to its namespace must not remain.
+        Records::of(&self.here.labs, &lab.name).unlink(|_, target| !target.exists());
         if !state.statuses.iter().any(|status| status.file == self.definition.file) {
             return Ok(Next::Exit);
         }

@@ -117,6 +117,7 @@ impl Lab {
             management: self.management.clone(),
             nodes: nodes.map(|(name, node)| (name.clone(), node.clone())).collect(),
             networks: networks.map(|(name, network)| (name.clone(), network.clone())).collect(),
+            links: Vec::new(),
             copies: self.copies.clone(),
         }
     }

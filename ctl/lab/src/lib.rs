@@ -14,6 +14,7 @@
 #![deny(clippy::disallowed_methods)]
 
 pub mod change;
+pub mod export;
 pub mod hosts;
 pub mod labels;
 pub mod levels;

@@ -73,18 +73,27 @@ impl Network {
 /// Suffix of the summary of a network that spans hosts.
 pub const OVERLAY: &str = " overlay";
 
-struct Endpoint {
+/// One end of a link as it is written in the topology file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
     place: Place,
-    node: String,
-    interface: InterfaceName,
+    pub node: String,
+    pub interface: InterfaceName,
     mac: Option<MacAddr>,
+}
+
+impl Endpoint {
+    /// Returns the interface's MAC address in the lab named `lab`.
+    pub fn mac(&self, lab: &Name) -> MacAddr {
+        self.mac.unwrap_or_else(|| default_mac(&format!("{lab} {} {}", self.node, self.interface)))
+    }
 }
 
 /// A link as it is written in the topology file.
 pub struct Link {
     place: Place,
     mtu: Option<u32>,
-    ends: [Endpoint; 2],
+    pub ends: [Endpoint; 2],
 }
 
 impl Link {
@@ -116,10 +125,8 @@ pub fn networks(
                 return Err(Problem::at(*place, format!("{node}:{interface} is used in two links")));
             }
         }
-        let [one, other] = ends.map(|Endpoint { node, interface, mac, .. }| {
-            let mac = mac.unwrap_or_else(|| default_mac(&format!("{lab} {node} {interface}")));
-            (node, End { interface, mac })
-        });
+        let [one, other] =
+            ends.map(|end| (end.node.clone(), End { mac: end.mac(lab), interface: end.interface }));
         let is_bridge = |node: &str| nodes.get(node).is_some_and(|node| node.kind == Kind::Bridge);
         let (name, ends) = match (is_bridge(&one.0), is_bridge(&other.0)) {
             (true, true) => return Err(Problem::at(place, "two bridges cannot be linked")),

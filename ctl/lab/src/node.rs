@@ -80,6 +80,9 @@ pub struct Node {
     /// only its own nodes.
     #[serde(skip)]
     pub host: Option<HostName>,
+    /// The group that the node inherits settings from. May be empty.
+    #[serde(skip)]
+    pub group: String,
     pub kind: Kind,
     /// Name of the container.
     pub container: Name,
@@ -202,6 +205,7 @@ impl Node {
             name: name.into(),
             place,
             host: host(settings.text("host"), places.host)?,
+            group: str("group"),
             kind,
             container,
             image: settings.text("image").map(image).transpose()?,

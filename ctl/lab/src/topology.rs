@@ -11,7 +11,7 @@ use vswitch_proto::id::Name;
 use crate::hosts::Copies;
 use crate::levels::{Level, Text, hyphenated, unknown};
 use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
-use crate::links::{Link, Network, link, networks};
+use crate::links::{Endpoint, Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address};
 use crate::yaml::{Entry, Yaml, parse};
 use crate::{Place, Problem, variables};
@@ -23,6 +23,9 @@ pub struct Lab {
     pub nodes: BTreeMap<String, Node>,
     /// The networks that implement the lab's links and bridges.
     pub networks: BTreeMap<Name, Network>,
+    /// The links in the order of the file, each with its endpoints. Only the host that has read the file knows them.
+    #[serde(skip)]
+    pub links: Vec<Vec<Endpoint>>,
     /// Location of the bind-mounted files copied to this host. Set only if the lab was started from another host.
     pub copies: Option<Copies>,
 }
@@ -125,8 +128,9 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
     if !nodes.contains_key(HOST) && links.iter().any(Link::has_host) {
         nodes.insert(HOST.into(), Node::host(&places)?);
     }
+    let endpoints = links.iter().map(|link| link.ends.to_vec()).collect();
     let networks = networks(&name, &nodes, links)?;
-    Ok((Lab { name, management: file.management, nodes, networks, copies: None }, warnings))
+    Ok((Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None }, warnings))
 }
 
 struct File {

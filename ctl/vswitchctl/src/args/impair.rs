@@ -53,7 +53,8 @@ Example: vswitchctl link down r1:eth0"
 
 #[derive(Debug, Args)]
 pub struct Links {
-    /// Container interfaces, such as r1:eth0. You can give the network's name instead of the interface name
+    /// Container interfaces, such as r1:eth0. You can give the network's name instead of the interface name, and the
+    /// name of a lab node instead of the container name
     #[arg(required = true, value_name = "CONTAINER:INTERFACE", value_parser = link)]
     pub links: Vec<String>,
 }

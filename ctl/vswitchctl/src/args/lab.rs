@@ -43,6 +43,9 @@ Example: vswitchctl lab check --strict */*.clab.yml"
         /// Skip unreachable hosts and stop tracking them; their part of the lab is not removed
         #[arg(short, long)]
         force: bool,
+        /// Also remove the directory clab-LAB beside the topology file, and succeed if the lab does not exist
+        #[arg(short, long)]
+        cleanup: bool,
     },
     /// List labs
     #[command(
@@ -110,6 +113,9 @@ pub struct LabUpArgs {
     /// Reject a topology file that has unknown or ignored keys
     #[arg(long)]
     pub strict: bool,
+    /// Remove the lab first if it exists, so that every node is recreated
+    #[arg(short = 'c', long)]
+    pub reconfigure: bool,
     /// Container engine for nodes with an image [default: Docker if it is installed, otherwise Podman]
     #[arg(long, value_name = "PROGRAM", env = "CLAB_RUNTIME", value_parser = runtime())]
     pub runtime: Option<Runtime>,

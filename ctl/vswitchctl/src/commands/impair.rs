@@ -1,5 +1,6 @@
 //! `vswitchctl impair` and `vswitchctl link`. The rows are API types, so templates use the API's field names.
 
+use vswitch_deploy::resolve_links;
 use vswitch_proto::api::Impaired;
 
 use super::each;
@@ -30,8 +31,10 @@ pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Fail
     match command {
         ImpairCommand::Set(args) => {
             let impairment = args.impairment();
-            each(client, args.links.links, |link| Call::put(&path(link, "impairment")).body(&impairment))
-                .await
+            each(client, resolve_links(client, args.links.links).await?, |link| {
+                Call::put(&path(link, "impairment")).body(&impairment)
+            })
+            .await
         }
         ImpairCommand::Ls { quiet, format } => {
             let rows: Vec<Impaired> = client.fetch(Call::get(&["impairments"])).await?;
@@ -39,7 +42,10 @@ pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Fail
             Ok(0)
         }
         ImpairCommand::Rm(links) => {
-            each(client, links.links, |link| Call::delete(&path(link, "impairment"))).await
+            each(client, resolve_links(client, links.links).await?, |link| {
+                Call::delete(&path(link, "impairment"))
+            })
+            .await
         }
     }
 }
@@ -49,7 +55,10 @@ pub async fn link(client: &Client, command: LinkCommand) -> Result<u8, Failure> 
         LinkCommand::Down(links) => (links, "false"),
         LinkCommand::Up(links) => (links, "true"),
     };
-    each(client, links.links, |link| Call::post(&path(link, "link")).query("up", up)).await
+    each(client, resolve_links(client, links.links).await?, |link| {
+        Call::post(&path(link, "link")).query("up", up)
+    })
+    .await
 }
 
 /// Returns the API path segments for a subresource of a link, such as `impairment`.

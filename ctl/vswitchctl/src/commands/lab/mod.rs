@@ -62,15 +62,15 @@ const LABS: Listing = Listing {
 
 pub async fn execute(client: Client, command: LabCommand) -> Result<u8, Failure> {
     match command {
-        LabCommand::Up(LabUpArgs { source, strict, runtime, format }) => {
+        LabCommand::Up(LabUpArgs { source, strict, reconfigure, runtime, format }) => {
             NODES.check(&format, &NodeStatus::default())?;
             let file = LabFile::find(source.path(), &source.vars)?;
-            let options = UpOptions { file, strict, runtime, parse_run };
+            let options = UpOptions { file, strict, reconfigure, runtime, parse_run };
             show(&vswitch_deploy::up(client, options).await?, &format)
         }
         LabCommand::Check(args) => check(args),
-        LabCommand::Down { lab, force } => {
-            let name = vswitch_deploy::down(client, &selector(lab), force).await?;
+        LabCommand::Down { lab, force, cleanup } => {
+            let name = vswitch_deploy::down(client, &selector(lab), force, cleanup).await?;
             print(format!("{name}\n")).map(|()| 0)
         }
         LabCommand::Ls { quiet, format } => {

@@ -1,0 +1,69 @@
+//! The directory `clab-LAB` beside the topology file, where scripts written for containerlab expect to find the lab's inventory.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use vswitch_cli::failure::{FAILED, Failure};
+use vswitch_cli::private_file;
+use vswitch_lab::export::{self, Addresses};
+use vswitch_lab::{Lab, Node};
+use vswitch_proto::id::Name;
+
+use crate::discovery::NodeStatus;
+
+fn path(lab: &Name, directory: impl AsRef<Path>) -> PathBuf {
+    directory.as_ref().join(format!("clab-{lab}"))
+}
+
+fn failed(verb: &str, path: &Path, error: &io::Error) -> Failure {
+    Failure::new(FAILED, format_args!("cannot {verb} {}: {error}", path.display()))
+}
+
+/// Whether the source of a bind mount is the lab's directory or the node's directory in it, which `lab up` creates.
+pub fn is_generated(lab: &Lab, node: &Node, source: &str) -> bool {
+    let directory = path(&lab.name, "");
+    Path::new(source).ends_with(&directory) || Path::new(source).ends_with(directory.join(&node.name))
+}
+
+/// Creates the lab's directory and those of its nodes, as far as nodes mount them. `directory` contains the topology file.
+pub fn create_bound_directories(lab: &Lab, directory: &str) -> Result<(), Failure> {
+    for node in lab.nodes.values() {
+        for source in
+            node.binds.iter().map(|bind| &bind.source).filter(|source| is_generated(lab, node, source))
+        {
+            if Path::new(source).starts_with(directory) {
+                fs::create_dir_all(source).map_err(|error| failed("create", source.as_ref(), &error))?;
+            }
+            crate::file::check_path(&node.name, source)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the Ansible inventory and `topology-data.json`. `directory` contains the topology file.
+pub fn write(lab: &Lab, directory: &str, statuses: &[NodeStatus]) -> Result<(), Failure> {
+    let of_node = |status: &NodeStatus| {
+        let [ipv4, ipv6] = [&status.ipv4_address, &status.ipv6_address].map(String::clone);
+        (status.node.clone(), Addresses { ipv4, ipv6, prefix_lengths: status.prefix_lengths })
+    };
+    let addresses = statuses.iter().map(of_node).collect();
+    let directory = path(&lab.name, directory);
+    fs::create_dir_all(&directory).map_err(|error| failed("create", &directory, &error))?;
+    for (name, text) in [
+        ("ansible-inventory.yml", export::ansible_inventory(lab, &addresses)),
+        ("topology-data.json", export::topology_data(lab, &addresses, &directory.display().to_string())),
+    ] {
+        private_file::write_public(&directory.join(name), text.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Removes the directory of the lab whose topology file is `file`, with everything in it.
+pub fn remove(lab: &Name, file: &str) -> Result<(), Failure> {
+    let directory = path(lab, Path::new(file).parent().unwrap_or(Path::new("/")));
+    match fs::remove_dir_all(&directory) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("remove", &directory, &error)),
+        _ => Ok(()),
+    }
+}
