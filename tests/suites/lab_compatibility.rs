@@ -99,3 +99,28 @@ fn scripts_for_containerlab_find_their_flags_files_and_namespaces() {
     }
     assert_eq!(lab.sh("ls /tmp/y; ip netns; find /tmp -name 'clab-*'"), "y.clab.yml\n");
 }
+
+#[test]
+fn links_are_dummies_lead_to_any_bridge_and_follow_netem() {
+    let lab = Lab::new();
+    let up = |netem: &str| {
+        let links = format!(
+            "{{type: dummy, endpoint: {{node: a, interface: stub}}}}, {{endpoints: ['a:eth1', 'b:eth1'], netem: {netem}}}, \
+             {{endpoints: ['a:eth2', 'sw:a-name-longer-than-15-bytes']}}, \
+             {{type: host, endpoint: {{node: b, interface: eth2}}, host-interface: up0}}"
+        );
+        write(&lab, "a: {kind: Linux}, b: {}, sw: {kind: OVS-Bridge}", &links);
+        lab.ok(&["lab", "up", "--strict", FILE]);
+        lab.ok(&["impair", "ls", "--format={{.container}}:{{.interface}} {{.delay_us}} {{.bits_per_s}}"])
+    };
+    assert_eq!(up("[{delay: 5ms}, {rate: 1000}]"), "clab-x-a:eth1 5000 0\nclab-x-b:eth1 0 1000000\n");
+    let carriers = "cd /sys/class/net; cat stub/carrier eth2/carrier";
+    assert_eq!(lab.exec_ok("clab-x-a", &["sh", "-c", carriers]), "1\n1\n");
+    lab.sh("ip link show up0");
+
+    // A changed impairment is applied live, and one that the user has set remains.
+    let ids = lab.ok(&["ps", "-q"]);
+    lab.ok(&["impair", "set", "a:eth2", "--delay=1ms"]);
+    assert_eq!(up("[{delay: 7ms}]"), "clab-x-a:eth1 7000 0\nclab-x-a:eth2 1000 0\n");
+    assert_eq!(lab.ok(&["ps", "-q"]), ids);
+}

@@ -87,6 +87,7 @@ impl Creator {
             Step::AddNode(name) => (name, self.add(node(name)).await),
             Step::Connect(name, networks) => (name, self.add_links(node(name), networks, remover).await),
             Step::Restore(name) => (name, self.restore(node(name), remover).await),
+            Step::Impair(name, networks) => (name, self.impair(node(name), networks).await),
             Step::Exec(name) => (name, self.exec(node(name)).await),
             Step::Finish(name) => (name, self.finish(node(name)).await),
             Step::AddNetwork(name) => return self.add_network(name).await,
@@ -395,6 +396,22 @@ impl Creator {
         }
         self.run_commands(node, commands).await?;
         self.finish(node).await
+    }
+
+    async fn impair(&self, node: &Node, networks: &[Name]) -> Result<(), Failure> {
+        let container = match self.container(node).await? {
+            Container::Host => HOST_NAMESPACE.into(),
+            Container::Builtin(_, name) => name,
+            Container::Engine(..) => self.current_name(&node.name),
+        };
+        for network in networks {
+            let path = ["containers", &container, "interfaces", network.as_str(), "impairment"];
+            let netem = self.lab.networks[network].ends[&node.name].netem;
+            self.client
+                .perform(netem.map_or_else(|| Call::delete(&path), |netem| Call::put(&path).body(&netem)))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Adds the [`STARTING_SUFFIX`] to the name of a running node, so that the next `lab up` recreates the node if this command

@@ -7,7 +7,8 @@ use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{Failure, warn};
 use vswitch_lab::plan::{Found, FoundNode, STARTING_SUFFIX};
 use vswitch_lab::{HOST, Kind, labels};
-use vswitch_proto::api::{Container, ContainerSummary, Network, Port};
+use vswitch_proto::api::{Container, ContainerSummary, Impaired, Network, Port};
+use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
 use crate::directory::labs;
@@ -51,6 +52,9 @@ pub struct NodeStatus {
     /// MAC addresses of the interfaces, by the name of their network.
     #[serde(skip)]
     pub macs: BTreeMap<Name, MacAddr>,
+    /// Impairments of the interfaces, by the name of their network.
+    #[serde(skip)]
+    pub impairments: BTreeMap<Name, Impairment>,
     /// ID under which `vswitchd` adopted the network namespace, if another program runs the container.
     #[serde(skip)]
     pub adopted: Option<String>,
@@ -173,6 +177,14 @@ impl Discovery {
         }
         let mut statuses: Vec<NodeStatus> = statuses.into_values().collect();
         statuses.extend(external_nodes(lab.unwrap_or_default(), &ports, &networks, &statuses));
+        for Impaired { container_id, network, impairment, .. } in
+            client.fetch::<Vec<_>>(Call::get(&["impairments"])).await?
+        {
+            let id = container_id.to_string();
+            if let Some(status) = statuses.iter_mut().find(|status| status.id_in_daemon() == Some(&id)) {
+                status.impairments.insert(network, Impairment { set_at_ms: 0, ..impairment });
+            }
+        }
         Ok(Discovery { engines, statuses, networks })
     }
 
@@ -224,6 +236,7 @@ impl Discovery {
                 settings: status.settings.clone(),
                 links: status.links.clone(),
                 macs: status.macs.clone(),
+                impairments: status.impairments.clone(),
             };
             (status.node.clone(), there)
         };

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use vswitch_proto::id::{InterfaceName, Name};
 
-use crate::links::Network;
+use crate::links::{End, Network};
+use crate::netem;
 use crate::node::{Kind, NetworkMode, Node};
 use crate::plan::{Found, FoundNode};
 use crate::topology::Lab;
@@ -125,6 +126,22 @@ fn link_changes(lab: &Lab, node: &Node, there: &FoundNode, found: &Found) -> (Ve
     };
     let old = there.links.keys().filter(has_changed).cloned().collect();
     (old, wanted.keys().copied().filter(has_changed).cloned().collect())
+}
+
+/// Returns the networks on which a node's impairment must be set or removed after `change`. An impairment that the user has set
+/// is replaced only if the topology file has one for that interface.
+pub fn impairment_changes(lab: &Lab, node: &Node, found: &Found, change: &Change) -> Vec<Name> {
+    let differs = |(name, end): &(&Name, &End)| {
+        let is_new = match change {
+            Change::Create(_) => true,
+            Change::Relink { new, .. } => new.contains(name),
+            Change::Keep | Change::Restore => false,
+        };
+        let there =
+            found.nodes.get(&node.name).filter(|_| !is_new).and_then(|there| there.impairments.get(*name));
+        end.netem.as_ref() != there.filter(|there| there.seed == netem::seed(end.mac))
+    };
+    lab.links_of(&node.name).into_iter().filter(differs).map(|(name, _)| name.clone()).collect()
 }
 
 /// Lists the keys that differ between two [lists of digests](Lab::setting_digests).

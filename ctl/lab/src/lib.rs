@@ -20,6 +20,7 @@ pub mod labels;
 pub mod levels;
 pub mod limits;
 pub mod links;
+pub mod netem;
 pub mod node;
 pub mod plan;
 pub mod run_args;

@@ -1,15 +1,17 @@
 //! Links between nodes. Each link becomes a separate point-to-point network (a wire), except that all links to the same bridge
-//! form one network.
+//! form one network. A dummy link is a bridge with a single interface, which therefore has a carrier.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
 use crate::hosts::HostName;
 use crate::levels::unknown;
 use crate::limits::NETWORKS_MAX;
+use crate::netem;
 use crate::node::{HOST, Kind, NetworkMode, Node};
 use crate::yaml::{Entry, Value, Yaml};
 use crate::{Place, Problem};
@@ -42,6 +44,9 @@ pub struct Network {
 pub struct End {
     pub interface: InterfaceName,
     pub mac: MacAddr,
+    /// The impairment of the frames that the interface sends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub netem: Option<Impairment>,
 }
 
 impl Network {
@@ -78,8 +83,10 @@ pub const OVERLAY: &str = " overlay";
 pub struct Endpoint {
     place: Place,
     pub node: String,
-    pub interface: InterfaceName,
+    /// Name of the interface. It need not be valid for a bridge, which has no interfaces.
+    pub interface: String,
     mac: Option<MacAddr>,
+    netem: Option<Impairment>,
 }
 
 impl Endpoint {
@@ -87,13 +94,28 @@ impl Endpoint {
     pub fn mac(&self, lab: &Name) -> MacAddr {
         self.mac.unwrap_or_else(|| default_mac(&format!("{lab} {} {}", self.node, self.interface)))
     }
+
+    /// Returns the interface that this endpoint gives its node, with the node's name.
+    fn end(&self, lab: &Name) -> Result<(String, End), Problem> {
+        let bad = |_| {
+            let message = format!(
+                "'{}' is not a valid Linux interface name; use a name of at most 15 bytes, such as eth1",
+                self.interface
+            );
+            Problem::at(self.place, message)
+        };
+        let mac = self.mac(lab);
+        let netem = self.netem.map(|netem| Impairment { seed: netem::seed(mac), ..netem });
+        Ok((self.node.clone(), End { interface: self.interface.parse().map_err(bad)?, mac, netem }))
+    }
 }
 
 /// A link as it is written in the topology file.
 pub struct Link {
     place: Place,
     mtu: Option<u32>,
-    pub ends: [Endpoint; 2],
+    /// Two endpoints, or one for a dummy link.
+    pub ends: Vec<Endpoint>,
 }
 
 impl Link {
@@ -125,21 +147,25 @@ pub fn networks(
                 return Err(Problem::at(*place, format!("{node}:{interface} is used in two links")));
             }
         }
-        let [one, other] =
-            ends.map(|end| (end.node.clone(), End { mac: end.mac(lab), interface: end.interface }));
-        let is_bridge = |node: &str| nodes.get(node).is_some_and(|node| node.kind == Kind::Bridge);
-        let (name, ends) = match (is_bridge(&one.0), is_bridge(&other.0)) {
-            (true, true) => return Err(Problem::at(place, "two bridges cannot be linked")),
-            (true, false) => (format!("{lab}-{}", one.0), vec![other]),
-            (false, true) => (format!("{lab}-{}", other.0), vec![one]),
-            (false, false) => {
-                let (first, second) = if one.0 <= other.0 { (one, other) } else { (other, one) };
-                (format!("{lab}-{}.{}", first.0, first.1.interface), vec![first, second])
+        let (bridges, mut ends): (Vec<_>, Vec<_>) =
+            ends.iter().partition(|end| nodes[&end.node].kind == Kind::Bridge);
+        ends.sort_by_key(|end| &end.node);
+        let name = match (&bridges[..], &ends[..]) {
+            ([_], []) => return Err(Problem::at(place, "a bridge cannot have a dummy link")),
+            (_, []) => return Err(Problem::at(place, "two bridges cannot be linked")),
+            ([bridge], _) if bridge.netem.is_some() => {
+                return Err(Problem::at(
+                    bridge.place,
+                    "netem cannot be set on a bridge; set it on the other end of the link",
+                ));
             }
+            ([bridge], _) => format!("{lab}-{}", bridge.node),
+            (_, [first, ..]) => format!("{lab}-{}.{}", first.node, first.interface),
         };
+        let ends = ends.iter().map(|end| end.end(lab)).collect::<Result<Vec<_>, _>>()?;
         let name = named(name, place)?;
         let is_wire = ends.len() == 2;
-        if is_wire && networks.contains_key(&name) {
+        if bridges.is_empty() && networks.contains_key(&name) {
             return Err(Problem::at(
                 place,
                 format!("the network name {name} is already used by another link or bridge"),
@@ -186,12 +212,7 @@ fn named(name: String, place: Place) -> Result<Name, Problem> {
 }
 
 /// Checks that a node exists and can have a link on the given interface.
-fn check(
-    nodes: &BTreeMap<String, Node>,
-    name: &str,
-    interface: &InterfaceName,
-    place: Place,
-) -> Result<(), Problem> {
+fn check(nodes: &BTreeMap<String, Node>, name: &str, interface: &str, place: Place) -> Result<(), Problem> {
     let no = |reason: String| Err(Problem::at(place, reason));
     let Some(node) = nodes.get(name) else {
         return match name {
@@ -213,30 +234,36 @@ fn check(
         NetworkMode::Container(other) if nodes.contains_key(other) || node.image.is_none() => {
             no(format!("{name} shares the network of {other}; connect the link to that container instead"))
         }
-        NetworkMode::Management if node.kind == Kind::Linux && interface.as_str() == "eth0" => no(format!(
+        NetworkMode::Management if node.kind == Kind::Linux && interface == "eth0" => no(format!(
             "eth0 of {name} is reserved for the management network; use another interface, or set network-mode to none"
         )),
         _ => Ok(()),
     }
 }
 
-const KEYS: &[&str] = &["endpoints", "mtu", "type", "labels", "vars", "ipv4", "ipv6"];
+const KEYS: &[&str] = &["endpoints", "mtu", "type", "labels", "vars", "ipv4", "ipv6", "netem"];
 
 /// Reads a link.
 ///
 /// # Errors
-/// When the link does not have two endpoints, or its type is not supported.
+/// When the link has the wrong number of endpoints, or its type is not supported.
 pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
     let place = yaml.place;
     let mut mtu = None;
     let mut ends = Vec::new();
     let entries = yaml.into_map("a link")?;
-    if let Some(kind) = entries.iter().find(|entry| entry.key == "type")
-        && let Value::Text(text) = &kind.value.value
-        && text != "veth"
+    let mut impairments = None;
+    let mut kind = "veth".to_owned();
+    if let Some(Entry { value: Yaml { place, value: Value::Text(text) }, .. }) =
+        entries.iter().find(|entry| entry.key == "type")
     {
-        let message = format!("links of type {text} are not supported; use veth");
-        return Err(Problem::at(kind.value.place, message));
+        kind = text.to_lowercase();
+        if !matches!(kind.as_str(), "veth" | "dummy" | "host") {
+            return Err(Problem::at(
+                *place,
+                format!("links of type {text} are not supported; use veth, dummy or host"),
+            ));
+        }
     }
     for Entry { place, key, value } in entries {
         match key.as_str() {
@@ -244,6 +271,12 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
                 let endpoints = value.into_list("endpoints of a link")?.into_iter();
                 ends = endpoints.map(|end| endpoint(end, warnings)).collect::<Result<Vec<_>, _>>()?;
             }
+            "endpoint" if kind != "veth" => ends.insert(0, endpoint(value, warnings)?),
+            "host-interface" if kind == "host" => {
+                let value = Value::Text(format!("{HOST}:{}", value.into_text("host-interface of a link")?));
+                ends.push(endpoint(Yaml { place, value }, warnings)?);
+            }
+            "netem" => impairments = Some(value),
             "mtu" => {
                 let at = value.place;
                 let text = value.into_text("the MTU of a link")?;
@@ -258,10 +291,15 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
             _ => warnings.push(unknown(place, &key, "a link", KEYS.iter().copied())),
         }
     }
-    let count = ends.len();
-    let ends = ends
-        .try_into()
-        .map_err(|_| Problem::at(place, format!("a link must have two endpoints, not {count}")))?;
+    let (count, wanted) = if kind == "dummy" { (1, "one endpoint") } else { (2, "two endpoints") };
+    if ends.len() != count {
+        return Err(Problem::at(place, format!("a link must have {wanted}, not {}", ends.len())));
+    }
+    if let Some(yaml) = impairments {
+        for (end, netem) in ends.iter_mut().zip(netem::of_link(yaml, count, warnings)?) {
+            end.netem = end.netem.or(netem);
+        }
+    }
     Ok(Link { place, mtu, ends })
 }
 
@@ -269,7 +307,7 @@ fn addresses(place: Place) -> Problem {
     Problem::at(place, "link addresses are ignored; set them with exec")
 }
 
-const ENDPOINT_KEYS: &[&str] = &["node", "interface", "mac", "labels", "vars", "ipv4", "ipv6"];
+const ENDPOINT_KEYS: &[&str] = &["node", "interface", "mac", "labels", "vars", "ipv4", "ipv6", "netem"];
 
 /// Reads one endpoint of a link, written as `NODE:INTERFACE` or as a map.
 fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem> {
@@ -277,6 +315,7 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
     let mut node = String::new();
     let mut interface = String::new();
     let mut mac = None;
+    let mut netem = None;
     if let Value::Text(text) = &yaml.value {
         let parts = text.split_once(':').unwrap_or((text, ""));
         (node, interface) = (parts.0.into(), parts.1.into());
@@ -291,6 +330,7 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
                     let bad = |_| Problem::at(at, format!("'{text}' is not a MAC address"));
                     mac = Some(text.parse::<MacAddr>().map_err(bad)?);
                 }
+                "netem" => netem = netem::read(value, warnings)?,
                 "labels" | "vars" => {}
                 "ipv4" | "ipv6" => warnings.push(addresses(place)),
                 _ => warnings.push(unknown(place, &key, "a link endpoint", ENDPOINT_KEYS.iter().copied())),
@@ -300,11 +340,5 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
     if node.is_empty() || interface.is_empty() {
         return Err(Problem::at(place, "a link endpoint must be written as NODE:INTERFACE, such as r1:eth1"));
     }
-    let bad = |_| {
-        let message = format!(
-            "'{interface}' is not a valid Linux interface name; use a name of at most 15 bytes, such as eth1"
-        );
-        Problem::at(place, message)
-    };
-    Ok(Endpoint { place, node, interface: interface.parse().map_err(bad)?, mac })
+    Ok(Endpoint { place, node, interface, mac, netem })
 }

@@ -40,7 +40,8 @@ impl FromStr for Kind {
 
     fn from_str(text: &str) -> Result<Kind, String> {
         let all = [Kind::Linux, Kind::Bridge, Kind::Host, Kind::ExtContainer];
-        let found = all.into_iter().find(|kind| kind.as_str() == text);
+        let name = if text.eq_ignore_ascii_case("ovs-bridge") { "bridge" } else { text };
+        let found = all.into_iter().find(|kind| kind.as_str().eq_ignore_ascii_case(name));
         found.ok_or_else(|| {
             format!("nodes of kind {text} are not supported; use linux, bridge, host or ext-container")
         })

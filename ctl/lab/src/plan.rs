@@ -10,9 +10,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
-use crate::change::{Change, has_network};
+use crate::change::{Change, has_network, impairment_changes};
 use crate::hosts::HostName;
 use crate::links::{End, OVERLAY};
 use crate::node::{HOST, Kind, NetworkMode, Node};
@@ -57,6 +58,9 @@ pub struct FoundNode {
     /// MAC addresses of the node's links, by network name.
     #[serde(default)]
     pub macs: BTreeMap<Name, MacAddr>,
+    /// Impairments of the node's links, by network name.
+    #[serde(default)]
+    pub impairments: BTreeMap<Name, Impairment>,
 }
 
 /// One step of a plan. Nodes are identified by their name in the topology file.
@@ -79,6 +83,8 @@ pub enum Step {
     Connect(String, Vec<Name>),
     /// Prepares a restarted node for its `exec` commands, and connects its links again if it has lost them.
     Restore(String),
+    /// Gives a node's interfaces on these networks the impairment that the topology file has for them, or none.
+    Impair(String, Vec<Name>),
     /// Runs a node's `exec` commands.
     Exec(String),
     /// Marks a node as ready by removing the suffix from its container name.
@@ -191,6 +197,10 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool) -> Plan {
     let networks = lab.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::AddNetwork);
     let joins = |node: &&Node| matches!(node.network_mode, NetworkMode::Container(_));
     let has_address = |node: &&Node| node.ipv4.is_some() || node.ipv6.is_some();
+    let impair = |node: &Node| {
+        let networks = impairment_changes(lab, node, found, &changes[&node.name]);
+        (!networks.is_empty()).then(|| Step::Impair(node.name.clone(), networks))
+    };
     let has_interfaces = |node: &&Node| node.kind != Kind::Host || !lab.links_of(&node.name).is_empty();
     let with_interfaces = || new.iter().copied().filter(has_interfaces);
     vec![
@@ -207,6 +217,7 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool) -> Plan {
         ]
         .concat(),
         steps(with_interfaces().filter(joins), Step::AddNode),
+        lab.nodes.values().filter_map(impair).collect(),
         steps(new.iter().copied().chain(restored()).filter(|node| !node.exec.is_empty()), Step::Exec),
         steps(own().chain(restored()), Step::Finish),
     ]

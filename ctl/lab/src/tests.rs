@@ -305,6 +305,16 @@ fn impossible_values_are_refused_by_name() {
             "host is a remote host",
         ),
         (with("a: {}, b: {kind: host}", "{endpoints: ['a:eth1', 'b:up']}"), "write its interface as host:up"),
+        (with("a: {}", "{type: dummy, endpoints: ['a:e1', 'a:e2']}"), "must have one endpoint, not 2"),
+        (
+            with("a: {}, b: {}", "{endpoints: ['a:e1', 'b:e1'], netem: {delay: 5}}"),
+            "invalid delay '5' in netem",
+        ),
+        (with("a: {}, b: {}", "{endpoints: ['a:e1', 'b:e1'], netem: {jitter: 5ms}}"), "netem: "),
+        (
+            with("a: {}, b: {kind: bridge}", "{endpoints: ['a:e1', 'b:e1'], netem: [{}, {loss: 1}]}"),
+            "netem cannot be set on a bridge",
+        ),
         (link("a:eth1", "macvlan:eno1"), "type macvlan"),
         (with("a: {}", "{type: vxlan, endpoint: {}}"), "links of type vxlan"),
         (with("a: {}, b: {}", "{endpoints: ['a:eth1', 'b:eth1'], mtu: 10}"), "the MTU '10'"),

@@ -11,7 +11,7 @@ use vswitch_proto::id::Name;
 use crate::hosts::Copies;
 use crate::levels::{Level, Text, hyphenated, unknown};
 use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
-use crate::links::{Endpoint, Link, Network, link, networks};
+use crate::links::{End, Endpoint, Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address};
 use crate::yaml::{Entry, Yaml, parse};
 use crate::{Place, Problem, variables};
@@ -47,7 +47,10 @@ impl Lab {
     /// Returns a digest of a node's settings and links. Running nodes carry it as a label, so the way it is computed must not
     /// change.
     pub fn digest(&self, node: &Node) -> String {
-        let all = (node, self.links_of(&node.name), &self.management);
+        let links = self.links_of(&node.name).into_iter();
+        let links: BTreeMap<&Name, End> =
+            links.map(|(name, end)| (name, End { netem: None, ..end.clone() })).collect();
+        let all = (node, links, &self.management);
         let json = serde_json::to_vec(&all).expect("a node is plain data");
         digest(&json)
     }
@@ -128,7 +131,7 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
     if !nodes.contains_key(HOST) && links.iter().any(Link::has_host) {
         nodes.insert(HOST.into(), Node::host(&places)?);
     }
-    let endpoints = links.iter().map(|link| link.ends.to_vec()).collect();
+    let endpoints = links.iter().map(|link| link.ends.clone()).collect();
     let networks = networks(&name, &nodes, links)?;
     Ok((Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None }, warnings))
 }
@@ -250,7 +253,10 @@ impl Topology {
             let kind_in = |group: &str| self.groups.get(group).map_or("", |group| group.str("kind"));
             let kind =
                 first(&[own.str("kind"), kind_in(own.str("group")), self.defaults.str("kind"), "linux"]);
-            let of_kind = self.kinds.get(&kind).unwrap_or(&none);
+            let in_other_case = || {
+                self.kinds.iter().find(|(name, _)| name.eq_ignore_ascii_case(&kind)).map(|(_, level)| level)
+            };
+            let of_kind = self.kinds.get(&kind).or_else(in_other_case).unwrap_or(&none);
             let group = first(&[own.str("group"), of_kind.str("group"), self.defaults.str("group")]);
             let of_group = self.groups.get(&group).unwrap_or(&none);
             size.add([&self.defaults, of_kind, of_group, own], *place)?;

@@ -83,7 +83,7 @@ fn apply(lab: &Lab, found: &mut Found, step: &Step) {
             (there.is_restarted, there.is_ready) = (false, false);
         }
         Step::Finish(name) => found.nodes.get_mut(name).unwrap().is_ready = true,
-        Step::Fetch(_) | Step::AddManagement | Step::RemoveManagement | Step::Exec(_) => {}
+        Step::Fetch(_) | Step::AddManagement | Step::RemoveManagement | Step::Exec(_) | Step::Impair(..) => {}
     }
 }
 
