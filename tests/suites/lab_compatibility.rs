@@ -1,6 +1,7 @@
 //! The behavior that containerlab's users, their scripts and their images rely on.
 
 use std::fs;
+use std::time::{Duration, Instant};
 
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::wait::wait_until;
@@ -123,4 +124,41 @@ fn links_are_dummies_lead_to_any_bridge_and_follow_netem() {
     lab.ok(&["impair", "set", "a:eth2", "--delay=1ms"]);
     assert_eq!(up("[{delay: 7ms}]"), "clab-x-a:eth1 7000 0\nclab-x-a:eth2 1000 0\n");
     assert_eq!(lab.ok(&["ps", "-q"]), ids);
+}
+
+/// Nodes that note their progress in a shared file. `db` becomes healthy only after its command has noted its start.
+const ORDERED: &str = r#"
+name: x
+topology:
+  defaults: {binds: ['shared:/run/shared'], env-files: [vars.env], dns: {search: [lab.example]}}
+  nodes:
+    db:
+      cmd: sh -c 'sleep 0.3; echo db >>/run/shared/order; exec sleep 9999'
+      healthcheck: {test: [CMD-SHELL, grep db /run/shared/order]}
+      aliases: [store.example]
+    init:
+      cmd: sh -c 'sleep 0.3; echo init >>/run/shared/order'
+      stages: {create: {wait-for: [{node: db, stage: healthy}]}}
+    app:
+      env: {TWO: own}
+      dns: {options: ['ndots:2']}
+      startup-delay: 1
+      exec: [sh -c 'echo app $ONE $TWO >>/run/shared/order']
+      stages: {create: {wait-for: [{node: init, stage: exit}]}}
+"#;
+
+#[test]
+fn nodes_wait_for_each_other_and_have_their_names_and_variables() {
+    let lab = Lab::new();
+    fs::write(lab.path(FILE), ORDERED).unwrap();
+    fs::write(lab.path("/tmp/vars.env"), "# comment\nexport ONE='a # b' # comment\nTWO=file\n").unwrap();
+    lab.sh("mkdir /tmp/shared");
+    let start = Instant::now();
+    for _ in 0..2 {
+        lab.ok(&["lab", "up", "--strict", FILE]);
+        assert_eq!(lab.sh("cat /tmp/shared/order"), "db\ninit\napp a # b own\n");
+        assert!(start.elapsed() >= Duration::from_millis(1600));
+    }
+    assert_says(&lab.exec_ok("clab-x-app", &["cat", "/etc/resolv.conf"]), &["search lab.example", "ndots:2"]);
+    lab.assert_reaches("clab-x-app", "store.example");
 }

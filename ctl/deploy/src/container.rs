@@ -1,9 +1,12 @@
 //! Runs commands in a node and reads its state, whichever program runs the node.
 
 use std::process::Stdio;
+use std::time::Duration;
 
+use tokio::time::timeout;
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{FAILED, Failure};
+use vswitch_lab::extras::Healthcheck;
 use vswitch_proto::api::stream::Frame;
 use vswitch_proto::api::{self, Exec};
 
@@ -53,6 +56,25 @@ impl Container {
             }
         };
         Ok(Process { has_exited: status != "running", has_restarted: restarts > 0, exit_code })
+    }
+
+    /// Runs a node's health check once. Without a check, returns the result of the check that the node's image defines.
+    pub async fn is_healthy(&self, check: Option<&Healthcheck>) -> Result<bool, Failure> {
+        if let Some(Healthcheck { command, timeout_s, .. }) = check {
+            let result = timeout(Duration::from_secs((*timeout_s).into()), self.exec(command)).await;
+            return Ok(matches!(result, Ok(Ok(()))));
+        }
+        let health = match self {
+            Container::Engine(engine, name) => {
+                engine.inspect(&[name]).await?.pop().and_then(|found| found.state.health)
+            }
+            _ => None,
+        };
+        let missing = || Failure::usage("another node waits for it to be healthy, but it has no healthcheck");
+        health
+            .filter(|health| !health.status.is_empty())
+            .map(|health| health.status == "healthy")
+            .ok_or_else(missing)
     }
 
     /// Checks that a container that was just created has not exited.

@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::change::commands_for;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
+use vswitch_lab::startup::Startup;
 use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
 use vswitch_proto::api::{
     self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Impaired, Network,
@@ -31,6 +32,9 @@ use crate::remove::Remover;
 
 /// Time for which a new node must keep running to count as started.
 const STARTUP: Duration = Duration::from_millis(500);
+
+/// Interval between checks of a node that other nodes wait for.
+const POLL: Duration = Duration::from_millis(250);
 
 /// The state needed to create a lab's nodes and links on this host.
 #[derive(Debug)]
@@ -51,6 +55,8 @@ pub struct Creator {
     /// Nodes that this command has started. Their container names still have the [`STARTING_SUFFIX`]. The value is the
     /// time at which this command created the node's container, if it has.
     started: Mutex<BTreeMap<String, Option<Instant>>>,
+    /// The time at which this command began to start nodes, from which `startup-delay` counts.
+    first_start: OnceLock<Instant>,
 }
 
 impl Creator {
@@ -76,6 +82,7 @@ impl Creator {
             stop,
             parse_run,
             started: Mutex::default(),
+            first_start: OnceLock::new(),
         }
     }
 
@@ -89,6 +96,8 @@ impl Creator {
             Step::Restore(name) => (name, self.restore(node(name), remover).await),
             Step::Impair(name, networks) => (name, self.impair(node(name), networks).await),
             Step::Exec(name) => (name, self.exec(node(name)).await),
+            Step::AwaitHealth(name) => (name, self.interruptible(self.await_health(node(name))).await?),
+            Step::AwaitExit(name) => (name, self.interruptible(self.await_exit(node(name))).await?),
             Step::Finish(name) => (name, self.finish(node(name)).await),
             Step::AddNetwork(name) => return self.add_network(name).await,
             Step::AddManagement => return self.add_management().await,
@@ -225,6 +234,12 @@ impl Creator {
         if matches!(node.kind, Kind::ExtContainer | Kind::Host) {
             return self.link(node).await;
         }
+        let first_start = *self.first_start.get_or_init(Instant::now);
+        if let Startup { delay_s: delay_s @ 1.., is_dependent, .. } = node.startup {
+            complain(format_args!("delaying node {} by {delay_s} s", node.name));
+            let begin = if is_dependent { Instant::now() } else { first_start };
+            self.interruptible(sleep_until(begin + Duration::from_secs(delay_s.into()))).await?;
+        }
         self.started().insert(node.name.clone(), None);
         self.start(node).await?;
         self.started().insert(node.name.clone(), Some(Instant::now()));
@@ -259,6 +274,9 @@ impl Creator {
             if adopted.is_ok() || !engine.has_ended(&id).await {
                 return adopted;
             }
+        }
+        if node.startup.exit_round.is_some() {
+            return Ok(());
         }
         let container = Container::Engine(engine, id);
         Err(container.exit_failure(&container.process().await?).await)
@@ -485,6 +503,25 @@ impl Creator {
         Ok(())
     }
 
+    async fn await_health(&self, node: &Node) -> Result<(), Failure> {
+        complain(format_args!("waiting for node {} to be healthy", node.name));
+        let container = self.container(node).await?;
+        while !container.is_healthy(node.extras.healthcheck.as_ref()).await? {
+            container.check_running().await?;
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    async fn await_exit(&self, node: &Node) -> Result<(), Failure> {
+        complain(format_args!("waiting for node {} to exit", node.name));
+        let container = self.container(node).await?;
+        while !container.process().await.map(|process| process.has_exited || process.has_restarted)? {
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
     async fn interruptible<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
         tokio::select! {
             done = work => Ok(done),
@@ -499,7 +536,11 @@ impl Creator {
     /// Checks that a node that this command created is still running [`STARTUP`] after its start.
     async fn check_running(&self, node: &Node) -> Result<(), Failure> {
         let is_idle = node.image.is_none() && node.cmd.is_empty() && node.entrypoint.is_empty();
-        let Some(start) = self.started().get(&node.name).copied().flatten() else { return Ok(()) };
+        let Some(start) =
+            self.started().get(&node.name).copied().flatten().filter(|_| node.startup.exit_round.is_none())
+        else {
+            return Ok(());
+        };
         if !is_idle {
             sleep_until(start + STARTUP).await;
         }

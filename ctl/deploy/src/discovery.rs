@@ -164,7 +164,9 @@ impl Discovery {
                 let is_unknown = is_joined && known.adopted.is_none();
                 let is_restarted = status.is_running() && !is_same && !is_unknown;
                 let status = NodeStatus {
-                    is_ready: is_unknown || known.is_ready && (is_same || is_restarted),
+                    is_ready: known.is_ready
+                        || is_unknown
+                        || known.adopted.is_none() && status.state == "exited",
                     state: if is_restarted { RESTARTED.into() } else { status.state },
                     links: if is_same { known.links } else { BTreeMap::new() },
                     macs: known.macs,

@@ -66,6 +66,13 @@ pub struct InspectedState {
     pub pid: u32,
     #[serde(default)]
     pub exit_code: i32,
+    pub health: Option<InspectedHealth>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct InspectedHealth {
+    pub status: String,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -5,9 +5,10 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use vswitch_cli::failure::{FAILED, Failure, NOT_FOUND, warn};
-use vswitch_lab::limits::FILE_BYTES_MAX;
+use vswitch_lab::extras::variables_of;
+use vswitch_lab::limits::{FILE_BYTES_MAX, SETTINGS_BYTES_MAX};
 use vswitch_lab::template::{Variables, is_template};
-use vswitch_lab::{Environment, Kind, Lab, Problem, read};
+use vswitch_lab::{Environment, Kind, Lab, Node, Problem, read};
 use vswitch_proto::text::{decode, nearest};
 
 use crate::artifacts::is_generated;
@@ -81,9 +82,11 @@ impl LabFile {
 
     /// Reads the lab, prints its warnings and checks the paths that its local nodes need.
     pub fn check(&self, strict: bool) -> Result<Lab, Failure> {
-        let (lab, warnings) = self.read("")?;
+        let (mut lab, warnings) = self.read("")?;
         self.report(&warnings, strict)?;
-        check(&lab.part(None)).map_err(|failure| crate::about(&self.shown(), &failure))?;
+        read_env_files(&mut lab)
+            .and_then(|()| check(&lab.part(None)))
+            .map_err(|failure| crate::about(&self.shown(), &failure))?;
         Ok(lab)
     }
 
@@ -137,6 +140,25 @@ fn only_one_in(directory: &Path) -> Result<PathBuf, Failure> {
             )))
         }
     }
+}
+
+/// Reads the variables in the nodes' `env-files`. A later file overrides an earlier one.
+pub fn read_env_files(lab: &mut Lab) -> Result<(), Failure> {
+    let mut bytes = 0;
+    for Node { name, extras, .. } in lab.nodes.values_mut() {
+        for path in &extras.env_paths {
+            check_path(name, path)?;
+            let text = read_text(path.as_ref())?;
+            bytes += text.len();
+            if bytes > SETTINGS_BYTES_MAX {
+                return Err(Failure::usage(format_args!(
+                    "the env-files of all nodes have more than {SETTINGS_BYTES_MAX} bytes"
+                )));
+            }
+            extras.env_files.extend(variables_of(&text).map_err(|problem| invalid(path.as_ref(), problem))?);
+        }
+    }
+    Ok(())
 }
 
 /// Checks that all host paths that the nodes refer to exist. This runs before anything is changed.

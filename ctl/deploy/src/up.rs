@@ -15,7 +15,7 @@ use crate::coordinator::{Coordinator, LocalHost, check, found};
 use crate::directory::{Directory, hosts_of, set_hosts};
 use crate::discovery::NodeStatus;
 use crate::engine::Runtime;
-use crate::file::{LabFile, check_path};
+use crate::file::{LabFile, check_path, read_env_files};
 use crate::query::no_lab;
 use crate::transfer::{self, Archive};
 
@@ -47,6 +47,7 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     let here = LocalHost::of(&client).await?;
     let (directory, mut lab, warnings) = lock(&file, &here).await?;
     file.report(&warnings, args.strict)?;
+    read_env_files(&mut lab)?;
     artifacts::create_bound_directories(&lab, &file.directory())?;
     let stop = catch_signals()?;
     let known = hosts_of(&here.labs, &lab.name);

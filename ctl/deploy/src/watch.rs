@@ -23,8 +23,7 @@ use crate::RunParser;
 use crate::agent::{Agent, Definition, HostState, line};
 use crate::coordinator::LocalHost;
 use crate::directory::{Directory, WATCHER};
-use crate::discovery::Discovery;
-use crate::discovery::NodeStatus;
+use crate::discovery::{Discovery, NodeStatus};
 use crate::engine::{default_runtime, runtimes};
 use crate::records::Records;
 
@@ -157,8 +156,11 @@ impl Watcher {
             return Ok(Next::Exit);
         }
         if plan::restore(lab, &state.found).iter().all(Vec::is_empty) {
-            let is_stopped =
-                |status: &NodeStatus| status.runtime.is_some() && !state.found.nodes[&status.node].is_running;
+            let is_stopped = |status: &NodeStatus| {
+                lab.nodes.get(&status.node).is_some_and(|node| node.startup.exit_round.is_none())
+                    && status.runtime.is_some()
+                    && !state.found.nodes[&status.node].is_running
+            };
             return Ok(if state.statuses.iter().any(is_stopped) {
                 Next::CheckAgain
             } else {

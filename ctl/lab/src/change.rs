@@ -42,6 +42,15 @@ impl Change {
         let change = match (node.kind, there) {
             (Kind::Bridge, _) => Change::Keep,
             (Kind::Linux, None) => Change::Create("it does not exist".into()),
+            // A node whose exit other nodes wait for has done its work.
+            (Kind::Linux, Some(there))
+                if node.startup.exit_round.is_some()
+                    && !is_starting
+                    && !there.is_running
+                    && there.settings == lab.setting_digests(node) =>
+            {
+                return Change::Keep;
+            }
             (Kind::Linux, Some(there)) => Change::of_existing(lab, node, there, found),
             (Kind::Host | Kind::ExtContainer, _) => {
                 let (old, new) = link_changes(lab, node, there.unwrap_or(&FoundNode::default()), found);
@@ -131,6 +140,9 @@ fn link_changes(lab: &Lab, node: &Node, there: &FoundNode, found: &Found) -> (Ve
 /// Returns the networks on which a node's impairment must be set or removed after `change`. An impairment that the user has set
 /// is replaced only if the topology file has one for that interface.
 pub fn impairment_changes(lab: &Lab, node: &Node, found: &Found, change: &Change) -> Vec<Name> {
+    if *change == Change::Keep && found.nodes.get(&node.name).is_none_or(|there| !there.is_running) {
+        return Vec::new();
+    }
     let differs = |(name, end): &(&Name, &End)| {
         let is_new = match change {
             Change::Create(_) => true,

@@ -1,8 +1,9 @@
 //! Node settings, which a topology file can define at four levels. From highest to lowest precedence, these are the node, its
 //! group, its kind and the defaults.
 //!
-//! For strings and `ports`, the most specific level wins. `env`, `labels` and `sysctls` are merged by key. Other lists are
-//! concatenated, starting with the most general level. If several binds have the same target, the last one wins.
+//! For strings, `ports`, `aliases` and the keys of `dns` and `healthcheck`, the most specific level wins. `env`, `labels` and
+//! `sysctls` are merged by key. Other lists are concatenated, starting with the most general level.
+//! If several binds have the same target, the last one wins.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,7 +11,7 @@ use std::fmt::Display;
 use vswitch_proto::text::nearest;
 
 use crate::yaml::{Entry, Yaml};
-use crate::{Place, Problem};
+use crate::{Place, Problem, startup};
 
 /// The type of value that a key expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +19,10 @@ enum Shape {
     Text,
     List,
     Map,
+    /// A map with these keys. They are stored as `SECTION.KEY`.
+    Section(&'static [(&'static str, Shape)]),
+    /// The `stages` key. Its dependencies are stored in the list `wait-for`.
+    Stages,
     /// A containerlab key that vswitch ignores with a warning. Any value is accepted.
     Elsewhere,
     /// A key that does not affect how the lab runs. Any value is accepted silently.
@@ -51,7 +56,12 @@ const KEYS: &[(&str, Shape)] = &[
     ("env", Shape::Map),
     ("labels", Shape::Map),
     ("sysctls", Shape::Map),
-    ("aliases", Shape::Elsewhere),
+    ("aliases", Shape::List),
+    ("env-files", Shape::List),
+    ("startup-delay", Shape::Text),
+    ("stages", Shape::Stages),
+    ("dns", Shape::Section(&[("servers", Shape::List), ("search", Shape::List), ("options", Shape::List)])),
+    ("healthcheck", Shape::Section(HEALTHCHECK_KEYS)),
     ("auto-remove", Shape::Elsewhere),
     ("certificate", Shape::Elsewhere),
     ("cgroup-parent", Shape::Elsewhere),
@@ -60,24 +70,27 @@ const KEYS: &[(&str, Shape)] = &[
     ("config", Shape::Elsewhere),
     ("cpu-set", Shape::Elsewhere),
     ("credentials", Shape::Elsewhere),
-    ("dns", Shape::Elsewhere),
     ("enforce-startup-config", Shape::Elsewhere),
-    ("env-files", Shape::Elsewhere),
     ("extras", Shape::Elsewhere),
-    ("healthcheck", Shape::Elsewhere),
     ("license", Shape::Elsewhere),
     ("link-apply-mode", Shape::Elsewhere),
     ("pid-mode", Shape::Elsewhere),
     ("security-opts", Shape::Elsewhere),
     ("shm-size", Shape::Elsewhere),
-    ("stages", Shape::Elsewhere),
     ("startup-config", Shape::Elsewhere),
-    ("startup-delay", Shape::Elsewhere),
     ("suppress-startup-config", Shape::Elsewhere),
     ("tmpfs", Shape::Elsewhere),
-    ("type", Shape::Elsewhere),
     ("volumes", Shape::Elsewhere),
     ("position", Shape::Any),
+    ("type", Shape::Any),
+];
+
+const HEALTHCHECK_KEYS: &[(&str, Shape)] = &[
+    ("test", Shape::List),
+    ("start-period", Shape::Text),
+    ("interval", Shape::Text),
+    ("timeout", Shape::Text),
+    ("retries", Shape::Text),
 ];
 
 /// A string with its position in the file.
@@ -102,32 +115,49 @@ impl Level {
     /// When a value has the wrong type for its key.
     pub fn read(yaml: Yaml, what: &str, warnings: &mut Vec<Problem>) -> Result<Level, Problem> {
         let mut level = Level::default();
+        level.add(yaml, KEYS, "", what, warnings).map(|()| level)
+    }
+
+    /// Adds the entries of a map that may have the given `keys`, and stores them with a `prefix`.
+    fn add(
+        &mut self,
+        yaml: Yaml,
+        keys: &[(&str, Shape)],
+        prefix: &str,
+        what: &str,
+        warnings: &mut Vec<Problem>,
+    ) -> Result<(), Problem> {
         for Entry { place, key, value } in yaml.into_map(what)? {
-            let key = hyphenated(key, KEYS.iter().map(|(known, _)| *known));
-            let of = format!("{key} of {what}");
-            let known = KEYS.iter().find(|(known, _)| *known == key);
+            let name = hyphenated(key, keys.iter().map(|(known, _)| *known));
+            let of = format!("{name} of {what}");
+            let known = keys.iter().find(|(known, _)| *known == name);
+            let key = format!("{prefix}{name}");
             match known.map(|(_, shape)| shape) {
                 Some(Shape::Text) => {
                     let text = Text { place: value.place, text: value.into_text(&of)? };
-                    level.texts.extend(Some((key, text)).filter(|(_, text)| !text.text.is_empty()));
+                    self.texts.extend(Some((key, text)).filter(|(_, text)| !text.text.is_empty()));
                 }
                 Some(Shape::List) => {
-                    level.lists.insert(key, texts(value, &of)?);
+                    self.lists.insert(key, texts(value, &of)?);
                 }
                 Some(Shape::Map) => {
                     let entry =
                         |Entry { key, value, .. }: Entry| value.into_text(&of).map(|text| (key, text));
                     let entries = value.into_map(&of)?.into_iter().map(entry);
-                    level.maps.insert(key, entries.collect::<Result<_, Problem>>()?);
+                    self.maps.insert(key, entries.collect::<Result<_, Problem>>()?);
+                }
+                Some(Shape::Section(keys)) => self.add(value, keys, &format!("{key}."), &of, warnings)?,
+                Some(Shape::Stages) => {
+                    self.lists.insert("wait-for".into(), startup::dependencies(value, &of, warnings)?);
                 }
                 Some(Shape::Elsewhere) => {
                     warnings.push(Problem::at(place, format!("{of} has no effect in vswitch")));
                 }
                 Some(Shape::Any) => {}
-                None => warnings.push(unknown(place, &key, what, KEYS.iter().map(|(key, _)| *key))),
+                None => warnings.push(unknown(place, &name, what, keys.iter().map(|(key, _)| *key))),
             }
         }
-        Ok(level)
+        Ok(())
     }
 
     /// Merges the more specific settings `nearer` into these settings. Values in `nearer` take precedence.
@@ -135,7 +165,7 @@ impl Level {
         self.texts.extend(nearer.texts.clone());
         for (key, values) in nearer.lists.iter().filter(|(_, values)| !values.is_empty()) {
             let all = self.lists.entry(key.clone()).or_default();
-            if key == "ports" {
+            if key == "ports" || key == "aliases" || key.contains('.') {
                 all.clear();
             }
             all.extend(values.iter().cloned());

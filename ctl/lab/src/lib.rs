@@ -15,6 +15,7 @@
 
 pub mod change;
 pub mod export;
+pub mod extras;
 pub mod hosts;
 pub mod labels;
 pub mod levels;
@@ -24,6 +25,7 @@ pub mod netem;
 pub mod node;
 pub mod plan;
 pub mod run_args;
+pub mod startup;
 pub mod template;
 pub mod topology;
 pub mod variables;

@@ -7,9 +7,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use vswitch_proto::id::Name;
 
+use crate::extras::Extras;
 use crate::hosts::HostName;
 use crate::levels::{Level, Text};
 use crate::limits::PORTS_MAX;
+use crate::startup::Startup;
 use crate::{Place, Problem};
 
 /// The kind of a node. containerlab's other kinds are vendor network operating systems, which are not supported.
@@ -116,6 +118,14 @@ pub struct Node {
     pub binds: Vec<Bind>,
     /// Commands to run after all links are connected, each split into arguments.
     pub exec: Vec<Vec<String>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub extras: Extras,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub startup: Startup,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The policy for pulling a node's image.
@@ -232,6 +242,8 @@ impl Node {
             sysctls: settings.map("sysctls"),
             ports: ports(settings.list("ports"))?,
             binds: binds(settings.list("binds"), name, places)?,
+            extras: Extras::new(settings, |path| places.absolute(&places.fill(path, name)))?,
+            startup: Startup::new(settings)?,
             exec: settings.list("exec").iter().map(command).collect::<Result<_, _>>()?,
         })
     }

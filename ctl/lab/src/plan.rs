@@ -87,6 +87,10 @@ pub enum Step {
     Impair(String, Vec<Name>),
     /// Runs a node's `exec` commands.
     Exec(String),
+    /// Waits until a node is healthy.
+    AwaitHealth(String),
+    /// Waits until a node has exited.
+    AwaitExit(String),
     /// Marks a node as ready by removing the suffix from its container name.
     Finish(String),
 }
@@ -130,12 +134,12 @@ fn is_starting(lab: &Lab, found: &Hosts<Found>) -> bool {
 
 /// Describes what [`up`] does to the lab's existing nodes and why, one line for each node.
 pub fn explain(lab: &Lab, found: &Hosts<Found>) -> Vec<String> {
-    let mut lines = Vec::new();
+    let (mut lines, is_starting) = (Vec::new(), is_starting(lab, found));
     for (host, found) in found {
         let part = lab.part(host.as_ref());
         for (name, there) in found.nodes.iter().filter(|(_, there)| !there.is_external) {
             lines.extend(match part.nodes.get(name) {
-                Some(node) => Change::of(&part, node, found, false).describe(&part, name, there),
+                Some(node) => Change::of(&part, node, found, is_starting).describe(&part, name, there),
                 None if lab.nodes.contains_key(name) => {
                     Some(format!("recreating node {name}: its host changed"))
                 }
@@ -149,6 +153,7 @@ pub fn explain(lab: &Lab, found: &Hosts<Found>) -> Vec<String> {
 /// Computes, for each host, the plan that brings the lab in line with its topology file.
 pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
     let is_starting = is_starting(lab, found);
+    let last_round = lab.nodes.values().map(|node| node.startup.exec_round).max().unwrap_or(0);
     let plan = |host: &Option<HostName>, found: &Found| {
         let shared = |step: &Step| match step {
             Step::AddNetwork(name) => lab.networks.get(name).is_some_and(|network| network.is_overlay),
@@ -159,7 +164,7 @@ pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
         if host.is_some() && nodes.nodes.is_empty() {
             return down(found, false);
         }
-        let mut plan = for_host(&nodes, found, is_starting);
+        let mut plan = for_host(&nodes, found, is_starting, last_round);
         plan.iter_mut().for_each(|stage| stage.retain(|step| host.is_none() || !shared(step)));
         plan
     };
@@ -167,20 +172,17 @@ pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
 }
 
 /// Computes the plan for one host's part of a lab.
-fn for_host(lab: &Lab, found: &Found, is_starting: bool) -> Plan {
+fn for_host(lab: &Lab, found: &Found, is_starting: bool, last_round: usize) -> Plan {
     let is_there = |name: &Name| has_network(lab, found, name);
     let changes: BTreeMap<&String, Change> =
         lab.nodes.iter().map(|(name, node)| (name, Change::of(lab, node, found, is_starting))).collect();
     let keeps = |node: &Node| !matches!(changes[&node.name], Change::Create(_));
     let new: Vec<&Node> = lab.nodes.values().filter(|node| !keeps(node)).collect();
     let restored = || lab.nodes.values().filter(|node| changes[&node.name] == Change::Restore);
-    let (mut disconnects, mut connects) = (Vec::new(), Vec::new());
-    for (&name, change) in &changes {
-        if let Change::Relink { old, new } = change {
-            disconnects.extend((!old.is_empty()).then(|| Step::Disconnect(name.clone(), old.clone())));
-            connects.extend((!new.is_empty()).then(|| Step::Connect(name.clone(), new.clone())));
-        }
-    }
+    let disconnect = |(&name, change): (&&String, &Change)| match change {
+        Change::Relink { old, .. } if !old.is_empty() => Some(Step::Disconnect(name.clone(), old.clone())),
+        _ => None,
+    };
     let own = || new.iter().copied().filter(|node| node.kind == Kind::Linux);
     let goes = |name: &String, there: &FoundNode| match lab.nodes.get(name) {
         Some(node) => !keeps(node),
@@ -195,32 +197,60 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool) -> Plan {
     let leaves_management = needs_management && !gone.is_empty();
     let old_networks = found.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::RemoveNetwork);
     let networks = lab.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::AddNetwork);
-    let joins = |node: &&Node| matches!(node.network_mode, NetworkMode::Container(_));
-    let has_address = |node: &&Node| node.ipv4.is_some() || node.ipv6.is_some();
-    let impair = |node: &Node| {
-        let networks = impairment_changes(lab, node, found, &changes[&node.name]);
-        (!networks.is_empty()).then(|| Step::Impair(node.name.clone(), networks))
-    };
-    let has_interfaces = |node: &&Node| node.kind != Kind::Host || !lab.links_of(&node.name).is_empty();
-    let with_interfaces = || new.iter().copied().filter(has_interfaces);
-    vec![
+    let mut plan = vec![
         steps(images(own()), Step::Fetch),
-        [gone, disconnects].concat(),
+        gone.into_iter().chain(changes.iter().filter_map(disconnect)).collect(),
         old_networks.chain(leaves_management.then_some(Step::RemoveManagement)).collect(),
         needs_management.then_some(Step::AddManagement).into_iter().chain(networks).collect(),
-        // Start nodes with static addresses first, so that nodes with dynamic addresses cannot take those addresses.
-        steps(with_interfaces().filter(|node| !joins(node) && has_address(node)), Step::AddNode),
-        [
-            steps(with_interfaces().filter(|node| !joins(node) && !has_address(node)), Step::AddNode),
-            connects,
-            steps(restored(), Step::Restore),
-        ]
-        .concat(),
-        steps(with_interfaces().filter(joins), Step::AddNode),
-        lab.nodes.values().filter_map(impair).collect(),
-        steps(new.iter().copied().chain(restored()).filter(|node| !node.exec.is_empty()), Step::Exec),
-        steps(own().chain(restored()), Step::Finish),
-    ]
+    ];
+    let mut rounds = vec![Round::default(); last_round + 1];
+    lab.nodes.values().for_each(|node| add_to_rounds(&mut rounds, lab, node, found, &changes[&node.name]));
+    for Round { waits, addressed, nodes, joined, impairments, commands } in rounds {
+        plan.extend([waits, addressed, nodes, joined, impairments, commands]);
+    }
+    plan.push(steps(own().chain(restored()), Step::Finish));
+    plan
+}
+
+/// The stages of one [round](crate::startup), in their order.
+#[derive(Clone, Default)]
+struct Round {
+    waits: Vec<Step>,
+    /// Starts the nodes with static addresses, before nodes with dynamic addresses can take those addresses.
+    addressed: Vec<Step>,
+    nodes: Vec<Step>,
+    /// Starts the nodes that share the network namespace of another container.
+    joined: Vec<Step>,
+    impairments: Vec<Step>,
+    commands: Vec<Step>,
+}
+
+/// Adds the steps that start or change one node. A node that keeps running is changed in the first round.
+fn add_to_rounds(rounds: &mut [Round], lab: &Lab, node: &Node, found: &Found, change: &Change) {
+    let (name, startup) = (|| node.name.clone(), &node.startup);
+    let is_new = matches!(change, Change::Create(_));
+    let round = &mut rounds[if is_new { startup.create_round } else { 0 }];
+    match change {
+        Change::Create(_) if node.kind == Kind::Host && lab.links_of(&node.name).is_empty() => {}
+        Change::Create(_) => match node.network_mode {
+            NetworkMode::Container(_) => round.joined.push(Step::AddNode(name())),
+            _ if node.ipv4.is_some() || node.ipv6.is_some() => round.addressed.push(Step::AddNode(name())),
+            _ => round.nodes.push(Step::AddNode(name())),
+        },
+        Change::Restore => round.nodes.push(Step::Restore(name())),
+        Change::Relink { new, .. } if !new.is_empty() => round.nodes.push(Step::Connect(name(), new.clone())),
+        Change::Relink { .. } | Change::Keep => {}
+    }
+    let networks = impairment_changes(lab, node, found, change);
+    round.impairments.extend((!networks.is_empty()).then(|| Step::Impair(name(), networks)));
+    if is_new || *change == Change::Restore {
+        rounds[startup.exec_round].commands.extend((!node.exec.is_empty()).then(|| Step::Exec(name())));
+        startup
+            .healthy_round
+            .into_iter()
+            .for_each(|round| rounds[round].waits.push(Step::AwaitHealth(name())));
+        startup.exit_round.into_iter().for_each(|round| rounds[round].waits.push(Step::AwaitExit(name())));
+    }
 }
 
 /// Computes the plan that only restores the restarted nodes of one host. It omits nodes that share their network namespace with

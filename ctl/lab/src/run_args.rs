@@ -54,6 +54,7 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
     words.push(format!("--label={}={}", labels::CONTAINER, node.container));
     // An earlier step has already pulled the image, if the pull policy allows it.
     words.extend(["--tty".into(), "--pull=never".into()]);
+    words.extend(node.extras.healthcheck.iter().flat_map(|check| check.flags.clone()));
     if node.is_privileged {
         words.push("--privileged".into());
     } else {
@@ -66,6 +67,7 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
             words.push(format!("--network={network}"));
             // Docker's default bridge network does not support aliases.
             words.extend((network != "bridge").then(|| format!("--network-alias={}", node.container)));
+            words.extend(node.extras.aliases.iter().map(|alias| format!("--network-alias={alias}")));
             words.extend(node.ipv4.map(|ip| format!("--ip={ip}")));
             words.extend(node.ipv6.map(|ip| format!("--ip6={ip}")));
         }
@@ -107,6 +109,7 @@ pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> 
             let mut network = format!("--network=name={},interface=eth0", lab.management.network);
             network.extend(node.ipv4.map(|ip| format!(",ip={ip}")));
             network.extend(node.ipv6.map(|ip| format!(",ip6={ip}")));
+            network.extend(node.extras.aliases.iter().map(|alias| format!(",alias={alias}")));
             words.push(network);
         }
         NetworkMode::None if links.is_empty() => words.push("--network=none".into()),
@@ -163,11 +166,13 @@ fn common(lab: &Lab, node: &Node, file: &str, is_joined: bool) -> Vec<String> {
     let mut words: Vec<String> = vec!["run".into(), "--detach".into()];
     if !is_joined {
         words.push(format!("--hostname={}", node.hostname));
+        words.extend(node.extras.dns.iter().cloned());
         words.extend(node.ports.iter().map(|port| format!("--publish={port}")));
     }
     let pair = |flag: &str, (key, value): (&String, &String)| format!("--{flag}={key}={value}");
     words.extend(labels(lab, node, file).iter().map(|label| pair("label", label)));
-    words.extend(node.env.iter().map(|variable| pair("env", variable)));
+    let from_files = node.extras.env_files.iter().filter(|(name, _)| !node.env.contains_key(*name));
+    words.extend(from_files.chain(&node.env).map(|variable| pair("env", variable)));
     words.extend(automatic_variables(lab, node).iter().map(|variable| pair("env", variable)));
     words.extend(node.sysctls.iter().map(|setting| pair("sysctl", setting)));
     words.extend(node.binds.iter().map(|Bind { source, target, options }| {

@@ -272,12 +272,12 @@ fn keys_without_effect_are_warnings() {
     );
 }
 
+fn with(nodes: &str, links: &str) -> String {
+    refused(&format!("name: x\ntopology:\n  nodes: {{{nodes}}}\n  links: [{links}]\n"))
+}
+
 #[test]
-fn impossible_values_are_refused_by_name() {
-    let with = |nodes: &str, links: &str| {
-        refused(&format!("name: x\ntopology:\n  nodes: {{{nodes}}}\n  links: [{links}]\n"))
-    };
-    let link = |one: &str, other: &str| with("a: {}, b: {}", &format!("{{endpoints: ['{one}', '{other}']}}"));
+fn impossible_settings_are_refused_by_name() {
     for (message, expected) in [
         (refused("topology: {nodes: {a: {}}}"), "no 'name'"),
         (refused("name: x"), "no 'topology'"),
@@ -288,11 +288,33 @@ fn impossible_values_are_refused_by_name() {
         (with("a: {binds: [x]}", ""), "the bind 'x' is not"),
         (with("a: {mgmt-ipv4: 1.2.3}", ""), "'1.2.3' is not a valid IPv4 address"),
         (with("a b: {}", ""), "'clab-x-a b' is not a valid container name"),
+        (
+            with("a: {stages: {create: {wait-for: [{node: a}]}}}", ""),
+            "a can never start, because wait-for forms a cycle",
+        ),
+        (with("a: {stages: {create: {wait-for: [{node: c}]}}}", ""), "a waits for 'c', which is not a node"),
+        (
+            with("a: {}, b: {stages: {create: {wait-for: [{node: a, stage: healthy}]}}}", ""),
+            "has no healthcheck",
+        ),
+        (with("a: {stages: {boot: {}}}", ""), "'boot' is not a stage"),
+        (with("a: {healthcheck: {test: [ls]}}", ""), "must be CMD or CMD-SHELL"),
+        (with("a: {aliases: ['b,ip=1']}", ""), "'b,ip=1' is not a valid alias"),
+        (with("a: {dns: {servers: [x]}}", ""), "'x' is not a valid address of a DNS server"),
         (with("a: {runtime: ignite}", ""), "ignite"),
         (
             with("a: {privileged: nope}", ""),
             "invalid value 'nope' for privileged; expected 'true' or 'false'",
         ),
+    ] {
+        assert!(message.contains(expected), "no `{expected}` in {message}");
+    }
+}
+
+#[test]
+fn impossible_links_are_refused_by_name() {
+    let link = |one: &str, other: &str| with("a: {}, b: {}", &format!("{{endpoints: ['{one}', '{other}']}}"));
+    for (message, expected) in [
         (link("a:eth1", "c:eth1"), "there is no node 'c'"),
         (link("a:eth1", "b"), "NODE:INTERFACE"),
         (link("a:eth1", "a:eth2"), "a cannot have two interfaces on the same link"),

@@ -14,7 +14,7 @@ use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORD
 use crate::links::{End, Endpoint, Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address};
 use crate::yaml::{Entry, Yaml, parse};
-use crate::{Place, Problem, variables};
+use crate::{Place, Problem, startup, variables};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lab {
@@ -50,6 +50,7 @@ impl Lab {
         let links = self.links_of(&node.name).into_iter();
         let links: BTreeMap<&Name, End> =
             links.map(|(name, end)| (name, End { netem: None, ..end.clone() })).collect();
+        let node = Node { extras: Default::default(), startup: Default::default(), ..node.clone() };
         let all = (node, links, &self.management);
         let json = serde_json::to_vec(&all).expect("a node is plain data");
         digest(&json)
@@ -58,8 +59,14 @@ impl Lab {
     /// Returns a digest of each of a node's settings, as a list of `KEY:DIGEST`. A node must be recreated if one of them changes.
     /// Empty settings are left out, so that support for a new key does not change the result.
     pub fn setting_digests(&self, node: &Node) -> String {
-        let mut settings = serde_json::to_value(node).expect("a node is plain data");
-        settings["mgmt"] = serde_json::to_value(&self.management).expect("it is plain data");
+        let Ok(serde_json::Value::Object(mut settings)) = serde_json::to_value(node) else {
+            unreachable!("a node is a struct")
+        };
+        settings.remove("startup");
+        if let Some(serde_json::Value::Object(extras)) = settings.remove("extras") {
+            settings.extend(extras);
+        }
+        settings.insert("mgmt".into(), serde_json::json!(self.management));
         let entry = |(field, value): (&String, &serde_json::Value)| {
             let key = KEYS_OF_FIELDS
                 .iter()
@@ -69,7 +76,7 @@ impl Lab {
             let is_empty = matches!(json.as_str(), "null" | "\"\"" | "[]" | "{}");
             (!is_empty).then(|| format!("{}:{:.8}", key.replace('_', "-"), digest(json.as_bytes())))
         };
-        settings.as_object().into_iter().flatten().filter_map(entry).collect::<Vec<_>>().join(",")
+        settings.iter().filter_map(entry).collect::<Vec<_>>().join(",")
     }
 }
 
@@ -282,6 +289,7 @@ impl Topology {
                 return Err(Problem::at(node.place, message));
             }
         }
+        startup::schedule(&mut nodes)?;
         Ok(nodes)
     }
 }

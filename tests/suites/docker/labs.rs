@@ -24,6 +24,9 @@ topology:
       env: {WORD: two words}
       binds: ['data/__clabNodeName__:/data:ro']
       mgmt-ipv4: 172.20.20.77
+      aliases: [first.example]
+      dns: {search: [lab.example]}
+      healthcheck: {test: [CMD, cat, /data/file], interval: 60}
       exec: [ip addr add 192.0.2.1/24 dev eth1, ip addr add 10.9.0.1/24 dev eth2]
     r2:
       group: images
@@ -88,6 +91,11 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
         "bound\ntwo words 2\nr1"
     );
     assert_eq!(docker.ok(&["lab", "exec", "-t", FILE, "r2", "cat", "/sys/class/net/eth1/mtu"]), "9500\n");
+    let settings = "--format={{.Config.Healthcheck.Test}} {{.HostConfig.DnsSearch}} {{.NetworkSettings.Networks.clab.Aliases}}";
+    assert_says(
+        &docker.does(&["inspect", settings, "clab-images-r1"]),
+        &["cat /data/file", "lab.example", "first.example"],
+    );
     let ids = || docker.does(&["ps", "-q", "--no-trunc"]);
     let running = ids();
     // A container whose image was committed from a node inherits the node's labels, but is not a node.

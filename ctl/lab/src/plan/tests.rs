@@ -83,7 +83,13 @@ fn apply(lab: &Lab, found: &mut Found, step: &Step) {
             (there.is_restarted, there.is_ready) = (false, false);
         }
         Step::Finish(name) => found.nodes.get_mut(name).unwrap().is_ready = true,
-        Step::Fetch(_) | Step::AddManagement | Step::RemoveManagement | Step::Exec(_) | Step::Impair(..) => {}
+        Step::Fetch(_)
+        | Step::AddManagement
+        | Step::RemoveManagement
+        | Step::Exec(_)
+        | Step::Impair(..)
+        | Step::AwaitHealth(_)
+        | Step::AwaitExit(_) => {}
     }
 }
 
@@ -293,7 +299,7 @@ fn hosts_share_stages_and_the_networks_between_them() {
         steps(&super::up(&moved, &found)),
         [
             "here: [Disconnect(a, [x-sw])] [RemoveNetwork(x-sw)] [AddManagement, AddNetwork(x-b.eth2), AddNetwork(x-sw)] \
-             [AddNode(c), Connect(a, [x-sw])] [Finish(c)]",
+             [Connect(a, [x-sw]), AddNode(c)] [Finish(c)]",
             "h2: [RemoveNode(c), Disconnect(b, [x-b.eth2])] [RemoveNetwork(x-b.eth2)] [Connect(b, [x-b.eth2])]",
         ]
     );
@@ -352,6 +358,11 @@ fn nodes_of_version_0_1_are_kept_until_they_change() {
         (node.digest, node.settings) = (digest.into(), String::new());
     }
     assert_eq!(up(&lab(text), &found), Plan::new());
+    // That version ignored these keys.
+    let more = text
+        .replace("b: {}", "b: {dns: {servers: [192.0.2.53]}, startup-delay: 1}")
+        .replace("1']}", "1'], netem: {loss: 1}}");
+    assert_eq!(explained(&more, &found), Vec::<String>::new());
     assert_eq!(
         explained(&text.replace("ip link", "ip addr"), &found),
         ["recreating node a: its settings or links changed"]
@@ -386,4 +397,27 @@ fn restarted_nodes_are_restored_in_place() {
     );
     do_all(&lab, &mut found);
     assert_eq!(found, whole);
+}
+
+#[test]
+fn nodes_start_in_the_order_of_their_dependencies_and_delays() {
+    let text = "
+name: x
+topology:
+  defaults: {network-mode: none, exec: ['true']}
+  nodes:
+    db: {healthcheck: {test: [CMD, 'true']}}
+    init: {stages: {create: {wait-for: [{node: db, stage: healthy}]}}}
+    app: {stages: {configure: {wait-for: [{node: init, stage: exit}]}}}
+    late: {startup-delay: 5}
+";
+    let (lab, mut found) = (lab(text), Found::default());
+    assert_eq!(
+        up(&lab, &found).iter().map(|stage| named(stage)).collect::<Vec<_>>().join(" "),
+        "[AddNode(app), AddNode(db)] [Exec(db)] [AwaitHealth(db)] [AddNode(init), AddNode(late)] [Exec(init), Exec(late)] \
+         [AwaitExit(init)] [Exec(app)] [Finish(app), Finish(db), Finish(init), Finish(late)]"
+    );
+    do_all(&lab, &mut found);
+    found.nodes.get_mut("init").unwrap().is_running = false;
+    assert_eq!(up(&lab, &found), Plan::new());
 }

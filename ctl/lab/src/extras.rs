@@ -1,0 +1,117 @@
+//! The node settings `dns`, `aliases`, `healthcheck` and `env-files`. They are not part of the [digest](crate::Lab::digest),
+//! because nodes that were created by version 0.1 would otherwise count as changed.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use vswitch_proto::id::Name;
+
+use crate::levels::{Level, Text};
+use crate::node::address;
+use crate::{Place, Problem};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extras {
+    /// The `run` flags for the node's DNS settings.
+    pub dns: Vec<String>,
+    /// Additional names of the node in the management network.
+    pub aliases: Vec<Name>,
+    pub healthcheck: Option<Healthcheck>,
+    /// Absolute paths of the node's `env-files`.
+    #[serde(skip)]
+    pub env_paths: Vec<String>,
+    /// The variables from those files. This crate reads no files, so the caller adds them with [`variables_of`].
+    pub env_files: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Healthcheck {
+    /// The command that succeeds if the node is healthy.
+    pub command: Vec<String>,
+    /// Time after which the command counts as failed.
+    pub timeout_s: u32,
+    /// The flags that make Docker or Podman run the check.
+    pub flags: Vec<String>,
+}
+
+impl Extras {
+    /// `absolute` converts a path in the topology file to an absolute path.
+    ///
+    /// # Errors
+    /// When a setting is invalid.
+    pub fn new(settings: &Level, absolute: impl Fn(&str) -> String) -> Result<Extras, Problem> {
+        let mut dns = Vec::new();
+        for (key, flag) in
+            [("dns.servers", "dns"), ("dns.search", "dns-search"), ("dns.options", "dns-option")]
+        {
+            dns.extend(settings.list(key).iter().map(|value| format!("--{flag}={}", value.text)));
+        }
+        for server in settings.list("dns.servers") {
+            address::<IpAddr>(Some(server), "address of a DNS server")?;
+        }
+        let aliases =
+            settings.list("aliases").iter().filter_map(|alias| address(Some(alias), "alias").transpose());
+        Ok(Extras {
+            dns,
+            aliases: aliases.collect::<Result<_, _>>()?,
+            healthcheck: Healthcheck::new(settings)?,
+            env_paths: settings.list("env-files").iter().map(|path| absolute(&path.text)).collect(),
+            env_files: BTreeMap::new(),
+        })
+    }
+}
+
+impl Healthcheck {
+    fn new(settings: &Level) -> Result<Option<Healthcheck>, Problem> {
+        let Some((Text { place, text: form }, rest)) = settings.list("healthcheck.test").split_first() else {
+            return Ok(None);
+        };
+        let words: Vec<String> = rest.iter().map(|word| word.text.clone()).collect();
+        let bad = || {
+            Problem::at(*place, "the test of a healthcheck must be CMD or CMD-SHELL, followed by a command")
+        };
+        let (line, command) = match form.as_str() {
+            _ if words.is_empty() => return Err(bad()),
+            "CMD" => (shlex::try_join(words.iter().map(String::as_str)).map_err(|_| bad())?, words),
+            "CMD-SHELL" => (words.join(" "), vec!["sh".into(), "-c".into(), words.join(" ")]),
+            _ => return Err(bad()),
+        };
+        let number = |key: &str| address::<u32>(settings.text(&format!("healthcheck.{key}")), "whole number");
+        let mut flags = vec![format!("--health-cmd={line}")];
+        for (key, unit) in [("start-period", "s"), ("interval", "s"), ("timeout", "s"), ("retries", "")] {
+            flags.extend(
+                number(key)?.filter(|value| *value > 0).map(|value| format!("--health-{key}={value}{unit}")),
+            );
+        }
+        Ok(Some(Healthcheck {
+            command,
+            timeout_s: number("timeout")?.filter(|value| *value > 0).unwrap_or(30),
+            flags,
+        }))
+    }
+}
+
+/// Parses a file of environment variables. Each line is `NAME=VALUE`, optionally with `export`, quotes and a comment.
+///
+/// # Errors
+/// When a line has another form.
+pub fn variables_of(text: &str) -> Result<BTreeMap<String, String>, Problem> {
+    let variable = |line: &str| {
+        let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
+        let (name, value) = (name.trim(), value.trim());
+        let value = if value.starts_with(['"', '\'']) {
+            shlex::split(value)?.join(" ")
+        } else {
+            value.split(" #").next()?.trim_end().into()
+        };
+        (!name.is_empty() && !name.contains(char::is_whitespace)).then(|| (name.to_owned(), value))
+    };
+    let lines =
+        (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    lines
+        .map(|(line, text)| {
+            variable(text).ok_or_else(|| Problem::at(Place { line, column: 1 }, "expected NAME=VALUE"))
+        })
+        .collect()
+}
