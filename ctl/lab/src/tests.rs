@@ -488,3 +488,30 @@ fn the_directory_of_the_file_stays_inside_its_argument() {
     let refused = node("/srv:/etc", "binds: ['__clabDir__:/a']").unwrap_err();
     assert!(refused.message.contains("which contains a colon"), "{refused}");
 }
+
+/// netlab writes lists in flow style, leaves `group` empty, and uses dummy links for stub networks.
+#[test]
+fn a_file_from_netlab_has_no_warnings() {
+    let text = r#"
+name: ospf
+prefix: "clab"
+mgmt: {network: netlab_mgmt, ipv4-subnet: 192.168.121.0/24, ipv6-subnet: "fd00:df:1ab::/64"}
+topology:
+  nodes:
+    r1:
+      mgmt-ipv4: 192.168.121.101
+      kind: linux
+      restart-policy: 'no'
+      exec: ['sleep 1']
+      image: quay.io/frrouting/frr:10.7.1
+      group:
+      binds:
+      - node_files/-shared-hosts:/etc/hosts:ro
+  links:
+  - type: dummy
+    endpoint:
+      node: "r1"
+      interface: "eth2"
+"#;
+    assert_eq!(ends(&lab(text)), [("ospf-r1.eth2".to_owned(), vec!["r1:eth2".to_owned()])].into());
+}
