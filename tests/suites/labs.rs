@@ -96,6 +96,30 @@ impl Bench<'_> {
     }
 }
 
+/// A node is recreated if it was removed, has exited or has lost its link. No other node is recreated.
+fn broken_nodes_are_recreated(bench: &Bench<'_>) {
+    let repairs = |args: &[&str], names: &[&str], changes: &[&str]| {
+        let before = bench.nodes();
+        bench.ok(args);
+        bench.up_saying(changes);
+        bench.assert_works();
+        let after = bench.nodes();
+        let new = after.iter().filter(|node| !before.contains(node)).map(|node| node.0.as_str());
+        assert_eq!(new.collect::<Vec<_>>(), names, "after {args:?}");
+    };
+    repairs(&["rm", "-f", "clab-routed-pc1"], &["/clab-routed-pc1"], &[]);
+    repairs(
+        &["stop", "-t", "0", "clab-routed-pc2"],
+        &["/clab-routed-pc2"],
+        &["recreating node pc2: it is not running"],
+    );
+    repairs(
+        &["network", "disconnect", "routed-pc1.eth1", "clab-routed-r1"],
+        &["/clab-routed-r1"],
+        &["recreating node r1: it lost the link on eth1"],
+    );
+}
+
 /// Adds a link and changes the MTU of another. No node is recreated, and the other links keep their impairments.
 fn links_change_live(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     let before = bench.nodes();
@@ -168,27 +192,7 @@ fn lives(bench: &Bench<'_>, write: &dyn Fn(&str)) {
     assert_eq!(bench.up(), table);
     assert_eq!(bench.nodes(), before);
 
-    // A node is recreated if it was removed, has exited or has lost its link. No other node is recreated.
-    let repairs = |args: &[&str], names: &[&str], changes: &[&str]| {
-        let before = bench.nodes();
-        bench.ok(args);
-        bench.up_saying(changes);
-        bench.assert_works();
-        let after = bench.nodes();
-        let new = after.iter().filter(|node| !before.contains(node)).map(|node| node.0.as_str());
-        assert_eq!(new.collect::<Vec<_>>(), names, "after {args:?}");
-    };
-    repairs(&["rm", "-f", "clab-routed-pc1"], &["/clab-routed-pc1"], &[]);
-    repairs(
-        &["stop", "-t", "0", "clab-routed-pc2"],
-        &["/clab-routed-pc2"],
-        &["recreating node pc2: it is not running"],
-    );
-    repairs(
-        &["network", "disconnect", "routed-pc1.eth1", "clab-routed-r1"],
-        &["/clab-routed-r1"],
-        &["recreating node r1: it lost the link on eth1"],
-    );
+    broken_nodes_are_recreated(bench);
     links_change_live(bench, write);
     restarted_nodes_are_restored(bench);
 

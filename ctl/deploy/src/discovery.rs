@@ -158,35 +158,13 @@ impl Discovery {
                 let status = NodeStatus::of_engine(engine.runtime, container);
                 let key = (status.lab_name.clone(), status.node.clone());
                 let known = statuses.remove(&key).unwrap_or_default();
-                // A restarted container has a new network namespace, even if vswitchd has not noticed yet.
-                let is_same = status.namespace == known.namespace;
-                // vswitchd does not know about a container that shares another network namespace and has no links.
-                let is_unknown = is_joined && known.adopted.is_none();
-                let is_restarted = status.is_running() && !is_same && !is_unknown;
-                let status = NodeStatus {
-                    is_ready: known.is_ready
-                        || is_unknown
-                        || known.adopted.is_none() && status.state == "exited",
-                    state: if is_restarted { RESTARTED.into() } else { status.state },
-                    links: if is_same { known.links } else { BTreeMap::new() },
-                    macs: known.macs,
-                    adopted: known.adopted,
-                    ..status
-                };
-                statuses.insert(key, status);
+                statuses.insert(key, status.with_adopted(known, is_joined));
             }
             engines.push(engine);
         }
         let mut statuses: Vec<NodeStatus> = statuses.into_values().collect();
         statuses.extend(external_nodes(lab.unwrap_or_default(), &ports, &networks, &statuses));
-        for Impaired { container_id, network, impairment, .. } in
-            client.fetch::<Vec<_>>(Call::get(&["impairments"])).await?
-        {
-            let id = container_id.to_string();
-            if let Some(status) = statuses.iter_mut().find(|status| status.id_in_daemon() == Some(&id)) {
-                status.impairments.insert(network, Impairment { set_at_ms: 0, ..impairment });
-            }
-        }
+        add_impairments(&mut statuses, client.fetch(Call::get(&["impairments"])).await?);
         Ok(Discovery { engines, statuses, networks })
     }
 
@@ -246,6 +224,15 @@ impl Discovery {
     }
 }
 
+fn add_impairments(statuses: &mut [NodeStatus], links: Vec<Impaired>) {
+    for Impaired { container_id, network, impairment, .. } in links {
+        let id = container_id.to_string();
+        if let Some(status) = statuses.iter_mut().find(|status| status.id_in_daemon() == Some(&id)) {
+            status.impairments.insert(network, Impairment { set_at_ms: 0, ..impairment });
+        }
+    }
+}
+
 /// Returns the container engines that are recorded in the given labels.
 fn runtimes<'a>(labels: impl Iterator<Item = &'a BTreeMap<String, String>>) -> BTreeSet<Runtime> {
     let names = labels.filter_map(|labels| labels.get(labels::RUNTIMES)).flat_map(|names| names.split(','));
@@ -300,6 +287,24 @@ impl NodeStatus {
             // For an adopted container, the command field holds the path of its network namespace.
             namespace: container.command,
             ..NodeStatus::labeled(&container.labels)
+        }
+    }
+
+    /// Combines what an engine reports about a node with what `vswitchd` knows about its adopted network namespace. `is_joined`
+    /// is true if the container shares the namespace of the host or of another container.
+    fn with_adopted(self, known: NodeStatus, is_joined: bool) -> NodeStatus {
+        // A restarted container has a new network namespace, even if vswitchd has not noticed yet.
+        let is_same = self.namespace == known.namespace;
+        // vswitchd does not know about a container that shares another network namespace and has no links.
+        let is_unknown = is_joined && known.adopted.is_none();
+        let is_restarted = self.is_running() && !is_same && !is_unknown;
+        NodeStatus {
+            is_ready: known.is_ready || is_unknown || known.adopted.is_none() && self.state == "exited",
+            state: if is_restarted { RESTARTED.into() } else { self.state },
+            links: if is_same { known.links } else { BTreeMap::new() },
+            macs: known.macs,
+            adopted: known.adopted,
+            ..self
         }
     }
 
