@@ -140,7 +140,7 @@ async fn exec(client: &Client, mut args: LabExecArgs) -> Result<u8, Failure> {
     if let Some(runtime) = status.runtime {
         return vswitch_deploy::Engine::new(runtime).exec(flags, &status.name, &args.command);
     }
-    let words = ["vswitchctl", "exec", flags, &status.name, "--"].into_iter().map(String::from);
+    let words = ["vswitchctl", "exec", flags, &status.container_id, "--"].into_iter().map(String::from);
     match parse_from(words.chain(args.command)).map(|cli| cli.command) {
         Ok(Command::Verb(Verb::Exec(args))) => run::exec(client, args).await,
         _ => Err(Failure::usage("the command cannot be passed to the node")),
