@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::process::Process;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
@@ -55,6 +56,27 @@ fn nodes_get_their_first_link_and_lose_their_last_one_live() {
     lab.ok(&["lab", "up", FILE]);
     assert_eq!(lab.exec_ok("clab-x-b", &["ls", "/sys/class/net"]), "lo\n");
     assert_eq!(lab.ok(&["ps", "-q"]), ids);
+}
+
+#[test]
+fn a_node_is_recreated_if_a_live_change_is_killed_before_its_commands_ran() {
+    let lab = Lab::new();
+    // The command names eth1, so it runs again for that interface, and then blocks for as long as the file exists.
+    let command =
+        "touch /run/go/reached; while [ -e /run/go/block ]; do sleep 0.1; done; ip link set eth1 alias done";
+    let nodes = format!("a: {{binds: ['go:/run/go'], exec: [\"sh -c '{command}'\"]}}, b: {{}}");
+    lab.sh("mkdir /tmp/go");
+    write(&lab, &nodes, "");
+    lab.ok(&["lab", "up", FILE]);
+    lab.sh("mv /tmp/go/reached /tmp/go/block");
+    write(&lab, &nodes, "{endpoints: ['a:eth1', 'b:eth1']}");
+    let mut up = Process::spawn(&lab, &["vswitchctl", "lab", "up", FILE]);
+    wait_until("the command runs", || lab.path("/tmp/go/reached").exists(), |exists| *exists);
+    up.signal("KILL");
+    up.wait();
+    lab.sh("rm /tmp/go/block");
+    assert_says(&lab.ctl(&["lab", "up", FILE]).stderr, &["recreating node a: its start was interrupted"]);
+    assert_eq!(lab.exec_ok("clab-x-a", &["cat", "/sys/class/net/eth1/ifalias"]), "done\n");
 }
 
 #[test]

@@ -91,7 +91,8 @@ fn the_mtu_of_a_link_between_hosts_fits_both_or_is_warned_about() {
             .unwrap();
         let up = ssh.ctl(&["lab", "up", FILE]);
         assert_eq!(up.code, 0, "{up:?}");
-        up.stderr
+        let is_warning = |line: &&str| !line.contains("changing the links of node");
+        up.stderr.lines().filter(is_warning).collect::<Vec<_>>().join("\n")
     };
     for mtu in [1500, 1500, 1351] {
         let warning = up(&format!(", mtu: {mtu}"));
