@@ -104,20 +104,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert_eq!(up(), first);
     assert_eq!(ids(), running);
 
-    // A link is added and removed while the containers keep running.
-    for (more, has_link) in [("    - endpoints: ['r1:eth7', 'r2:eth7']\n", true), ("", false)] {
-        fs::write(docker.path(FILE), [IMAGES, more].concat()).expect("it can be written again");
-        assert_eq!(up().code, 0);
-        assert_eq!(docker.within("clab-images-r1", &["ls", "/sys/class/net"]).contains("eth7"), has_link);
-        assert_eq!(ids(), running);
-    }
-
-    // A container that Docker restarts gets its links, their impairments and its addresses back.
-    docker.ok(&["impair", "set", "clab-images-r2:eth1", "--delay=1ms"]);
-    docker.does(&["restart", "-t", "0", "clab-images-r2"]);
-    docker.wait_for_ping("clab-images-r1", "192.0.2.2");
-    assert_eq!(up().code, 0);
-    assert_eq!((ids(), docker.ok(&["impair", "ls", "-q"]).as_str()), (running, "clab-images-r2:eth1\n"));
+    links_change_and_return_in_place(docker);
 
     docker.ok(&["lab", "down", FILE]);
     docker.does(&["rm", "saved"]);
@@ -145,6 +132,26 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert_eq!(docker.ok(&["lab", "ls", "--format={{.name}} {{.running}}"]), "images 1\n");
     docker.ok(&["lab", "down", "--name=images"]);
     assert_eq!(docker.ok(&["lab", "ls", "-q"]), "");
+}
+
+fn links_change_and_return_in_place(docker: &Docker) {
+    let up = || docker.ctl(&["lab", "up", FILE]);
+    let ids = || docker.does(&["ps", "-q", "--no-trunc"]);
+    let running = ids();
+    // A link is added and removed while the containers keep running.
+    for (more, has_link) in [("    - endpoints: ['r1:eth7', 'r2:eth7']\n", true), ("", false)] {
+        fs::write(docker.path(FILE), [IMAGES, more].concat()).expect("it can be written again");
+        assert_eq!(up().code, 0);
+        assert_eq!(docker.within("clab-images-r1", &["ls", "/sys/class/net"]).contains("eth7"), has_link);
+        assert_eq!(ids(), running);
+    }
+
+    // A container that Docker restarts gets its links, their impairments and its addresses back.
+    docker.ok(&["impair", "set", "clab-images-r2:eth1", "--delay=1ms"]);
+    docker.does(&["restart", "-t", "0", "clab-images-r2"]);
+    docker.wait_for_ping("clab-images-r1", "192.0.2.2");
+    assert_eq!(up().code, 0);
+    assert_eq!((ids(), docker.ok(&["impair", "ls", "-q"]).as_str()), (running, "clab-images-r2:eth1\n"));
 }
 
 /// A `docker` wrapper that kills the container right after reporting it as running.
