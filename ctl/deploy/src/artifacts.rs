@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use vswitch_cli::failure::{FAILED, Failure};
@@ -20,6 +21,23 @@ fn failed(verb: &str, path: &Path, error: &io::Error) -> Failure {
     Failure::new(FAILED, format_args!("cannot {verb} {}: {error}", path.display()))
 }
 
+/// Creates the lab's directory if it is missing, and refuses a symbolic link in its place. The new directory has the owner of its
+/// parent, so that a user who ran `sudo vswitchctl` can remove it.
+fn create(directory: &Path) -> io::Result<()> {
+    match fs::create_dir(directory) {
+        Ok(()) => {
+            let parent = directory.join("..").metadata()?;
+            // Only root may give a directory away.
+            let _ = lchown(directory, Some(parent.uid()), Some(parent.gid()));
+            Ok(())
+        }
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.symlink_metadata()?.is_dir() => {
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Whether the source of a bind mount is the lab's directory or the node's directory in it, which `lab up` creates.
 pub fn is_generated(lab: &Lab, node: &Node, source: &str) -> bool {
     let directory = path(&lab.name, "");
@@ -33,7 +51,8 @@ pub fn create_bound_directories(lab: &Lab, directory: &str) -> Result<(), Failur
             node.binds.iter().map(|bind| &bind.source).filter(|source| is_generated(lab, node, source))
         {
             if Path::new(source).starts_with(directory) {
-                fs::create_dir_all(source).map_err(|error| failed("create", source.as_ref(), &error))?;
+                let created = create(&path(&lab.name, directory)).and_then(|()| fs::create_dir_all(source));
+                created.map_err(|error| failed("create", source.as_ref(), &error))?;
             }
             crate::file::check_path(&node.name, source)?;
         }
@@ -49,7 +68,7 @@ pub fn write(lab: &Lab, directory: &str, statuses: &[NodeStatus]) -> Result<(), 
     };
     let addresses = statuses.iter().map(of_node).collect();
     let directory = path(&lab.name, directory);
-    fs::create_dir_all(&directory).map_err(|error| failed("create", &directory, &error))?;
+    create(&directory).map_err(|error| failed("create", &directory, &error))?;
     for (name, text) in [
         ("ansible-inventory.yml", export::ansible_inventory(lab, &addresses)),
         ("topology-data.json", export::topology_data(lab, &addresses, &directory.display().to_string())),

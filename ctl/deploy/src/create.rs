@@ -265,7 +265,18 @@ impl Creator {
         let engine = self.engine(node);
         let of_lab = |other: &String| self.lab.nodes.get(other).map(|node| node.container.as_str());
         let joined = joined.map(|other| of_lab(other).unwrap_or(other));
-        let id = self.call(&engine, &run_image(&self.lab, node, &self.file, joined)).await?;
+        let mut words = run_image(&self.lab, node, &self.file, joined);
+        let env_file = self.records.env_file(&node.container);
+        if !node.extras.env_files.is_empty() {
+            let lines: Vec<_> =
+                node.extras.env_files.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
+            vswitch_cli::private_file::write(&env_file, lines.concat().as_bytes())?;
+            words.insert(1, format!("--env-file={}", env_file.display()));
+        }
+        let id = self.call(&engine, &words).await;
+        // Most nodes have no such file.
+        let _ = std::fs::remove_file(env_file);
+        let id = id?;
         if is_joined && self.lab.links_of(&node.name).is_empty() {
             return Ok(());
         }

@@ -21,6 +21,9 @@ use crate::discovery::{NodeStatus, RESTARTED};
 
 const NAMESPACES: &str = "/run/netns";
 
+/// Prefix of the targets of a lab's links. It does not change the path, but distinguishes them from links that the user created.
+const OWN_LINK: &str = "/./.";
+
 /// Returns a text that differs for each start of each container.
 pub fn run_of(container: &Container) -> String {
     format!("{} {}", container.id, container.state.started_at)
@@ -54,6 +57,11 @@ impl Records {
             .map_err(|error| Failure::new(FAILED, format_args!("cannot write {}: {error}", path.display())))
     }
 
+    /// Returns the path of the temporary file that passes a node's `env-files` to its container engine.
+    pub fn env_file(&self, container: &Name) -> PathBuf {
+        self.directory.with_file_name(format!("{container}.env"))
+    }
+
     /// Returns the names of the containers that have records.
     fn containers(&self) -> impl Iterator<Item = String> + use<> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
@@ -80,7 +88,8 @@ impl Records {
                 self.set(name_of(status), &status.run)?;
             }
             let link = Path::new(NAMESPACES).join(name_of(status));
-            let _ = fs::create_dir_all(NAMESPACES).and_then(|()| symlink(&status.namespace, link));
+            let target = format!("{OWN_LINK}{}", status.namespace);
+            let _ = fs::create_dir_all(NAMESPACES).and_then(|()| symlink(target, link));
         }
         Ok(())
     }
@@ -90,8 +99,9 @@ impl Records {
     pub fn unlink(&self, is_stale: impl Fn(&str, &Path) -> bool) {
         for container in self.containers() {
             let link = Path::new(NAMESPACES).join(&container);
-            if fs::read_link(&link).is_ok_and(|target| is_stale(&container, &target)) {
-                let _ = fs::remove_file(link).and_then(|()| fs::remove_dir(NAMESPACES));
+            let is_own = |target: &Path| target.to_string_lossy().starts_with(OWN_LINK);
+            if fs::read_link(&link).is_ok_and(|target| is_own(&target) && is_stale(&container, &target)) {
+                let _ = fs::remove_file(link);
             }
         }
     }

@@ -1,9 +1,11 @@
 //! The watcher, a background process that restores the links and `exec` commands of nodes that restart.
 //!
 //! `lab up` starts one watcher on each host of the lab, and passes it the lab's definition on standard input. The watcher only
-//! does what the next `lab up` would do, under the same lock, so nothing is lost if it is killed. It exits when the lab's
-//! directory names another watcher or none, when the lab has no nodes, or when `vswitchd` has been unreachable for a long time.
+//! does what the next `lab up` would do, under the same lock. If it fails or is killed while it restores a node, the next `lab up`
+//! recreates that node. It exits when the lab's directory names another watcher or none, when the lab has no nodes, or when
+//! `vswitchd` has been unreachable for a long time.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 use std::os::fd::RawFd;
@@ -16,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use vswitch_cli::client::Client;
 use vswitch_cli::failure::{FAILED, Failure};
 use vswitch_cli::interrupt::never;
-use vswitch_lab::plan::{self, STARTING_SUFFIX};
+use vswitch_lab::plan::{self, STARTING_SUFFIX, Step};
 use vswitch_proto::api::Event;
 
 use crate::RunParser;
@@ -35,6 +37,9 @@ const POLL_MAX: Duration = Duration::from_secs(5);
 
 /// Time after which the watcher gives up on an unreachable `vswitchd`.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(600);
+
+/// Time limit for one step, such as a node's `exec` commands. The watcher holds the lab's lock meanwhile.
+const STEP_MAX: Duration = Duration::from_secs(120);
 
 /// Starts a watcher, which replaces the lab's current one.
 pub fn spawn(client: &Client, directory: &Directory, definition: &Definition) -> Result<(), Failure> {
@@ -174,8 +179,17 @@ impl Watcher {
         let mut agent = Agent::new(self.client.clone(), Some(directory), Some(self.parse_run));
         agent.define(self.definition.clone(), &never())?;
         let state = agent.discover(Some(&lab.name), first).await?;
-        for stage in plan::restore(lab, &state.found) {
-            agent.run_steps(stage, &never()).await?;
+        // A node that fails or hangs must not keep the other nodes from being restored.
+        let mut failed = BTreeSet::new();
+        for step in plan::restore(lab, &state.found).into_iter().flatten() {
+            let (Step::Restore(node) | Step::Exec(node) | Step::Finish(node)) = step.clone() else {
+                continue;
+            };
+            if !failed.contains(&node)
+                && !matches!(timeout(STEP_MAX, agent.run_steps(vec![step], &never())).await, Ok(Ok(())))
+            {
+                failed.insert(node);
+            }
         }
         Ok(Next::CheckAgain)
     }

@@ -47,7 +47,7 @@ pub fn subnets(management: &Management) -> Vec<String> {
 }
 
 /// Returns the arguments for `docker` or `podman` that start a node without its links. `joined` is the container whose network
-/// namespace the node shares, if any.
+/// namespace the node shares, if any. The variables of `env-files` are omitted, because every user can read a command line.
 pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec<String> {
     let mut words = common(lab, node, file, joined.is_some());
     words.push(format!("--name={}", node.container));
@@ -101,6 +101,8 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
 /// Returns the arguments for `vswitchctl` that start a node with its links. See [`run_image`] for `joined`.
 pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec<String> {
     let mut words = common(lab, node, file, joined.is_some());
+    // These come first, so that all other variables override them.
+    words.splice(1..1, node.extras.env_files.iter().map(|(name, value)| format!("--env={name}={value}")));
     words.push(format!("--name={}{STARTING_SUFFIX}", node.container));
     words.extend(node.rootfs.as_ref().map(|rootfs| format!("--rootfs={rootfs}")));
     let links = lab.links_of(&node.name);
@@ -171,8 +173,7 @@ fn common(lab: &Lab, node: &Node, file: &str, is_joined: bool) -> Vec<String> {
     }
     let pair = |flag: &str, (key, value): (&String, &String)| format!("--{flag}={key}={value}");
     words.extend(labels(lab, node, file).iter().map(|label| pair("label", label)));
-    let from_files = node.extras.env_files.iter().filter(|(name, _)| !node.env.contains_key(*name));
-    words.extend(from_files.chain(&node.env).map(|variable| pair("env", variable)));
+    words.extend(node.env.iter().map(|variable| pair("env", variable)));
     words.extend(automatic_variables(lab, node).iter().map(|variable| pair("env", variable)));
     words.extend(node.sysctls.iter().map(|setting| pair("sysctl", setting)));
     words.extend(node.binds.iter().map(|Bind { source, target, options }| {

@@ -41,6 +41,16 @@ impl Variables {
             let place = Place { line: before.matches('\n').count() as u64 + 1, column };
             Problem::at(place, format!("Go template: {problem}"))
         };
+        // A loop over a missing variable runs zero times, so `lab up` would remove the nodes that the loop defines.
+        let loops_over_variable = |action: &str| {
+            let action = action.split("}}").next().unwrap_or_default().trim_start_matches(['-', ' ']);
+            action.starts_with("range ") && (action.contains(" .") || action.contains("$."))
+        };
+        if self.0.is_empty() && text.split("{{").skip(1).any(loops_over_variable) {
+            return Err(Problem::of_file(
+                "the Go template loops over a variable, but has none; pass its variables with --vars",
+            ));
+        }
         let data = Value::of(&self.0).map_err(Problem::of_file)?;
         let rendered =
             text.parse::<Template>().and_then(|template| template.render(&data)).map_err(locate)?;
@@ -105,5 +115,9 @@ mod tests {
             assert!(message.contains(expected), "no `{expected}` in {message}");
         }
         assert!(Variables::default().add("[1]").is_err());
+        let without_variables =
+            |text| Variables::default().render(text).map_err(|problem| problem.to_string());
+        assert!(without_variables("{{- range $leaf := .leaves }}x{{end}}").unwrap_err().contains("--vars"));
+        assert_eq!(without_variables("{{range seq 2}}{{ . }}{{end}}").as_deref(), Ok("12"));
     }
 }

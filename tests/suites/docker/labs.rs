@@ -25,6 +25,7 @@ topology:
       binds: ['data/__clabNodeName__:/data:ro']
       mgmt-ipv4: 172.20.20.77
       aliases: [first.example]
+      env-files: [vars.env]
       dns: {search: [lab.example]}
       healthcheck: {test: [CMD, cat, /data/file], interval: 60}
       exec: [ip addr add 192.0.2.1/24 dev eth1, ip addr add 10.9.0.1/24 dev eth2]
@@ -56,6 +57,8 @@ topology:
 pub(super) fn a_lab_with_images(docker: &Docker) {
     docker.sh("mkdir -p /tmp/data/r1; echo bound >/tmp/data/r1/file");
     fs::write(docker.path(FILE), IMAGES).expect("the engine has the directory");
+    fs::write(docker.path(FILE).with_file_name("vars.env"), "WORD=overridden\nSECRET='a b'\n")
+        .expect("it is beside the file");
     for outside in ["far", "outside"] {
         docker.starts(outside, &["--net=none", "--cap-add=NET_ADMIN"]);
     }
@@ -86,9 +89,9 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
             "clab-images-r1",
             "sh",
             "-c",
-            "cat /data/file; echo $WORD $CLAB_INTFS; hostname"
+            "cat /data/file; echo $WORD $CLAB_INTFS $SECRET; hostname"
         ]),
-        "bound\ntwo words 2\nr1"
+        "bound\ntwo words 2 a b\nr1"
     );
     assert_eq!(docker.ok(&["lab", "exec", "-t", FILE, "r2", "cat", "/sys/class/net/eth1/mtu"]), "9500\n");
     let settings = "--format={{.Config.Healthcheck.Test}} {{.HostConfig.DnsSearch}} {{.NetworkSettings.Networks.clab.Aliases}}";
