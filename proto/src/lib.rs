@@ -15,6 +15,7 @@
 //! 8. [`security`]: port security of a network.
 //! 9. [`text`]: encoding of arbitrary bytes as strings, and decoding of text files.
 //! 10. [`api`]: requests and responses of the daemon's HTTP API, and the framing of attached streams.
+//! 11. [`key_exchange`]: the messages with which two nodes agree on keys for encrypted networks.
 #![no_std]
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
@@ -26,6 +27,7 @@ pub mod api;
 pub mod command;
 pub mod docker;
 pub mod id;
+pub mod key_exchange;
 pub mod peer;
 pub mod security;
 pub mod stored;

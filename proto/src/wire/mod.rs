@@ -2,6 +2,7 @@
 
 pub mod checksum;
 pub mod encapsulation;
+pub mod encrypted;
 pub mod ethernet;
 pub mod neighbor;
 pub mod pcapng;
