@@ -9,12 +9,14 @@
 //! 5. [`link`]: rate limits and impairments on the link between a container and the switch.
 //! 6. [`gateway`]: the layer 3 side of a network: ARP, neighbor discovery, ping, DNS and userspace NAT.
 //! 7. [`forward`]: port security, MAC learning and forwarding decisions, plus segmentation, coalescing and VXLAN.
+//! 8. [`encryption`]: key exchange, encryption and replay protection for tunnels between nodes.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
 pub mod budget;
 pub mod cells;
 pub mod drops;
+pub mod encryption;
 pub mod forward;
 pub mod frame;
 pub mod gateway;

@@ -1,0 +1,232 @@
+//! The control plane's side of encryption: a state machine that keeps associations with all peers that need them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use ring::rand::SecureRandom;
+use vswitch_proto::id::NodeId;
+use vswitch_proto::key_exchange::KeyOffer;
+use vswitch_proto::wire::encrypted::KeyIndex;
+
+use super::association::{Exchange, ExchangeError, Limits, Local, Role};
+use super::peer::{Peer, PeerStatus};
+use super::table::KeyTable;
+
+/// Timeout for an [`Action::Call`]. If the result is still missing a second later, the keyring gives the call up by itself.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of unanswered calls.
+pub(super) const CALLS_MAX: usize = 16;
+/// Maximum time between polls. It bounds the delay in noticing byte counts and timeouts.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// Another node of the cluster. Any member may exchange keys with this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Member {
+    pub node: NodeId,
+    /// The node's tunnel endpoint in the forwarding tables.
+    pub vtep: IpAddr,
+    /// Whether this node may exchange encrypted frames with the member, and so calls it and keeps checking the path to it.
+    pub is_wanted: bool,
+}
+
+/// A task for the owner of a [`Keyring`]. Actions must be executed in order.
+#[derive(Debug)]
+pub enum Action {
+    /// Replace the workers' table.
+    Publish(KeyTable),
+    /// Send this UDP payload. Use the same socket each time, so that the packets stay in order. Errors can be ignored.
+    Send { to: SocketAddr, packet: Vec<u8> },
+    /// Send the request to the node, which passes it to [`Keyring::answer`]. Pass the result to [`Keyring::finish_call`].
+    Call { node: NodeId, request: KeyOffer },
+}
+
+/// The associations of this node with all its peers.
+///
+/// Call [`Keyring::poll`] after every other method that takes `&mut self`, and again at [`Keyring::next_poll`].
+pub struct Keyring {
+    random: Box<dyn SecureRandom + Send>,
+    limits: Limits,
+    local: Option<Local>,
+    peers: BTreeMap<NodeId, Peer>,
+    /// Whether the last published table is out of date.
+    has_changed: bool,
+}
+
+impl Keyring {
+    /// Creates a keyring without peers. `random` is normally [`SystemRandom`](super::SystemRandom).
+    pub fn new(random: impl SecureRandom + Send + 'static, limits: Limits) -> Keyring {
+        Keyring { random: Box::new(random), limits, local: None, peers: BTreeMap::new(), has_changed: false }
+    }
+
+    /// Sets the description of this node, which is `None` outside a cluster, and the list of the other nodes. The associations with
+    /// nodes that are not listed end. All associations end if this node's identity or address changes.
+    pub fn configure(
+        &mut self,
+        now: Instant,
+        local: Option<Local>,
+        members: impl IntoIterator<Item = Member>,
+    ) {
+        let before = std::mem::replace(&mut self.local, local);
+        let mut old = std::mem::take(&mut self.peers);
+        self.has_changed |= before != local;
+        let Some(local) = local else { return };
+        if before.is_none_or(|before| Local { underlay_mtu: local.underlay_mtu, ..before } != local) {
+            old.clear();
+        }
+        for Member { node, vtep, is_wanted } in members.into_iter().filter(|member| member.node != local.node)
+        {
+            let mut peer = old.remove(&node).unwrap_or_else(|| Peer::new(now, vtep, local.underlay_mtu));
+            if before != Some(local) {
+                peer.path.set_interface_mtu(now, local.underlay_mtu);
+            }
+            self.has_changed |= peer.vtep != vtep;
+            (peer.vtep, peer.is_wanted) = (vtep, is_wanted);
+            self.peers.insert(node, peer);
+        }
+        self.has_changed |= !old.is_empty();
+    }
+
+    /// Ends all associations and abandons all calls, for example because a certificate authority is no longer trusted. The wanted
+    /// peers are called again.
+    pub fn drop_all(&mut self, now: Instant) {
+        self.peers.values_mut().for_each(|peer| peer.clear(now));
+        self.has_changed = true;
+    }
+
+    /// Answers a call from `node`, whose identity the transport must have verified. Poll before sending the answer, so that the
+    /// workers have the keys when the caller's first packet arrives.
+    pub fn answer(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        request: &KeyOffer,
+    ) -> Result<KeyOffer, ExchangeError> {
+        let local = self.local.ok_or(ExchangeError::UnknownNode)?;
+        let exchange = self.begin(&local, Role::Responder)?;
+        let answer = exchange.offer;
+        let peer = self.peers.get_mut(&node).ok_or(ExchangeError::UnknownNode)?;
+        peer.install(now, exchange.complete(now, &local, &self.limits, node, request)?);
+        self.has_changed = true;
+        Ok(answer)
+    }
+
+    /// Takes the result of an [`Action::Call`]: the answer, or a description of the failure. The result is ignored if the call
+    /// was given up or has already finished.
+    pub fn finish_call(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        request: &KeyOffer,
+        result: Result<KeyOffer, String>,
+    ) {
+        let (Some(local), Some(peer)) = (&self.local, self.peers.get_mut(&node)) else { return };
+        let Some((exchange, _)) = peer.call.take_if(|(exchange, _)| exchange.offer == *request) else {
+            return;
+        };
+        let complete = |answer| {
+            exchange.complete(now, local, &self.limits, node, &answer).map_err(|error| error.to_string())
+        };
+        match result.and_then(complete) {
+            Ok(association) => {
+                peer.install(now, association);
+                self.has_changed = true;
+            }
+            Err(reason) => peer.fail_call(now, reason),
+        }
+    }
+
+    /// Starts a check of the path to every wanted peer. The results appear in [`Keyring::status`].
+    pub fn check_paths(&mut self, now: Instant) {
+        self.peers.values_mut().for_each(|peer| peer.path.check(now));
+    }
+
+    /// Runs the timers and returns the actions that are due.
+    #[must_use]
+    pub fn poll(&mut self, now: Instant) -> Vec<Action> {
+        let mut actions = Vec::new();
+        for peer in self.peers.values_mut() {
+            self.has_changed |= peer.poll(now, |to, packet| actions.push(Action::Send { to, packet }));
+        }
+        if std::mem::take(&mut self.has_changed) {
+            // The table comes first, so that the workers can decrypt the replies to the packets.
+            actions.insert(0, Action::Publish(self.table()));
+        }
+        let Some(local) = self.local else { return actions };
+        let mut due: Vec<NodeId> =
+            self.calls_due().filter(|(_, due)| now >= *due).map(|(node, _)| node).collect();
+        // Unreachable nodes must not keep the others waiting.
+        due.sort_by_key(|node| self.peers[node].failed_calls);
+        due.truncate(self.free_calls());
+        for node in due {
+            let exchange = self.begin(&local, Role::Caller);
+            let peer = self.peers.get_mut(&node).expect("only peers are called");
+            match exchange {
+                Ok(exchange) => {
+                    actions.push(Action::Call { node, request: exchange.offer });
+                    peer.call = Some((exchange, now + CALL_TIMEOUT + POLL_INTERVAL_MAX));
+                }
+                Err(error) => peer.fail_call(now, error.to_string()),
+            }
+        }
+        actions
+    }
+
+    /// Returns the time of the next poll, which is at most one second after `now`.
+    pub fn next_poll(&self, now: Instant) -> Instant {
+        let can_call = self.free_calls() > 0;
+        let calls = self.calls_due().filter(|_| can_call).map(|(_, due)| due);
+        let echoes = self.peers.values().filter_map(|peer| peer.echo_due(now));
+        calls.chain(echoes).fold(now + POLL_INTERVAL_MAX, Instant::min)
+    }
+
+    /// Returns the status of each wanted peer as of the last poll, ordered by node ID.
+    pub fn status(&self, now: Instant) -> Vec<PeerStatus> {
+        let wanted = self.peers.iter().filter(|(_, peer)| peer.is_wanted);
+        wanted.map(|(node, peer)| peer.status(now, *node)).collect()
+    }
+
+    fn calls_due(&self) -> impl Iterator<Item = (NodeId, Instant)> {
+        self.peers
+            .iter()
+            .filter_map(|(&node, peer)| Some((node, peer.call_due(&self.limits, self.local?.node < node)?)))
+    }
+
+    fn free_calls(&self) -> usize {
+        CALLS_MAX - self.peers.values().filter(|peer| peer.call.is_some()).count()
+    }
+
+    /// Begins a key exchange with a new private key and an unused key index.
+    fn begin(&self, local: &Local, role: Role) -> Result<Exchange, ExchangeError> {
+        let mut bytes = [0; 4];
+        self.random.fill(&mut bytes).map_err(|_| ExchangeError::NoRandomness)?;
+        let mut index = KeyIndex(u32::from_be_bytes(bytes));
+        while self.peers.values().any(|peer| peer.uses(index)) {
+            index.0 = index.0.wrapping_add(1);
+        }
+        Exchange::begin(local, role, index, &*self.random)
+    }
+
+    fn table(&self) -> KeyTable {
+        let mut table = KeyTable::default();
+        for peer in self.peers.values() {
+            table.insert(peer.vtep, peer.associations().cloned().collect(), peer.path.reduced_mtu());
+        }
+        table
+    }
+
+    #[cfg(test)]
+    pub(super) fn associations(&self, node: NodeId) -> usize {
+        self.peers.get(&node).map_or(0, |peer| peer.associations().count())
+    }
+}
+
+impl fmt::Debug for Keyring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keyring")
+            .field("local", &self.local)
+            .field("peers", &self.peers)
+            .finish_non_exhaustive()
+    }
+}

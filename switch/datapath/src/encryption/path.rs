@@ -1,0 +1,167 @@
+//! Checks that a peer answers by UDP, and discovers the MTU of the path to it (RFC 8899).
+//!
+//! A *check* starts every 10 seconds. Each of its attempts sends a padded probe, followed by a small echo request. A probe counts
+//! as lost only if the small request is answered, so neither an outage nor a long round trip lowers the MTU.
+//!
+//! Unlike RFC 8899, discovery starts from the interface's MTU, and changes the MTU only when a search has ended. Containers cache
+//! the MTU from an ICMP error for minutes, so they must not be given intermediate values.
+
+use std::time::{Duration, Instant};
+
+use super::backoff::Backoff;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval at which a path with a reduced MTU is probed for a larger MTU.
+const RAISE_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum delay before an unanswered echo request is repeated.
+pub(super) const ECHO_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Number of lost probes after which their size is considered too large.
+const LOSSES_MAX: u8 = 5;
+/// The MTU that every path is assumed to have (RFC 791).
+const MTU_MIN: u32 = 576;
+/// Maximum size of an IP packet.
+const MTU_MAX: u32 = 65_535;
+
+/// The purpose of the probes that are being sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// Detects a black hole: packets of the current MTU no longer arrive.
+    Verify,
+    /// Detects that packets larger than the current MTU arrive.
+    Raise,
+    /// Binary search for the MTU, which is between these inclusive bounds.
+    Search { low: u32, high: u32 },
+}
+
+/// One attempt of a check: a probe and a small echo request with the same sequence number.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Attempt {
+    pub(super) sequence: u64,
+    /// Size of the probe as an IP packet.
+    pub(super) probe_bytes: u32,
+}
+
+#[derive(Debug)]
+pub(super) struct Path {
+    mtu: u32,
+    interface_mtu: u32,
+    /// The step of the running check, or `None` between checks.
+    step: Option<Step>,
+    timer: Backoff,
+    raise_at: Instant,
+    /// Sequence number of the latest attempt.
+    sequence: u64,
+    /// Sequence number of the last attempt before the current step. Replies up to this number say nothing about the step.
+    step_after: u64,
+    /// Highest sequence number of an answered small request.
+    answered: u64,
+    losses: u8,
+    /// Time at which the latest reply was noticed.
+    pub(super) answered_at: Option<Instant>,
+}
+
+impl Path {
+    pub(super) fn new(now: Instant, interface_mtu: u32) -> Path {
+        let mtu = interface_mtu.clamp(MTU_MIN, MTU_MAX);
+        Path {
+            mtu,
+            interface_mtu: mtu,
+            step: Some(Step::Verify),
+            timer: Backoff::starting_at(now),
+            raise_at: now,
+            sequence: 0,
+            step_after: 0,
+            answered: 0,
+            losses: 0,
+            answered_at: None,
+        }
+    }
+
+    /// Restarts discovery from a new interface MTU.
+    pub(super) fn set_interface_mtu(&mut self, now: Instant, interface_mtu: u32) {
+        let Path { sequence, answered, answered_at, .. } = *self;
+        *self =
+            Path { sequence, step_after: sequence, answered, answered_at, ..Path::new(now, interface_mtu) };
+    }
+
+    /// Returns the path's MTU if it is smaller than the interface's.
+    pub(super) fn reduced_mtu(&self) -> Option<u32> {
+        (self.mtu < self.interface_mtu).then_some(self.mtu)
+    }
+
+    pub(super) fn is_checking(&self) -> bool {
+        self.step.is_some()
+    }
+
+    /// Returns the time at which [`Path::poll`] has work to do.
+    pub(super) fn due(&self) -> Instant {
+        self.timer.due
+    }
+
+    /// Makes the next attempt due at once, and starts a check unless one is running. The check also probes for a larger MTU.
+    pub(super) fn check(&mut self, now: Instant) {
+        (self.timer, self.raise_at) = (Backoff::starting_at(now), now);
+        if self.step.is_none() {
+            self.begin(Some(Step::Verify));
+        }
+    }
+
+    /// Takes the highest sequence numbers of the answered small requests and probes. Returns the attempt to send, if one is due.
+    pub(super) fn poll(&mut self, now: Instant, answered: u64, answered_probe: u64) -> Option<Attempt> {
+        let has_new_answer = answered > self.answered;
+        let has_passed = self.step.is_some() && answered_probe > self.step_after;
+        if has_new_answer || has_passed {
+            (self.answered, self.answered_at) = (answered.max(self.answered), Some(now));
+        }
+        if let Some(step) = self.step
+            && (has_passed || has_new_answer && answered > self.step_after)
+        {
+            self.losses += u8::from(!has_passed);
+            if has_passed || self.losses == LOSSES_MAX {
+                let next = self.conclude(now, step, has_passed);
+                self.begin(next);
+            }
+            self.timer = Backoff::starting_at(if self.step.is_some() { now } else { now + CHECK_INTERVAL });
+        }
+        if now < self.timer.due {
+            return None;
+        }
+        let step = *self.step.get_or_insert(Step::Verify);
+        self.timer.postpone(now, ECHO_DELAY_MAX);
+        self.sequence += 1;
+        Some(Attempt { sequence: self.sequence, probe_bytes: self.probe_bytes(step) })
+    }
+
+    fn begin(&mut self, step: Option<Step>) {
+        (self.step, self.step_after, self.losses) = (step, self.sequence, 0);
+    }
+
+    fn probe_bytes(&self, step: Step) -> u32 {
+        match step {
+            Step::Verify => self.mtu,
+            Step::Raise => self.mtu + 1,
+            Step::Search { low, high } => (low + high).div_ceil(2),
+        }
+    }
+
+    /// Applies the result of a step, and returns the next step of the check.
+    fn conclude(&mut self, now: Instant, step: Step, has_passed: bool) -> Option<Step> {
+        let probed = self.probe_bytes(step);
+        let (low, high) = match (step, has_passed) {
+            (Step::Verify, true) => {
+                return (self.mtu < self.interface_mtu && now >= self.raise_at).then_some(Step::Raise);
+            }
+            // The search includes the size that just failed, in case its probes were lost to congestion.
+            (Step::Verify, false) => (MTU_MIN, self.interface_mtu),
+            (Step::Raise, true) => (probed, self.interface_mtu),
+            (Step::Raise, false) => (self.mtu, self.mtu),
+            (Step::Search { high, .. }, true) => (probed, high),
+            (Step::Search { low, .. }, false) => (low, probed - 1),
+        };
+        if low < high {
+            return Some(Step::Search { low, high });
+        }
+        (self.mtu, self.raise_at) = (low, now + RAISE_INTERVAL);
+        None
+    }
+}

@@ -1,0 +1,269 @@
+//! The associations with one peer, and the timers that confirm, renew and remove them.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use vswitch_proto::id::NodeId;
+use vswitch_proto::wire::encrypted::{Echo, KeyIndex};
+
+use super::association::{Association, Cipher, ECHO_PACKET_BYTES, Exchange, Limits, Role};
+use super::backoff::Backoff;
+use super::path::{Attempt, ECHO_DELAY_MAX, Path};
+
+/// Maximum number of associations with one peer.
+pub(super) const ASSOCIATIONS_MAX: usize = 4;
+/// Time for which the caller tries to confirm an association before it calls again.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time without an echo reply after which the peer is called again.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time after which an association that neither node sends with is removed. It exceeds [`ANSWER_TIMEOUT`], so a peer that still
+/// sends with a removed association has already noticed that it needs a new one.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum delay before a failed call is repeated.
+const CALL_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// Summary of whether encrypted frames can be exchanged with a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerState {
+    /// No key exchange has succeeded, or its keys have expired.
+    NoKeys,
+    /// There are keys, but the peer has not answered by UDP in the last 25 seconds.
+    NoAnswer,
+    /// Packets pass in both directions.
+    Established,
+}
+
+/// The state of encryption with one peer, for diagnostics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerStatus {
+    pub node: NodeId,
+    pub state: PeerState,
+    /// Reason why the latest call failed, until a key exchange succeeds.
+    pub call_error: Option<String>,
+    /// The peer's UDP address, if there are keys.
+    pub address: Option<SocketAddr>,
+    pub cipher: Option<Cipher>,
+    /// Time of the peer's latest echo reply, which proves that UDP passes in both directions.
+    pub answered_at: Option<Instant>,
+    /// Size of the largest outer IP packet that reaches the peer, if that is less than the interface's MTU.
+    pub path_mtu: Option<u32>,
+    /// Whether a check of the path is still running, so that `path_mtu` may be about to change.
+    pub is_checking: bool,
+    /// Number of successful key exchanges with the peer.
+    pub exchanges: u64,
+}
+
+/// An association with the timers that only the control plane needs.
+#[derive(Debug)]
+struct Entry {
+    association: Arc<Association>,
+    /// The last time at which this node sent with the association or received a packet of it.
+    used_at: Instant,
+    /// Timer for confirming the association.
+    timer: Backoff,
+}
+
+impl Entry {
+    fn awaits_confirmation(&self, now: Instant) -> bool {
+        !self.association.is_confirmed() && now < self.association.created_at + CONFIRM_TIMEOUT
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub(super) vtep: IpAddr,
+    pub(super) is_wanted: bool,
+    pub(super) path: Path,
+    /// The unanswered call to the peer, and the time at which it is given up.
+    pub(super) call: Option<(Exchange, Instant)>,
+    /// Number of calls that failed since the last successful exchange.
+    pub(super) failed_calls: u32,
+    call_timer: Backoff,
+    call_error: Option<String>,
+    /// The associations, oldest first.
+    entries: Vec<Entry>,
+    /// The association that the workers sent with at the last poll, and the time since which they have done so.
+    current: Option<(Arc<Association>, Instant)>,
+    exchanges: u64,
+}
+
+impl Peer {
+    pub(super) fn new(now: Instant, vtep: IpAddr, interface_mtu: u32) -> Peer {
+        Peer {
+            vtep,
+            is_wanted: false,
+            path: Path::new(now, interface_mtu),
+            call: None,
+            failed_calls: 0,
+            call_timer: Backoff::starting_at(now),
+            call_error: None,
+            entries: Vec::new(),
+            current: None,
+            exchanges: 0,
+        }
+    }
+
+    /// Iterates over the associations, oldest first.
+    pub(super) fn associations(&self) -> impl DoubleEndedIterator<Item = &Arc<Association>> {
+        self.entries.iter().map(|entry| &entry.association)
+    }
+
+    pub(super) fn uses(&self, index: KeyIndex) -> bool {
+        self.associations().any(|association| association.index == index)
+            || self.call.as_ref().is_some_and(|(exchange, _)| exchange.offer.index == index)
+    }
+
+    /// Adds an association. If there are too many, removes the one that the peer is least likely to send with.
+    pub(super) fn install(&mut self, now: Instant, association: Association) {
+        self.observe(now);
+        if self.entries.len() == ASSOCIATIONS_MAX {
+            let unconfirmed = self.associations().filter(|association| !association.is_confirmed()).count();
+            // Two confirmed associations are kept, since the nodes may send with different ones. Among the unconfirmed ones, the
+            // peer can be sending only with one that this node called for.
+            let rank = |entry: &Entry| {
+                let is_confirmed = entry.association.is_confirmed();
+                let may_be_confirmed_by_peer = !is_confirmed && entry.association.role == Role::Caller;
+                (
+                    self.is_current(entry),
+                    is_confirmed == (unconfirmed >= 2),
+                    may_be_confirmed_by_peer,
+                    entry.used_at,
+                )
+            };
+            let lowest = (0..ASSOCIATIONS_MAX).min_by_key(|&at| rank(&self.entries[at]));
+            self.entries.remove(lowest.expect("the range is not empty"));
+        }
+        if association.role == Role::Caller {
+            self.call_timer = Backoff::starting_at(now + CONFIRM_TIMEOUT);
+        }
+        self.entries.push(Entry {
+            association: Arc::new(association),
+            used_at: now,
+            timer: Backoff::starting_at(now),
+        });
+        (self.failed_calls, self.call_error) = (0, None);
+        self.exchanges += 1;
+    }
+
+    pub(super) fn fail_call(&mut self, now: Instant, reason: String) {
+        (self.call, self.call_error) = (None, Some(reason));
+        self.failed_calls = self.failed_calls.saturating_add(1);
+        self.call_timer.postpone(now, CALL_DELAY_MAX);
+    }
+
+    fn is_current(&self, entry: &Entry) -> bool {
+        self.current.as_ref().is_some_and(|(current, _)| Arc::ptr_eq(current, &entry.association))
+    }
+
+    /// Reads what the workers have received, and notices if they have switched to another association.
+    fn observe(&mut self, now: Instant) {
+        for at in 0..self.entries.len() {
+            if self.entries[at].association.take_has_received() || self.is_current(&self.entries[at]) {
+                self.entries[at].used_at = now;
+            }
+        }
+        match self.entries.iter().rfind(|entry| entry.association.is_confirmed()) {
+            Some(newest) if self.is_current(newest) => {}
+            Some(newest) => {
+                self.current = Some((Arc::clone(&newest.association), now));
+                self.call_timer = Backoff::starting_at(now);
+                self.path.check(now);
+            }
+            None => self.current = None,
+        }
+    }
+
+    /// Runs the timers, and passes the echo requests that are due to `send`. Returns whether the workers need a new table.
+    pub(super) fn poll(&mut self, now: Instant, mut send: impl FnMut(SocketAddr, Vec<u8>)) -> bool {
+        let before = (self.entries.len(), self.path.reduced_mtu());
+        self.entries.retain(|entry| now < entry.association.expires_at);
+        self.observe(now);
+        self.entries.retain(|entry| now < entry.used_at + UNUSED_TIMEOUT);
+        if self.call.as_ref().is_some_and(|(_, deadline)| now >= *deadline) {
+            self.fail_call(now, "the key exchange timed out".into());
+        }
+        let mut request = |association: &Association, is_probe, sequence, bytes| {
+            let mut packet = vec![0; bytes];
+            if association
+                .encrypt_echo(now, Echo { is_reply: false, is_probe, sequence }, &mut packet)
+                .is_some()
+            {
+                send(association.address, packet);
+            }
+        };
+        for entry in
+            self.entries.iter_mut().filter(|entry| entry.awaits_confirmation(now) && now >= entry.timer.due)
+        {
+            // The responder sends nothing, since the caller may not have the keys yet. Its timer only schedules the next poll.
+            entry.timer.postpone(now, ECHO_DELAY_MAX);
+            if entry.association.role == Role::Caller {
+                request(&entry.association, false, 0, ECHO_PACKET_BYTES);
+            }
+        }
+        let last_reply =
+            |is_probe| self.associations().map(|each| each.last_reply(is_probe)).max().unwrap_or(0);
+        let (answered, answered_probe) = (last_reply(false), last_reply(true));
+        if let Some((current, _)) = self.current.as_ref().filter(|_| self.is_wanted)
+            && let Some(Attempt { sequence, probe_bytes }) = self.path.poll(now, answered, answered_probe)
+        {
+            let ip_and_udp_bytes = if current.address.is_ipv6() { 48 } else { 28 };
+            request(current, true, sequence, probe_bytes as usize - ip_and_udp_bytes);
+            request(current, false, sequence, ECHO_PACKET_BYTES);
+        }
+        before != (self.entries.len(), self.path.reduced_mtu())
+    }
+
+    /// Returns the time from which the peer should be called, or `None` if it is not wanted or is being called.
+    pub(super) fn call_due(&self, limits: &Limits, renews_first: bool) -> Option<Instant> {
+        if !self.is_wanted || self.call.is_some() {
+            return None;
+        }
+        let Some((current, since)) =
+            self.current.as_ref().filter(|(current, _)| current.sent_bytes() < limits.renew_bytes)
+        else {
+            return Some(self.call_timer.due);
+        };
+        // One node waits slightly longer, so that a routine renewal takes one call instead of two.
+        let delay = if renews_first { Duration::ZERO } else { limits.renew_after / 64 };
+        let renewal = current.created_at + limits.renew_after + delay;
+        let silence =
+            self.path.answered_at.map_or(*since, |answered_at| answered_at.max(*since)) + ANSWER_TIMEOUT;
+        Some(renewal.min(silence).max(self.call_timer.due))
+    }
+
+    /// Returns the time at which the next echo request is due or the next reply is expected.
+    pub(super) fn echo_due(&self, now: Instant) -> Option<Instant> {
+        let confirmations =
+            self.entries.iter().filter(|entry| entry.awaits_confirmation(now)).map(|entry| entry.timer.due);
+        confirmations.chain((self.is_wanted && self.current.is_some()).then(|| self.path.due())).min()
+    }
+
+    pub(super) fn status(&self, now: Instant, node: NodeId) -> PeerStatus {
+        let answered_at = self.path.answered_at;
+        let current = self.current.as_ref().map(|(current, _)| current);
+        let shown = current.or(self.associations().next_back());
+        let state = match (shown, current.and(answered_at)) {
+            (None, _) => PeerState::NoKeys,
+            (_, Some(answered_at)) if now < answered_at + ANSWER_TIMEOUT => PeerState::Established,
+            _ => PeerState::NoAnswer,
+        };
+        PeerStatus {
+            node,
+            state,
+            call_error: self.call_error.clone(),
+            address: shown.map(|association| association.address),
+            cipher: shown.map(|association| association.cipher),
+            answered_at,
+            path_mtu: self.path.reduced_mtu(),
+            is_checking: self.path.is_checking(),
+            exchanges: self.exchanges,
+        }
+    }
+
+    /// Removes all associations, and abandons the unanswered call.
+    pub(super) fn clear(&mut self, now: Instant) {
+        self.entries.clear();
+        (self.current, self.call, self.call_timer) = (None, None, Backoff::starting_at(now));
+    }
+}

@@ -1,0 +1,284 @@
+//! A seeded simulation of nodes that exchange keys and packets over an unreliable network. It checks all the time that no key
+//! and nonce repeat, that no frame arrives twice or from the wrong node, and that the numbers of calls and associations are
+//! bounded.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::io::IoSlice;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use vswitch_proto::id::{ClusterId, NodeId};
+use vswitch_proto::key_exchange::KeyOffer;
+
+use super::super::peer::ASSOCIATIONS_MAX;
+use super::super::*;
+use crate::frame::Datagrams;
+
+#[expect(clippy::disallowed_methods, reason = "simulated time needs an origin")]
+pub(super) fn origin() -> Instant {
+    Instant::now()
+}
+
+pub(super) fn vtep(node: u8) -> IpAddr {
+    IpAddr::from([10, 0, 0, node])
+}
+
+pub(super) fn local(node: u8) -> Local {
+    let address = SocketAddr::new(vtep(node), 7946);
+    Local {
+        cluster: ClusterId([0xcc; 16]),
+        node: NodeId(node.into()),
+        address,
+        has_aes: true,
+        underlay_mtu: 1500,
+    }
+}
+
+pub(super) fn member(node: u8) -> Member {
+    Member { node: NodeId(node.into()), vtep: vtep(node), is_wanted: true }
+}
+
+/// Encrypts one plaintext for a node.
+pub(super) fn encrypt(
+    table: &KeyTable,
+    now: Instant,
+    to: u8,
+    flow: u32,
+    text: &[u8],
+) -> Result<Vec<u8>, SendError> {
+    let mut packet = Vec::new();
+    let collect =
+        |sent: &Datagrams<'_>| sent.slices().iter().for_each(|slice| packet.extend_from_slice(slice));
+    let route = table.route(now, vtep(to))?;
+    route.encrypt(flow, &Datagrams::one(&[IoSlice::new(text)]), &mut SendBuffer::default(), collect)?;
+    Ok(packet)
+}
+
+pub(super) struct Node {
+    pub(super) keyring: Keyring,
+    pub(super) table: KeyTable,
+    poll_at: Instant,
+}
+
+enum Event {
+    Packet { to: u8, packet: Vec<u8> },
+    Request { from: u8, to: u8, request: KeyOffer },
+    Result { caller: u8, responder: u8, request: KeyOffer, result: Result<KeyOffer, String> },
+}
+
+pub(super) struct Network {
+    pub(super) now: Instant,
+    /// The running nodes.
+    pub(super) nodes: BTreeMap<u8, Node>,
+    /// Probability in percent that a packet or a message of a call is lost, and also that it is repeated.
+    pub(super) fault_percent: u64,
+    /// Packets and the messages of calls take between half of this time and all of it.
+    pub(super) delay_ms_max: u64,
+    pub(super) mtu: usize,
+    /// Nodes that receive no UDP packets.
+    pub(super) blocked: BTreeSet<u8>,
+    /// Frames that were sent, or could not be sent, and have not arrived.
+    pub(super) missing: BTreeSet<u64>,
+    pub(super) calls: usize,
+    pub(super) rejected: Vec<Rejected>,
+    size: u8,
+    limits: Limits,
+    seed: u64,
+    random: u64,
+    serial: u64,
+    events: BTreeMap<(Instant, u64), Event>,
+    /// The header and the start of the key stream of each packet. They repeat only if the key and the nonce repeat.
+    key_streams: HashSet<Vec<u8>>,
+    public_keys: HashSet<[u8; 32]>,
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("seed {}", self.seed);
+        }
+    }
+}
+
+impl Network {
+    /// Starts the nodes from 1 to `size`.
+    pub(super) fn new(size: u8, limits: Limits, seed: u64) -> Network {
+        let mut network = Network {
+            now: origin(),
+            nodes: BTreeMap::new(),
+            fault_percent: 0,
+            delay_ms_max: 4,
+            mtu: 1500,
+            blocked: BTreeSet::new(),
+            missing: BTreeSet::new(),
+            calls: 0,
+            rejected: Vec::new(),
+            size,
+            limits,
+            seed,
+            random: seed,
+            serial: 0,
+            events: BTreeMap::new(),
+            key_streams: HashSet::new(),
+            public_keys: HashSet::new(),
+        };
+        (1..=size).for_each(|node| network.start(node));
+        network
+    }
+
+    /// Returns a number less than `bound` (SplitMix64).
+    pub(super) fn below(&mut self, bound: u64) -> u64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.random ^ self.random >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (mixed ^ mixed >> 31) % bound
+    }
+
+    /// Starts or restarts a node.
+    pub(super) fn start(&mut self, node: u8) {
+        let keyring = Keyring::new(SystemRandom::new(), self.limits);
+        self.nodes.insert(node, Node { keyring, table: KeyTable::default(), poll_at: self.now });
+        let members = (1..=self.size).map(member);
+        self.with(node, |keyring, now| keyring.configure(now, Some(local(node)), members));
+    }
+
+    /// Changes a node's keyring, polls it and executes its actions. Returns `None` if the node is not running.
+    pub(super) fn with<T>(&mut self, from: u8, change: impl FnOnce(&mut Keyring, Instant) -> T) -> Option<T> {
+        let (node, now) = (self.nodes.get_mut(&from)?, self.now);
+        let result = change(&mut node.keyring, now);
+        let actions = node.keyring.poll(now);
+        node.poll_at = node.keyring.next_poll(now);
+        assert!(node.poll_at > now, "a poll leaves no work due");
+        assert!(
+            (1..=self.size).all(|peer| node.keyring.associations(NodeId(peer.into())) <= ASSOCIATIONS_MAX)
+        );
+        for action in actions {
+            match action {
+                Action::Publish(table) => self.nodes.get_mut(&from)?.table = table,
+                Action::Send { to, packet } => self.send_packet(to, &packet),
+                Action::Call { node, request } => {
+                    assert!(self.public_keys.insert(request.public_key));
+                    self.calls += 1;
+                    self.transmit(|| Event::Request { from, to: node.0 as u8, request });
+                }
+            }
+        }
+        Some(result)
+    }
+
+    fn transmit(&mut self, event: impl Fn() -> Event) {
+        let is_lost = self.below(100) < self.fault_percent;
+        let is_repeated = self.below(100) < self.fault_percent;
+        let delay = Duration::from_micros(self.delay_ms_max * (500 + self.below(500)));
+        let late = Duration::from_millis(self.below(3000));
+        for (happens, delay) in [(!is_lost, delay), (is_repeated, delay + late)] {
+            if happens {
+                self.serial += 1;
+                self.events.insert((self.now + delay, self.serial), event());
+            }
+        }
+    }
+
+    fn send_packet(&mut self, to: SocketAddr, packet: &[u8]) {
+        // Bytes 2 to 7 of every plaintext in the simulation are zero, so their ciphertext is the key stream.
+        assert!(self.key_streams.insert([&packet[..16], &packet[18..24]].concat()), "a key and nonce repeat");
+        let to = (1..=self.size).find(|&node| local(node).address == to).unwrap();
+        if packet.len() + 28 > self.mtu || self.blocked.contains(&to) {
+            return;
+        }
+        // A probe and the request after it share a socket, so they stay in order.
+        if packet.len() > 100 && self.below(100) >= self.fault_percent {
+            self.serial += 1;
+            let arrival = self.now + Duration::from_micros(self.delay_ms_max * 500);
+            self.events.insert((arrival, self.serial), Event::Packet { to, packet: packet.to_vec() });
+        } else if packet.len() <= 100 {
+            self.transmit(|| Event::Packet { to, packet: packet.to_vec() });
+        }
+    }
+
+    /// Sends a frame from each running node to each other one.
+    pub(super) fn send_frames(&mut self) {
+        let running: Vec<u8> = self.nodes.keys().copied().collect();
+        for (from, to) in running.iter().flat_map(|&from| running.iter().map(move |&to| (from, to))) {
+            if from != to {
+                self.serial += 1;
+                self.missing.insert(self.serial);
+                let text = [&[8, from, 0, 0, 0, 0, 0, 0], &self.serial.to_be_bytes()[..]].concat();
+                let flow = self.below(3) as u32;
+                if let Ok(packet) = encrypt(&self.nodes[&from].table, self.now, to, flow, &text) {
+                    self.send_packet(local(to).address, &packet);
+                }
+            }
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Packet { to, mut packet } => {
+                let Some(node) = self.nodes.get(&to) else { return };
+                let mut replies = Vec::new();
+                let reply = |to, packet: &[u8]| replies.push((to, packet.to_vec()));
+                if let Some(plaintext) =
+                    node.table.decrypt(self.now, &mut packet, None, |why| self.rejected.push(why), reply)
+                {
+                    assert_eq!((plaintext.vtep, plaintext.bytes), (vtep(packet[1]), 16));
+                    let frame = u64::from_be_bytes(packet[8..16].try_into().unwrap());
+                    assert!(self.missing.remove(&frame), "a frame arrives twice");
+                }
+                replies.iter().for_each(|(to, packet)| self.send_packet(*to, packet));
+            }
+            Event::Request { from, to, request } => {
+                let answer = self.with(to, |keyring, now| keyring.answer(now, NodeId(from.into()), &request));
+                let result = answer
+                    .map_or(Err("connection refused".into()), |answer| answer.map_err(|e| e.to_string()));
+                assert!(result.iter().all(|answer| self.public_keys.insert(answer.public_key)));
+                self.transmit(|| Event::Result {
+                    caller: from,
+                    responder: to,
+                    request,
+                    result: result.clone(),
+                });
+            }
+            Event::Result { caller, responder, request, result } => {
+                self.with(caller, |keyring, now| {
+                    keyring.finish_call(now, NodeId(responder.into()), &request, result)
+                });
+            }
+        }
+    }
+
+    pub(super) fn run_ms(&mut self, ms: u64) {
+        let end = self.now + Duration::from_millis(ms);
+        loop {
+            let poll = self.nodes.iter().map(|(&id, node)| (node.poll_at, Some(id)));
+            let event = self.events.keys().next().map(|&(at, _)| (at, None));
+            let Some((at, polled)) = poll.chain(event).min().filter(|(at, _)| *at <= end) else { break };
+            self.now = at;
+            match polled {
+                Some(node) => _ = self.with(node, |_, _| ()),
+                None => {
+                    let (_, event) = self.events.pop_first().unwrap();
+                    self.handle(event);
+                }
+            }
+        }
+        self.now = end;
+    }
+
+    /// Whether frames pass between all running nodes.
+    pub(super) fn frames_pass(&mut self) -> bool {
+        let before = self.serial;
+        self.send_frames();
+        self.run_ms(self.delay_ms_max);
+        self.missing.range(before + 1..).next().is_none()
+    }
+
+    pub(super) fn status(&self, node: u8) -> Vec<PeerStatus> {
+        self.nodes[&node].keyring.status(self.now)
+    }
+
+    /// Returns the states of all peers on all running nodes.
+    pub(super) fn states(&self) -> Vec<PeerState> {
+        self.nodes.keys().flat_map(|&node| self.status(node)).map(|status| status.state).collect()
+    }
+}
