@@ -101,7 +101,18 @@ macro_rules! targets {
     };
 }
 
-targets!(forward_path, api_decoding, stream_decoding, docker_calls, dns, gso, tcp_flow, template, vxlan);
+targets!(
+    forward_path,
+    api_decoding,
+    stream_decoding,
+    docker_calls,
+    dns,
+    gso,
+    tcp_flow,
+    template,
+    vxlan,
+    encrypted
+);
 
 /// Checks new mutations in every run, and gives each fuzz function an equal share of the time.
 #[test]

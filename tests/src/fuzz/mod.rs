@@ -3,6 +3,7 @@
 
 mod decoding;
 mod docker;
+mod encryption;
 mod forward_path;
 mod tcp_flow;
 mod template;
@@ -10,6 +11,7 @@ mod tunnel;
 
 pub use decoding::{api_decoding, stream_decoding};
 pub use docker::{dns, docker_calls};
+pub use encryption::encrypted;
 pub use forward_path::forward_path;
 pub use tcp_flow::tcp_flow;
 pub use template::template;
