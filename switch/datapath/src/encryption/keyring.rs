@@ -88,7 +88,7 @@ impl Keyring {
         self.has_changed |= !old.is_empty();
     }
 
-    /// Ends all associations and abandons all calls, for example because a certificate authority is no longer trusted. The wanted
+    /// Ends all associations and abandons all calls, for example because a former certificate authority is dropped. The wanted
     /// peers are called again.
     pub fn drop_all(&mut self, now: Instant) {
         self.peers.values_mut().for_each(|peer| peer.clear(now));

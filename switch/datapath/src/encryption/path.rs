@@ -25,7 +25,7 @@ const MTU_MAX: u32 = 65_535;
 /// The purpose of the probes that are being sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// Detects a black hole: packets of the current MTU no longer arrive.
+    /// Detects a black hole: packets of the current MTU do not arrive.
     Verify,
     /// Detects that packets larger than the current MTU arrive.
     Raise,

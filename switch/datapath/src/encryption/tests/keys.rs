@@ -111,7 +111,8 @@ fn frames_pass_right_after_a_restart() {
 
 #[test]
 fn a_silent_peer_is_reported_and_called_with_backoff() {
-    let mut network = established(2, 0);
+    let mut network = Network::new(2, Limits { age_max: Duration::from_secs(120), ..Limits::default() }, 0);
+    network.run_ms(200);
     network.nodes.remove(&2);
     network.run_ms(24_000);
     assert_eq!((network.states(), network.calls), (vec![Established], 2));
@@ -120,7 +121,7 @@ fn a_silent_peer_is_reported_and_called_with_backoff() {
     assert_eq!(network.status(1)[0].call_error.as_deref(), Some("connection refused"));
     network.run_ms(60_000);
     assert!((18..=22).contains(&network.calls), "{}", network.calls);
-    network.run_ms(24 * 3_600_000);
+    network.run_ms(36_000);
     assert_eq!(network.states(), [NoKeys]);
 }
 

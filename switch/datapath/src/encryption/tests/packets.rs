@@ -180,7 +180,8 @@ fn reflected_and_foreign_packets_are_rejected() {
 
 #[test]
 fn the_keys_depend_on_the_cluster_the_nodes_and_the_messages() {
-    let cases: [(Local, fn(&mut KeyOffer)); 6] = [
+    type Tamper = fn(&mut KeyOffer);
+    let cases: [(Local, Tamper); 6] = [
         (Local { cluster: ClusterId([1; 16]), ..local(2) }, |_| ()),
         (Local { node: NodeId(3), ..local(2) }, |_| ()),
         (local(2), |request| request.index.0 ^= 1),
