@@ -50,6 +50,10 @@ pub const BATCH_MESSAGES: usize = udp::RECEIVED_MAX;
 /// Size of a batch slot, in bytes. It fits the longest message that the kernel can coalesce.
 const SLOT_BYTES: usize = 1 << 16;
 
+/// Alignment of a [`Batch`]'s slots. The kernel copies large messages from page-aligned memory. On AMD Zen 3, that copy is
+/// 15 times slower if the destination starts 1 to 31 bytes into a page, as large allocations do.
+const SLOT_ALIGNMENT: usize = 4096;
+
 /// Number of sends to a tunnel endpoint for which UDP GSO is disabled after a GSO send has failed.
 pub const PAUSE_SENDS: u32 = 1024;
 
@@ -252,7 +256,7 @@ impl Receiver {
         batch.count = 0;
         batch.limit = messages.clamp(1, BATCH_MESSAGES);
         let received = &mut batch.received[..batch.limit];
-        batch.count = udp::receive(self.0.as_fd(), &mut batch.buffer, SLOT_BYTES, received)?;
+        batch.count = udp::receive(self.0.as_fd(), &mut batch.buffer[batch.start..], SLOT_BYTES, received)?;
         Ok(())
     }
 
@@ -281,6 +285,8 @@ pub struct Fill {
 #[derive(Debug)]
 pub struct Batch {
     buffer: Box<[u8]>,
+    /// Offset of the first slot in `buffer`.
+    start: usize,
     received: [Received; BATCH_MESSAGES],
     /// Maximum number of messages that the last receive call requested.
     limit: usize,
@@ -289,15 +295,22 @@ pub struct Batch {
 
 impl Default for Batch {
     fn default() -> Batch {
-        let buffer = vec![0; BATCH_MESSAGES * SLOT_BYTES].into();
-        Batch { buffer, received: [Received::NOTHING; BATCH_MESSAGES], limit: BATCH_MESSAGES, count: 0 }
+        let buffer: Box<[u8]> = vec![0; BATCH_MESSAGES * SLOT_BYTES + SLOT_ALIGNMENT].into();
+        let start = buffer.as_ptr().addr().wrapping_neg() % SLOT_ALIGNMENT;
+        Batch {
+            buffer,
+            start,
+            received: [Received::NOTHING; BATCH_MESSAGES],
+            limit: BATCH_MESSAGES,
+            count: 0,
+        }
     }
 }
 
 impl Batch {
     /// Returns the buffer that holds the data of all [`Batch::messages`].
     pub fn buffer(&self) -> &[u8] {
-        &self.buffer
+        &self.buffer[self.start..]
     }
 
     /// Whether the last receive call returned as many messages as it requested.
@@ -327,7 +340,7 @@ impl Batch {
 
     /// Mutable version of [`Batch::buffer`].
     pub fn buffer_mut(&mut self) -> &mut [u8] {
-        &mut self.buffer
+        &mut self.buffer[self.start..]
     }
 }
 
