@@ -6,6 +6,9 @@ use core::net::{IpAddr, SocketAddr};
 
 use crate::wire::encrypted::KeyIndex;
 
+/// First protocol level that supports encrypted networks.
+pub const LEVEL: u8 = 12;
+
 /// One node's half of a key exchange. The request and the answer each consist of one offer, and every offer has new values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyOffer {

@@ -209,11 +209,23 @@ pub struct ClusterHealth {
     /// Number of cluster messages dropped since the daemon started.
     pub messages_dropped: u64,
     pub connections_refused: u64,
+    /// State of encryption between this node and the others. Absent if the cluster has no encrypted network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptedPeers>,
     /// Errors, each a single line that states the problem and how to fix it. Empty if the cluster is healthy.
     pub problems: Vec<String>,
     /// Warnings about limitations that are not errors, one line each.
     #[serde(default)]
     pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct EncryptedPeers {
+    /// Number of other nodes in the cluster.
+    pub peers: u64,
+    /// Number of those nodes with which encrypted packets pass in both directions.
+    pub established: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -51,6 +51,8 @@ pub enum ProblemArea {
     Ports,
     /// Network subnets that overlap with addresses or routes that the host needs.
     Subnets,
+    /// UDP port and keys of encrypted networks.
+    Encryption,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -15,6 +15,7 @@ use super::NetworkKind::{self, Unaddressed, Wire};
 use super::{Driver, Rate};
 use crate::id::Vni;
 use crate::security::{PortSecurity, Servers};
+use crate::wire::encapsulation::Encapsulation;
 
 mod parse;
 
@@ -100,7 +101,8 @@ macro_rules! network_options {
 
 network_options! {
     /// MTU of the containers' interfaces. Bridge networks default to `vswitchd --mtu`. Overlay networks default to the MTU
-    /// between the hosts minus 50 bytes (70 over IPv6), and minus 8 more if the network has no addresses.
+    /// between the hosts minus 50 bytes (70 over IPv6), minus 32 more if the network is encrypted, and minus 8 more if it has no
+    /// addresses.
     MTU_OPTION = "com.docker.network.driver.mtu" => mtu: Option<u32> = None,
         level: 6, parse: parse::some, values: &["1400"], also_in: &[Unaddressed, Wire], allows: parse::is_mtu;
     /// Source addresses that a container may use. `registered` (default) allows any address that is not assigned to another
@@ -151,6 +153,9 @@ network_options! {
     /// `on` enables BIG TCP, with frames of up to 192 KiB. Default: `off`.
     BIG_TCP_OPTION = "vswitch.big-tcp" => big_tcp: bool = false,
         level: 6, parse: parse::on_off, values: &["on", "off"], only: Some(Driver::Bridge);
+    /// `true`, or no value, encrypts and authenticates the network's traffic between hosts. Default: `false`.
+    ENCRYPTED_OPTION = "encrypted" => encrypted: bool = false,
+        level: 12, parse: parse::flag, values: &["true", "false"], only: Some(Driver::Overlay), also_in: &[Unaddressed, Wire];
     /// VXLAN network identifier (VNI), from 4096 to 16777215. Defaults to the next free VNI.
     VXLAN_ID_OPTION = "vxlan.id" => vni: Option<Vni> = None,
         level: 6, parse: parse::overlay_vni, values: &["4096", "16777215"], only: Some(Driver::Overlay),
@@ -214,6 +219,11 @@ impl OptionValues {
         let mut values = OptionValues::default();
         NetworkOption::used_in(text).for_each(|(option, value)| _ = (option.set)(&mut values, value));
         values
+    }
+
+    /// Returns the encapsulation of an overlay network with these options.
+    pub fn encapsulation(&self) -> Encapsulation {
+        if self.encrypted { Encapsulation::Encrypted } else { Encapsulation::Vxlan }
     }
 }
 

@@ -194,6 +194,7 @@ impl Leveled for ProblemArea {
             | ProblemArea::Cluster
             | ProblemArea::Ports => OLDEST,
             ProblemArea::Subnets => 8,
+            ProblemArea::Encryption => crate::key_exchange::LEVEL,
         }
     }
 }

@@ -422,8 +422,10 @@ fn later_shared_changes(level: u8) -> Vec<SharedChange> {
         return Vec::new();
     }
     let prefixes = vec!["10.7.0.0/16".parse().unwrap()];
-    let mut changes =
-        vec![SharedChange::UpdateNode { node: NodeId(1), info: NodeInfo { prefixes, ..info(1) } }];
+    let mut changes = vec![SharedChange::UpdateNode {
+        node: NodeId(1),
+        info: NodeInfo { prefixes: Vec::clone(&prefixes), ..info(1) },
+    }];
     if level >= 11 {
         let endpoint = EndpointId([3; 32]);
         changes.extend([
@@ -435,6 +437,18 @@ fn later_shared_changes(level: u8) -> Vec<SharedChange> {
                 attachment: Attachment::to(NetworkId([12; 32]), Scope::Cluster),
             }),
             SharedChange::SetLink { endpoint, is_down: true },
+        ]);
+    }
+    if level >= 12 {
+        let levels = Levels::new(OLDEST, 12);
+        let encrypted = |id| CreateNetwork { options: map("encrypted", ""), ..network(id, Driver::Overlay) };
+        changes.extend([
+            // The first network is rejected, because the cluster does not have the level yet.
+            SharedChange::CreateNetwork(encrypted(13)),
+            SharedChange::UpdateNode { node: NodeId(1), info: NodeInfo { prefixes, levels, ..info(1) } },
+            SharedChange::UpdateNode { node: NodeId(2), info: NodeInfo { levels, ..info(4) } },
+            SharedChange::RaiseLevel { level: 12 },
+            SharedChange::CreateNetwork(encrypted(14)),
         ]);
     }
     changes
@@ -499,6 +513,8 @@ fn golden_bytes_of_all_levels_are_read() {
         check_shared(&state);
         let prefixes = if level >= 8 { &["10.7.0.0/16".parse().unwrap()][..] } else { &[] };
         assert_eq!(state.node(NodeId(1)).unwrap().info.prefixes, prefixes);
+        let encrypted = [13, 14].map(|id| state.network(&NetworkId([id; 32])).map(|n| n.options.encrypted));
+        assert_eq!(encrypted, [None, (level >= 12).then_some(true)]);
         let end = state.lease(&EndpointId([3; 32]));
         assert_eq!(
             end.map(|lease| (lease.is_down, lease.addresses.ipv4)),
@@ -568,7 +584,11 @@ fn check_state_of_11(state: &State) {
 
 fn check_shared(state: &Shared) {
     let node = state.node(NodeId(2)).unwrap();
-    assert_eq!((&node.info, node.role, node.wanted), (&info(4), Role::Voter, Role::Voter));
+    let levels = Levels::new(OLDEST, state.level());
+    assert_eq!(
+        (&node.info, node.role, node.wanted),
+        (&NodeInfo { levels, ..info(4) }, Role::Voter, Role::Voter)
+    );
     assert_eq!((node.authority, state.nodes().count()), (0, 2));
     let lease = state.lease(&EndpointId([1; 32])).unwrap();
     assert_eq!((lease.container_name.as_str(), lease.aliases[0].as_str()), ("web", "w"));

@@ -34,6 +34,7 @@ mod identity;
 mod incarnations;
 mod join_proof;
 mod journal;
+pub mod key_exchange;
 mod log;
 pub mod observer;
 pub mod problems;

@@ -36,7 +36,10 @@ impl Problems {
     pub fn of_overlays(&self) -> Vec<String> {
         let concerns = |problem: &&Problem| {
             problem.severity == Severity::Error
-                && matches!(problem.area, ProblemArea::Tunnels | ProblemArea::Underlay)
+                && matches!(
+                    problem.area,
+                    ProblemArea::Tunnels | ProblemArea::Underlay | ProblemArea::Encryption
+                )
         };
         lock(&self.0).values().filter(concerns).map(|problem| problem.message.clone()).collect()
     }

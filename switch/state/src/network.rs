@@ -92,7 +92,7 @@ impl Network {
 
     /// Returns the format of the network's frames between hosts, or `None` if the network has no tunnels.
     pub fn encapsulation(&self) -> Option<Encapsulation> {
-        (self.driver == Driver::Overlay).then_some(Encapsulation::Vxlan)
+        (self.driver == Driver::Overlay).then(|| self.options.encapsulation())
     }
 
     pub fn has_own_interfaces(&self) -> bool {

@@ -72,6 +72,11 @@ pub(super) fn check(
             needs_addresses.get_or_insert(name);
         }
     }
+    if values.encrypted && !values.static_vteps.is_empty() {
+        let name = options::VXLAN_REMOTE_OPTION;
+        let mistake = Mistake::EncryptedWithRemotes;
+        return Err(Rejected::InvalidOption { option: name.into(), value: text[name].clone(), mistake });
+    }
     needs_addresses.map_or(Ok(()), |name| Err(Rejected::NeedsAddresses(name.clone())))
 }
 

@@ -44,6 +44,8 @@ pub enum Mistake {
     Malformed,
     #[error(transparent)]
     Route(#[from] RouteMistake),
+    #[error("the endpoints in vxlan.remote cannot decrypt the traffic; omit one of the two options")]
+    EncryptedWithRemotes,
 }
 
 /// Reason why the value of `vswitch.route` is invalid. It is stored like [`Mistake`].
@@ -102,6 +104,11 @@ pub(super) fn docker_boolean(value: &str) -> Result<bool, Mistake> {
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
         _ => Err(Mistake::Malformed),
     }
+}
+
+/// Parses a boolean for which an empty value means true.
+pub(super) fn flag(value: &str) -> Result<bool, Mistake> {
+    if value.is_empty() { Ok(true) } else { docker_boolean(value) }
 }
 
 pub(super) fn port_security(value: &str) -> Result<PortSecurity, Mistake> {

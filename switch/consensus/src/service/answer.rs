@@ -116,6 +116,9 @@ impl Member {
             Request::NodeReport => Response::NodeReport(self.report()),
             Request::NodeAddresses => Response::NodeAddresses(self.node_addresses()),
             Request::Observe(question) => self.observe(node, question).await,
+            Request::ExchangeKeys(offer) => {
+                self.config.key_exchange.answer(node, &offer).map_or(Response::Busy, Response::KeysExchanged)
+            }
             Request::Join(_) | Request::ProveJoin { .. } => Response::Denied(Denied::NotAllowed),
         }
     }

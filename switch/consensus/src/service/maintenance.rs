@@ -113,6 +113,7 @@ impl Member {
         if let Some(transport) = self.transport().filter(|_| has_dropped_one) {
             tracing::info!("stopped trusting the cluster's previous certificate authority");
             transport.reconnect();
+            self.config.key_exchange.count_dropped_authority();
         }
         Ok(())
     }

@@ -31,7 +31,8 @@ use tokio::time::Instant;
 use vswitch_proto::address::HostPort;
 use vswitch_proto::api::{AuthorityRotation, ClusterToken, JoinToken, Problem};
 use vswitch_proto::command::{NodeInfo, Role, SharedChange};
-use vswitch_proto::id::{Name, NodeId, RequestId};
+use vswitch_proto::id::{ClusterId, Name, NodeId, RequestId};
+use vswitch_proto::key_exchange::KeyOffer;
 use vswitch_proto::stored::Levels;
 
 use super::group::SnapshotPolicy;
@@ -39,6 +40,7 @@ use super::token::hex;
 use super::transport::CallError;
 use super::transport::tls::Clock;
 use super::transport::wire::{ManagementRequest, Request, Response, RotationStatus};
+use crate::key_exchange::KeyExchange;
 use crate::lock;
 use crate::observer::{Observer, Unobserved};
 use crate::problems::Problems;
@@ -110,6 +112,7 @@ pub struct Config {
     pub problems: Arc<Problems>,
     /// Handler for diagnostic queries from other nodes.
     pub observer: Arc<Observer>,
+    pub key_exchange: Arc<KeyExchange>,
     pub vitals: Vitals,
     /// Information about this host that the daemon discovers at run time.
     pub host_info: Arc<HostInfo>,
@@ -146,6 +149,7 @@ impl Config {
             hints: Vec::new(),
             problems: Arc::default(),
             observer: Arc::default(),
+            key_exchange: Arc::default(),
             vitals: Vitals::default(),
             host_info: Arc::default(),
         }
@@ -259,6 +263,28 @@ impl ClusterHandle {
         }
     }
 
+    pub fn key_exchange(&self) -> &KeyExchange {
+        &self.0.config.key_exchange
+    }
+
+    /// Sends this node's half of a key exchange to another node, and returns that node's half. This needs no quorum.
+    ///
+    /// # Errors
+    /// Returns the reason for the failure, as text for the user.
+    pub async fn exchange_keys(
+        &self,
+        node: NodeId,
+        offer: KeyOffer,
+        timeout: Duration,
+    ) -> Result<KeyOffer, String> {
+        let member = self.member().map_err(|error| error.to_string())?;
+        match member.call(node, Request::ExchangeKeys(offer), timeout).await {
+            Ok(Response::KeysExchanged(answer)) => Ok(answer),
+            Ok(_) => Err(format!("node {} is not ready for encrypted traffic", node.0)),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
     /// Reports the IP prefixes that this host uses to the other nodes; see [`NodeInfo::prefixes`].
     pub fn set_prefixes(&self, prefixes: Vec<IpNet>) {
         *lock(&self.0.config.host_info.prefixes) = prefixes;
@@ -282,6 +308,11 @@ impl ClusterHandle {
     /// Returns all problems known to this node, including cluster problems.
     pub fn faults(&self) -> Vec<Problem> {
         self.member().map_or_else(|_| self.problems().list(), |member| member.report().problems)
+    }
+
+    /// Returns the ID of the cluster, or `None` if this node is not in one.
+    pub fn id(&self) -> Option<ClusterId> {
+        self.member().ok().map(|member| member.identity().cluster)
     }
 
     pub fn node(&self) -> Option<NodeId> {

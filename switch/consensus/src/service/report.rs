@@ -304,6 +304,7 @@ impl ClusterHandle {
             certificate_expires_at_ms: Some(identity.issued.expires_at_ms),
             messages_dropped: count(|counters| counters.dropped.load(Ordering::Relaxed)),
             connections_refused: count(|counters| counters.refused.load(Ordering::Relaxed)),
+            encryption: None,
             problems: Vec::new(),
             warnings: Vec::new(),
         };

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use vswitch_proto::api::{PROBLEM_CHARS_MAX, PROBLEMS_MAX, Problem};
 use vswitch_proto::command::{NodeInfo, Role, SharedChange};
 use vswitch_proto::id::{ClusterId, NodeId, RequestId};
+use vswitch_proto::key_exchange::{self, KeyOffer};
 use vswitch_proto::peer::MESSAGE_BYTES_MAX;
 use vswitch_proto::stored::{Leveled, Levels, OLDEST};
 
@@ -198,6 +199,8 @@ pub enum Request {
     },
     /// Diagnostic query for the daemon on the receiving node; see [`observer`](crate::observer).
     Observe(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// The caller's half of a key exchange for encrypted networks.
+    ExchangeKeys(KeyOffer),
 }
 
 /// First protocol level at which a joining host sends a proof of the token. Earlier versions send the secret itself.
@@ -213,6 +216,7 @@ impl Leveled for Request {
             Request::Join(join) => join.info.level(),
             Request::ProveJoin { applicant, .. } => applicant.info.level().max(PROVED_JOINS),
             Request::Observe(_) => OBSERVATIONS,
+            Request::ExchangeKeys(_) => key_exchange::LEVEL,
             Request::Renew { .. }
             | Request::Authority
             | Request::NextAuthority(_)
@@ -364,6 +368,8 @@ pub enum Response {
     },
     /// Response to [`Request::Observe`]. It is empty if the daemon could not handle the query.
     Observed(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// Response to [`Request::ExchangeKeys`].
+    KeysExchanged(KeyOffer),
 }
 
 impl Leveled for Response {
@@ -372,6 +378,7 @@ impl Leveled for Response {
             Response::NodeReport(facts) => facts.problems.level(),
             Response::Admitted { .. } => PROVED_JOINS,
             Response::Observed(_) => OBSERVATIONS,
+            Response::KeysExchanged(_) => key_exchange::LEVEL,
             Response::Joined(_)
             | Response::Proposed(_)
             | Response::Renewed { .. }

@@ -66,6 +66,11 @@ impl Shared {
         free.ok_or(Rejected::NoFreePool { ipv6 })
     }
 
+    /// Whether any overlay network is encrypted.
+    pub fn has_encrypted_network(&self) -> bool {
+        self.networks().any(|network| network.options.encrypted)
+    }
+
     fn routed(&self) -> Vec<IpNet> {
         self.nodes().flat_map(|node| &node.info.prefixes).copied().collect()
     }

@@ -254,7 +254,7 @@ fn options_of_overlay_networks_are_checked() {
         VXLAN_INNER_VLAN_OPTION,
     ];
     for option in all {
-        assert!(line(with("encrypted", "")).contains(option));
+        assert!(line(with("unknown", "")).contains(option));
     }
     assert!(with(VXLAN_INNER_VLAN_OPTION, "true").unwrap().options.inner_vlan);
     assert!(!with(VXLAN_INNER_VLAN_OPTION, "false").unwrap().options.inner_vlan);

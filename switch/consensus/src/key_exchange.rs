@@ -1,0 +1,41 @@
+//! The link between the cluster's transport and the daemon's keys for encrypted networks.
+#![forbid(unsafe_code)]
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use vswitch_proto::id::NodeId;
+use vswitch_proto::key_exchange::KeyOffer;
+
+type Responder = dyn Fn(NodeId, &KeyOffer) -> Option<KeyOffer> + Send + Sync;
+
+/// Holds the daemon's callback that answers key exchanges, and tells the daemon when existing keys must be discarded.
+#[derive(Default)]
+pub struct KeyExchange {
+    responder: OnceLock<Box<Responder>>,
+    dropped_authorities: AtomicU64,
+}
+
+impl KeyExchange {
+    /// Sets the callback, which must not block. It returns `None` if this node is not ready. Only the first call has an effect.
+    pub fn answer_by(
+        &self,
+        responder: impl Fn(NodeId, &KeyOffer) -> Option<KeyOffer> + Send + Sync + 'static,
+    ) {
+        _ = self.responder.set(Box::new(responder));
+    }
+
+    /// Returns how often this process has stopped trusting a certificate authority. When the number changes, existing keys may be
+    /// shared with a node that is not trusted.
+    pub fn dropped_authorities(&self) -> u64 {
+        self.dropped_authorities.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn count_dropped_authority(&self) {
+        self.dropped_authorities.fetch_add(1, Ordering::Release);
+    }
+
+    pub(crate) fn answer(&self, node: NodeId, request: &KeyOffer) -> Option<KeyOffer> {
+        self.responder.get()?(node, request)
+    }
+}
