@@ -58,7 +58,7 @@ pub fn vni() -> Vni {
 
 /// The running switch of a host.
 pub enum Switch {
-    Ours(Dataplane),
+    Ours(Box<Dataplane>),
     /// The kernel's vxlan device in a bridge.
     Kernel,
     Ovs(Ovs),
@@ -222,7 +222,7 @@ impl Pair {
         tables
     }
 
-    fn ours(&self, host: usize, offloads: Offloads, tables: Tables) -> Dataplane {
+    fn ours(&self, host: usize, offloads: Offloads, tables: Tables) -> Box<Dataplane> {
         let config = DataplaneConfig { coalesce: offloads.coalesce, ..engines::config(self.engine) };
         let dataplane = Dataplane::start(config).expect("it starts");
         assert!(self.engine.is_none_or(|engine| engine == dataplane.engine()), "{:?}", self.engine);
@@ -244,7 +244,7 @@ impl Pair {
         };
         configure(ns, INTERFACE, &link).unwrap_or_else(|e| panic!("{e}"));
         dataplane.attach(PORT, tap).unwrap_or_else(|e| panic!("{e}"));
-        dataplane
+        Box::new(dataplane)
     }
 
     pub fn underlay(&self, host: usize, offloads: Offloads) -> Underlay {

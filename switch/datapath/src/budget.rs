@@ -76,6 +76,11 @@ impl Cost {
         Cost { units, outputs: datagrams as u64 }
     }
 
+    /// Returns the cost of encrypting or decrypting this many bytes.
+    pub fn cipher(bytes: usize) -> Cost {
+        Cost { units: bytes as u64, outputs: 0 }
+    }
+
     /// Returns the cost of receiving datagrams from another host in one message.
     pub fn received(datagrams: usize, bytes: usize) -> Cost {
         Cost { units: datagrams as u64 * DATAGRAM + bytes as u64, outputs: 0 }

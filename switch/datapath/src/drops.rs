@@ -158,6 +158,16 @@ drop_reasons! {
     /// The kernel refused to send a VXLAN packet to the remote tunnel endpoint (ECONNREFUSED, EPERM and others).
     UnderlayRefused = "underlay_refused":
         "Open the VXLAN port (UDP 4789 by default) in the firewalls of both hosts.",
+    /// There is no key for an encrypted packet to or from another host.
+    NoKey = "no_key":
+        "Occasional drops are normal after vswitchd restarts. If they continue, `vswitchctl cluster health` names the cause.",
+    /// A packet on the UDP port for encrypted traffic is malformed, or was forged or modified.
+    NotAuthentic = "not_authentic": "Run tcpdump on this host to find out what else is sending to that port.",
+    /// An encrypted packet was received before, or arrived too late to rule that out.
+    Replayed = "replayed": "Check the network between the hosts for a device that duplicates or delays packets.",
+    /// A frame of an encrypted network arrived unencrypted, or a frame of an unencrypted network arrived encrypted.
+    WrongEncryption = "wrong_encryption":
+        "Run tcpdump on this host to find out what is sending VXLAN packets with the network's VNI.",
     /// The source MAC address belongs to an endpoint on another port or another host.
     GuardMac = "guard_mac":
         "Reset the MAC address of the container's interface to the value that `vswitchctl port ls` shows.",

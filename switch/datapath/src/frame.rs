@@ -118,6 +118,33 @@ impl<'a> Frame<'a> {
     pub fn is_tagged(&self) -> bool {
         is_vlan(self.ethernet.ethertype())
     }
+
+    /// Returns a frame in which no packet, including its VLAN tags, is longer than `mtu`. Longer TCP segments are marked for
+    /// segmentation. Returns `None` if any other packet is too long.
+    pub fn fit_into(&self, mtu: usize) -> Option<Frame<'a>> {
+        let tag_bytes = if self.is_tagged() { VLAN_TAG_BYTES } else { 0 };
+        if self.packet_bytes + tag_bytes <= mtu {
+            return Some(*self);
+        }
+        let headers = Headers::parse(self.bytes).filter(|headers| headers.protocol == PROTOCOL_TCP)?;
+        let is_whole = |packet: packet::Packet<'_>| {
+            packet.fragment.is_none() && headers.network_at + packet.bytes.len() == self.bytes.len()
+        };
+        if !self.vnet.is_gso() && !packet::Packet::parse(self).is_some_and(is_whole) {
+            return None;
+        }
+        let payload_at =
+            headers.transport_at + headers::tcp_header_bytes(&self.bytes[headers.transport_at..])?;
+        let segment_bytes = (ethernet::HEADER_BYTES + mtu).checked_sub(payload_at)?;
+        let gso_size =
+            u16::try_from(segment_bytes).ok().filter(|_| segment_bytes * SEGMENTS_MAX >= self.bytes.len())?;
+        let gso_type = if headers.is_ipv6 { vnet_hdr::GSO_TCPV6 } else { vnet_hdr::GSO_TCPV4 };
+        Some(Frame {
+            vnet: VnetHdr { gso_type, gso_size, ..self.vnet },
+            packet_bytes: mtu - tag_bytes,
+            ..*self
+        })
+    }
 }
 
 /// Returns the destination and source MAC addresses from the unvalidated bytes of a TAP read.

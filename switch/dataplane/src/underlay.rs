@@ -32,6 +32,7 @@ use nix::errno::Errno;
 use nix::sys::socket::sockopt::{Ipv6V6Only, RcvBuf, RcvBufForce, ReusePort, SndBuf, SndBufForce};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket};
 
+use vswitch_datapath::encryption::Plaintext;
 use vswitch_datapath::frame::Datagrams;
 use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_sys::ring::SharedFd;
@@ -195,9 +196,13 @@ impl Underlay {
     /// Sends datagrams to a tunnel endpoint. Datagrams with the same `flow` hash stay in order. `ecn` is the ECN field of the
     /// outer header.
     pub fn send(&self, to: IpAddr, flow: u32, ecn: Ecn, datagrams: &Datagrams<'_>) -> Sent {
+        self.send_to(SocketAddr::new(to, self.config.port), flow, ecn, datagrams)
+    }
+
+    /// Like [`Underlay::send`], for a destination that may use a different port than this host.
+    pub fn send_to(&self, to: SocketAddr, flow: u32, ecn: Ecn, datagrams: &Datagrams<'_>) -> Sent {
         let socket = self.senders[flow as usize % self.senders.len()].as_fd();
-        let pause = &self.pauses[pause_of(to)];
-        let to = SocketAddr::new(to, self.config.port);
+        let pause = &self.pauses[pause_of(to.ip())];
         let count = datagrams.count();
         let all_or_none = |result: io::Result<()>, how| {
             let datagrams = if result.is_ok() { count } else { 0 };
@@ -254,6 +259,7 @@ impl Receiver {
     /// `WouldBlock` if no message is waiting, or an error caused by an earlier send, such as ECONNREFUSED.
     pub fn receive(&self, batch: &mut Batch, messages: usize) -> io::Result<()> {
         batch.count = 0;
+        batch.is_removed = [false; BATCH_MESSAGES];
         batch.limit = messages.clamp(1, BATCH_MESSAGES);
         let received = &mut batch.received[..batch.limit];
         batch.count = udp::receive(self.0.as_fd(), &mut batch.buffer[batch.start..], SLOT_BYTES, received)?;
@@ -288,6 +294,8 @@ pub struct Batch {
     /// Offset of the first slot in `buffer`.
     start: usize,
     received: [Received; BATCH_MESSAGES],
+    /// Whether decryption left nothing of the message in each slot.
+    is_removed: [bool; BATCH_MESSAGES],
     /// Maximum number of messages that the last receive call requested.
     limit: usize,
     count: usize,
@@ -301,6 +309,7 @@ impl Default for Batch {
             buffer,
             start,
             received: [Received::NOTHING; BATCH_MESSAGES],
+            is_removed: [false; BATCH_MESSAGES],
             limit: BATCH_MESSAGES,
             count: 0,
         }
@@ -318,7 +327,7 @@ impl Batch {
         self.count == self.limit
     }
 
-    /// Number of messages.
+    /// Number of messages that the last receive call returned.
     pub fn len(&self) -> usize {
         self.count
     }
@@ -329,13 +338,32 @@ impl Batch {
 
     /// Iterates over the messages, oldest first.
     pub fn messages(&self) -> impl Iterator<Item = Message> + '_ {
-        let received = self.received[..self.count].iter().enumerate();
+        let received =
+            self.received[..self.count].iter().enumerate().filter(|(slot, _)| !self.is_removed[*slot]);
         received.map(|(slot, message)| Message {
             source: message.source.ip(),
             range: slot * SLOT_BYTES..slot * SLOT_BYTES + message.bytes,
             segment_bytes: message.segment_bytes,
             ecn: Ecn::of(message.traffic_class),
         })
+    }
+
+    /// Replaces each message with the plaintext that `decrypt` leaves at its start, or removes the message if there is none.
+    /// `decrypt` is called with the source address, the data and the length of each coalesced datagram.
+    pub fn decrypt(
+        &mut self,
+        mut decrypt: impl FnMut(IpAddr, &mut [u8], Option<usize>) -> Option<Plaintext>,
+    ) {
+        for (slot, message) in self.received[..self.count].iter_mut().enumerate() {
+            let data = &mut self.buffer[self.start + slot * SLOT_BYTES..][..message.bytes];
+            match decrypt(message.source.ip(), data, message.segment_bytes) {
+                Some(Plaintext { vtep, bytes, segment_bytes }) => {
+                    *message =
+                        Received { source: SocketAddr::new(vtep, 0), bytes, segment_bytes, ..*message };
+                }
+                None => self.is_removed[slot] = true,
+            }
+        }
     }
 
     /// Mutable version of [`Batch::buffer`].

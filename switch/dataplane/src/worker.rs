@@ -28,7 +28,7 @@
 //!
 //! Frames to and from other hosts go through the [`Underlay`], which can be added, replaced or removed at any time. Every worker
 //! sends through the underlay and reads a subset of its receiving sockets. The kernel distributes flows among those sockets. A
-//! received batch is forwarded completely before the next round.
+//! received batch is forwarded completely before the next round. Encrypted networks have a second underlay with its own UDP port.
 //!
 //! # Invariants
 //! 1. A worker blocks only while it polls. Devices are non-blocking, tables are loaded without a lock, and the reply channels to
@@ -51,7 +51,7 @@
 //! [`DropReason::TapGone`]: vswitch_datapath::forward::DropReason::TapGone
 
 use std::io::IoSlice;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,7 +65,8 @@ use arc_swap::{ArcSwap, Cache};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
-use vswitch_datapath::forward::{Fdb, FdbConfig, ForwardConfig, Forwarder, neighbor};
+use vswitch_datapath::encryption::KeyTable;
+use vswitch_datapath::forward::{DropReason, Fdb, FdbConfig, ForwardConfig, Forwarder, neighbor};
 use vswitch_datapath::frame::Datagrams;
 use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::gateway::dns::Servers;
@@ -76,6 +77,7 @@ use vswitch_gateway::{Context, Divert, FlowInfo, Gateway, GatewayConfig, NameSer
 use vswitch_proto::api::{ImpairmentStats, PortCounters};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{MacAddr, PortId};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::vitals::Vitals;
@@ -96,6 +98,7 @@ pub use output::PortConfig;
 
 mod delivery;
 mod device;
+mod encrypted;
 mod engine;
 mod impairments;
 mod meter;
@@ -164,6 +167,7 @@ impl Default for DataplaneConfig {
 /// The running data plane. Dropping it stops the workers and closes the devices.
 pub struct Dataplane {
     tables: Arc<ArcSwap<Tables>>,
+    keys: Arc<ArcSwap<KeyTable>>,
     counters: Arc<Counters>,
     engine: EngineKind,
     /// Whether a worker had to switch to epoll.
@@ -177,10 +181,10 @@ pub struct Dataplane {
     name_servers: NameServers,
 }
 
-/// The current underlay, and counters carried over from previous underlays.
+/// The current underlay of each encapsulation, and counters carried over from previous underlays.
 #[derive(Default)]
 struct UnderlayState {
-    underlay: Option<Arc<Underlay>>,
+    underlays: [Option<Arc<Underlay>>; Encapsulation::ALL.len()],
     /// Number of packets that previous underlays dropped because a receive buffer was full.
     rx_overflows: u64,
 }
@@ -291,9 +295,11 @@ impl Dataplane {
         let gateway_cells = gateways.iter().map(|gateway| Arc::clone(gateway.counters())).collect();
         // The extra set of counters belongs to the control plane.
         let counters = Arc::new(Counters::new(count + 1, gateway_cells));
+        let keys = Arc::default();
         let mut dataplane = Dataplane {
             tables: Arc::default(),
-            output: Mutex::new(Output::new(count, Arc::clone(&counters))),
+            output: Mutex::new(Output::new(count, Arc::clone(&counters), Arc::clone(&keys))),
+            keys,
             counters,
             engine,
             why_not_uring: None,
@@ -320,7 +326,7 @@ impl Dataplane {
         // A capacity of one is enough, because `output` stays locked until the command completes or times out.
         let (commands, inbox) = mpsc::sync_channel(1);
         let tables = Cache::new(Arc::clone(&self.tables));
-        let output = Output::new(index, Arc::clone(&self.counters));
+        let output = Output::new(index, Arc::clone(&self.counters), Arc::clone(&self.keys));
         let forwarder = Forwarder::new(Arc::clone(&config.fdb), config.forward);
         let on_port_death = Arc::clone(&config.on_port_death);
         let impairments = Impairments::new(config.workers.get())?;
@@ -487,51 +493,94 @@ impl Dataplane {
         self.name_servers.store(Arc::new(servers.into()));
     }
 
-    /// Replaces the underlay, which connects this host to other hosts. Pass `None` to remove it.
+    /// Replaces the VXLAN underlay, which connects this host to other hosts. Pass `None` to remove it.
     ///
     /// When this returns, the previous underlay is closed. After an error, no underlay is set.
     pub fn set_underlay(&self, underlay: Option<Underlay>) -> Result<(), SetUnderlayError> {
+        self.set_underlay_of(Encapsulation::Vxlan, underlay)
+    }
+
+    /// Like [`Dataplane::set_underlay`], for any encapsulation.
+    pub fn set_underlay_of(
+        &self,
+        encapsulation: Encapsulation,
+        underlay: Option<Underlay>,
+    ) -> Result<(), SetUnderlayError> {
         let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let mut tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::replace(&mut tunnels.underlay, underlay.map(Arc::new));
-        let set = self.give_underlay(tunnels.underlay.clone());
+        let current = &mut tunnels.underlays[encapsulation as usize];
+        let before = std::mem::replace(current, underlay.map(Arc::new));
+        let set = self.give_underlay(encapsulation, current.clone());
+        if set.is_err() {
+            *current = None;
+            // The call has already failed, so ignore errors during cleanup.
+            let _ = self.give_underlay(encapsulation, None);
+        }
         // No worker reads the old underlay anymore, so its overflow count is final.
         tunnels.rx_overflows += before.map_or(0, |before| before.overflows());
-        if set.is_err() {
-            tunnels.underlay = None;
-            // The call has already failed, so ignore errors during cleanup.
-            let _ = self.give_underlay(None);
-        }
         set
     }
 
-    fn give_underlay(&self, underlay: Option<Arc<Underlay>>) -> Result<(), SetUnderlayError> {
+    fn give_underlay(
+        &self,
+        encapsulation: Encapsulation,
+        underlay: Option<Arc<Underlay>>,
+    ) -> Result<(), SetUnderlayError> {
         for index in 0..self.workers.len() {
             let underlay = underlay.clone();
-            self.command(index, |worker| worker.set_underlay(underlay))?.map_err(SetUnderlayError::Poll)?;
+            self.command(index, move |worker| worker.set_underlay(encapsulation, underlay))?
+                .map_err(SetUnderlayError::Poll)?;
         }
         Ok(())
     }
 
-    /// Whether there are tunnels to other hosts.
-    pub fn has_underlay(&self) -> bool {
-        self.tunnels.lock().unwrap_or_else(PoisonError::into_inner).underlay.is_some()
-    }
-
-    /// Returns the local address that the tunnel sockets are bound to, or `None` if there is no underlay.
-    pub fn underlay_address(&self) -> Option<IpAddr> {
+    /// Calls `work` with an underlay, or returns `None` if it is not set. The lock is held meanwhile, so that no old socket is still
+    /// open when [`Dataplane::set_underlay`] returns.
+    fn with_underlay<T>(&self, encapsulation: Encapsulation, work: impl FnOnce(&Underlay) -> T) -> Option<T> {
         let tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
-        tunnels.underlay.as_ref().map(|underlay| underlay.config().vtep)
+        tunnels.underlays[encapsulation as usize].as_deref().map(work)
     }
 
-    /// Sends a UDP datagram to another host's tunnel endpoint, through the same sockets as the workers. Returns `None` if there
+    /// Whether there are VXLAN tunnels to other hosts.
+    pub fn has_underlay(&self) -> bool {
+        self.underlay_address().is_some()
+    }
+
+    /// Returns the local address that the VXLAN sockets are bound to, or `None` if there is no underlay.
+    pub fn underlay_address(&self) -> Option<IpAddr> {
+        self.with_underlay(Encapsulation::Vxlan, |underlay| underlay.config().vtep)
+    }
+
+    /// Sends a UDP datagram to another host's VXLAN endpoint, through the same sockets as the workers. Returns `None` if there
     /// is no underlay.
     pub fn send_datagram(&self, to: IpAddr, flow: u32, datagram: &[u8]) -> Option<io::Result<()>> {
-        // Hold the lock while sending, so that no old socket is still open when `set_underlay` returns.
-        let tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
         let slices = [IoSlice::new(datagram)];
-        let sent = tunnels.underlay.as_ref()?.send(to, flow, Ecn::NotEct, &Datagrams::one(&slices));
-        Some(sent.error.map_or(Ok(()), Err))
+        let send = |underlay: &Underlay| underlay.send(to, flow, Ecn::NotEct, &Datagrams::one(&slices));
+        Some(self.with_underlay(Encapsulation::Vxlan, send)?.error.map_or(Ok(()), Err))
+    }
+
+    /// Replaces the keys of encrypted networks.
+    pub fn publish_keys(&self, keys: KeyTable) {
+        self.keys.store(Arc::new(keys));
+    }
+
+    /// Sends an echo packet of the keyring. Errors are ignored, because the keyring treats the packet as lost.
+    pub fn send_echo(&self, to: SocketAddr, packet: &[u8]) {
+        let slices = [IoSlice::new(packet)];
+        self.with_underlay(Encapsulation::Encrypted, |underlay| {
+            underlay.send_to(to, 0, Ecn::NotEct, &Datagrams::one(&slices))
+        });
+    }
+
+    /// Returns the reason why no frame can be sent to a tunnel endpoint, or `None` if frames can be sent.
+    pub fn tunnel_refusal(&self, encapsulation: Encapsulation, vtep: IpAddr) -> Option<DropReason> {
+        let refusal = |_: &Underlay| match encapsulation {
+            Encapsulation::Vxlan => None,
+            Encapsulation::Encrypted => {
+                self.keys.load().route(Instant::now(), vtep).err().map(DropReason::from)
+            }
+        };
+        self.with_underlay(encapsulation, refusal).unwrap_or(Some(DropReason::UnderlayAbsent))
     }
 
     /// Writes a frame to a port's interface without updating any counter. Returns `None` if the port has no device.
@@ -599,7 +648,7 @@ impl Dataplane {
     pub fn totals(&self) -> Totals {
         let mut totals = self.counters.totals();
         let tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
-        let present = tunnels.underlay.as_ref().map_or(0, |underlay| underlay.overflows());
+        let present: u64 = tunnels.underlays.iter().flatten().map(|underlay| underlay.overflows()).sum();
         totals.tunnel.rx_overflows = tunnels.rx_overflows + present;
         totals
     }

@@ -17,6 +17,9 @@ const RAISE_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) const ECHO_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of lost probes after which their size is considered too large.
 const LOSSES_MAX: u8 = 5;
+/// Number of lost probes of the current MTU after which a lower MTU takes effect. A congested queue drops large packets more often
+/// than small ones, but unlike a black hole, it lets some of them pass.
+const CONFIRM_LOSSES: u8 = 30;
 /// The MTU that every path is assumed to have (RFC 791).
 const MTU_MIN: u32 = 576;
 /// Maximum size of an IP packet.
@@ -31,6 +34,8 @@ enum Step {
     Raise,
     /// Binary search for the MTU, which is between these inclusive bounds.
     Search { low: u32, high: u32 },
+    /// Probes the current MTU again, before the lower MTU that a search has found replaces it.
+    Confirm { found: u32 },
 }
 
 /// One attempt of a check: a probe and a small echo request with the same sequence number.
@@ -117,7 +122,8 @@ impl Path {
             && (has_passed || has_new_answer && answered > self.step_after)
         {
             self.losses += u8::from(!has_passed);
-            if has_passed || self.losses == LOSSES_MAX {
+            let losses_max = if matches!(step, Step::Confirm { .. }) { CONFIRM_LOSSES } else { LOSSES_MAX };
+            if has_passed || self.losses == losses_max {
                 let next = self.conclude(now, step, has_passed);
                 self.begin(next);
             }
@@ -138,7 +144,7 @@ impl Path {
 
     fn probe_bytes(&self, step: Step) -> u32 {
         match step {
-            Step::Verify => self.mtu,
+            Step::Verify | Step::Confirm { .. } => self.mtu,
             Step::Raise => self.mtu + 1,
             Step::Search { low, high } => (low + high).div_ceil(2),
         }
@@ -157,11 +163,39 @@ impl Path {
             (Step::Raise, false) => (self.mtu, self.mtu),
             (Step::Search { high, .. }, true) => (probed, high),
             (Step::Search { low, .. }, false) => (low, probed - 1),
+            (Step::Confirm { .. }, true) => return None,
+            (Step::Confirm { found }, false) => (found, found),
         };
         if low < high {
             return Some(Step::Search { low, high });
         }
+        if low < self.mtu && matches!(step, Step::Search { .. }) {
+            return Some(Step::Confirm { found: low });
+        }
         (self.mtu, self.raise_at) = (low, now + RAISE_INTERVAL);
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "simulated time needs an origin")]
+    fn congestion_that_drops_most_large_packets_does_not_lower_the_mtu() {
+        let mut now = Instant::now();
+        let mut path = Path::new(now, 1500);
+        let (mut answered, mut answered_probe) = (0, 0);
+        while answered < 10_000 {
+            if let Some(Attempt { sequence, probe_bytes }) = path.poll(now, answered, answered_probe) {
+                answered = sequence;
+                if probe_bytes < 700 || sequence.is_multiple_of(20) {
+                    answered_probe = sequence;
+                }
+            }
+            assert_eq!(path.reduced_mtu(), None);
+            now = path.due();
+        }
     }
 }

@@ -10,6 +10,7 @@ use vswitch_proto::wire::encrypted::{Echo, HEADER_BYTES, Header, KeyIndex, Lane,
 use vswitch_proto::wire::vxlan;
 
 use super::association::{Association, ECHO_PACKET_BYTES};
+use crate::drops::DropReason;
 use crate::frame::{DATAGRAMS_MAX, Datagrams, SEND_BYTES_MAX};
 use crate::tables::Map;
 
@@ -34,6 +35,25 @@ pub enum SendError {
     NoKey,
     #[error("the encrypted packet would exceed the maximum size of a UDP datagram")]
     TooBig,
+}
+
+impl From<Rejected> for DropReason {
+    fn from(rejected: Rejected) -> DropReason {
+        match rejected {
+            Rejected::NoKey => DropReason::NoKey,
+            Rejected::NotAuthentic => DropReason::NotAuthentic,
+            Rejected::Replayed => DropReason::Replayed,
+        }
+    }
+}
+
+impl From<SendError> for DropReason {
+    fn from(error: SendError) -> DropReason {
+        match error {
+            SendError::NoKey => DropReason::NoKey,
+            SendError::TooBig => DropReason::TunnelTooBig,
+        }
+    }
 }
 
 /// The associations with all peers. It is immutable, and the control plane replaces it as a whole.

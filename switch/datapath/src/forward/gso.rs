@@ -16,6 +16,7 @@ use std::io::IoSlice;
 
 use vswitch_proto::id::Vni;
 use vswitch_proto::wire::checksum::Sum;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::ethernet::HEADER_BYTES;
 use vswitch_proto::wire::vnet_hdr::{GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4};
 use vswitch_proto::wire::vxlan;
@@ -29,16 +30,16 @@ use crate::frame::{DATAGRAMS_MAX, Datagrams, Frame, SEND_BYTES_MAX, TCP_CHECKSUM
 const HEADER_BYTES_MAX: usize = 256;
 
 /// Returns the `gso_max_size` for an interface with this MTU. The value lets all TCP segments of one GSO frame fit into a single
-/// send call on the VXLAN socket. With the kernel's default, most frames would need two calls, because each segment repeats the
+/// send call on the tunnel socket. With the kernel's default, most frames would need two calls, because each segment repeats the
 /// headers.
 ///
 /// The kernel's TCP stack subtracts space for headers from this value (`sk_setup_caps` in net/core/sock.c). The calculation
 /// assumes IPv4 and TCP timestamps.
-pub fn frame_bytes(mtu: u32) -> u32 {
+pub fn frame_bytes(mtu: u32, encapsulation: Encapsulation) -> u32 {
     /// The largest value of MAX_TCP_HEADER (include/net/tcp.h), plus one.
     const KEPT: u32 = 320 + 1;
     const INNER: u32 = 20 + 20 + 12;
-    let datagram_bytes = (vxlan::HEADER_BYTES + HEADER_BYTES) as u32 + mtu;
+    let datagram_bytes = (vxlan::HEADER_BYTES + HEADER_BYTES) as u32 + mtu + encapsulation.added_bytes();
     let at_once = (SEND_BYTES_MAX as u32 / datagram_bytes).clamp(1, DATAGRAMS_MAX as u32);
     (at_once * mtu.saturating_sub(INNER) + KEPT).min(65_536)
 }

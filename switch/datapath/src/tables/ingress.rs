@@ -43,7 +43,7 @@ impl<'t> EntryPoint<'t> {
                 let network = tables.networks.get(&vni).filter(|network| network.overlay.is_some());
                 let network = network.ok_or(DropReason::UnknownVni)?;
                 if encapsulation != network.encapsulation {
-                    return Err(DropReason::UnknownVni);
+                    return Err(DropReason::WrongEncryption);
                 }
                 Ok(EntryPoint { vni, network, side: Side::Tunnel(vtep) })
             }

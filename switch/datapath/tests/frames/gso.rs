@@ -66,13 +66,14 @@ fn an_interface_hands_over_what_leaves_in_one_send() {
         for (header_bytes, kept) in
             [(40, 193), (52, 193), (60, 193), (72, 193), (40, 321), (52, 321), (72, 321)]
         {
-            let segments = (gso::frame_bytes(mtu) - kept) / (mtu - header_bytes);
+            let segments = (gso::frame_bytes(mtu, Vxlan) - kept) / (mtu - header_bytes);
             assert!(segments <= at_once, "{segments} segments of {mtu} with {header_bytes}, {kept}");
             assert!(segments + 1 >= at_once, "{segments} of {at_once} segments of {mtu}");
         }
     }
-    assert_eq!(gso::frame_bytes(1450), 44 * 1398 + 321);
-    assert!(gso::frame_bytes(68) <= 65_536 && gso::frame_bytes(65_535) <= 65_536);
+    assert_eq!(gso::frame_bytes(1450, Vxlan), 44 * 1398 + 321);
+    assert_eq!(gso::frame_bytes(1418, Encrypted), 44 * 1366 + 321);
+    assert!(gso::frame_bytes(68, Vxlan) <= 65_536 && gso::frame_bytes(65_535, Vxlan) <= 65_536);
 }
 
 #[test]

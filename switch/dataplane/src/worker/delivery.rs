@@ -197,7 +197,7 @@ impl<'a> Delivery<'a> {
         to: impl Iterator<Item = IpAddr> + Clone,
     ) -> Cost {
         entry.map_or_else(Cost::default, |entry| {
-            self.tx.encapsulate(entry.vni, entry.network.encapsulation, frame, to)
+            self.tx.encapsulate(entry.vni, entry.network.encapsulation, frame, entry.port(), to)
         })
     }
 

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use arc_swap::ArcSwap;
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::cells::Cells;
+use vswitch_datapath::encryption::{KeyTable, SendBuffer};
 use vswitch_datapath::forward::gso::Segmenter;
 use vswitch_datapath::forward::vxlan::flow_hash;
 use vswitch_datapath::forward::{DropReason, Tunnel};
@@ -29,7 +31,7 @@ use super::meter::Meter;
 use crate::counters::{Counters, PortCell, PortCells, WorkerCells};
 use crate::drop_samples::{DropPlace, FramePrefix};
 use crate::probe_log::ReceivedProbe;
-use crate::underlay::{How, Underlay};
+use crate::underlay::{How, Sent, Underlay};
 
 /// Maximum number of I/O slices in a frame written with complete checksums: one for the virtio-net header, plus the slices of an
 /// encapsulated frame.
@@ -117,30 +119,35 @@ pub(super) struct Output {
     thread: usize,
     counters: Arc<Counters>,
     links: Map<PortId, Arc<PortLink>>,
-    underlay: Option<Arc<Underlay>>,
-    segmenter: RefCell<Segmenter>,
+    /// The underlay of each encapsulation.
+    underlays: [Option<Arc<Underlay>>; Encapsulation::ALL.len()],
+    pub(super) keys: Arc<ArcSwap<KeyTable>>,
+    pub(super) send_buffer: RefCell<SendBuffer>,
+    pub(super) segmenter: RefCell<Segmenter>,
     /// Buffer for assembling a frame from several slices.
     buffer: RefCell<Vec<u8>>,
 }
 
 impl Output {
-    pub(super) fn new(thread: usize, counters: Arc<Counters>) -> Output {
+    pub(super) fn new(thread: usize, counters: Arc<Counters>, keys: Arc<ArcSwap<KeyTable>>) -> Output {
         Output {
             thread,
             counters,
             links: Map::default(),
-            underlay: None,
+            underlays: Default::default(),
+            keys,
+            send_buffer: RefCell::default(),
             segmenter: RefCell::default(),
             buffer: RefCell::default(),
         }
     }
 
-    pub(super) fn underlay(&self) -> Option<&Arc<Underlay>> {
-        self.underlay.as_ref()
+    pub(super) fn underlay(&self, encapsulation: Encapsulation) -> Option<&Arc<Underlay>> {
+        self.underlays[encapsulation as usize].as_ref()
     }
 
-    pub(super) fn set_underlay(&mut self, underlay: Option<Arc<Underlay>>) {
-        self.underlay = underlay;
+    pub(super) fn set_underlay(&mut self, encapsulation: Encapsulation, underlay: Option<Arc<Underlay>>) {
+        self.underlays[encapsulation as usize] = underlay;
     }
 
     pub(super) fn attach(&mut self, port: PortId, link: Arc<PortLink>) {
@@ -264,17 +271,14 @@ impl Output {
         }
     }
 
-    /// Sends VXLAN datagrams to a tunnel endpoint and updates the tunnel counters. The hash `flow` selects the UDP source port;
-    /// see [`Underlay::send`].
-    fn send(
-        &self,
-        underlay: &Underlay,
-        vtep: IpAddr,
-        flow: u32,
-        ecn: Ecn,
-        datagrams: &Datagrams<'_>,
-    ) -> Cost {
-        let sent = underlay.send(vtep, flow, ecn, datagrams);
+    /// Counts and records a frame that could not be sent to a tunnel endpoint.
+    pub(super) fn not_tunneled(&self, vtep: IpAddr, reason: DropReason, frame: &Frame<'_>) {
+        self.cells().drops.add(reason, 1);
+        self.sample_drop(reason, DropPlace::ToHost(vtep), frame.bytes());
+    }
+
+    /// Counts the result of sending datagrams to a tunnel endpoint, and returns the cost.
+    pub(super) fn count_sent(&self, vtep: IpAddr, sent: Sent, datagrams: &Datagrams<'_>) -> Cost {
         let WorkerCells { tunnel, drops, .. } = self.cells();
         match sent.how {
             How::AtOnce if sent.error.is_none() => tunnel.add(TunnelCounter::SegmentedSends, 1),
@@ -326,40 +330,41 @@ impl<'a> TxContext<'a> {
         output.sample_drop(reason, DropPlace::FromHost(from), frame);
     }
 
-    /// Encapsulates a frame in its network's format and sends it to the given tunnel endpoints. A GSO frame is segmented only once for all
-    /// endpoints.
+    /// Encapsulates a frame in its network's format and sends it to the given tunnel endpoints. `sender` is the port that the
+    /// frame came from, if any.
     pub(super) fn encapsulate(
         &self,
         vni: Vni,
         encapsulation: Encapsulation,
         frame: &Frame<'_>,
+        sender: Option<PortId>,
         to: impl Iterator<Item = IpAddr> + Clone,
     ) -> Cost {
         let mut cost = Cost::default();
         if to.clone().next().is_none() {
             return cost;
         }
-        let drops = &self.output.cells().drops;
-        let underlay = match encapsulation {
-            Encapsulation::Vxlan => self.output.underlay(),
-        };
-        let Some(underlay) = underlay else {
-            drops.add(DropReason::UnderlayAbsent, to.clone().count() as u64);
-            to.for_each(|vtep| {
-                self.output.sample_drop(DropReason::UnderlayAbsent, DropPlace::ToHost(vtep), frame.bytes());
-            });
+        let Some(underlay) = self.output.underlay(encapsulation) else {
+            to.for_each(|vtep| self.output.not_tunneled(vtep, DropReason::UnderlayAbsent, frame));
             return cost;
         };
+        match encapsulation {
+            Encapsulation::Vxlan => {}
+            Encapsulation::Encrypted => {
+                return to
+                    .fold(cost, |cost, vtep| cost + self.send_encrypted(underlay, vni, frame, sender, vtep));
+            }
+        }
         let flow = flow_hash(frame.bytes());
         let inner = Ecn::inside(frame.bytes());
         let sent = self.output.segmenter.borrow_mut().encapsulate(vni, frame, |datagrams| {
             for vtep in to.clone() {
-                cost += self.output.send(underlay, vtep, flow, self.tables.outer_ecn(vtep, inner), datagrams);
+                let sent = underlay.send(vtep, flow, self.tables.outer_ecn(vtep, inner), datagrams);
+                cost += self.output.count_sent(vtep, sent, datagrams);
             }
         });
         if let Err(reason) = sent {
-            drops.add(reason, to.clone().count() as u64);
-            to.for_each(|vtep| self.output.sample_drop(reason, DropPlace::ToHost(vtep), frame.bytes()));
+            to.for_each(|vtep| self.output.not_tunneled(vtep, reason, frame));
         }
         cost
     }
@@ -381,6 +386,7 @@ impl Switch for Output {
             vni,
             encapsulation,
             &frame,
+            None,
             std::iter::once(vtep),
         )
     }
@@ -463,7 +469,7 @@ mod tests {
     #[test]
     fn a_dropped_frame_in_pieces_is_sampled_with_its_whole_length() {
         let counters = Arc::new(Counters::new(1, Vec::new()));
-        let output = Output::new(0, Arc::clone(&counters));
+        let output = Output::new(0, Arc::clone(&counters), Arc::default());
         let pieces = [&[0; vnet_hdr::HEADER_BYTES][..], &[1; 60], &[2; 500], &[3; 440]].map(IoSlice::new);
         output.emit(PortId(7), &pieces);
         // An I/O engine may report a failure after the frame's data is no longer available.

@@ -12,9 +12,11 @@ use vswitch_datapath::tables::Tables;
 use vswitch_gateway::{Context, Gateway};
 use vswitch_proto::api::TunnelCounter;
 use vswitch_proto::id::PortId;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::delivery::Delivery;
 use super::device::RawFrame;
+use super::encrypted;
 use super::impairments::Impairments;
 use super::output::{Output, TxContext, underlay_refusal};
 use super::port_input::PortInput;
@@ -38,8 +40,8 @@ pub(super) struct Pipeline {
     reply: Box<[u8]>,
     restored: Vec<u8>,
     batch: Batch,
-    /// Overload control for each VXLAN socket that this worker reads, indexed like the underlay's receiving sockets.
-    admissions: Vec<TunnelAdmission>,
+    /// Overload control for each tunnel socket that this worker reads, indexed by encapsulation and then by socket.
+    admissions: [Vec<TunnelAdmission>; Encapsulation::ALL.len()],
     pub(super) gateway: Gateway,
     pub(super) impairments: Impairments,
     round: u64,
@@ -65,7 +67,7 @@ impl Pipeline {
             reply: vec![0; frame::BUFFER_BYTES + REPLY_MARGIN_BYTES].into(),
             restored: Vec::new(),
             batch: Batch::default(),
-            admissions: Vec::new(),
+            admissions: Default::default(),
             gateway,
             impairments,
             round: 0,
@@ -110,7 +112,7 @@ impl Pipeline {
     pub(super) fn serve(&mut self, input: Polled) -> Readiness {
         let round = self.round;
         match input {
-            Polled::Receiver(index) => self.receive(index),
+            Polled::Receiver(encapsulation, index) => self.receive(encapsulation, index),
             Polled::Gateway => {
                 let (gateway, cx) = self.gateway(Instant::now());
                 gateway.serve(&cx, round)
@@ -118,16 +120,17 @@ impl Pipeline {
         }
     }
 
-    /// Reads one batch of datagrams from a VXLAN socket and forwards their frames. The batch size is chosen to use about one
+    /// Reads one batch of datagrams from a tunnel socket and forwards their frames. The batch size is chosen to use about one
     /// round's budget. A socket that is over budget is not read.
-    fn receive(&mut self, index: usize) -> Readiness {
-        let Some(underlay) = self.output.underlay() else { return Readiness::Drained };
+    fn receive(&mut self, encapsulation: Encapsulation, index: usize) -> Readiness {
+        let Some(underlay) = self.output.underlay(encapsulation) else { return Readiness::Drained };
         let Some(receiver) = underlay.receivers().get(index) else { return Readiness::Drained };
-        if self.admissions.len() <= index {
+        let admissions = &mut self.admissions[encapsulation as usize];
+        if admissions.len() <= index {
             // An underlay has only a few receiving sockets, so this allocation is small and rare.
-            self.admissions.resize_with(index + 1, TunnelAdmission::default);
+            admissions.resize_with(index + 1, TunnelAdmission::default);
         }
-        let admission = &mut self.admissions[index];
+        let admission = &mut admissions[index];
         if admission.is_in_debt(self.round) {
             return Readiness::Ready;
         }
@@ -144,8 +147,12 @@ impl Pipeline {
         let is_full = self.batch.is_full();
         // Reading the fill level cannot fail on an open socket.
         let fill = is_full.then(|| receiver.fill().unwrap_or_default());
+        let cost = match encapsulation {
+            Encapsulation::Vxlan => Cost::default(),
+            Encapsulation::Encrypted => encrypted::decrypt(&mut self.batch, &self.output, underlay),
+        };
         admission.weigh(self.batch.messages(), self.batch.buffer(), fill);
-        tunnel::take_marks(&mut self.batch);
+        tunnel::take_marks(&mut self.batch, encapsulation);
         let input = TunnelInput {
             delivery: Delivery {
                 tx: TxContext { tables: self.tables.load(), output: &self.output, now: Instant::now() },
@@ -156,7 +163,8 @@ impl Pipeline {
             coalescer: &mut self.coalescer,
             coalesces: self.coalesces && underlay.config().gro,
             batch: &self.batch,
-            cost: Cost::default(),
+            encapsulation,
+            cost,
         };
         let cost = input.forward_all(|message, bytes| admission.admits(message, bytes));
         if admission.charge(cost, self.batch.len(), self.round) {

@@ -1,6 +1,7 @@
 //! The inputs of a worker, as the I/O engines see them.
 
 use vswitch_proto::id::PortId;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 /// An input that an I/O engine waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -15,8 +16,8 @@ pub(super) enum Source {
 /// `Pipeline::serve`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Polled {
-    /// The underlay's receiving socket with this index.
-    Receiver(usize),
+    /// The receiving socket with this index, in the underlay of this encapsulation.
+    Receiver(Encapsulation, usize),
     /// The NAT gateway's sockets and timers.
     Gateway,
 }
@@ -26,11 +27,15 @@ impl Polled {
     pub(super) fn key(self) -> u32 {
         match self {
             Polled::Gateway => 0,
-            Polled::Receiver(index) => 1 + index as u32,
+            Polled::Receiver(encapsulation, index) => {
+                (1 + index * Encapsulation::ALL.len() + encapsulation as usize) as u32
+            }
         }
     }
 
     pub(super) fn from_key(key: u32) -> Polled {
-        key.checked_sub(1).map_or(Polled::Gateway, |index| Polled::Receiver(index as usize))
+        let kinds = Encapsulation::ALL.len();
+        let receiver = |number: usize| Polled::Receiver(Encapsulation::ALL[number % kinds], number / kinds);
+        (key as usize).checked_sub(1).map_or(Polled::Gateway, receiver)
     }
 }

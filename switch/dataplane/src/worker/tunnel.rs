@@ -15,6 +15,7 @@ use vswitch_datapath::forward::{Decision, DropReason, Ingress, Tunnel, Verdict, 
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_proto::api::TunnelCounter;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vnet_hdr::VnetHdr;
 use vswitch_proto::wire::vxlan::HEADER_BYTES;
 
@@ -29,25 +30,34 @@ pub(super) struct TunnelInput<'a> {
     /// Whether TCP segments are coalesced.
     pub(super) coalesces: bool,
     pub(super) batch: &'a Batch,
+    /// How the batch arrived. An encrypted batch has already been decrypted.
+    pub(super) encapsulation: Encapsulation,
     /// Cost of the batch so far.
     pub(super) cost: Cost,
 }
 
 /// Copies ECN marks from the outer headers in a batch to the inner packets.
-pub(super) fn take_marks(batch: &mut Batch) {
+pub(super) fn take_marks(batch: &mut Batch, encapsulation: Encapsulation) {
     // Marked packets are rare.
     let is_marked = |message: &Message| matches!(message.ecn, Ecn::Ce | Ecn::Ect1);
     let next = |batch: &Batch, from| batch.messages().enumerate().skip(from).find(|(_, m)| is_marked(m));
     let mut marked = next(batch, 0);
     while let Some((index, message)) = marked {
         let bytes = &mut batch.buffer_mut()[message.range.clone()];
-        let is_one = message.segment_bytes.is_some_and(|each| vxlan::uncut(bytes, each).is_some());
+        let is_one =
+            gso_candidate(&message, encapsulation).is_some_and(|each| vxlan::uncut(bytes, each).is_some());
         let each = message.segment_bytes.filter(|_| !is_one).unwrap_or(bytes.len()).max(1);
         for datagram in bytes.chunks_mut(each) {
             message.ecn.leave_tunnel(datagram.get_mut(HEADER_BYTES..).unwrap_or_default());
         }
         marked = next(batch, index + 1);
     }
+}
+
+/// Returns the segment size of a message that may be a single GSO frame from a kernel VXLAN device on the same machine. Encrypted
+/// packets are always segmented by their sender.
+fn gso_candidate(message: &Message, encapsulation: Encapsulation) -> Option<usize> {
+    message.segment_bytes.filter(|_| encapsulation.may_use_kernel())
 }
 
 impl TunnelInput<'_> {
@@ -66,10 +76,11 @@ impl TunnelInput<'_> {
                 continue;
             }
             self.cost += Cost::received(datagrams, bytes.len());
-            match message.segment_bytes.and_then(|segment_bytes| vxlan::uncut(bytes, segment_bytes)) {
+            match gso_candidate(&message, self.encapsulation).and_then(|each| vxlan::uncut(bytes, each)) {
                 Some((_, frame, _)) if message.ecn.refuses(frame.bytes()) => self.refuse_marked(),
                 Some((vni, frame, vnet)) => {
-                    self.forward(Tunnel::vxlan(vni, message.source), &frame, &|_| vnet);
+                    let tunnel = Tunnel { vni, vtep: message.source, encapsulation: self.encapsulation };
+                    self.forward(tunnel, &frame, &|_| vnet);
                 }
                 None => message.datagrams().for_each(|range| self.datagram(&message, range)),
             }
@@ -105,7 +116,10 @@ impl TunnelInput<'_> {
     fn datagram(&mut self, message: &Message, range: Range<usize>) {
         match vxlan::decapsulate(&self.batch.buffer()[range.clone()]) {
             Ok((_, frame)) if message.ecn.refuses(frame.bytes()) => self.refuse_marked(),
-            Ok((vni, frame)) => self.pass(Tunnel::vxlan(vni, message.source), &frame, range.end),
+            Ok((vni, frame)) => {
+                let tunnel = Tunnel { vni, vtep: message.source, encapsulation: self.encapsulation };
+                self.pass(tunnel, &frame, range.end);
+            }
             Err(DropReason::UnknownVni) => {
                 let frame = &self.batch.buffer()[range][HEADER_BYTES..];
                 self.delivery.tx.take_probe(message.source, frame);

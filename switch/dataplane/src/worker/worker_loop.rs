@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use vswitch_gateway::Publication;
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{features, schedule};
 
@@ -167,17 +168,23 @@ impl WorkerLoop {
         stopped
     }
 
-    /// Replaces the underlay. Worker `i` of `n` reads the VXLAN sockets `i`, `i + n`, and so on. Packets still queued in the old
+    /// Replaces an underlay. Worker `i` of `n` reads the receiving sockets `i`, `i + n`, and so on. Packets still queued in the old
     /// sockets are lost.
-    pub(super) fn set_underlay(&mut self, underlay: Option<Arc<Underlay>>) -> io::Result<()> {
-        let before = self.pipeline.output.underlay().map_or(0, |before| before.receivers().len());
+    pub(super) fn set_underlay(
+        &mut self,
+        encapsulation: Encapsulation,
+        underlay: Option<Arc<Underlay>>,
+    ) -> io::Result<()> {
+        let source = |index| Source::Polled(Polled::Receiver(encapsulation, index));
+        let before =
+            self.pipeline.output.underlay(encapsulation).map_or(0, |before| before.receivers().len());
         for index in (0..before).skip(self.index).step_by(self.workers) {
-            self.engine.stop_reading(Source::Polled(Polled::Receiver(index)), &mut self.pipeline)?;
+            self.engine.stop_reading(source(index), &mut self.pipeline)?;
         }
-        self.pipeline.output.set_underlay(underlay.clone());
+        self.pipeline.output.set_underlay(encapsulation, underlay.clone());
         let receivers = underlay.iter().flat_map(|underlay| underlay.receivers().iter().enumerate());
         for (index, receiver) in receivers.skip(self.index).step_by(self.workers) {
-            self.engine.start_reading(Source::Polled(Polled::Receiver(index)), receiver.descriptor())?;
+            self.engine.start_reading(source(index), receiver.descriptor())?;
         }
         Ok(())
     }

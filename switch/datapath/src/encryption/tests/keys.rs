@@ -205,8 +205,8 @@ fn the_path_mtu_is_found_lowered_and_raised() {
     for delay_ms_max in [2, 300] {
         let mut network = Network::new(2, Limits::default(), 0);
         (network.mtu, network.delay_ms_max) = (1420, delay_ms_max);
-        // A search takes about a dozen steps, and each step at least one round trip.
-        let search_ms = 3000 + 50 * delay_ms_max;
+        // A search takes about a dozen steps and a long confirmation, and each probe about one round trip.
+        let search_ms = 5000 + 90 * delay_ms_max;
         network.run_ms(search_ms);
         assert_eq!((network.status(1)[0].path_mtu, inner_mtu(&network)), (Some(1420), Some(1338)));
         for (mtu, wait_ms) in [(1280, 10_000), (576, 10_000), (1499, 70_000), (1500, 70_000)] {
@@ -244,7 +244,7 @@ fn a_requested_check_gives_a_fresh_answer_and_mtu() {
         network.mtu = mtu as usize;
         network.with(1, Keyring::check_paths);
         assert!(network.status(1)[0].is_checking);
-        network.run_ms(2500);
+        network.run_ms(4500);
         let status = &network.status(1)[0];
         assert!(!status.is_checking && status.answered_at > Some(asked));
         assert_eq!(status.path_mtu, Some(mtu));

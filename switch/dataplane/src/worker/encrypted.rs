@@ -1,0 +1,109 @@
+//! Sends and receives the frames of encrypted networks. The keys and ciphers are in [`vswitch_datapath::encryption`].
+
+use std::io::IoSlice;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use vswitch_datapath::budget::Cost;
+use vswitch_datapath::forward::DropReason;
+use vswitch_datapath::forward::vxlan::flow_hash;
+use vswitch_datapath::frame::ecn::Ecn;
+use vswitch_datapath::frame::packet::Packet;
+use vswitch_datapath::frame::{Datagrams, Frame};
+use vswitch_datapath::gateway::icmp::{self, Problem};
+use vswitch_proto::command::options::IPV6_MTU_MIN;
+use vswitch_proto::id::{PortId, Vni};
+use vswitch_proto::wire::ethernet::ETHERTYPE_IPV6;
+
+use super::output::{Output, TxContext};
+use crate::drop_samples::{DropPlace, FramePrefix};
+use crate::underlay::{Batch, Underlay};
+
+impl TxContext<'_> {
+    /// Encrypts a frame and sends it to another node. `sender` is the port that the frame came from, if any.
+    pub(super) fn send_encrypted(
+        &self,
+        underlay: &Underlay,
+        vni: Vni,
+        frame: &Frame<'_>,
+        sender: Option<PortId>,
+        vtep: IpAddr,
+    ) -> Cost {
+        let output = self.output;
+        let keys = output.keys.load();
+        let mut cost = Cost::default();
+        let sent = keys.route(self.now, vtep).map_err(DropReason::from).and_then(|route| {
+            let mtu = route.inner_mtu().unwrap_or(u32::MAX);
+            let Some(frame) =
+                frame.fit_into(mtu as usize).or_else(|| frame.fit_into(mtu_min(frame) as usize))
+            else {
+                cost += sender.and_then(|port| report_too_big(output, port, frame, mtu)).unwrap_or_default();
+                return Err(DropReason::TunnelTooBig);
+            };
+            let flow = flow_hash(frame.bytes());
+            let ecn = self.tables.outer_ecn(vtep, Ecn::inside(frame.bytes()));
+            let buffer = &mut *output.send_buffer.borrow_mut();
+            let mut encrypted = Ok(());
+            output.segmenter.borrow_mut().encapsulate(vni, &frame, |datagrams| {
+                encrypted = encrypted.and(route.encrypt(flow, datagrams, buffer, |packets| {
+                    let sent = underlay.send_to(route.address(), flow, ecn, packets);
+                    cost += output.count_sent(vtep, sent, packets) + Cost::cipher(packets.bytes());
+                }));
+            })?;
+            encrypted.map_err(DropReason::from)
+        });
+        if let Err(reason) = sent {
+            output.not_tunneled(vtep, reason, frame);
+        }
+        cost
+    }
+}
+
+/// Returns the smallest path MTU that the sender of a frame accepts. Packets up to this size are sent whatever the measured MTU is,
+/// because the sender would not make them smaller.
+fn mtu_min(frame: &Frame<'_>) -> u32 {
+    /// Linux's default for `net.ipv4.route.min_pmtu`.
+    const IPV4_MTU_MIN: u32 = 552;
+    if frame.ethernet().ethertype() == ETHERTYPE_IPV6 { IPV6_MTU_MIN } else { IPV4_MTU_MIN }
+}
+
+/// Tells a container that its packet exceeds the path MTU. As with the kernel's tunnels, the ICMP error appears to come from the
+/// packet's destination, because a network need not have a gateway.
+#[cold]
+fn report_too_big(output: &Output, port: PortId, frame: &Frame<'_>, mtu: u32) -> Option<Cost> {
+    let packet = Packet::parse(frame)?;
+    let mut raw = [0; icmp::ROOM_BYTES];
+    let mac = frame.ethernet().destination();
+    let length = icmp::error(
+        &packet,
+        mac,
+        packet.destination,
+        Problem::TooBig { mtu: mtu.max(mtu_min(frame)) },
+        &mut raw,
+    )?;
+    Some(Cost::REQUEST + output.emit(port, &[IoSlice::new(&raw[..length])]))
+}
+
+/// Turns a batch of encrypted packets into a batch of VXLAN packets, and answers the echo requests in it. Returns the cost, which
+/// includes that of the rejected packets.
+pub(super) fn decrypt(batch: &mut Batch, output: &Output, underlay: &Underlay) -> Cost {
+    // The keys are loaded after the packets were received, so they include every key that a peer has begun to use.
+    let keys = output.keys.load();
+    let now = Instant::now();
+    let mut cost = Cost::default();
+    batch.decrypt(|source, message, segment_bytes| {
+        cost += Cost::READ + Cost::cipher(message.len());
+        let reject = |rejected| {
+            let reason = DropReason::from(rejected);
+            cost += Cost::READ;
+            output.cells().dropped(None, reason);
+            output.sample_drop(reason, DropPlace::FromHost(source), FramePrefix::default());
+        };
+        // The peer repeats its request if the reply is lost.
+        let reply = |to, packet: &[u8]| {
+            underlay.send_to(to, 0, Ecn::NotEct, &Datagrams::one(&[IoSlice::new(packet)]));
+        };
+        keys.decrypt(now, message, segment_bytes, reject, reply)
+    });
+    cost
+}
