@@ -140,6 +140,9 @@ struct Raw {
     /// UDP port for VXLAN; must be the same on all hosts [default: 4789]
     #[arg(long, value_name = "PORT", env = "VSWITCH_VXLAN_PORT")]
     vxlan_port: Option<u16>,
+    /// Open no VXLAN port, and refuse to connect containers to overlay networks that are not encrypted
+    #[arg(long, env = "VSWITCH_REQUIRE_ENCRYPTION", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    require_encryption: Option<bool>,
     /// MTU of the network between the hosts, in bytes [default: the MTU of the interface with the VXLAN address]
     #[arg(long, value_name = "BYTES", env = "VSWITCH_UNDERLAY_MTU")]
     underlay_mtu: Option<u32>,
@@ -300,6 +303,8 @@ pub struct Config {
     /// Address of the VXLAN tunnel endpoint, if it differs from the address that this node advertises.
     pub vtep: Option<IpAddr>,
     pub vxlan_port: u16,
+    /// Whether this node takes part only in those overlay networks that are encrypted.
+    pub requires_encryption: bool,
     /// MTU of the network between hosts, in bytes. If `None`, the MTU of the interface with the VXLAN address is used.
     pub underlay_mtu: Option<u32>,
     pub cluster_store: Option<ClusterStore>,
@@ -448,6 +453,7 @@ impl Config {
             advertise: raw.advertise.map(|advertise| advertise.0),
             vtep: raw.vtep.map(|vtep| vtep.to_canonical()),
             vxlan_port: raw.vxlan_port.unwrap_or(4789),
+            requires_encryption: raw.require_encryption == Some(true),
             underlay_mtu: raw.underlay_mtu,
             cluster_store,
             workers: raw.workers.unwrap_or_else(|| (processors / 2).clamp(1, 4) as u32),
@@ -524,7 +530,7 @@ impl Raw {
             ($($setting:ident),*) => { Raw { $($setting: self.$setting.or(below.$setting)),* } };
         }
         first_given! {
-            data_dir, socket, socket_group, node_name, listen, advertise, vtep, vxlan_port,
+            data_dir, socket, socket_group, node_name, listen, advertise, vtep, vxlan_port, require_encryption,
             underlay_mtu, cluster_store, join_token_file, workers, engine, no_uring, ports, gateway,
             pin_cpus, poll_us, mtu, default_address_pool, bip, egress_deny, fdb_ageing_s,
             fdb_capacity, storm_limit, no_tso, no_uso, docker_plugin, docker_host, docker_grace_s,

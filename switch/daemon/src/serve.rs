@@ -21,7 +21,7 @@ use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
 use crate::fabric::{self, Fabric};
-use crate::host::{name_servers, nat_policy};
+use crate::host::{encryption, name_servers, nat_policy};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
 use crate::recover::{open_namespaces, recover};
@@ -213,6 +213,8 @@ fn start_early_keepers(daemon: &Arc<Daemon>, vitals: &Vitals) -> JoinSet<()> {
         let paths = nat_policy::follow(Arc::clone(daemon), fabric.nat());
         keepers.spawn(vitals.clone().watch("the task that tracks this host's egress paths", paths));
     }
+    let keys = encryption::keep(Arc::clone(daemon));
+    keepers.spawn(vitals.clone().watch("the task that exchanges keys", keys));
     let waits = waits::keep(Arc::clone(daemon));
     keepers.spawn(vitals.clone().watch("the retry task", waits));
     keepers

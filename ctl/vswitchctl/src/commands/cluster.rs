@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use vswitch_proto::address::HostPort;
 use vswitch_proto::api::{
-    ClusterFounded, ClusterInit, ClusterJoin, ClusterJoined, ClusterToken, JoinToken, Node, NodeAddress,
-    TransferLeader,
+    ClusterFounded, ClusterInit, ClusterJoin, ClusterJoined, ClusterToken, JoinToken, Network, Node,
+    NodeAddress, TransferLeader,
 };
 use vswitch_proto::command::Role;
+use vswitch_proto::command::options::OptionValues;
 use vswitch_proto::text::decode;
 
 use invitation::{how_to_join, invitation};
@@ -53,7 +54,9 @@ pub async fn execute(client: &Client, command: ClusterCommand) -> Result<u8, Fai
             each(client, nodes, |node| Call::post(&["nodes", node, "promote"])).await
         }
         ClusterCommand::Demote(Nodes { nodes }) => {
-            each(client, nodes, |node| Call::post(&["nodes", node, "demote"])).await
+            let code = each(client, nodes, |node| Call::post(&["nodes", node, "demote"])).await?;
+            advise_rotation(client, code).await;
+            Ok(code)
         }
         ClusterCommand::Remove(args) => remove(client, args).await,
         ClusterCommand::UpdateAddr { node, address } => {
@@ -76,7 +79,24 @@ pub async fn execute(client: &Client, command: ClusterCommand) -> Result<u8, Fai
 
 pub async fn remove(client: &Client, args: RemoveArgs) -> Result<u8, Failure> {
     let force = args.force.to_string();
-    each(client, args.nodes.nodes, |node| Call::delete(&["nodes", node]).query("force", &force)).await
+    let code =
+        each(client, args.nodes.nodes, |node| Call::delete(&["nodes", node]).query("force", &force)).await?;
+    advise_rotation(client, code).await;
+    Ok(code)
+}
+
+/// Warns that encrypted networks still depend on a former voter, if its removal or demotion ended with the exit code 0.
+async fn advise_rotation(client: &Client, code: u8) {
+    if code != 0 {
+        return;
+    }
+    let networks: Vec<Network> = client.fetch(Call::get(&["networks"])).await.unwrap_or_default();
+    if networks.iter().any(|network| OptionValues::parse(&network.options).encrypted) {
+        warn(
+            "a former voter may have kept the cluster's CA key, with which it can pose as any node in encrypted networks: run \
+             `vswitchctl cluster ca rotate`",
+        );
+    }
 }
 
 async fn init(client: &Client, advertise_addr: Option<String>) -> Result<u8, Failure> {

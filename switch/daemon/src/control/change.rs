@@ -237,6 +237,7 @@ impl<'a> Change<'a> {
         wanted: &Attachment,
         before: Option<Addresses>,
     ) -> Result<(), Error> {
+        self.control.daemon.check_encryption(&wanted.network)?;
         let fits = |before: &Addresses| {
             wanted.ipv4.is_none_or(|ip| before.ipv4 == Some(ip))
                 && wanted.ipv6.is_none_or(|ip| before.ipv6 == Some(ip))

@@ -17,8 +17,8 @@ use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
-use crate::host::Host;
 use crate::host::underlay_probe::Underlay;
+use crate::host::{Host, encryption};
 use crate::read::locations::Locations;
 use crate::read::{info, switch};
 use crate::shared::{Daemon, error, random_bytes};
@@ -52,11 +52,13 @@ const BUSY: &str = "too many diagnostic checks are running: try again in a few s
 const RECENT: Duration = Duration::from_secs(60);
 
 /// Drop reasons that `doctor` reports, because healthy containers and hosts never cause them.
-const REPORTED: [DropReason; 12] = [
+const REPORTED: [DropReason; 14] = [
     DropReason::StormControl,
     DropReason::BadSource,
     DropReason::BadVxlan,
     DropReason::UnknownVtep,
+    DropReason::NotAuthentic,
+    DropReason::WrongEncryption,
     DropReason::TunnelTooBig,
     DropReason::UnderlayRefused,
     DropReason::GuardMac,
@@ -105,6 +107,7 @@ pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
 
 /// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
 pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> bool {
+    encryption::start_check(daemon);
     let namespaces = Arc::clone(&host.namespaces);
     let read = daemon.blocking(move |daemon| {
         let servers = name_servers::to_be_asked(daemon, &namespaces, &daemon.snapshot());
@@ -179,6 +182,8 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
             faults
         })
         .await;
+    let lost = encryption::check_result(daemon).await.map(|line| (Severity::Error, line));
+    faults.extend(lost.filter(|lost| !faults.contains(lost)));
     faults.extend(has_hidden_containers.then(|| (Severity::Warning, PRIVATE_MOUNTS.into())));
     faults.extend(
         [slow_path(daemon), few_descriptors()].into_iter().flatten().map(|line| (Severity::Warning, line)),
@@ -255,7 +260,10 @@ fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
 /// fault on this node.
 fn severity(reason: DropReason) -> Severity {
     match reason {
-        DropReason::BadVxlan | DropReason::UnknownVtep => Severity::Warning,
+        DropReason::BadVxlan
+        | DropReason::UnknownVtep
+        | DropReason::NotAuthentic
+        | DropReason::WrongEncryption => Severity::Warning,
         _ => Severity::Error,
     }
 }

@@ -184,11 +184,15 @@ pub fn link_config(daemon: &Daemon, attach: &Attach) -> LinkConfig {
     }
 }
 
-/// Returns an interface's maximum GSO frame size, in bytes. The size is reduced in an overlay network if the daemon creates TAPs
-/// instead of veth pairs, because a worker must be able to tunnel each frame with a single UDP send.
+/// Returns an interface's maximum GSO frame size, in bytes. The size is reduced in an overlay network if workers tunnel its frames,
+/// so that each frame takes a single UDP send.
 fn gso_bytes(daemon: &Daemon, attach: &Attach) -> u32 {
     match attach {
-        Attach { encapsulation: Some(_), mtu, .. } if !daemon.makes_veth() => gso::frame_bytes(*mtu),
+        Attach { encapsulation: Some(encapsulation), mtu, .. }
+            if !(daemon.makes_veth() && encapsulation.may_use_kernel()) =>
+        {
+            gso::frame_bytes(*mtu, *encapsulation)
+        }
         Attach { has_big_tcp: true, .. } => netlink::BIG_GSO_BYTES,
         _ => netlink::GSO_BYTES,
     }

@@ -27,6 +27,7 @@ use vswitch_state::{Container, State};
 use vswitch_sys::lock;
 
 pub mod drivers;
+pub mod encryption;
 mod error;
 pub mod health;
 pub mod interface;

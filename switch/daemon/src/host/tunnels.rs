@@ -1,5 +1,5 @@
-//! Manages this node's VXLAN tunnel endpoint. It is opened once there is a remote endpoint, and reopened when the address
-//! changes.
+//! Manages this node's tunnel endpoint. It is opened once there is a remote endpoint, and reopened when the address changes. The
+//! port for encrypted packets is open only while the cluster has an encrypted network.
 //!
 //! Behind a one-to-one NAT, the address that the node announces to the cluster is not assigned to the host. The sockets and the
 //! fast path then use the private address that the NAT translates it to; see [`Tunnels::local_address`].
@@ -7,11 +7,12 @@
 //! A failure is retried every second, and is reported in [`Problems`](vswitch_consensus::problems::Problems) until it is
 //! resolved.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use vswitch_proto::api::{ProblemArea, Severity};
 
+use super::encryption;
 use crate::config::Config;
 use crate::shared::{Daemon, UNDERLAY_MTU, blocking, interface_settings};
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
@@ -31,6 +32,9 @@ const CHECK_TICKS: u32 = 5;
 pub struct Tunnels {
     open: Option<IpAddr>,
     wanted: Option<IpAddr>,
+    /// The local address for encrypted packets that was last requested, and whether opening it failed.
+    encrypted: Option<SocketAddr>,
+    has_encryption_failed: bool,
     /// Whether this process has opened or closed the tunnel endpoint at least once. Until then, a previous daemon's VXLAN device
     /// may still exist.
     has_begun: bool,
@@ -45,6 +49,10 @@ pub struct Tunnels {
 
 impl Tunnels {
     pub fn is_pending(&self) -> bool {
+        self.is_vxlan_pending() || self.has_encryption_failed
+    }
+
+    fn is_vxlan_pending(&self) -> bool {
         self.open != self.wanted || !self.has_begun
     }
 
@@ -84,16 +92,23 @@ impl Tunnels {
         let others = now.shared.nodes().filter(|node| Some(node.id) != now.node);
         let mut beyond = others.map(|node| node.info.vtep).filter(|vtep| !vtep.is_loopback());
         self.report_underlay(beyond.next(), daemon);
-        if !self.is_pending() {
+        let own = daemon.cluster.own_address().filter(|_| now.shared.has_encrypted_network());
+        let encrypted = self.wanted.zip(own).map(|(ip, own)| SocketAddr::new(ip, own.listen.port()));
+        if self.encrypted != encrypted || self.has_encryption_failed {
+            self.has_encryption_failed =
+                !daemon.blocking(move |daemon| encryption::open_port(encrypted, daemon)).await;
+            self.encrypted = encrypted;
+        }
+        if !self.is_vxlan_pending() {
             return;
         }
-        let wanted = self.wanted;
+        let wanted = self.wanted.filter(|_| !daemon.config.requires_encryption);
         match daemon.blocking(move |daemon| open(wanted, daemon)).await {
             Ok(()) => {
                 if let Some(vtep) = wanted {
                     tracing::info!(%vtep, port = daemon.config.vxlan_port, "opened the VXLAN tunnel endpoint");
                 }
-                (self.open, self.failure, self.has_begun) = (wanted, None, true);
+                (self.open, self.failure, self.has_begun) = (self.wanted, None, true);
                 daemon.problems.set(ProblemArea::Tunnels, None);
             }
             Err(failure) => {

@@ -15,6 +15,7 @@ use vswitch_proto::command::Role;
 use super::failure::{CreatedResult, Done, Failure, Forced, Json, JsonResult, Snapshot, query};
 use crate::cluster;
 use crate::control::Control;
+use crate::host::encryption;
 use crate::networks::overlaps;
 use crate::shared::cluster_failed;
 use vswitch_consensus::service;
@@ -136,7 +137,8 @@ pub async fn raise_level(State(control): State<Control>) -> JsonResult<ClusterLe
 }
 
 pub async fn health(State(control): State<Control>) -> JsonResult<ClusterHealth> {
-    Ok(Answer(control.daemon.cluster.health().await?))
+    let health = control.daemon.cluster.health().await?;
+    Ok(Answer(ClusterHealth { encryption: encryption::peers(&control.daemon), ..health }))
 }
 
 pub async fn hash(State(control): State<Control>) -> JsonResult<ClusterHash> {

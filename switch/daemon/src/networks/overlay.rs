@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use vswitch_proto::api::{Created, Error, NetworkCreate};
+use vswitch_proto::api::{Created, Error, ErrorKind, NetworkCreate};
 use vswitch_proto::command::{CreateNetwork, DockerChange, Driver, SharedChange};
 use vswitch_proto::id::{NetworkId, RequestId};
 
@@ -14,13 +14,13 @@ use crate::control::Control;
 use crate::control::leases::settle_soon;
 use crate::shared::engine_lists::{Listed, not_listed_yet};
 use crate::shared::unanswered::Asked;
-use crate::shared::{cluster_failed, random_bytes, rejected};
+use crate::shared::{cluster_failed, error, random_bytes, rejected};
 use vswitch_consensus::service::ClusterError;
 use vswitch_datapath::frame::headers::VLAN_TAG_BYTES;
-use vswitch_proto::command::options::{MTU_MIN, MTU_OPTION};
-use vswitch_proto::wire::encapsulation::Encapsulation;
+use vswitch_proto::command::options::{MTU_MIN, MTU_OPTION, OptionValues};
+use vswitch_proto::key_exchange;
 use vswitch_state::Rejected;
-use vswitch_state::shared::SharedApplied;
+use vswitch_state::shared::{Shared, SharedApplied};
 
 /// Creates an overlay network. A node that is not in a cluster first creates a single-node cluster.
 pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) -> Result<Created, Error> {
@@ -29,6 +29,7 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
         return Err(rejected(&Rejected::NetworkNameTaken(request.name)));
     }
     cluster.ensure_cluster().await.map_err(cluster_failed)?;
+    check_can_encrypt(&cluster.state(), &request)?;
     let unanswered = &control.daemon.unanswered;
     let (asked, mut warnings) = match unanswered.take(&request, &cluster.state()) {
         Some(before) => (before, Vec::new()),
@@ -47,6 +48,21 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
         }
         _ => Err(cluster_failed(ClusterError::Unexpected)),
     }
+}
+
+/// Checks that no node is too old for a requested encrypted network. Unlike the general check of the protocol level, this one names
+/// the nodes.
+fn check_can_encrypt(shared: &Shared, request: &NetworkCreate) -> Result<(), Error> {
+    let outdated = shared.nodes().filter(|node| node.info.levels.newest < key_exchange::LEVEL);
+    let outdated: Vec<&str> = outdated.map(|node| node.info.name.as_str()).collect();
+    if outdated.is_empty() || !OptionValues::parse(&request.options).encrypted {
+        return Ok(());
+    }
+    let message = format!(
+        "vswitchd is too old for encrypted networks on {}: upgrade it there, then run `vswitchctl cluster upgrade --commit`",
+        outdated.join(", ")
+    );
+    Err(error(ErrorKind::Conflict, message))
 }
 
 async fn plan(
@@ -84,15 +100,15 @@ const TAGS_BYTES: u32 = 2 * VLAN_TAG_BYTES as u32;
 /// Sets the default MTU of a new overlay network that has no IP addresses, based on this node's MTU. The value is stored so that
 /// all nodes use the same MTU, which OSPF routers require. It leaves space for VLAN tags, since VLAN interfaces inherit the MTU.
 fn store_mtu(control: &Control, command: &mut CreateNetwork) {
+    let encapsulation = OptionValues::parse(&command.options).encapsulation();
     let mtu = || {
-        let tunnel_mtu =
-            control.daemon.settings().tunnel_mtu(control.snapshot().view(), Encapsulation::Vxlan);
+        let tunnel_mtu = control.daemon.settings().tunnel_mtu(control.snapshot().view(), encapsulation);
         tunnel_mtu.saturating_sub(TAGS_BYTES).max(MTU_MIN)
     };
     command.options.entry(MTU_OPTION.into()).or_insert_with(|| mtu().to_string());
 }
 
-/// Returns a warning if the network's MTU does not fit into this node's VXLAN packets.
+/// Returns a warning if the network's MTU does not fit into this node's tunnels.
 fn oversized_mtu(control: &Control, network: &NetworkId) -> Option<String> {
     let seen = control.snapshot();
     let network = seen.shared.network(network)?;

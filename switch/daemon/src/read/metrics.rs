@@ -7,11 +7,13 @@ use std::fmt::{self, Display, Write};
 use std::fs;
 
 use vswitch_proto::api::{
-    ClusterStatus, Counter, GatewayStats, Port, PortCounters, Stats, TrafficStats, TunnelStats,
+    ClusterStatus, Counter, EncryptedPeers, GatewayStats, Port, PortCounters, Stats, TrafficStats,
+    TunnelStats,
 };
 
 use super::switch;
 use crate::control::Control;
+use crate::host::encryption;
 use vswitch_consensus::service::CommitTimes;
 use vswitch_datapath::forward::DropReason;
 use vswitch_sys::process;
@@ -27,6 +29,7 @@ struct Sample {
     stats: Stats,
     ports: Vec<Port>,
     cluster: ClusterStatus,
+    encryption: EncryptedPeers,
     sync_s: Option<f64>,
     commit_times: Option<CommitTimes>,
     changes_waiting: usize,
@@ -45,6 +48,7 @@ pub async fn metrics(control: &Control) -> String {
         stats,
         ports,
         cluster: cluster.status(true).await,
+        encryption: encryption::peers(&control.daemon).unwrap_or_default(),
         sync_s: cluster.sync_median().map(|median| median.as_secs_f64()),
         commit_times: cluster.commit_times(),
         changes_waiting: control.order.waiting(),
@@ -146,6 +150,11 @@ fn text(sample: &Sample) -> String {
         out.sample(name, &[("worker", &number.to_string())], seconds);
     }
     write_gauges(&mut out, sample);
+    let EncryptedPeers { peers, established } = sample.encryption;
+    let help = "Other nodes with which this node needs keys for encrypted networks.";
+    out.single("vswitch_encryption_peers", Kind::Gauge, help, peers);
+    let help = "Other nodes with which encrypted packets pass in both directions.";
+    out.single("vswitch_encryption_established_peers", Kind::Gauge, help, established);
     if let Some(times) = &sample.commit_times {
         write_commit_times(&mut out, times);
     }

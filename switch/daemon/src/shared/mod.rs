@@ -9,12 +9,14 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
-use vswitch_proto::id::{ContainerId, EndpointId, PortId, RequestId};
+use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, PortId, RequestId};
 
 use crate::config::Config;
 use crate::fabric::Fabric;
 use engine_lists::EngineLists;
 use feed::Feed;
+use keys::Keys;
 use launches::Launches;
 use port_problems::PortProblems;
 use port_readings::PortReadings;
@@ -28,7 +30,7 @@ use vswitch_dataplane::worker::Dataplane;
 use vswitch_netlink as netlink;
 use vswitch_runtime::Shim;
 use vswitch_state::plan::{Settings, Surroundings};
-use vswitch_state::{Snapshot, State};
+use vswitch_state::{Network, Snapshot, State};
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 use waits::Waits;
@@ -36,6 +38,7 @@ use waits::Waits;
 pub mod engine_lists;
 mod failure;
 pub mod feed;
+pub mod keys;
 pub mod launches;
 pub mod port_problems;
 pub mod port_readings;
@@ -63,6 +66,7 @@ pub struct Daemon {
     /// The reason why this node's tunnels carry no traffic, if the node is behind a NAT and its probes fail. See
     /// [`nat`](crate::diagnostics::doctor::nat).
     pub nat_problem: Mutex<Option<String>>,
+    pub keys: Keys,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
     pub port_readings: PortReadings,
@@ -102,6 +106,7 @@ impl Daemon {
             cluster,
             started_at: Instant::now(),
             nat_problem: Mutex::default(),
+            keys: Keys::default(),
             port_problems: PortProblems::default(),
             published: Arc::default(),
             port_readings: PortReadings::default(),
@@ -138,6 +143,18 @@ impl Daemon {
     /// Returns whether containers get veth interfaces instead of TAPs.
     pub fn makes_veth(&self) -> bool {
         self.config.may_have_veth() && self.fabric.is_ok()
+    }
+
+    /// Checks that `--require-encryption` does not keep this node's containers out of an overlay network.
+    pub fn check_encryption(&self, network: &NetworkId) -> Result<(), Error> {
+        let shared = self.cluster.state();
+        let is_refused = |network: &&Network| self.config.requires_encryption && !network.options.encrypted;
+        let Some(Network { name, .. }) = shared.network(network).filter(is_refused) else { return Ok(()) };
+        let message = format!(
+            "overlay network {name} is not encrypted, and vswitchd runs with --require-encryption: use a network that was \
+             created with -o encrypted"
+        );
+        Err(error(ErrorKind::Conflict, message))
     }
 
     pub fn state(&self) -> Arc<State> {

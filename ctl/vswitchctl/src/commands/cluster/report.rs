@@ -226,6 +226,8 @@ fn health_text(health: &ClusterHealth, now: &Zoned) -> String {
         row("Disk sync:", sync),
     ];
     rows.extend(health.certificate_expires_at_ms.map(|ms| row("Certificate:", expiry(ms, now))));
+    let peers = health.encryption.map(|peers| format!("{} of {} peers", peers.established, peers.peers));
+    rows.extend(peers.map(|peers| row("Encryption:", peers)));
     rows.extend([
         row("Messages dropped:", health.messages_dropped.to_string()),
         row("Connections refused:", health.connections_refused.to_string()),

@@ -6,6 +6,7 @@ use std::time::Instant;
 use vswitch_proto::api::{Interface, Trace, TraceDrop, TraceStep};
 use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
 use vswitch_proto::id::{MacAddr, Name, PortId, Vni};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::fabric::{Fabric, PortPath, SlowReason};
 use crate::host::Host;
@@ -119,9 +120,8 @@ impl<'a> Steps<'a> {
             }
         }
         if let (Outcome::Tunneled(vtep), Some(entry)) = (&way.outcome, &way.decision.entry) {
-            let is_absent = !self.daemon.dataplane.has_underlay();
-            let absent = is_absent.then_some(DropReason::UnderlayAbsent);
-            if let Some(reason) = absent.or_else(|| trace::tunnel_refusal(frame)) {
+            let refusal = self.daemon.dataplane.tunnel_refusal(entry.network.encapsulation, *vtep);
+            if let Some(reason) = refusal.or_else(|| trace::tunnel_refusal(frame)) {
                 return Some(self.end_dropped(reason, frame));
             }
             self.onward = Some(Onward { vtep: *vtep, vni: entry.vni, frame: frame.bytes().to_vec() });
@@ -249,6 +249,9 @@ impl<'a> Steps<'a> {
                 Some(path) => path,
                 None => return slow("the receiver has a TAP interface"),
             },
+            (_, Outcome::Tunneled(_)) if entry.network.encapsulation == Encapsulation::Encrypted => {
+                return slow("the network is encrypted");
+            }
             (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Tunneled(_)) => {
                 let has_device = self.daemon.fabric.as_ref().is_ok_and(Fabric::has_tunnel);
                 if has_device { PortPath::Fast } else { PortPath::Slow(SlowReason::UserspaceTunnel) }
@@ -310,7 +313,12 @@ impl<'a> Steps<'a> {
     }
 
     fn verdict(&self, outcome: &Outcome) -> (String, Option<DropReason>) {
+        let network = self.onward.as_ref().and_then(|onward| self.tables.networks.get(&onward.vni));
+        let is_encrypted = network.is_some_and(|network| network.encapsulation == Encapsulation::Encrypted);
         let told = match outcome {
+            Outcome::Tunneled(vtep) if is_encrypted => {
+                format!("sent encrypted to {}", self.locations.host(*vtep))
+            }
             Outcome::Delivered(to) => format!("delivered to {}", self.locations.interface(*to)),
             Outcome::Tunneled(vtep) => format!("sent to {} over VXLAN", self.locations.host(*vtep)),
             Outcome::Flooded { ports, vteps } => {

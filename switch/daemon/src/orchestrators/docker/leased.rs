@@ -319,6 +319,7 @@ fn reservation(
 async fn reserve(docker: &Docker, attachment: Attachment, until: Instant) -> Result<Reservation, Error> {
     let endpoint = EndpointId(random_bytes());
     let network = attachment.network;
+    docker.control.daemon.check_encryption(&network)?;
     let _held = docker.control.leases.hold(endpoint);
     let request = Reserve {
         endpoint,

@@ -114,6 +114,7 @@ fn health_ends_with_what_is_to_be_done() {
         certificate_expires_at_ms: Some(100 * HOUR_MS),
         messages_dropped: 7,
         connections_refused: 0,
+        encryption: None,
         problems: vec!["node host2 does not answer: start it again".into()],
         warnings: vec!["node host1: slow".into()],
     };

@@ -1,0 +1,233 @@
+//! Drives the [`Keyring`] of encrypted networks: opens their UDP port, exchanges keys with the other nodes, and reports problems.
+//!
+//! While the cluster has an encrypted network, every node keeps keys with every other node, so that they exist before the first
+//! frame. Nothing here waits for a quorum.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::{sleep, sleep_until};
+use vswitch_datapath::encryption::{
+    Action, CALL_TIMEOUT, Keyring, Local, Member, PeerState, PeerStatus, cpu_has_aes,
+};
+use vswitch_dataplane::underlay::{Underlay, UnderlayConfig, UnderlayError};
+use vswitch_proto::api::{EncryptedPeers, ProblemArea, Severity};
+use vswitch_proto::id::NodeId;
+use vswitch_proto::wire::encapsulation::Encapsulation;
+use vswitch_state::Snapshot;
+use vswitch_sys::lock;
+
+use crate::shared::Daemon;
+
+/// Time for which a peer may be without working keys before this is reported as a problem.
+const GRACE: Duration = Duration::from_secs(3);
+/// Maximum age of a peer's reply that [`check_result`] accepts. It exceeds the duration of a `doctor` run.
+const REPLY_AGE_MAX: Duration = Duration::from_secs(5);
+/// Time for which [`check_result`] waits for missing replies.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of nodes that a message lists by name.
+const NAMED_MAX: usize = 3;
+
+/// Closes the UDP port for encrypted packets, and opens it at `address` if one is given. Returns whether that succeeded. Blocks
+/// briefly.
+pub fn open_port(address: Option<SocketAddr>, daemon: &Daemon) -> bool {
+    let set = |underlay| {
+        daemon
+            .dataplane
+            .set_underlay_of(Encapsulation::Encrypted, underlay)
+            .map_err(|error| error.to_string())
+    };
+    let is_open = set(None).and_then(|()| {
+        let Some(address) = address else { return Ok(false) };
+        let config = UnderlayConfig {
+            vtep: address.ip(),
+            port: address.port(),
+            sockets: UnderlayConfig::SOCKETS,
+            receivers: daemon.config.workers.max(1) as usize,
+            gso: daemon.config.udp_gso,
+            gro: daemon.config.udp_gro,
+        };
+        let underlay = Underlay::open(config).map_err(|error| match error {
+            UnderlayError::InUse { vtep, port } => format!(
+                "UDP port {port} on {vtep} is in use; stop the program that uses it, or choose another port with `--listen`"
+            ),
+            other => other.to_string(),
+        })?;
+        set(Some(underlay))?;
+        tracing::info!(%address, "opened the port for encrypted networks");
+        Ok(true)
+    });
+    let has_succeeded = is_open.is_ok();
+    lock(&daemon.keys.state).is_open = is_open;
+    daemon.keys.changed.notify_one();
+    has_succeeded
+}
+
+/// Answers key exchanges, runs the keyring's timers and reports problems, for as long as the daemon runs.
+pub async fn keep(daemon: Arc<Daemon>) {
+    // A weak reference avoids a cycle: the daemon owns the cluster handle, which owns this closure.
+    let weak = Arc::downgrade(&daemon);
+    daemon.cluster.key_exchange().answer_by(move |node, request| {
+        change(&weak.upgrade()?, |keyring, now| keyring.answer(now, node, request).ok())
+    });
+    let mut cluster = daemon.cluster.watch();
+    let mut failing_since = BTreeMap::new();
+    loop {
+        cluster.mark_unchanged();
+        drive(&daemon, |_, _| ());
+        let now = Instant::now();
+        let (mut peers, next_poll, is_open) = {
+            let state = lock(&daemon.keys.state);
+            (state.keyring.status(now), state.keyring.next_poll(now), state.is_open.clone())
+        };
+        let has_timers = !peers.is_empty();
+        let failing = peers.iter().filter(|peer| peer.state != PeerState::Established);
+        failing_since =
+            failing.map(|peer| (peer.node, failing_since.get(&peer.node).copied().unwrap_or(now))).collect();
+        peers.retain(|peer| failing_since.get(&peer.node).is_none_or(|since| now >= *since + GRACE));
+        let problem = match is_open {
+            Ok(_) => problem(&daemon.snapshot(), &peers),
+            Err(reason) => {
+                Some((Severity::Error, format!("encrypted networks cannot reach other nodes: {reason}")))
+            }
+        };
+        if daemon.problems.set(ProblemArea::Encryption, problem.clone())
+            && let Some((_, message)) = problem
+        {
+            tracing::warn!("{message}");
+        }
+        tokio::select! {
+            changed = cluster.changed() => if changed.is_err() { return },
+            () = daemon.keys.changed.notified() => {}
+            () = sleep_until(next_poll.into()), if has_timers => {}
+        }
+    }
+}
+
+/// Runs [`drive`] from outside the task [`keep`], and wakes that task.
+fn change<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T) -> T {
+    let result = drive(daemon, work);
+    daemon.keys.changed.notify_one();
+    result
+}
+
+/// Updates the keyring from the cluster state, runs `work`, and executes the resulting actions. All of this happens under one lock,
+/// so that older keys never replace newer ones.
+fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T) -> T {
+    let mut state = lock(&daemon.keys.state);
+    let (seen, now) = (daemon.snapshot(), Instant::now());
+    let local = if state.is_open == Ok(true) { local(daemon, &seen) } else { None };
+    let members =
+        seen.shared.nodes().map(|node| Member { node: node.id, vtep: node.info.vtep, is_wanted: true });
+    state.keyring.configure(now, local, members);
+    let dropped = daemon.cluster.key_exchange().dropped_authorities();
+    if std::mem::replace(&mut state.dropped_authorities, dropped) != dropped {
+        state.keyring.drop_all(now);
+    }
+    let result = work(&mut state.keyring, now);
+    for action in state.keyring.poll(now) {
+        match action {
+            Action::Publish(table) => daemon.dataplane.publish_keys(table),
+            Action::Send { to, packet } => daemon.dataplane.send_echo(to, &packet),
+            Action::Call { node, request } => {
+                let daemon = Arc::clone(daemon);
+                tokio::spawn(async move {
+                    let answer = daemon.cluster.exchange_keys(node, request, CALL_TIMEOUT).await;
+                    change(&daemon, |keyring, now| keyring.finish_call(now, node, &request, answer));
+                });
+            }
+        }
+    }
+    result
+}
+
+/// Describes this node for the keyring. Returns `None` if the node is not in a cluster, or if the cluster refuses it.
+fn local(daemon: &Daemon, seen: &Snapshot) -> Option<Local> {
+    let me = seen.shared.node(seen.node?)?;
+    let own = daemon.cluster.own_address()?;
+    // A NAT in front of the advertised address may translate the port too.
+    let port =
+        if me.info.vtep == own.advertised().ip() { own.advertised().port() } else { own.listen.port() };
+    Some(Local {
+        cluster: daemon.cluster.id()?,
+        node: me.id,
+        address: SocketAddr::new(me.info.vtep, port),
+        has_aes: cpu_has_aes(),
+        underlay_mtu: daemon.settings().underlay_mtu,
+    })
+}
+
+fn status(daemon: &Daemon) -> Vec<PeerStatus> {
+    lock(&daemon.keys.state).keyring.status(Instant::now())
+}
+
+/// Counts this node's peers. Returns `None` if the cluster has no encrypted network.
+pub fn peers(daemon: &Daemon) -> Option<EncryptedPeers> {
+    let seen = daemon.snapshot();
+    seen.shared.has_encrypted_network().then(|| EncryptedPeers {
+        peers: seen.shared.nodes().count().saturating_sub(1) as u64,
+        established: status(daemon).iter().filter(|peer| peer.state == PeerState::Established).count() as u64,
+    })
+}
+
+/// Starts a check of the UDP path to every peer.
+pub fn start_check(daemon: &Arc<Daemon>) {
+    change(daemon, Keyring::check_paths);
+}
+
+/// Returns a message that names the peers that have not answered the check that [`start_check`] began.
+pub async fn check_result(daemon: &Daemon) -> Option<String> {
+    let deadline = Instant::now() + REPLY_TIMEOUT;
+    let is_silent = |peer: &&PeerStatus| peer.answered_at.is_none_or(|at| at.elapsed() > REPLY_AGE_MAX);
+    loop {
+        let message = unanswered(&daemon.snapshot(), status(daemon).iter().filter(is_silent));
+        if message.is_none() || Instant::now() >= deadline {
+            return message;
+        }
+        sleep(REPLY_TIMEOUT / 10).await;
+    }
+}
+
+/// Returns the most serious problem with any peer. A peer that cannot be called causes only a warning, because the fault is
+/// reported for that node too.
+fn problem(seen: &Snapshot, peers: &[PeerStatus]) -> Option<(Severity, String)> {
+    let failing = || peers.iter().filter(|peer| peer.state != PeerState::Established);
+    if let Some(message) = unanswered(seen, failing()) {
+        return Some((Severity::Error, message));
+    }
+    if let Some(reason) = failing().find_map(|peer| peer.call_error.as_ref()) {
+        let nodes = names(seen, failing().map(|peer| peer.node));
+        return Some((
+            Severity::Warning,
+            format!("cannot exchange keys for encrypted networks with {nodes}: {reason}"),
+        ));
+    }
+    let mtu = peers.iter().filter_map(|peer| peer.path_mtu).min()?;
+    let nodes = names(seen, peers.iter().filter(|peer| peer.path_mtu.is_some()).map(|peer| peer.node));
+    let message = format!(
+        "only packets of up to {mtu} bytes reach {nodes}, so encrypted networks drop larger packets other than TCP: start \
+         vswitchd on all nodes with `--underlay-mtu {mtu}`, or raise the MTU between the hosts"
+    );
+    Some((Severity::Warning, message))
+}
+
+/// Returns a message about those of the silent peers that have keys and can be called.
+fn unanswered<'a>(seen: &Snapshot, silent: impl Iterator<Item = &'a PeerStatus>) -> Option<String> {
+    let silent: Vec<_> = silent.filter(|peer| peer.address.is_some() && peer.call_error.is_none()).collect();
+    let port = silent.first()?.address?.port();
+    let nodes = names(seen, silent.iter().map(|peer| peer.node));
+    Some(format!(
+        "encrypted packets to or from {nodes} are lost: open UDP port {port} in the firewalls on and between the hosts"
+    ))
+}
+
+fn names(seen: &Snapshot, nodes: impl Iterator<Item = NodeId>) -> String {
+    let names: Vec<&str> =
+        nodes.filter_map(|node| seen.shared.node(node)).map(|node| node.info.name.as_str()).collect();
+    match names.split_at_checked(NAMED_MAX) {
+        Some((named, more)) if !more.is_empty() => format!("{} and {} more", named.join(", "), more.len()),
+        _ => names.join(", "),
+    }
+}
