@@ -318,10 +318,12 @@ async fn node_connection<S: Handler>(
     let (reader, writer) = tokio::io::split(stream);
     let (sender, answers) = mpsc::channel(QUEUE_MAX);
     tokio::select! {
-        outcome = read(transport, reader, peer, sender) => outcome,
-        // Close the connection, so that the peer reconnects with its current certificate.
+        biased;
+        // Close the connection, so that the peer reconnects with its current certificate. This comes first, because the peer may
+        // not be trusted anymore, and must then get no further answer, such as that of a key exchange.
         _ = renewals.changed() => Ok(()),
         outcome = write(writer, answers) => outcome,
+        outcome = read(transport, reader, peer, sender) => outcome,
     }
 }
 
