@@ -127,20 +127,22 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
         state.keyring.drop_all(now);
     }
     let result = work(&mut state.keyring, now);
-    for action in state.keyring.poll(now) {
-        match action {
-            Action::Publish(table) => daemon.dataplane.publish_keys(table),
-            Action::Send { to, packet } => daemon.dataplane.send_echo(to, &packet),
-            Action::Call { node, request } => {
-                let daemon = Arc::clone(daemon);
-                tokio::spawn(async move {
-                    let answer = daemon.cluster.exchange_keys(node, request, CALL_TIMEOUT).await;
-                    change(&daemon, |keyring, now| keyring.finish_call(now, node, &request, answer));
-                });
-            }
+    state.keyring.poll(now).into_iter().for_each(|action| execute(daemon, action));
+    result
+}
+
+fn execute(daemon: &Arc<Daemon>, action: Action) {
+    match action {
+        Action::Publish(table) => daemon.dataplane.publish_keys(table),
+        Action::Send { to, packet } => daemon.dataplane.send_echo(to, &packet),
+        Action::Call { node, request } => {
+            let daemon = Arc::clone(daemon);
+            tokio::spawn(async move {
+                let answer = daemon.cluster.exchange_keys(node, request, CALL_TIMEOUT).await;
+                change(&daemon, |keyring, now| keyring.finish_call(now, node, &request, answer));
+            });
         }
     }
-    result
 }
 
 /// Describes this node for the keyring. Returns `None` if the node is not in a cluster, or if the cluster refuses it.
@@ -219,7 +221,8 @@ fn unanswered<'a>(seen: &Snapshot, silent: impl Iterator<Item = &'a PeerStatus>)
     let port = silent.first()?.address?.port();
     let nodes = names(seen, silent.iter().map(|peer| peer.node));
     Some(format!(
-        "encrypted packets to or from {nodes} are lost: open UDP port {port} in the firewalls on and between the hosts"
+        "encrypted packets to or from {nodes} are lost: if vswitchd runs there, open UDP port {port} in the firewalls on and \
+         between the hosts"
     ))
 }
 

@@ -11,6 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use vswitch_proto::api::{ProblemArea, Severity};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::encryption;
 use crate::config::Config;
@@ -89,9 +90,6 @@ impl Tunnels {
             let mtu = if vtep.is_loopback() { None } else { mtu_at(vtep).await };
             self.measured = mtu.map(|mtu| (vtep, mtu));
         }
-        let others = now.shared.nodes().filter(|node| Some(node.id) != now.node);
-        let mut beyond = others.map(|node| node.info.vtep).filter(|vtep| !vtep.is_loopback());
-        self.report_underlay(beyond.next(), daemon);
         let own = daemon.cluster.own_address().filter(|_| now.shared.has_encrypted_network());
         let encrypted = self.wanted.zip(own).map(|(ip, own)| SocketAddr::new(ip, own.listen.port()));
         if self.encrypted != encrypted || self.has_encryption_failed {
@@ -99,6 +97,9 @@ impl Tunnels {
                 !daemon.blocking(move |daemon| encryption::open_port(encrypted, daemon)).await;
             self.encrypted = encrypted;
         }
+        let others = now.shared.nodes().filter(|node| Some(node.id) != now.node);
+        let mut beyond = others.map(|node| node.info.vtep).filter(|vtep| !vtep.is_loopback());
+        self.report_underlay(beyond.next(), daemon);
         if !self.is_vxlan_pending() {
             return;
         }
@@ -152,6 +153,8 @@ impl Tunnels {
         let configured = daemon.config.underlay_mtu;
         let measured = self.measured.map(|(_, mtu)| mtu);
         let mtu = configured.or(measured).unwrap_or(UNDERLAY_MTU);
+        let added_bytes = self.encrypted.map_or(0, |_| Encapsulation::Encrypted.added_bytes());
+        let mtu_min = UNDERLAY_MTU_MIN + added_bytes;
         let problem = match (self.wanted.filter(IpAddr::is_loopback), other, measured) {
             (Some(vtep), Some(other), _) => Some((
                 Severity::Error,
@@ -168,10 +171,10 @@ impl Tunnels {
                      packets to other nodes are lost: lower --underlay-mtu, or raise the interface's MTU"
                 ),
             )),
-            _ if mtu < UNDERLAY_MTU_MIN => Some((
+            _ if mtu < mtu_min => Some((
                 Severity::Warning,
                 format!(
-                    "the network between the hosts has an MTU of {mtu} bytes, less than the {UNDERLAY_MTU_MIN} that \
+                    "the network between the hosts has an MTU of {mtu} bytes, less than the {mtu_min} that \
                      IPv6 inside a tunnel needs: raise the MTU of the interface that carries the tunnels"
                 ),
             )),

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::gso::{self, Segmenter};
 use vswitch_datapath::frame::{DATAGRAMS_MAX, Frame, SEND_BYTES_MAX};
+use vswitch_proto::wire::encapsulation::Encapsulation::{Encrypted, Vxlan};
 
 use crate::segments::{self, CWR, FIN, PSH, VXLAN_BYTES, Whole, check, cut, vni, wholes};
 

@@ -241,7 +241,7 @@ impl Network {
             }
             Event::Result { caller, responder, request, result } => {
                 self.with(caller, |keyring, now| {
-                    keyring.finish_call(now, NodeId(responder.into()), &request, result)
+                    keyring.finish_call(now, NodeId(responder.into()), &request, result);
                 });
             }
         }
