@@ -16,7 +16,7 @@ with_each_interface!(overlay_networks_work_behind_a_nat,);
 const PRIVATE: &str = "172.31.0.5";
 
 /// Adds a machine behind a NAT, starts its daemon, and returns the NAT host. The public address is the next free cluster address.
-fn add_behind_nat(cluster: &mut Cluster, arguments: &[&str]) -> Host {
+pub fn add_behind_nat(cluster: &mut Cluster, arguments: &[&str]) -> Host {
     let advertise = format!("--advertise={}", address(cluster.labs.len()));
     add_without_address(cluster, &[&[advertise.as_str()], arguments].concat())
 }

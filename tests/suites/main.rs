@@ -35,6 +35,7 @@ mod docker;
 mod docker_flags;
 mod drops;
 mod egress;
+mod encryption;
 mod events;
 mod external_drivers;
 mod fairness;

@@ -53,6 +53,7 @@ pages! {
     monitoring: "docs/monitoring.md", Root;
     vswitchd: "docs/vswitchd.md", Root;
     cluster: "docs/cluster.md", Root;
+    encryption: "docs/encryption.md", Root;
     cni_with_podman: "docs/cni.md", Podman;
     containers: "docs/containers.md", Root;
     fast_path: "docs/fast-path.md", Root;

@@ -78,6 +78,26 @@ fn two_hosts_have_names_and_compose_files_in_common() {
     tell_hosts(&mut hosts, labs::a_lab_with_an_image_on_another_host);
 }
 
+#[test]
+fn two_hosts_have_an_encrypted_network() {
+    let (mut hosts, _cluster) = engines(&[], 2);
+    let (name, create) = CREATE.split_last().unwrap();
+    let encrypted = [create, &["--opt=encrypted", name]].concat();
+    tell_hosts(&mut hosts, |hosts| {
+        let [one, two] = &*hosts else { panic!("there are two") };
+        one.does(&encrypted);
+        two.does(&CREATE);
+        one.starts("c1", &["--net=blue"]);
+        two.starts("c2", &["--net=blue"]);
+        one.wait_for_ping("c1", "10.0.0.3");
+        assert_says(&two.within("c2", &["ifconfig", "eth0"]), &["MTU:1418"]);
+    });
+    tell_hosts(&mut hosts, |hosts| {
+        hosts[0].does(&CREATE);
+        assert_says(&hosts[1].refuses(&encrypted), &["was created without encrypted"]);
+    });
+}
+
 fn containers_on_two_hosts_find_each_other_by_name(hosts: &mut [Docker]) {
     let [one, two] = &*hosts else { panic!("there are two") };
     one.does(&CREATE);
