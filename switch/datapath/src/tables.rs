@@ -258,7 +258,7 @@ impl Gateway {
     }
 }
 
-/// What a port connects to its network. The role selects the rules that apply to the port's frames.
+/// The kind of member that a port connects to its network. The role selects the rules that apply to the port's frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// A container on this host.
