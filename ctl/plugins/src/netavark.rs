@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use vswitch_client::Error;
 use vswitch_proto::address;
 use vswitch_proto::api::{EndpointConfig, Interface, IpamConfig, NetworkCreate, Pool, Route};
-use vswitch_proto::command::options::MTU_OPTION;
+use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, RATE_OPTION, Rate, Runtime};
 use vswitch_proto::id::{InterfaceName, Name};
 
@@ -186,6 +186,9 @@ fn create(input: &[u8]) -> Result<Value, String> {
     reply["subnets"] = made.ipam.config.iter().map(subnet).collect();
     reply["internal"] = made.internal.into();
     reply["ipv6_enabled"] = made.enable_ipv6.into();
+    if let Some(encrypted) = made.options.get(ENCRYPTED_OPTION) {
+        reply["options"][ENCRYPTED_OPTION] = encrypted.as_str().into();
+    }
     // Turn off Podman's IPAM and DNS. The daemon allocates addresses across all hosts, and its gateway serves DNS.
     reply["ipam_options"] = json!({ "driver": "none" });
     reply["dns_enabled"] = false.into();
@@ -339,7 +342,17 @@ fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
 fn attach(wanted: Wanted, network: PodmanNetwork) -> Result<Given, String> {
     let switch = Switch::at(None).map_err(told)?;
     let name = wanted.network.clone();
-    let failure = match switch.attach(wanted.clone()) {
+    let encrypted = network.options.iter().flatten().filter(|(option, _)| *option == ENCRYPTED_OPTION);
+    let options = encrypted.map(|(option, value)| (option.clone(), value.clone())).collect();
+    let required = NetworkCreate { options, ..NetworkCreate::named(name.clone()) };
+    let attach = || {
+        // The vswitch network may have been removed, and created again without encryption.
+        if !required.options.is_empty() {
+            switch.compare(&required)?;
+        }
+        switch.attach(wanted.clone())
+    };
+    let failure = match attach() {
         Err(failure) if switch.has_network(&name).is_ok_and(|has| !has) => failure,
         given => return given.map_err(told),
     };
@@ -350,7 +363,7 @@ fn attach(wanted: Wanted, network: PodmanNetwork) -> Result<Given, String> {
         return Err(format!("{}: {remedy} {name}", told(failure)));
     }
     switch.network(&network_request(network)?, true).map_err(told)?;
-    switch.attach(wanted).map_err(told)
+    attach().map_err(told)
 }
 
 fn interface(options: &Options) -> Result<InterfaceName, String> {

@@ -119,6 +119,18 @@ fn networks_come_and_go_while_a_container_runs() {
 }
 
 #[test]
+fn an_encrypted_network_is_never_replaced_by_a_clear_one() {
+    let Some(podman) = Podman::with_netavark() else { return };
+    podman.ok(&["network", "create", "-d", "overlay", "-o", "encrypted", "blue"]);
+    podman.does(&["network", "create", "-d", "vswitch", "-o", "vswitch.network=blue", "blue"]);
+    let run = || podman.run_container(&["--rm", "--network=blue"], "ip link show eth0");
+    assert_says(&run().stdout, &["mtu 1418"]);
+    podman.ok(&["network", "rm", "blue"]);
+    podman.ok(&["network", "create", "-d", "overlay", "blue"]);
+    assert_says(&run().stderr, &["was created without encrypted"]);
+}
+
+#[test]
 fn routes_of_a_network_reach_its_containers() {
     let Some(mut podman) = Podman::with_netavark() else { return };
     let route = "--route=192.0.2.0/24,10.5.0.7,50";
