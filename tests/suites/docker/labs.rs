@@ -94,11 +94,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
         "bound\ntwo words 2 a b\nr1"
     );
     assert_eq!(docker.ok(&["lab", "exec", "-t", FILE, "r2", "cat", "/sys/class/net/eth1/mtu"]), "9500\n");
-    let settings = "--format={{.Config.Healthcheck.Test}} {{.HostConfig.DnsSearch}} {{.NetworkSettings.Networks.clab.Aliases}}";
-    assert_says(
-        &docker.does(&["inspect", settings, "clab-images-r1"]),
-        &["cat /data/file", "lab.example", "first.example"],
-    );
+    a_node_has_its_healthcheck_and_dns_settings(docker);
     let ids = || docker.does(&["ps", "-q", "--no-trunc"]);
     let running = ids();
     // A container whose image was committed from a node inherits the node's labels, but is not a node.
@@ -135,6 +131,14 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert_eq!(docker.ok(&["lab", "ls", "--format={{.name}} {{.running}}"]), "images 1\n");
     docker.ok(&["lab", "down", "--name=images"]);
     assert_eq!(docker.ok(&["lab", "ls", "-q"]), "");
+}
+
+fn a_node_has_its_healthcheck_and_dns_settings(docker: &Docker) {
+    let settings = "--format={{.Config.Healthcheck.Test}} {{.HostConfig.DnsSearch}} {{.NetworkSettings.Networks.clab.Aliases}}";
+    assert_says(
+        &docker.does(&["inspect", settings, "clab-images-r1"]),
+        &["cat /data/file", "lab.example", "first.example"],
+    );
 }
 
 fn links_change_and_return_in_place(docker: &Docker) {
