@@ -16,10 +16,10 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     put(path, bytes, 0o600, None).map_err(|error| failed("write", path, &error))
 }
 
-/// Writes a file like [`write`], but keeps the mode of an existing file. A new file gets the default mode.
+/// Writes a file like [`write()`], but keeps the mode of an existing file. A new file gets the default mode.
 ///
 /// # Errors
-/// As [`write`].
+/// As [`write()`].
 pub fn write_public(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let present = path.metadata().ok().map(|there| there.permissions());
     put(path, bytes, 0o666, present).map_err(|error| failed("write", path, &error))

@@ -58,7 +58,7 @@ pub struct NodeStatus {
     /// ID under which `vswitchd` adopted the network namespace, if another program runs the container.
     #[serde(skip)]
     pub adopted: Option<String>,
-    /// Identifies the current run of a node without an image. See [`run_of`].
+    /// Identifies the current run of a node without an image. See `run_of`.
     #[serde(skip)]
     pub run: String,
     /// Prefix lengths of the IPv4 and the IPv6 address.

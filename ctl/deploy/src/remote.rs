@@ -99,7 +99,7 @@ fn encode(word: &[u8]) -> String {
     if word.is_empty() { "%".into() } else { word.iter().enumerate().map(shown).collect() }
 }
 
-/// Decodes a word that was encoded by [`encode`].
+/// Decodes a word that was encoded by `encode`.
 pub fn decode(word: &str) -> Option<String> {
     let (plain, encoded) = word.split_once('%').unwrap_or((word, ""));
     let mut bytes = plain.as_bytes().to_vec();

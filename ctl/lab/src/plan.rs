@@ -26,7 +26,7 @@ pub const STARTING_SUFFIX: &str = ".new";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
     pub nodes: BTreeMap<String, FoundNode>,
-    /// Networks with their [`Network::summary`].
+    /// Networks with their [summaries](crate::Network::summary).
     pub networks: BTreeMap<Name, String>,
 }
 
