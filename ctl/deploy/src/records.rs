@@ -101,7 +101,8 @@ impl Records {
             let link = Path::new(NAMESPACES).join(&container);
             let is_own = |target: &Path| target.to_string_lossy().starts_with(OWN_LINK);
             if fs::read_link(&link).is_ok_and(|target| is_own(&target) && is_stale(&container, &target)) {
-                let _ = fs::remove_file(link);
+                // The directory is removed only if this was its last entry.
+                let _ = fs::remove_file(link).and_then(|()| fs::remove_dir(NAMESPACES));
             }
         }
     }
