@@ -215,7 +215,8 @@ fn files_and_functions_that_pages_name_are_there() {
                 && !is_path(name)
             {
                 let source = fs::read_to_string(root().join(code)).expect("a file with a function is text");
-                let is_there = ["(", "<"].iter().any(|next| source.contains(&format!("fn {name}{next}")));
+                let definitions = [format!("fn {name}("), format!("fn {name}<"), format!("int {name}(")];
+                let is_there = definitions.iter().any(|definition| source.contains(definition));
                 assert!(is_there, "{}: there is no function {name} in {code}", page.display());
                 functions += 1;
             }
