@@ -88,7 +88,7 @@ pub async fn handle(control: &Control, id: ContainerId, event: Event<'_>) -> Res
         // Ignore an outdated shim: a later start may have replaced it, or the change may have been rolled back.
         (ProcessExited(sender, _), _) if !shim.is_some_and(|shim| Arc::ptr_eq(&shim, &sender)) => {}
         (ProcessExited(_, exit), _) => record_exit(control, &id, exit).await,
-        // Check again, since the namespace may have been adopted anew in the meantime.
+        // Check again, because the container may have adopted a new namespace in the meantime.
         (NamespaceLost, Ok((container, ..)))
             if container.is_live() && control.host.namespaces.is_gone(container).await =>
         {

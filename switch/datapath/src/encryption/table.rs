@@ -163,7 +163,7 @@ impl<Reject: FnMut(Rejected), Reply: FnMut(SocketAddr, &[u8])> Decryption<'_, Re
         let found =
             table.receiving.get(&header.index).filter(|(association, _)| self.now < association.expires_at);
         let (association, vtep) = found.ok_or(Rejected::NoKey)?;
-        // The packets of a message share a source address and port, so those of a second node were sent by somebody else.
+        // All packets of a message have the same source address and port, so a packet with another node's key is spoofed.
         if self.vtep.is_some_and(|sender| sender != *vtep) {
             return Err(Rejected::NotAuthentic);
         }

@@ -70,7 +70,7 @@ impl Object {
         Program::load(kind, name, &program.license, &code.collect::<Vec<_>>())
     }
 
-    /// Creates a map of constants that nobody can change, so that the verifier removes the branches that they rule out.
+    /// Creates a frozen, read-only map. The verifier treats its values as constants and removes the resulting dead code.
     fn freeze(&self, constants: &[u8]) -> io::Result<Map> {
         let map =
             Map::create(CONSTANTS, MapShape { flags: BPF_F_RDONLY_PROG, ..self.shape(CONSTANTS)? }, None)?;
