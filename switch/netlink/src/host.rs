@@ -9,15 +9,15 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkInfo, LinkLayerType, LinkMessage};
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
+use netlink_packet_route::route::{RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use tokio_stream::{Stream, StreamExt};
 
 use super::{
-    Link, NetlinkError, RT_TABLE_LOCAL, collect, destination_of, get_links, link_of, links, list_routes,
-    request, visit,
+    Link, NetlinkError, RT_TABLE_LOCAL, address_of, destination_of, get_links, interface_of, link_of, links,
+    list, list_routes, metric_of, visit,
 };
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
@@ -42,8 +42,7 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
     let links = links(ns)?;
     visit(ns, async |handle| {
         let mut found = Addresses::default();
-        let assigned = collect(handle.address().get().execute()).await;
-        let assigned = assigned.map_err(request(|| "listing addresses".into()))?;
+        let assigned = list(handle.address().get().execute(), "addresses").await?;
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let routes = list_routes(&handle, family).await?;
             for route in routes.iter().filter(|route| route.header.table == RT_TABLE_LOCAL) {
@@ -67,7 +66,7 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
             // from a container.
             let mut ports = links.iter().filter(|link| link.is_ours && link.is_port());
             let link = ports.find(|link| link.index == address.header.index)?;
-            Some((link.mac?, IpNet::new(ip_of(address)?, address.header.prefix_len).ok()?))
+            Some((link.mac?, address_of(address)?))
         };
         found.on_ports = assigned.iter().filter_map(on_port).collect();
         found.local.sort_unstable();
@@ -124,11 +123,9 @@ pub struct StableAddress {
 /// Lists the stable addresses of all interfaces that are up.
 pub fn stable_addresses(ns: &NetNs) -> Result<Vec<StableAddress>, NetlinkError> {
     visit(ns, async |handle| {
-        let links = collect(get_links(&handle).execute()).await;
-        let links = links.map_err(request(|| "listing interfaces".into()))?;
+        let links = list(get_links(&handle).execute(), "interfaces").await?;
         let links: Vec<_> = links.into_iter().map(|link| (is_physical(&link), link_of(link))).collect();
-        let assigned = collect(handle.address().get().execute()).await;
-        let assigned = assigned.map_err(request(|| "listing addresses".into()))?;
+        let assigned = list(handle.address().get().execute(), "addresses").await?;
         let stable = |address: &AddressMessage| {
             let ((_, index, is_deprecated, is_secondary), ip) = rank(address, None)?;
             let (is_physical, link) = links.iter().find(|(_, link)| link.index == index && link.up)?;
@@ -218,11 +215,7 @@ fn changes<F: Fn(&RouteNetlinkMessage) -> bool + Send + Unpin + 'static>(
 /// reported, because the kernel announces an address again whenever its lifetime is extended.
 fn changes_way(message: &RouteNetlinkMessage, known: &mut HashSet<(u32, Option<IpAddr>)>) -> bool {
     let address = |message: &AddressMessage| {
-        let ip = message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::Address(ip) => Some(*ip),
-            _ => None,
-        });
-        (message.header.index, ip)
+        (message.header.index, attribute!(message, AddressAttribute::Address).copied())
     };
     let is_wide = |message: &AddressMessage| message.header.scope != AddressScope::Link;
     let is_of_link = |destination: IpNet| match destination.addr() {
@@ -247,17 +240,7 @@ fn default_interface(routes: &[RouteMessage]) -> Option<u32> {
     let defaults = routes.iter().filter(|route| {
         route.header.destination_prefix_length == 0 && route.header.kind == RouteType::Unicast
     });
-    let ranked = defaults.filter_map(|route| {
-        let metric = route.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Priority(metric) => Some(*metric),
-            _ => None,
-        });
-        let interface = route.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Oif(index) => Some(*index),
-            _ => None,
-        })?;
-        Some((metric.unwrap_or(0), interface))
-    });
+    let ranked = defaults.filter_map(|route| Some((metric_of(route).unwrap_or(0), interface_of(route)?)));
     ranked.min().map(|(_, interface)| interface)
 }
 
@@ -268,12 +251,8 @@ type Rank = (Reverse<bool>, u32, bool, bool);
 /// Ranks an address as a candidate for the primary address; the lowest rank is best. Deprecated and secondary addresses rank
 /// after the other addresses of their interface. Returns `None` if other hosts cannot use the address.
 fn rank(address: &AddressMessage, way_out: Option<u32>) -> Option<(Rank, IpAddr)> {
-    let flags = address.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Flags(flags) => Some(*flags),
-        _ => None,
-    });
-    let flags = flags.unwrap_or_else(AddressFlags::empty);
-    let ip = ip_of(address)?;
+    let flags = attribute!(address, AddressAttribute::Flags).copied().unwrap_or_else(AddressFlags::empty);
+    let ip = address_of(address)?.addr();
     let header = &address.header;
     let has = |flag, short| flags.contains(flag) || header.flags.contains(short);
     let is_unusable = has(AddressFlags::Tentative, AddressHeaderFlags::Tentative)
@@ -284,18 +263,4 @@ fn rank(address: &AddressMessage, way_out: Option<u32>) -> Option<(Rank, IpAddr)
     let is_secondary = has(AddressFlags::Secondary, AddressHeaderFlags::Secondary);
     let rank = (Reverse(way_out == Some(header.index)), header.index, is_deprecated, is_secondary);
     (!is_unusable).then_some((rank, ip))
-}
-
-fn ip_of(address: &AddressMessage) -> Option<IpAddr> {
-    let mut local = None;
-    let mut remote = None;
-    for attribute in &address.attributes {
-        match attribute {
-            AddressAttribute::Local(ip) => local = Some(*ip),
-            AddressAttribute::Address(ip) => remote = Some(*ip),
-            _ => {}
-        }
-    }
-    // Prefer the local attribute. On a point-to-point interface, the other attribute holds the peer's address.
-    local.or(remote)
 }

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags};
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
     InfoKind, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
@@ -29,6 +29,16 @@ use tokio_stream::{Stream, StreamExt};
 use vswitch_proto::id::MacAddr;
 
 use vswitch_sys::netns::NetNs;
+
+/// Returns a reference to the value of a netlink message's first attribute of the given variant.
+macro_rules! attribute {
+    ($message:expr, $variant:path) => {
+        $message
+            .attributes
+            .iter()
+            .find_map(|found| if let $variant(value) = found { Some(value) } else { None })
+    };
+}
 
 mod firewall;
 mod host;
@@ -104,7 +114,7 @@ pub struct LinkConfig {
 }
 
 /// Current state of an interface. The units are the same as in [`LinkConfig`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Link {
     pub index: u32,
     pub name: String,
@@ -152,7 +162,7 @@ pub enum NetlinkError {
 /// Applies `config` to an interface and brings it up. Other addresses and routes on the interface are kept.
 pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
-        let link = find(&handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))?;
+        let link = existing(&handle, name).await?;
         // An interface without addresses keeps the kernel's IPv6 defaults, because the container configures it.
         if !link.up && !config.addresses.is_empty() {
             ipv6::set_up(name, config.addresses.iter().any(|address| matches!(address, IpNet::V6(_))));
@@ -179,7 +189,7 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
 /// Applies `config`, except for addresses and routes, to an interface that another program will bring up.
 pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
-        let link = find(&handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))?;
+        let link = existing(&handle, name).await?;
         set_link(&handle, &link, config, LinkUnspec::new_with_index(link.index)).await
     })
 }
@@ -198,8 +208,7 @@ pub fn sign(ns: &NetNs, name: &str, owner: &str) -> Result<(), NetlinkError> {
 /// recognized by its handle, which the default qdisc lacks. The kernel drops packets that the interface sends during the change.
 pub fn take_qdisc(ns: &NetNs, link: &Link) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
-        let found = collect(handle.qdisc().get().index(link.index as i32).execute()).await;
-        let found = found.map_err(request(|| "listing qdiscs".into()))?;
+        let found = list(handle.qdisc().get().index(link.index as i32).execute(), "qdiscs").await?;
         let is_taken = |message: &TcMessage| {
             let mut kinds = message.attributes.iter();
             kinds.any(|attribute| matches!(attribute, TcAttribute::Kind(kind) if kind == NOQUEUE))
@@ -225,11 +234,7 @@ pub fn loopback_up(ns: &NetNs) -> Result<(), NetlinkError> {
 
 /// Lists the interfaces of a namespace.
 pub fn links(ns: &NetNs) -> Result<Vec<Link>, NetlinkError> {
-    visit(ns, async |handle| {
-        let found = collect(get_links(&handle).execute()).await;
-        let found = found.map_err(request(|| "listing interfaces".into()))?;
-        Ok(found.into_iter().map(link_of).collect())
-    })
+    visit(ns, async |handle| list_links(&handle).await)
 }
 
 /// Looks up an interface by name. Returns `None` if it does not exist.
@@ -239,23 +244,15 @@ pub fn link(ns: &NetNs, name: &str) -> Result<Option<Link>, NetlinkError> {
 
 /// Looks up an interface by index. Returns `None` if it does not exist.
 pub fn link_at(ns: &NetNs, index: u32) -> Result<Option<Link>, NetlinkError> {
-    visit(ns, async |handle| match collect(get_links(&handle).match_index(index).execute()).await {
-        Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
-        found => {
-            let found = found.map_err(request(|| "querying an interface".into()))?;
-            Ok(found.into_iter().next().map(link_of))
-        }
-    })
+    visit(ns, async |handle| find_at(&handle, index).await)
 }
 
 /// Removes an interface. Returns false if it does not exist.
 pub fn delete_link(ns: &NetNs, name: &str) -> Result<bool, NetlinkError> {
     visit(ns, async |handle| {
         let Some(link) = find(&handle, name).await? else { return Ok(false) };
-        match handle.link().del(link.index).execute().await {
-            Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(false),
-            done => done.map(|()| true).map_err(request(|| format!("removing {name}"))),
-        }
+        unless_gone(handle.link().del(link.index).execute().await)
+            .map_err(request(|| format!("removing {name}")))
     })
 }
 
@@ -264,23 +261,19 @@ pub fn delete_link(ns: &NetNs, name: &str) -> Result<bool, NetlinkError> {
 pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         for (name, gateway) in routes {
-            let link = find(&handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.clone()))?;
+            let link = existing(&handle, name).await?;
             let replaced = replace_default_route(&handle, &link, *gateway, ROUTE_METRIC).await;
             unless_ipv6_off(*gateway, replaced)
                 .map_err(request(|| format!("setting the default route via {gateway} on {name}")))?;
         }
-        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let is_wanted = |route: &RouteMessage| {
-                let mut gateways = route.attributes.iter().filter_map(gateway_of);
-                gateways.any(|gateway| routes.iter().any(|(_, wanted)| *wanted == gateway))
-            };
-            let found = list_routes(&handle, family).await?;
-            for route in found.into_iter().filter(|route| is_our_default(route) && !is_wanted(route)) {
-                match handle.route().del(route).execute().await {
-                    // The route was already removed along with its interface.
-                    Err(e) if errno(&e) == Some(libc::ESRCH) => {}
-                    done => done.map_err(request(|| "removing a default route".into()))?,
-                }
+        let is_wanted =
+            |route: &RouteMessage| routes.iter().any(|(_, wanted)| gateway_of(route) == Some(*wanted));
+        let found = list_all_routes(&handle).await?;
+        for route in found.into_iter().filter(|route| is_our_default(route) && !is_wanted(route)) {
+            match handle.route().del(route).execute().await {
+                // The route was already removed along with its interface.
+                Err(e) if errno(&e) == Some(libc::ESRCH) => {}
+                done => done.map_err(request(|| "removing a default route".into()))?,
             }
         }
         Ok(())
@@ -293,9 +286,7 @@ pub fn mtu_at(ns: &NetNs, address: IpAddr) -> Result<Option<u32>, NetlinkError> 
         let found = collect(handle.address().get().set_address_filter(address).execute()).await;
         let found = found.map_err(request(|| format!("looking up {address}")))?;
         let Some(index) = found.first().map(|message| message.header.index) else { return Ok(None) };
-        let links = collect(get_links(&handle).match_index(index).execute()).await;
-        let links = links.map_err(request(|| "querying an interface".into()))?;
-        Ok(links.into_iter().next().map(|link| link_of(link).mtu))
+        Ok(find_at(&handle, index).await?.map(|link| link.mtu))
     })
 }
 
@@ -311,16 +302,12 @@ pub fn routes_beside(
     is_left_out: impl Fn(&Link) -> bool + Send,
 ) -> Result<Vec<IpNet>, NetlinkError> {
     visit(ns, async |handle| {
-        let links = collect(get_links(&handle).execute()).await;
-        let links = links.map_err(request(|| "listing interfaces".into()))?.into_iter().map(link_of);
-        let left_out: Vec<u32> = links.filter(is_left_out).map(|link| link.index).collect();
-        let leads_there = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Oif(index) if left_out.contains(index));
-        let mut prefixes = Vec::new();
-        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let routes = list_routes(&handle, family).await?;
-            let others = routes.iter().filter(|route| !route.attributes.iter().any(leads_there));
-            prefixes.extend(others.filter_map(occupied_prefix));
-        }
+        let links = list_links(&handle).await?;
+        let left_out: Vec<u32> = links.into_iter().filter(is_left_out).map(|link| link.index).collect();
+        let routes = list_all_routes(&handle).await?;
+        let leads_there = |route| interface_of(route).is_some_and(|index| left_out.contains(&index));
+        let mut prefixes: Vec<_> =
+            routes.iter().filter(|route| !leads_there(route)).filter_map(occupied_prefix).collect();
         prefixes.sort_unstable();
         prefixes.dedup();
         Ok(prefixes)
@@ -351,15 +338,32 @@ fn get_links(handle: &Handle) -> LinkGetRequest {
     handle.link().get().set_filter_mask(AddressFamily::Unspec, vec![LinkExtentMask::SkipStats])
 }
 
+async fn list_links(handle: &Handle) -> Result<Vec<Link>, NetlinkError> {
+    Ok(list(get_links(handle).execute(), "interfaces").await?.into_iter().map(link_of).collect())
+}
+
 /// Looks up an interface by name. Returns `None` if it does not exist.
 async fn find(handle: &Handle, name: &str) -> Result<Option<Link>, NetlinkError> {
-    match collect(get_links(handle).match_name(name.into()).execute()).await {
+    first_link(get_links(handle).match_name(name.into()))
+        .await
+        .map_err(request(|| format!("looking up {name}")))
+}
+
+/// Looks up an interface by index. Returns `None` if it does not exist.
+async fn find_at(handle: &Handle, index: u32) -> Result<Option<Link>, NetlinkError> {
+    first_link(get_links(handle).match_index(index)).await.map_err(request(|| "querying an interface".into()))
+}
+
+async fn first_link(query: LinkGetRequest) -> Result<Option<Link>, rtnetlink::Error> {
+    match collect(query.execute()).await {
         Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
-        found => {
-            let found = found.map_err(request(|| format!("looking up {name}")))?;
-            Ok(found.into_iter().next().map(link_of))
-        }
+        found => Ok(found?.into_iter().next().map(link_of)),
     }
+}
+
+/// Looks up an interface that must exist.
+async fn existing(handle: &Handle, name: &str) -> Result<Link, NetlinkError> {
+    find(handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))
 }
 
 /// Applies all settings that differ from `config` in one request. The MAC address is set before the interface comes up, because
@@ -451,21 +455,23 @@ async fn replace_default_route(
     gateway: IpAddr,
     metric: u32,
 ) -> Result<(), rtnetlink::Error> {
-    let message = match gateway {
-        IpAddr::V4(gateway) => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
-            .gateway(gateway)
-            .output_interface(link.index)
-            .priority(metric)
-            .protocol(ROUTE_ORIGIN)
-            .build(),
-        IpAddr::V6(gateway) => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
-            .gateway(gateway)
-            .output_interface(link.index)
-            .priority(metric)
-            .protocol(ROUTE_ORIGIN)
-            .build(),
-    };
+    let destination = IpNet::new_assert(gateway, 0).trunc();
+    replace_route(handle, link, &Route { destination, next_hop: Some(gateway), metric: Some(metric) }).await
+}
+
+/// Adds or replaces a route through an interface. A next hop of another IP version than the destination is ignored.
+async fn replace_route(handle: &Handle, link: &Link, route: &Route) -> Result<(), rtnetlink::Error> {
+    let mut message = route_to(route.destination).output_interface(link.index).protocol(ROUTE_ORIGIN).build();
+    let next_hop = route.next_hop.filter(|hop| hop.is_ipv6() == route.destination.addr().is_ipv6());
+    message.attributes.extend(next_hop.map(|hop| RouteAttribute::Gateway(hop.into())));
+    message.attributes.extend(route.metric.map(RouteAttribute::Priority));
     handle.route().add(message).replace().execute().await
+}
+
+fn route_to(destination: IpNet) -> RouteMessageBuilder<IpAddr> {
+    let route =
+        RouteMessageBuilder::<IpAddr>::new().destination_prefix(destination.addr(), destination.prefix_len());
+    route.expect("the length of a prefix fits its address")
 }
 
 fn link_of(message: LinkMessage) -> Link {
@@ -473,19 +479,10 @@ fn link_of(message: LinkMessage) -> Link {
     const GRO_MAX_SIZE: u16 = 58;
     let mut link = Link {
         index: message.header.index,
-        name: String::new(),
-        mac: None,
-        mtu: 0,
-        tx_queue_frames: 0,
         gso_bytes: GSO_BYTES,
         gro_bytes: GSO_BYTES,
         up: message.header.flags.contains(LinkFlags::Up),
-        is_tap: false,
-        is_bridge: false,
-        peer: None,
-        peer_namespace: None,
-        is_ours: false,
-        owner: String::new(),
+        ..Link::default()
     };
     let mut is_veth = false;
     let mut lower = None;
@@ -532,20 +529,47 @@ async fn list_routes(handle: &Handle, family: AddressFamily) -> Result<Vec<Route
     }
 }
 
-/// Whether this is a default route that vswitch added for one of its gateways.
-fn is_our_default(route: &RouteMessage) -> bool {
-    let is_metric = |attribute: &RouteAttribute| *attribute == RouteAttribute::Priority(ROUTE_METRIC);
-    route.header.destination_prefix_length == 0
-        && route.header.protocol == ROUTE_ORIGIN
-        && route.attributes.iter().any(is_metric)
+/// Lists the IPv4 and IPv6 routes.
+async fn list_all_routes(handle: &Handle) -> Result<Vec<RouteMessage>, NetlinkError> {
+    let mut routes = list_routes(handle, AddressFamily::Inet).await?;
+    routes.extend(list_routes(handle, AddressFamily::Inet6).await?);
+    Ok(routes)
 }
 
-fn gateway_of(attribute: &RouteAttribute) -> Option<IpAddr> {
-    match attribute {
-        RouteAttribute::Gateway(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
-        RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
+/// Whether this is a default route that vswitch added for one of its gateways.
+fn is_our_default(route: &RouteMessage) -> bool {
+    route.header.destination_prefix_length == 0
+        && route.header.protocol == ROUTE_ORIGIN
+        && metric_of(route) == Some(ROUTE_METRIC)
+}
+
+fn gateway_of(route: &RouteMessage) -> Option<IpAddr> {
+    attribute!(route, RouteAttribute::Gateway).and_then(ip_in)
+}
+
+fn metric_of(route: &RouteMessage) -> Option<u32> {
+    attribute!(route, RouteAttribute::Priority).copied()
+}
+
+/// Returns the index of a route's outgoing interface.
+fn interface_of(route: &RouteMessage) -> Option<u32> {
+    attribute!(route, RouteAttribute::Oif).copied()
+}
+
+fn ip_in(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
         _ => None,
     }
+}
+
+/// Returns an interface's own address with its prefix length. On a point-to-point interface, the attribute `Address` holds the
+/// peer's address, so `Local` takes precedence.
+fn address_of(message: &AddressMessage) -> Option<IpNet> {
+    let ip =
+        attribute!(message, AddressAttribute::Local).or(attribute!(message, AddressAttribute::Address))?;
+    IpNet::new(*ip, message.header.prefix_len).ok()
 }
 
 /// Returns a route's destination prefix, which new subnets must not overlap. Returns `None` for routes that cannot conflict with
@@ -566,11 +590,7 @@ fn occupied_prefix(route: &RouteMessage) -> Option<IpNet> {
 /// Returns the destination prefix of a route, or `None` for a default route.
 fn destination_of(route: &RouteMessage) -> Option<IpNet> {
     let prefix_len = route.header.destination_prefix_length;
-    let destination = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
-        RouteAttribute::Destination(RouteAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-        _ => None,
-    })?;
+    let destination = attribute!(route, RouteAttribute::Destination).and_then(ip_in)?;
     let prefix = IpNet::new(destination, prefix_len).ok().filter(|_| prefix_len != 0);
     prefix.map(|prefix| prefix.trunc())
 }
@@ -579,6 +599,22 @@ async fn collect<T>(
     stream: impl Stream<Item = Result<T, rtnetlink::Error>>,
 ) -> Result<Vec<T>, rtnetlink::Error> {
     stream.collect().await
+}
+
+/// Collects the replies to a request that lists `what`.
+async fn list<T>(
+    stream: impl Stream<Item = Result<T, rtnetlink::Error>>,
+    what: &str,
+) -> Result<Vec<T>, NetlinkError> {
+    collect(stream).await.map_err(request(|| format!("listing {what}")))
+}
+
+/// Converts a result to `Ok(true)` on success, and to `Ok(false)` if it failed because the interface does not exist.
+fn unless_gone(done: Result<(), rtnetlink::Error>) -> Result<bool, rtnetlink::Error> {
+    match done {
+        Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(false),
+        done => done.map(|()| true),
+    }
 }
 
 fn errno(error: &rtnetlink::Error) -> Option<i32> {

@@ -1,21 +1,20 @@
 //! Moves interfaces that another program created into and out of containers.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 use netlink_packet_route::link::LinkAttribute;
-use netlink_packet_route::route::RouteAttribute;
-use rtnetlink::{LinkUnspec, RouteMessageBuilder};
+use rtnetlink::LinkUnspec;
 use vswitch_proto::id::MacAddr;
 
-use super::{Link, NetlinkError, ROUTE_ORIGIN, find, request, unless_ipv6_off, visit};
+use super::{NetlinkError, existing, replace_route, request, unless_ipv6_off, visit};
 use vswitch_sys::netns::NetNs;
 
 /// Moves an interface into another namespace and renames it.
 pub fn move_link(from: &NetNs, name: &str, to: &NetNs, new_name: &str) -> Result<(), NetlinkError> {
     visit(from, async |handle| {
-        let link = find(&handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))?;
+        let link = existing(&handle, name).await?;
         let moved = LinkUnspec::new_with_index(link.index)
             .name(new_name.into())
             .setns_by_fd(to.as_fd().as_raw_fd())
@@ -37,7 +36,7 @@ pub fn return_link(
     // The move brings the interface down and removes its addresses and routes.
     move_link(from, name, to, old_name)?;
     visit(to, async |handle| {
-        let link = find(&handle, old_name).await?.ok_or_else(|| NetlinkError::NoLink(old_name.into()))?;
+        let link = existing(&handle, old_name).await?;
         let mut message = LinkUnspec::new_with_index(link.index)
             .append_extra_attribute(LinkAttribute::IfAlias(String::new()));
         if old_mac != MacAddr::ZERO && link.mac != Some(old_mac) {
@@ -64,29 +63,11 @@ pub fn add_routes(ns: &NetNs, name: &str, routes: &[Route]) -> Result<(), Netlin
         return Ok(());
     }
     visit(ns, async |handle| {
-        let link = find(&handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))?;
-        for Route { destination, next_hop, metric } in routes {
-            let mut message = match (destination, next_hop) {
-                (IpNet::V4(net), Some(IpAddr::V4(hop))) => to_ipv4(net, &link).gateway(*hop).build(),
-                (IpNet::V4(net), _) => to_ipv4(net, &link).build(),
-                (IpNet::V6(net), Some(IpAddr::V6(hop))) => to_ipv6(net, &link).gateway(*hop).build(),
-                (IpNet::V6(net), _) => to_ipv6(net, &link).build(),
-            };
-            message.attributes.extend(metric.map(RouteAttribute::Priority));
-            let added = handle.route().add(message).replace().execute().await;
-            unless_ipv6_off(destination.addr(), added)
+        let link = existing(&handle, name).await?;
+        for route @ Route { destination, .. } in routes {
+            unless_ipv6_off(destination.addr(), replace_route(&handle, &link, route).await)
                 .map_err(request(|| format!("adding a route to {destination} on {name}")))?;
         }
         Ok(())
     })
-}
-
-fn to_ipv4(net: &Ipv4Net, link: &Link) -> RouteMessageBuilder<Ipv4Addr> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new();
-    route.destination_prefix(net.addr(), net.prefix_len()).output_interface(link.index).protocol(ROUTE_ORIGIN)
-}
-
-fn to_ipv6(net: &Ipv6Net, link: &Link) -> RouteMessageBuilder<Ipv6Addr> {
-    let route = RouteMessageBuilder::<Ipv6Addr>::new();
-    route.destination_prefix(net.addr(), net.prefix_len()).output_interface(link.index).protocol(ROUTE_ORIGIN)
 }

@@ -2,7 +2,7 @@
 
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 
-use super::{Link, NetlinkError, collect, link_of, request, visit};
+use super::{Link, NetlinkError, link_of, list, visit};
 use vswitch_sys::netns::NetNs;
 
 /// An interface with its carrier state and drop count.
@@ -18,17 +18,13 @@ pub struct LinkReading {
 /// Reads the status of all TAP and veth interfaces in a namespace.
 pub fn link_readings(ns: &NetNs) -> Result<Vec<LinkReading>, NetlinkError> {
     visit(ns, async |handle| {
-        let links = collect(handle.link().get().execute()).await;
-        let links = links.map_err(request(|| "listing interfaces".into()))?;
+        let links = list(handle.link().get().execute(), "interfaces").await?;
         Ok(links.into_iter().filter_map(reading).collect())
     })
 }
 
 fn reading(message: LinkMessage) -> Option<LinkReading> {
-    let lost_frames = message.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Stats64(stats) => Some(stats.tx_dropped),
-        _ => None,
-    })?;
+    let lost_frames = attribute!(message, LinkAttribute::Stats64)?.tx_dropped;
     let has_carrier = message.header.flags.contains(LinkFlags::LowerUp);
     let link = link_of(message);
     link.is_port().then_some(LinkReading { link, lost_frames, has_carrier })

@@ -9,7 +9,9 @@ use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth};
 use tokio_stream::StreamExt;
 
-use super::{ALIAS, Link, LinkConfig, NetlinkError, errno, find, ipv6, link, link_at, links, request, visit};
+use super::{
+    ALIAS, Link, LinkConfig, NetlinkError, find, ipv6, link, link_at, links, request, unless_gone, visit,
+};
 use vswitch_sys::ethtool;
 use vswitch_sys::netns::NetNs;
 
@@ -123,11 +125,7 @@ async fn ask_number(handle: &Handle, far: &NetNs) -> Result<Option<i32>, rtnetli
     while let Some(answer) = answers.next().await {
         match answer.payload {
             NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(found)) => {
-                let numbers = found.attributes.iter().filter_map(|attribute| match attribute {
-                    NsidAttribute::Id(number) => Some(*number),
-                    _ => None,
-                });
-                return Ok(numbers.into_iter().find(|number| *number >= 0));
+                return Ok(attribute!(found, NsidAttribute::Id).copied().filter(|number| *number >= 0));
             }
             NetlinkPayload::Error(error) => return Err(rtnetlink::Error::NetlinkError(error)),
             _ => {}
@@ -141,10 +139,8 @@ pub fn set_up(ns: &NetNs, name: &str, is_up: bool) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let link = LinkUnspec::new_with_name(name);
         let link = if is_up { link.up() } else { link.down() };
-        match handle.link().set(link.build()).execute().await {
-            Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(()),
-            done => done.map_err(request(|| format!("setting {name} {}", if is_up { "up" } else { "down" }))),
-        }
+        let set = unless_gone(handle.link().set(link.build()).execute().await);
+        set.map(drop).map_err(request(|| format!("setting {name} {}", if is_up { "up" } else { "down" })))
     })
 }
 
@@ -160,10 +156,8 @@ pub fn rename_link(ns: &NetNs, name: &str, new_name: &str) -> Result<bool, Netli
     visit(ns, async |handle| {
         let Some(link) = find(&handle, name).await? else { return Ok(false) };
         let renamed = LinkUnspec::new_with_index(link.index).name(new_name.into()).build();
-        match handle.link().set(renamed).execute().await {
-            Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(false),
-            done => done.map(|()| true).map_err(request(|| format!("renaming {name} to {new_name}"))),
-        }
+        let set = unless_gone(handle.link().set(renamed).execute().await);
+        set.map_err(request(|| format!("renaming {name} to {new_name}")))
     })
 }
 
@@ -175,17 +169,13 @@ pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), Netlin
             let Some(link) = find(&handle, name).await? else { continue };
             let grouped = LinkUnspec::new_with_index(link.index);
             let grouped = grouped.append_extra_attribute(LinkAttribute::Group(group)).build();
-            match handle.link().set(grouped).execute().await {
-                Err(e) if errno(&e) == Some(libc::ENODEV) => {}
-                done => done.map_err(request(|| format!("removing {name}")))?,
-            }
+            let set = unless_gone(handle.link().set(grouped).execute().await);
+            set.map_err(request(|| format!("removing {name}")))?;
         }
         let mut all = handle.link().del(0);
         all.message_mut().attributes.push(LinkAttribute::Group(group));
-        match all.execute().await {
-            Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(()),
-            done => done.map_err(request(|| format!("removing {}", names.join(", ")))),
-        }
+        let removed = unless_gone(all.execute().await);
+        removed.map(drop).map_err(request(|| format!("removing {}", names.join(", "))))
     })
 }
 

@@ -253,16 +253,10 @@ mod tests {
             name: "eth0".into(),
             mac: Some(mac),
             mtu: 1500,
-            tx_queue_frames: 0,
-            gso_bytes: 0,
-            gro_bytes: 0,
             up: true,
             is_tap: true,
-            is_bridge: false,
-            peer: None,
-            peer_namespace: None,
             is_ours: true,
-            owner: String::new(),
+            ..Link::default()
         };
         let (addresses, gateways) = (vec![address.address], wanted.gateways.clone());
         (wanted, Present { link, addresses, gateways, routes: Vec::new(), neighbors: Vec::new() })
