@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::shared::{Daemon, blocking};
 use drivers::ipam::Allocator;
 use error::HostError;
-use interface::docker::OwnedInterface;
+use interface::docker::create_for_engine;
 use interface::wire_ends::WireEnds;
 use interface::{InterfaceError, create_in_container, present_name, set_up};
 use namespaces::{NamespaceSource, Namespaces};
@@ -122,19 +122,15 @@ impl Host {
         let Config { tso, uso, .. } = self.daemon.config;
         let offloads = Offloads { no_tso: !tso, no_uso: !uso, no_csum: false };
         let config = TapConfig { persistent: true, must_be_new, offloads, timeout, is_down: false };
-        let owned = match attach.backend {
-            Backend::Namespace | Backend::Host => None,
-            Backend::Engine => container.owner().map(|owner| {
-                let sandbox = self.namespaces.sandbox(container);
-                OwnedInterface::new(&self.daemon.snapshot(), container, owner, sandbox, attach.clone())
-            }),
-        };
         let daemon = Arc::clone(&self.daemon);
-        let source = self.namespaces.of(container);
+        let (source, sandbox) = (self.namespaces.of(container), self.namespaces.sandbox(container));
+        let container = container.clone();
         let made = blocking(move || {
-            let tap = match owned {
-                Some(owned) => owned.create(&daemon, config),
-                None => create_in_container(&daemon, &source.open()?, &attach, config),
+            let tap = match attach.backend {
+                Backend::Namespace | Backend::Host => {
+                    create_in_container(&daemon, &source.open()?, &attach, config)
+                }
+                Backend::Engine => create_for_engine(&daemon, &container, sandbox, &attach, config),
             };
             Ok(tap.and_then(|tap| give_to_workers(&daemon, &attach, tap)))
         });

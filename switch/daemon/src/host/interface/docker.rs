@@ -19,7 +19,7 @@ use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_netlink::{self as netlink, Link, NetlinkError};
 use vswitch_state::plan::Attach;
-use vswitch_state::{Container, Snapshot, View};
+use vswitch_state::{Container, View};
 use vswitch_sys::netns::{NetNs, NetNsError};
 
 const PREFIX: &str = "vs";
@@ -72,104 +72,85 @@ pub fn has_default_route(view: View<'_>, endpoint: &Container, owner: &Owner, is
     !others.any(|other| other.name < own.name && other.pool(is_ipv6).is_some())
 }
 
-/// The interface of an endpoint that a container engine owns, wherever the engine has moved it.
-pub struct OwnedInterface {
-    /// The interface's name while it is outside a container.
-    name: String,
-    /// The interface's settings inside the container. In the engine's namespace it has no addresses or routes.
-    attach: Attach,
+/// Creates an endpoint's interface in the container engine's network namespace, where it has no addresses or routes. If the
+/// interface already exists, it is taken over, wherever the engine has moved it. It may remain from a previous run of the daemon,
+/// or from before the cluster's lease of its address was interrupted.
+pub fn create_for_engine(
+    daemon: &Daemon,
+    endpoint: &Container,
     sandbox: Option<Sandbox>,
-    /// MAC addresses of all endpoints in the container, in the order in which the engine added them.
-    joined: Vec<MacAddr>,
+    attach: &Attach,
+    config: TapConfig,
+) -> Result<Tap, InterfaceError> {
+    let owner = endpoint.owner().expect("only endpoints with an owner have the engine as their backend");
+    let host = engine_namespace(&daemon.config)?;
+    let (port, name, link) = (attach.port, &owner.interface, &link_config(daemon, attach));
+    let new = NewInterface { port, namespace: &host, name, link, settings: attach.link, config };
+    let is_outside = || netlink::link(&host, name).map(|link| link.is_some_and(|link| link.is_port()));
+    // After `Leave`, the engine moves the interface back out of the container, but may not have done so yet.
+    if let Some(sandbox) = sandbox
+        && !is_outside()?
+    {
+        match &sandbox.open() {
+            Some(namespace) => {
+                let links = netlink::links(namespace)?;
+                let is_it = |link: &&Link| link.is_port() && link.mac == Some(attach.mac);
+                if let Some(Link { name, .. }) = links.iter().find(is_it) {
+                    let config = TapConfig { must_be_new: false, ..config };
+                    // The engine has already configured the interface.
+                    return create(daemon, &NewInterface { namespace, name, config, ..new }, || Ok(()));
+                }
+                // Check again, since the engine may have moved the interface back in the meantime.
+                if !is_outside()? {
+                    let inside = as_in_container(daemon.snapshot().view(), endpoint, owner, attach, &links);
+                    let (name, config) = (&inside.interface, TapConfig { must_be_new: true, ..config });
+                    let again = NewInterface { namespace, name, config, ..new };
+                    let tap = create(daemon, &again, || set_up(daemon, namespace, name, &inside))?;
+                    tracing::info!(interface = name, mac = %attach.mac, "recreated an interface that was missing from its container");
+                    return Ok(tap);
+                }
+            }
+            None if config.must_be_new => {}
+            None => return Err(InterfaceError::NoSandbox(sandbox.path)),
+        }
+    }
+    create(daemon, &new, || {
+        netlink::prepare(&host, name, link)?;
+        match daemon.fabric_of(port) {
+            // A veth interface does not need this daemon's signature, since its peer in the fabric shows which daemon created it.
+            Some(_) => Ok(()),
+            None => netlink::sign(&host, name, &host_endpoint::signature(&daemon.config)),
+        }
+    })
 }
 
-impl OwnedInterface {
-    /// Describes the interface of an endpoint that a container engine owns.
-    pub fn new(
-        seen: &Snapshot,
-        endpoint: &Container,
-        owner: &Owner,
-        sandbox: Option<Sandbox>,
-        mut attach: Attach,
-    ) -> OwnedInterface {
-        let view = seen.view();
-        attach.gateways.retain(|gateway| has_default_route(view, endpoint, owner, gateway.is_ipv6()));
-        let mut joined: Vec<&Container> = together(view, owner).collect();
-        joined.sort_by_key(|endpoint| (endpoint.started_at_ms, endpoint.id));
-        let interfaces = joined.iter().flat_map(|endpoint| view.interfaces_of(&endpoint.id));
-        let joined = interfaces.map(|(_, interface)| interface.mac).collect();
-        OwnedInterface { name: owner.interface.clone(), attach, sandbox, joined }
-    }
-
-    /// Creates the interface in the container engine's network namespace, or takes over the interface if it already exists. It
-    /// may remain from a previous run of the daemon, or from before the cluster's lease of its address was interrupted.
-    pub fn create(&self, daemon: &Daemon, config: TapConfig) -> Result<Tap, InterfaceError> {
-        let host = engine_namespace(&daemon.config)?;
-        let link = link_config(daemon, &self.attach);
-        let port = self.attach.port;
-        let settings = self.attach.link;
-        let new = NewInterface { port, namespace: &host, name: &self.name, link: &link, settings, config };
-        let is_outside = || -> Result<bool, NetlinkError> {
-            Ok(netlink::link(&host, &self.name)?.is_some_and(|link| link.is_port()))
-        };
-        // After `Leave`, the engine moves the interface back out of the container, but may not have done so yet.
-        if let Some(sandbox) = &self.sandbox
-            && !is_outside()?
-        {
-            match sandbox.open() {
-                Some(container) => {
-                    let links = netlink::links(&container)?;
-                    let is_it = |link: &&Link| link.is_port() && link.mac == Some(self.attach.mac);
-                    if let Some(Link { name, .. }) = links.iter().find(is_it) {
-                        let config = TapConfig { must_be_new: false, ..config };
-                        let kept = NewInterface { namespace: &container, name, config, ..new };
-                        // The engine has already configured the interface.
-                        return create(daemon, &kept, || Ok(()));
-                    }
-                    // Check again, since the engine may have moved the interface back in the meantime.
-                    if !is_outside()? {
-                        return self.create_again(daemon, &container, &links, new);
-                    }
-                }
-                None if config.must_be_new => {}
-                None => return Err(InterfaceError::NoSandbox(sandbox.path.clone())),
-            }
-        }
-        create(daemon, &new, || {
-            netlink::prepare(&host, &self.name, &link)?;
-            match daemon.fabric_of(port) {
-                // A veth interface does not need this daemon's signature, since its peer in the fabric shows which daemon created
-                // it.
-                Some(_) => Ok(()),
-                None => netlink::sign(&host, &self.name, &host_endpoint::signature(&daemon.config)),
-            }
-        })
-    }
-
-    /// Recreates the interface inside its container. The name that the engine gave it is inferred from the order of the
-    /// endpoints, since the engine numbers them sequentially. `links` lists the container's existing interfaces.
-    fn create_again(
-        &self,
-        daemon: &Daemon,
-        container: &NetNs,
-        links: &[Link],
-        new: NewInterface<'_>,
-    ) -> Result<Tap, InterfaceError> {
-        let is_missing = |mac: &&MacAddr| !links.iter().any(|link| link.mac == Some(**mac));
-        let missing = self.joined.iter().filter(is_missing).position(|mac| *mac == self.attach.mac);
-        let is_free = |name: &String| !links.iter().any(|link| link.name == *name);
-        let mut names = (0_u32..).map(|number| format!("eth{number}")).filter(is_free);
-        let name = names.nth(missing.unwrap_or_default()).unwrap_or_default();
-        let config = TapConfig { must_be_new: true, ..new.config };
-        let again = NewInterface { namespace: container, name: &name, config, ..new };
-        let tap = create(daemon, &again, || set_up(daemon, container, &name, &self.attach))?;
-        tracing::info!(interface = name, mac = %self.attach.mac, "recreated an interface that was missing from its container");
-        Ok(tap)
-    }
+/// Returns the settings that the engine gave an interface which is missing from its container. The name is inferred from the order
+/// of the endpoints, since the engine numbers them sequentially. `links` lists the container's existing interfaces.
+fn as_in_container(
+    view: View<'_>,
+    endpoint: &Container,
+    owner: &Owner,
+    attach: &Attach,
+    links: &[Link],
+) -> Attach {
+    let mut joined: Vec<&Container> = together(view, owner).collect();
+    joined.sort_by_key(|endpoint| (endpoint.started_at_ms, endpoint.id));
+    let macs = joined
+        .iter()
+        .flat_map(|endpoint| view.interfaces_of(&endpoint.id))
+        .map(|(_, interface)| interface.mac);
+    let is_missing = |mac: &MacAddr| !links.iter().any(|link| link.mac == Some(*mac));
+    let missing = macs.filter(is_missing).position(|mac| mac == attach.mac);
+    let is_free = |name: &String| !links.iter().any(|link| link.name == *name);
+    let mut names = (0_u32..).map(|number| format!("eth{number}")).filter(is_free);
+    let interface = names.nth(missing.unwrap_or_default()).unwrap_or_default();
+    let mut inside = Attach { interface, ..attach.clone() };
+    inside.gateways.retain(|gateway| has_default_route(view, endpoint, owner, gateway.is_ipv6()));
+    inside
 }
 
 /// Waits until Docker has moved an endpoint's interface into its container, and then removes the interface's qdisc. This must
-/// happen before the container runs: the kernel drops outgoing frames while it recurrents a qdisc, which could hit the first
+/// happen before the container runs: the kernel drops outgoing frames while it replaces a qdisc, which could hit the first
 /// frames of a connection.
 pub async fn remove_qdisc_when_moved(daemon: Arc<Daemon>, port: PortId, mac: MacAddr) {
     if daemon.fabric_of(port).is_some() {
@@ -245,20 +226,12 @@ mod tests {
     #[test]
     fn taps_of_another_vswitchd_are_not_taken_for_leftovers() {
         let link = |name: &str, owner: &str, is_tap| Link {
-            index: 2,
             name: name.into(),
-            mac: None,
-            mtu: 1500,
-            tx_queue_frames: 0,
-            gso_bytes: 0,
-            gro_bytes: 0,
-            up: true,
             is_tap,
-            is_bridge: false,
             peer: (!is_tap).then_some(3),
-            peer_namespace: None,
             is_ours: true,
             owner: owner.into(),
+            ..Link::default()
         };
         for (name, owner, is_tap, expected) in [
             ("up0", "1.2", true, true),
