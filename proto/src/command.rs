@@ -22,6 +22,7 @@ mod ports;
 mod rate;
 mod settings;
 mod shared;
+mod vm;
 
 pub use docker::{AddressHolder, DockerChange, DockerNetwork, Reservation};
 pub use impairment::{Impairment, ImpairmentError, Percent, Time, decimal, share_ppm, time_us};
@@ -35,6 +36,7 @@ pub use shared::{
     NODE_PREFIXES_MAX, NodeInfo, NodeStart, OVERLAY_POOL, OVERLAY_PREFIX_LEN, Reserve, Role, SharedChange,
     SharedCommand,
 };
+pub use vm::{SocketProtocol, Sockets, VmSpec};
 
 /// Log entry that wraps a command. By default it belongs to this node's local log; [`SharedEnvelope`] is the form for the
 /// cluster's log.
@@ -250,10 +252,12 @@ pub enum ContainerKind {
     /// A single endpoint that a container runtime manages. It is stored as if it were a container, with the runtime's endpoint ID
     /// as the container ID. A real container with several endpoints therefore has several such entries.
     Owned(Owner),
+    /// Virtual machine that another program runs. It has neither a process nor a network namespace.
+    Vm(VmSpec),
 }
 
 impl ContainerKind {
-    /// Returns the name of the kind: `lab`, `adopted`, `host`, `docker`, `podman` or `cni`.
+    /// Returns the name of the kind: `lab`, `adopted`, `host`, `vm`, `docker`, `podman` or `cni`.
     pub fn name(&self) -> &'static str {
         match self {
             ContainerKind::Lab(_) => "lab",
@@ -261,6 +265,7 @@ impl ContainerKind {
             ContainerKind::Adopted(AdoptSpec { runtime: Some(runtime), .. }) => runtime.name(),
             ContainerKind::Adopted(_) => "adopted",
             ContainerKind::Owned(owner) => owner.orchestrator.command(),
+            ContainerKind::Vm(_) => "vm",
         }
     }
 
@@ -273,7 +278,16 @@ impl ContainerKind {
     pub const fn runtime(&self) -> Option<Runtime> {
         match self {
             ContainerKind::Adopted(spec) => spec.runtime,
-            ContainerKind::Lab(_) | ContainerKind::Owned(_) => None,
+            ContainerKind::Lab(_) | ContainerKind::Owned(_) | ContainerKind::Vm(_) => None,
+        }
+    }
+
+    /// Returns the socket settings if the endpoints are sockets for a virtual machine, and `None` if they are interfaces.
+    pub const fn sockets(&self) -> Option<Sockets> {
+        match self {
+            ContainerKind::Vm(spec) => Some(spec.sockets),
+            ContainerKind::Lab(spec) => spec.sockets,
+            ContainerKind::Adopted(_) | ContainerKind::Owned(_) => None,
         }
     }
 
@@ -298,6 +312,8 @@ pub struct LabSpec {
     pub settings: Settings,
     /// Another lab container whose network namespace, hostname and DNS configuration files this container shares.
     pub network_of: Option<ContainerId>,
+    /// Set if the container runs a virtual machine, whose endpoints are sockets.
+    pub sockets: Option<Sockets>,
 }
 
 impl LabSpec {

@@ -16,6 +16,7 @@
 //! 9. [`text`]: encoding of arbitrary bytes as strings, and decoding of text files.
 //! 10. [`api`]: requests and responses of the daemon's HTTP API, and the framing of attached streams.
 //! 11. [`key_exchange`]: the messages with which two nodes agree on keys for encrypted networks.
+//! 12. [`qemu`]: the command-line options that connect QEMU to the switch.
 #![no_std]
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
@@ -29,6 +30,7 @@ pub mod docker;
 pub mod id;
 pub mod key_exchange;
 pub mod peer;
+pub mod qemu;
 pub mod security;
 pub mod stored;
 pub mod text;

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Empty, EndpointConfig, ListedPort, PortBinding, PortMap};
+use super::{Empty, EndpointConfig, EndpointSocket, ListedPort, PortBinding, PortMap, SocketConfig};
 use crate::command::{Limits, PortRequest, Rate, RestartPolicy, Runtime, Settings};
 use crate::id::{ContainerId, Name};
 
@@ -34,6 +34,10 @@ pub struct Run {
     /// Name or ID of another container whose network namespace this container shares. If set, `networks` must be empty.
     pub network_container: Option<String>,
     pub settings: Settings,
+    /// Set for a container that runs a virtual machine. Its endpoints are then sockets in `/run/vswitch-vm`, such as `eth0.sock`,
+    /// instead of interfaces.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sockets: Option<SocketConfig>,
     /// Whether to start the container after creating it.
     #[serde(default = "yes")]
     pub start: bool,
@@ -156,7 +160,7 @@ pub struct ContainerSummary {
     pub state: String,
     /// Human-readable status, for example `Up 3 minutes` or `Exited (0) 2 seconds ago`.
     pub status: String,
-    /// Kind of container: `lab` (run by vswitch), `adopted`, `docker`, `podman` or `cni`.
+    /// Kind of container: `lab` (run by vswitch), `adopted`, `vm`, `docker`, `podman` or `cni`.
     pub kind: String,
     /// Names of the container's networks, in interface order.
     pub networks: Vec<String>,
@@ -198,7 +202,7 @@ pub struct Container {
     /// Always null, because commands run with `exec` have no IDs.
     #[serde(default, rename = "ExecIDs")]
     pub exec_ids: Option<Vec<String>>,
-    /// Kind of container: `lab` (run by vswitch), `adopted`, `docker`, `podman` or `cni`.
+    /// Kind of container: `lab` (run by vswitch), `adopted`, `vm`, `docker`, `podman` or `cni`.
     pub kind: String,
     pub hostname_path: String,
     pub hosts_path: String,
@@ -458,4 +462,7 @@ pub struct EndpointSettings {
     /// DNS names of the container in this network.
     #[serde(rename = "DNSNames", default)]
     pub dns_names: Vec<String>,
+    /// Socket of the endpoint. Present only for a virtual machine.
+    #[serde(rename = "Socket", default, skip_serializing_if = "Option::is_none")]
+    pub socket: Option<EndpointSocket>,
 }

@@ -29,6 +29,7 @@ mod problem;
 pub mod stream;
 mod topology;
 mod trace;
+mod vm;
 
 pub use cluster::*;
 pub use container::*;
@@ -44,6 +45,7 @@ pub use port::*;
 pub use problem::*;
 pub use topology::*;
 pub use trace::*;
+pub use vm::*;
 
 /// Response header that contains the number of an exec. Clients use the number to send signals to the exec's process group.
 pub const EXEC_HEADER: &str = "vswitch-exec";
@@ -163,7 +165,7 @@ pub struct Port {
     pub network_id: NetworkId,
     pub container: Name,
     pub container_id: ContainerId,
-    /// Kind of container behind the port: `lab` (run by vswitch), `adopted`, `docker`, `podman` or `cni`.
+    /// Kind of container behind the port: `lab` (run by vswitch), `adopted`, `vm`, `docker`, `podman` or `cni`.
     #[serde(default)]
     pub owner: String,
     pub endpoint_id: EndpointId,
@@ -175,12 +177,13 @@ pub struct Port {
     pub mtu: u32,
     /// Whether the TAP device is open, served by a worker, and in the right namespace.
     pub up: bool,
-    /// Whether the link has no carrier, either after `link down` or because the other end of a wire is missing. This is not an
-    /// error.
+    /// Whether the link has no carrier, either after `link down`, because the other end of a wire is missing, or because a
+    /// virtual machine is not connected. This is not an error.
     #[serde(default)]
     pub link_down: bool,
     /// Path that frames take to other containers on this host. `fast` means that the kernel forwards them. `slow`, followed by a
-    /// reason, means that a worker does. `tap` means a TAP interface, which always uses a worker.
+    /// reason, means that a worker does. `tap` means a TAP interface, which always uses a worker. So do the sockets of
+    /// virtual machines, shown as `vhost-user` or `stream`.
     #[serde(default)]
     pub path: String,
     /// Path of new TCP connections to and from external hosts, including connections to published ports: `kernel` (offloaded

@@ -17,7 +17,7 @@ use crate::command::{
     Impairment, LabSpec, Limits, LogLimits, NetnsIdentity, NetnsSource, NewEndpoint, NodeInfo, NodeStart,
     Orchestrator, OwnedChange, Owner, PoolRequest, PortRange, PortRequest, Protocol, PublishMode,
     PublishedPort, Rate, Reservation, Reserve, RestartPolicy, Role, Runtime, Scope, Settings, SharedChange,
-    SharedCommand, TmpfsMount, Ulimit,
+    SharedCommand, SocketProtocol, Sockets, TmpfsMount, Ulimit, VmSpec,
 };
 use crate::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId, NodeId, RequestId};
 use crate::record;
@@ -43,7 +43,9 @@ record!(LabSpec {
     labels,
     settings,
     network_of
-});
+} 13 { sockets });
+record!(VmSpec { sockets, labels, publish });
+record!(Sockets { protocol, connect, owner });
 record!(AdoptSpec { source, namespace, labels } 7 { runtime, publish });
 record!(NetnsIdentity { boot_id, device, inode, cookie });
 record!(Owner { orchestrator, workload, sandbox, interface });
@@ -146,6 +148,7 @@ impl Leveled for ContainerKind {
             ContainerKind::Lab(spec) => spec.level(),
             ContainerKind::Adopted(spec) => spec.level(),
             ContainerKind::Owned(owner) => owner.level(),
+            ContainerKind::Vm(spec) => spec.level().max(13),
         }
     }
 }
@@ -224,7 +227,8 @@ plain!(
     Role,
     Runtime,
     Scope,
-    Severity
+    Severity,
+    SocketProtocol
 );
 
 impl<T: Leveled> Leveled for Option<T> {

@@ -150,6 +150,7 @@ fn lab() -> LabSpec {
             publish_all: true,
         },
         network_of: None,
+        sockets: None,
     }
 }
 
@@ -178,7 +179,37 @@ fn later_local_commands(level: u8) -> Vec<Command> {
     if level >= 11 {
         commands.extend(commands_of_11());
     }
+    if level >= 13 {
+        commands.extend(commands_of_13());
+    }
     commands
+}
+
+const SOCKETS: [Sockets; 2] = [
+    Sockets { protocol: SocketProtocol::VhostUser, connect: true, owner: 1000 },
+    Sockets { protocol: SocketProtocol::Stream, connect: false, owner: 7 },
+];
+
+/// Returns commands that create a virtual machine and a container that runs one.
+fn commands_of_13() -> Vec<Command> {
+    let network = NetworkId([17; 32]);
+    let create = |id: u8, kind| {
+        let attachments = vec![(Attachment::to(network, Scope::Local), EndpointId([id + 71; 32]).into())];
+        let name = name(&format!("vm{id}"));
+        Command::CreateContainer(CreateContainer { id: ContainerId([id; 32]), name, kind, attachments })
+    };
+    let vm = VmSpec { sockets: SOCKETS[0], labels: map("p", "q"), publish: lab().settings.publish };
+    let attachment = Attachment { is_bare: true, ..Attachment::to(NetworkId([10; 32]), Scope::Local) };
+    vec![
+        create(5, ContainerKind::Vm(vm)),
+        create(6, ContainerKind::Lab(LabSpec { sockets: Some(SOCKETS[1]), ..lab() })),
+        // This command is rejected, because a bare endpoint has no socket.
+        Command::Connect {
+            container: ContainerId([5; 32]),
+            attachment,
+            endpoint: EndpointId([78; 32]).into(),
+        },
+    ]
 }
 
 /// Builds a network of a kind that has no IP addresses.
@@ -508,6 +539,9 @@ fn golden_bytes_of_all_levels_are_read() {
         if level >= 11 {
             check_state_of_11(&state);
         }
+        let sockets =
+            [5, 6].map(|id| state.container(&ContainerId([id; 32])).and_then(|vm| vm.kind.sockets()));
+        assert_eq!(sockets, SOCKETS.map(|sockets| (level >= 13).then_some(sockets)));
         let state = Shared::from_bytes(&shared).unwrap();
         assert_eq!(state.to_bytes(), shared, "an earlier build reads it again");
         check_shared(&state);

@@ -118,6 +118,7 @@ pub async fn open_namespaces(config: &Config, state: &State) -> Vec<Option<NetNs
                 NetnsSource::Pid { pid, .. } => format!("/proc/{pid}/ns/net").into(),
             }),
             ContainerKind::Owned(owner) => Some(owner.sandbox.clone().unwrap_or_default().into()),
+            ContainerKind::Vm(_) => None,
         };
         paths.extend(path);
     }

@@ -58,7 +58,7 @@ impl Container {
     pub fn owner(&self) -> Option<&Owner> {
         match &self.kind {
             ContainerKind::Owned(owner) => Some(owner),
-            ContainerKind::Lab(_) | ContainerKind::Adopted(_) => None,
+            ContainerKind::Lab(_) | ContainerKind::Adopted(_) | ContainerKind::Vm(_) => None,
         }
     }
 
@@ -74,7 +74,7 @@ impl Container {
     pub fn lab(&self) -> Option<&LabSpec> {
         match &self.kind {
             ContainerKind::Lab(spec) => Some(spec),
-            ContainerKind::Adopted(_) | ContainerKind::Owned(_) => None,
+            ContainerKind::Adopted(_) | ContainerKind::Owned(_) | ContainerKind::Vm(_) => None,
         }
     }
 
@@ -84,6 +84,7 @@ impl Container {
         match &self.kind {
             ContainerKind::Lab(spec) => &spec.labels,
             ContainerKind::Adopted(spec) => &spec.labels,
+            ContainerKind::Vm(spec) => &spec.labels,
             ContainerKind::Owned(_) => &NONE,
         }
     }
@@ -93,6 +94,7 @@ impl Container {
         match &self.kind {
             ContainerKind::Lab(spec) => spec.settings.port_requests(),
             ContainerKind::Adopted(spec) => spec.publish.clone(),
+            ContainerKind::Vm(spec) => spec.publish.clone(),
             ContainerKind::Owned(_) => Vec::new(),
         }
     }
@@ -123,11 +125,12 @@ impl Container {
         policy.wants(code, restarts, self.stopped_by_hand)
     }
 
-    /// Returns the container's hostname, which defaults to its short ID.
+    /// Returns the container's hostname, which defaults to its short ID. A virtual machine's hostname is its name.
     pub fn hostname(&self) -> String {
         match &self.kind {
             ContainerKind::Lab(lab) => lab.hostname.clone().unwrap_or_else(|| self.id.short()),
             ContainerKind::Adopted(_) | ContainerKind::Owned(_) => self.id.short(),
+            ContainerKind::Vm(_) => self.name.to_string(),
         }
     }
 
@@ -480,7 +483,7 @@ impl State {
                 _ => Ok(()),
             },
             ContainerKind::Adopted(_) => self.check_adopted_once(kind, None),
-            ContainerKind::Owned(_) => Ok(()),
+            ContainerKind::Owned(_) | ContainerKind::Vm(_) => Ok(()),
         }
     }
 
@@ -535,6 +538,11 @@ impl State {
             let network = alone.name.clone();
             let driver = alone.driver;
             return Err(Rejected::Exclusive { container: name(), network, driver });
+        }
+        let is_foreign = |network: &Network| network.driver != Driver::None && !network.has_own_interfaces();
+        if container.kind.sockets().is_some() && (wanted.is_bare || network.is_some_and(is_foreign)) {
+            let network = network.map_or_else(|| short_name(&wanted.network), |n| n.name.clone());
+            return Err(Rejected::NoSocket { container: name(), network });
         }
         let Some(network) = network else { return Ok(()) };
         if network.driver == Driver::Host && !container.is_lab() {

@@ -78,7 +78,7 @@ fn hashes(container: &Container) -> [Option<u64>; 2] {
     let name = container.kind.has_unique_name().then(|| hash_of(&container.name));
     let namespace = match &container.kind {
         ContainerKind::Adopted(spec) => Some(hash_of(&spec.source)),
-        ContainerKind::Lab(_) | ContainerKind::Owned(_) => None,
+        ContainerKind::Lab(_) | ContainerKind::Owned(_) | ContainerKind::Vm(_) => None,
     };
     [name, namespace]
 }

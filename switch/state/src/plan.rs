@@ -158,7 +158,9 @@ impl Backend {
         match view.local.container(container).map(|container| &container.kind) {
             Some(kind) if kind.is_host() => Backend::Host,
             Some(ContainerKind::Owned(_)) => Backend::Engine,
-            Some(ContainerKind::Lab(_) | ContainerKind::Adopted(_)) | None => Backend::Namespace,
+            Some(ContainerKind::Lab(_) | ContainerKind::Adopted(_) | ContainerKind::Vm(_)) | None => {
+                Backend::Namespace
+            }
         }
     }
 }

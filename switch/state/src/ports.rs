@@ -161,6 +161,7 @@ impl State {
                 (spec.settings.publish, spec.settings.publish_all) = (requests.to_vec(), false);
             }
             ContainerKind::Adopted(spec) => spec.publish = requests.to_vec(),
+            ContainerKind::Vm(spec) => spec.publish = requests.to_vec(),
             ContainerKind::Owned(_) => {}
         }
         container.ports = ports.to_vec();

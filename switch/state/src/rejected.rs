@@ -367,6 +367,11 @@ pub enum Rejected {
          network with --ipam-driver null to connect more containers", list(.ends, 0)
     )]
     WireTaken { network: Name, ends: Vec<Holder> },
+    #[error(
+        "{container} is a virtual machine, and vswitch cannot give it a socket in network {network}: choose a bridge or \
+         overlay network"
+    )]
+    NoSocket { container: Name, network: Name },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -462,6 +467,7 @@ impl Rejected {
             | NoSubnetFor { .. }
             | MacNotUnicast(_)
             | AdoptedOnHost(_)
+            | NoSocket { .. }
             | InvalidHostname(_)
             | NotOurs(_)
             | NotAdopted(_)

@@ -134,6 +134,7 @@ pub fn unresolved_request(args: RunArgs) -> Result<Run, Failure> {
         workdir: args.workdir.filter(|directory| !directory.is_empty()),
         labels,
         settings,
+        sockets: None,
         start: false,
     })
 }

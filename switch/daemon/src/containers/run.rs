@@ -240,6 +240,7 @@ fn spec_from(request: api::Run, network_of: Option<ContainerId>) -> LabSpec {
         labels: request.labels,
         settings: request.settings,
         network_of,
+        sockets: None,
     }
 }
 

@@ -52,6 +52,11 @@ pub fn of_container(daemon: &Daemon, container: &Container) -> Result<Option<Arc
                 "{name} is adopted: its processes belong to the program that created it; vswitch manages only its network"
             )
         }
+        ContainerKind::Vm(_) => {
+            format!(
+                "{name} is a virtual machine: use its hypervisor to control it; vswitch manages only its network"
+            )
+        }
         ContainerKind::Owned(owner) => {
             let by = owner.orchestrator;
             format!(

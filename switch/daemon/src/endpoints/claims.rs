@@ -35,7 +35,7 @@ pub fn run_elsewhere(container: &Container) -> String {
 /// Podman or a CNI runtime still runs the container.
 pub async fn check_removal(control: &Control, container: &Container, unclaimed: bool) -> Result<(), Error> {
     match &container.kind {
-        ContainerKind::Lab(_) => Ok(()),
+        ContainerKind::Lab(_) | ContainerKind::Vm(_) => Ok(()),
         ContainerKind::Owned(_) => check_engine(control, container).await,
         ContainerKind::Adopted(spec) if unclaimed && is_run(control, container, spec).await => {
             Err(error(ErrorKind::Conflict, run_elsewhere(container)))

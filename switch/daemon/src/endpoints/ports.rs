@@ -111,7 +111,7 @@ fn check_publisher(container: &Container) -> Result<(), Error> {
                 "container {name} belongs to another runtime, which publishes its ports: in Kubernetes, use hostPort"
             ),
         },
-        ContainerKind::Lab(_) => return Ok(()),
+        ContainerKind::Lab(_) | ContainerKind::Vm(_) => return Ok(()),
     };
     Err(error(ErrorKind::Conflict, message))
 }

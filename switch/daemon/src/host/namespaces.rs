@@ -81,11 +81,12 @@ impl Namespaces {
                     NamespacePath::Process(*pid, Some(started))
                 }
             }),
+            ContainerKind::Vm(_) => None,
         };
         let known = lock(&self.adopted).get(&container.id).cloned();
         let recorded = match &container.kind {
             ContainerKind::Adopted(spec) => Some(spec.namespace.clone()),
-            ContainerKind::Owned(_) | ContainerKind::Lab(_) => None,
+            ContainerKind::Owned(_) | ContainerKind::Lab(_) | ContainerKind::Vm(_) => None,
         };
         let sandbox = self.sandbox(container);
         NamespaceSource { name: container.name.to_string(), path, sandbox, known, recorded }

@@ -175,6 +175,7 @@ pub fn summary(view: View<'_>, container: &Container, now: SystemTime) -> api::C
         ContainerKind::Adopted(_) if container.kind.is_host() => "this host".into(),
         ContainerKind::Adopted(spec) => netns_path(&spec.source),
         ContainerKind::Owned(_) => String::new(),
+        ContainerKind::Vm(spec) => spec.sockets.protocol.name().into(),
     };
     let networks = attachments(view.local, container).filter_map(|(_, a)| view.network(&a.network));
     api::ContainerSummary {
@@ -239,7 +240,7 @@ fn roughly(duration: Duration) -> String {
 pub fn container(view: View<'_>, container: &Container, pid: u32, dir: &Path) -> api::Container {
     let file = |name: &str| match container.kind {
         ContainerKind::Lab(_) => dir.join(name).display().to_string(),
-        ContainerKind::Adopted(_) | ContainerKind::Owned(_) => String::new(),
+        ContainerKind::Adopted(_) | ContainerKind::Owned(_) | ContainerKind::Vm(_) => String::new(),
     };
     let words: Vec<String> = container.lab().map(|spec| spec.words().cloned().collect()).unwrap_or_default();
     let mut words = words.into_iter();
@@ -275,7 +276,7 @@ pub fn container(view: View<'_>, container: &Container, pid: u32, dir: &Path) ->
 fn rootfs(container: &Container) -> String {
     match &container.kind {
         ContainerKind::Lab(spec) => spec.rootfs.clone().unwrap_or_default(),
-        ContainerKind::Adopted(_) | ContainerKind::Owned(_) => String::new(),
+        ContainerKind::Adopted(_) | ContainerKind::Owned(_) | ContainerKind::Vm(_) => String::new(),
     }
 }
 
@@ -322,8 +323,8 @@ fn container_config(container: &Container) -> api::ContainerConfig {
             labels: spec.labels.clone(),
             ..api::ContainerConfig::default()
         },
-        ContainerKind::Adopted(spec) => {
-            api::ContainerConfig { labels: spec.labels.clone(), ..api::ContainerConfig::default() }
+        ContainerKind::Adopted(_) | ContainerKind::Vm(_) => {
+            api::ContainerConfig { labels: container.labels().clone(), ..api::ContainerConfig::default() }
         }
         ContainerKind::Owned(_) => api::ContainerConfig::default(),
     }
@@ -332,6 +333,10 @@ fn container_config(container: &Container) -> api::ContainerConfig {
 fn host_config(view: View<'_>, container: &Container) -> api::HostConfig {
     let mode = container.attachments.first().and_then(|a| view.network(&a.network));
     let network_mode = mode.map(|network| network.name.to_string()).unwrap_or_default();
+    let only_ports = || api::HostSettings {
+        port_bindings: ports::requested(&container.port_requests()),
+        ..api::HostSettings::default()
+    };
     match &container.kind {
         ContainerKind::Lab(spec) => api::HostConfig {
             network_mode: spec.network_of.map_or(network_mode, |owner| format!("container:{owner}")),
@@ -341,10 +346,11 @@ fn host_config(view: View<'_>, container: &Container) -> api::HostConfig {
             netns: String::new(),
         },
         ContainerKind::Adopted(spec) => {
-            let port_bindings = ports::requested(&spec.publish);
-            let settings = api::HostSettings { port_bindings, ..api::HostSettings::default() };
             let netns = netns_path(&spec.source);
-            api::HostConfig { network_mode, netns, settings, ..api::HostConfig::default() }
+            api::HostConfig { network_mode, netns, settings: only_ports(), ..api::HostConfig::default() }
+        }
+        ContainerKind::Vm(_) => {
+            api::HostConfig { network_mode, settings: only_ports(), ..api::HostConfig::default() }
         }
         ContainerKind::Owned(owner) => {
             let netns = owner.sandbox.clone().unwrap_or_default();
@@ -399,7 +405,7 @@ pub fn sandbox(container: &Container, pid: u32) -> String {
     match &container.kind {
         _ if container.phase != Phase::Running => String::new(),
         ContainerKind::Lab(_) if pid > 0 => format!("/proc/{pid}/ns/net"),
-        ContainerKind::Lab(_) => String::new(),
+        ContainerKind::Lab(_) | ContainerKind::Vm(_) => String::new(),
         ContainerKind::Adopted(spec) => netns_path(&spec.source),
         ContainerKind::Owned(owner) => owner.sandbox.clone().unwrap_or_default(),
     }

@@ -1,0 +1,120 @@
+//! Command-line options that connect QEMU to the sockets of a virtual machine.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+
+use crate::command::SocketProtocol;
+use crate::id::MacAddr;
+
+/// The only device model that works with vhost-user.
+pub const VIRTIO: &str = "virtio-net-pci";
+
+/// Directory at which a container that runs a virtual machine sees its sockets.
+pub const SOCKETS_IN_CONTAINER: &str = "/run/vswitch-vm";
+
+/// Returns the file name of an interface's socket.
+pub fn socket_name(interface: &str) -> String {
+    format!("{interface}.sock")
+}
+
+/// Returns the path of an interface's socket inside a container that runs a virtual machine.
+pub fn socket_in_container(interface: &str) -> String {
+    format!("{SOCKETS_IN_CONTAINER}/{}", socket_name(interface))
+}
+
+/// Parses the major and minor version from a text such as `9.2.1`, or from the output of `qemu-system-x86_64 --version`.
+pub fn parse_version(text: &str) -> Option<(u32, u32)> {
+    text.split_whitespace().find_map(|word| {
+        let mut numbers = word.split('.').map(str::parse);
+        Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+    })
+}
+
+/// Returns the options that give the guest `bytes` of memory which the switch can map, as vhost-user requires.
+pub fn shared_memory(bytes: u64) -> Vec<String> {
+    let size = format!("{}M", bytes.div_ceil(1 << 20));
+    let backend = format!("memory-backend-memfd,id=vswitch-memory,size={size},share=on");
+    ["-m", &size, "-object", &backend, "-machine", "memory-backend=vswitch-memory"].map(String::from).into()
+}
+
+/// The properties of a QEMU process that its options depend on.
+#[derive(Debug, Clone, Copy)]
+pub struct Qemu {
+    /// Major and minor version.
+    pub version: (u32, u32),
+    /// Whether QEMU is certain to run the guest with KVM.
+    pub has_kvm: bool,
+}
+
+/// A network device of the guest.
+#[derive(Debug, Clone, Copy)]
+pub struct Nic<'a> {
+    pub socket: &'a str,
+    pub protocol: SocketProtocol,
+    /// Whether QEMU creates the socket and listens on it.
+    pub is_server: bool,
+    pub mac: MacAddr,
+    pub model: &'a str,
+}
+
+impl Qemu {
+    /// Whether this version, as the client of a stream socket, reconnects after the connection is closed.
+    pub fn reconnects_streams(self) -> bool {
+        self.version >= (8, 0)
+    }
+
+    /// Returns the options for one network device. `index` must be unique within the command line.
+    pub fn nic(self, index: usize, nic: &Nic<'_>) -> Vec<String> {
+        let Nic { mac, model, .. } = nic;
+        let id = format!("vswitch{index}");
+        // QEMU reads two commas in a value as one literal comma.
+        let path = nic.socket.replace(',', ",,");
+        let reconnect = if self.version >= (9, 2) { ",reconnect-ms=100" } else { ",reconnect=1" };
+        let device = format!("{model},netdev={id},mac={mac}");
+        if nic.protocol == SocketProtocol::Stream {
+            let server = if nic.is_server { "on" } else { "off" };
+            let reconnect = if !nic.is_server && self.reconnects_streams() { reconnect } else { "" };
+            let netdev = format!("stream,id={id},server={server},addr.type=unix,addr.path={path}{reconnect}");
+            return vec!["-netdev".into(), netdev, "-device".into(), device];
+        }
+        let role = if nic.is_server { ",server=on,wait=off" } else { reconnect };
+        // Without KVM, QEMU 7.2 crashes when a vhost-user device uses MSI-X interrupts. QEMU 10 does not.
+        let vectors = if self.has_kvm || self.version >= (10, 0) { "" } else { ",vectors=0" };
+        vec![
+            "-chardev".into(),
+            format!("socket,id={id}-socket,path={path}{role}"),
+            "-netdev".into(),
+            format!("vhost-user,id={id},chardev={id}-socket"),
+            "-device".into(),
+            format!("{device},rx_queue_size=1024{vectors}"),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_follow_the_version() {
+        let options = |text, protocol, is_server| {
+            let qemu = Qemu { version: parse_version(text).unwrap(), has_kvm: false };
+            let mac = MacAddr([2, 0, 0, 0, 0, 1]);
+            qemu.nic(0, &Nic { socket: "/a,b", protocol, is_server, mac, model: VIRTIO }).join(" ")
+        };
+        let old = "QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)";
+        for (version, protocol, is_server, wanted, has_vectors) in [
+            (old, SocketProtocol::VhostUser, false, "path=/a,,b,reconnect=1 ", true),
+            ("10.0", SocketProtocol::VhostUser, false, "path=/a,,b,reconnect-ms=100 ", false),
+            ("10.0", SocketProtocol::VhostUser, true, "path=/a,,b,server=on,wait=off ", false),
+            (old, SocketProtocol::Stream, false, "server=off,addr.type=unix,addr.path=/a,,b ", false),
+            ("8.2.2", SocketProtocol::Stream, false, "addr.path=/a,,b,reconnect=1 ", false),
+            ("9.2.0", SocketProtocol::Stream, true, "server=on,addr.type=unix,addr.path=/a,,b ", false),
+        ] {
+            let found = options(version, protocol, is_server);
+            assert!(found.contains(wanted) && found.contains("vectors=0") == has_vectors, "{found}");
+        }
+        assert_eq!(parse_version("version 9"), None);
+    }
+}
