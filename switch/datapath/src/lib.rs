@@ -7,7 +7,7 @@
 //! 3. [`drops`]: the reasons for dropping a frame.
 //! 4. [`tables`]: the networks and ports that the control plane publishes.
 //! 5. [`link`]: rate limits and impairments on the link between a container and the switch.
-//! 6. [`gateway`]: the layer 3 side of a network: ARP, neighbor discovery, ping, DNS and userspace NAT.
+//! 6. [`gateway`]: the layer 3 side of a network: ARP, neighbor discovery, ping, DNS, DHCP and userspace NAT.
 //! 7. [`forward`]: port security, MAC learning and forwarding decisions, plus segmentation, coalescing and VXLAN.
 //! 8. [`encryption`]: key exchange, encryption and replay protection for tunnels between nodes.
 #![forbid(unsafe_code)]

@@ -50,6 +50,8 @@ pub struct Tables {
     pub ports: Map<PortId, Port>,
     /// DNS settings for each port whose container does not use the defaults.
     pub resolvers: Map<PortId, Arc<Resolver>>,
+    /// The ports of virtual machines, which get their addresses from the gateway's DHCP server.
+    pub guests: Map<PortId, Arc<Guest>>,
     /// Tunnel endpoints of the cluster's other nodes.
     pub vteps: Set<IpAddr>,
     /// The tunnel endpoints in `vteps` that handle ECN marks in the outer header (RFC 6040). Older versions of vswitchd ignore
@@ -221,6 +223,16 @@ pub struct Resolver {
     pub is_only_server: bool,
     /// Whether the container engine has its own resolver, which forwards queries to servers other than the gateway.
     pub is_relayed: bool,
+}
+
+/// The settings that the gateway hands out on one port of a virtual machine, in addition to those of the port and its network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Guest {
+    pub host_name: Box<str>,
+    /// Whether the virtual machine's IPv4 default route uses this port.
+    pub has_default_ipv4: bool,
+    /// Whether the virtual machine's IPv6 default route uses this port.
+    pub has_default_ipv6: bool,
 }
 
 /// The remote endpoints and tunnels of a network that spans several hosts.

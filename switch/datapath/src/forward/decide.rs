@@ -13,7 +13,7 @@ use super::verdict::Verdict;
 use super::{flood, flow, host_filter, neighbor, wire};
 use crate::drops::DropReason;
 use crate::frame::Frame;
-use crate::gateway;
+use crate::gateway::{self, guest};
 use crate::tables::{EntryPoint, Ingress, Location, Network, Overlay, Side, Tables};
 
 /// The verdict for a frame, and the side effects that [`Forwarder::record`](super::Forwarder::record) must apply.
@@ -169,13 +169,16 @@ fn find_receiver(
     let destination = frame.ethernet().destination();
     if is_for_gateway(network, frame) {
         let leaves = network.gateway.is_some_and(|gateway| gateway::is_transit(&gateway, frame));
-        if !leaves {
+        if !leaves || guest::is_request(tables, entry, frame) {
             return for_switch(Verdict::Gateway, entry);
         }
         return match &network.overlay {
             Some(overlay) => leave(tables, overlay, fdb, frame, entry, now),
             None => Verdict::Nat,
         };
+    }
+    if destination.is_multicast() && guest::is_request(tables, entry, frame) {
+        return Verdict::Gateway;
     }
     if network.is_isolated && !entry.is_host() {
         return isolated(tables, frame, entry);

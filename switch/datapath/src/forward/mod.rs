@@ -12,8 +12,8 @@
 //!
 //! The destination is looked up in this order: the network's gateway, registered endpoints on this host, registered endpoints on
 //! other hosts, static entries, learned entries. Unknown unicast, broadcast and multicast frames are flooded. ARP requests and
-//! neighbor solicitations for the gateway's address go only to the gateway. In an overlay network, the switch answers requests
-//! for registered addresses from its tables ([`neighbor`]).
+//! neighbor solicitations for the gateway's address go only to the gateway, as do the DHCP requests and router solicitations of
+//! virtual machines. In an overlay network, the switch answers requests for registered addresses from its tables ([`neighbor`]).
 //!
 //! Frames from other hosts take the same path after [`vxlan::decapsulate`]. They go only to local ports, never into another
 //! tunnel. [`gso`] encapsulates and segments frames for a tunnel, and [`coalesce`] merges the TCP segments that arrive from one.

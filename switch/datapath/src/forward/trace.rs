@@ -156,14 +156,11 @@ fn find(
 
 /// Determines whether the gateway would reply to a frame addressed to it.
 fn ask_gateway(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Outcome {
-    let mut reply = vec![0; vnet_hdr::HEADER_BYTES + frame.bytes().len() + ANSWER_MARGIN_BYTES];
-    let is_answered = gateway::answer(entry.network, frame, &mut reply).is_some()
+    let mut reply = vec![0; vnet_hdr::HEADER_BYTES + frame.bytes().len() + gateway::guest::REPLY_BYTES_MAX];
+    let is_answered = gateway::answer_port(tables, entry, frame, &mut reply).is_some()
         || Packet::parse(frame).is_some_and(|packet| is_resolved(tables, entry, &packet));
     if is_answered { Outcome::Answered } else { Outcome::Dropped(DropReason::GatewayUnhandled) }
 }
-
-/// Maximum number of bytes by which the gateway's reply is longer than the request.
-const ANSWER_MARGIN_BYTES: usize = 8;
 
 /// Returns whether a packet is a DNS query that the gateway answers itself or forwards to upstream servers.
 fn is_resolved(tables: &Tables, entry: &EntryPoint<'_>, packet: &Packet<'_>) -> bool {

@@ -16,7 +16,8 @@ pub enum Verdict {
     /// Flood the frame to every port of its network except the ingress port (see [`super::flood::ports`]), and to the network's
     /// other hosts (see [`super::flood::vteps`]).
     Flood,
-    /// Deliver the frame only to the network's gateway. Any reply ([`crate::gateway::answer`]) goes back to the sender's port.
+    /// Deliver the frame only to the network's gateway. Any reply ([`crate::gateway::answer_port`]) goes back to the sender's
+    /// port.
     Gateway,
     /// Pass the packet to the NAT gateway, which sends it out of the network through this host.
     Nat,

@@ -7,7 +7,8 @@
 //! - Neighbor solicitations for its IPv6 address. The reply has the router flag, which is all that a default route needs.
 //! - Echo requests to either address.
 //!
-//! DNS queries are handled by [`dns`], because they may have to be forwarded to upstream servers.
+//! DNS queries are handled by [`dns`], because they may have to be forwarded to upstream servers. Virtual machines also get DHCP
+//! and router advertisements, from [`guest`].
 //!
 //! The gateway defends its address by replying to duplicate address probes (RFC 5227 section 2.1, RFC 4862 section 5.4). Port
 //! security drops announcements of that address before they get here.
@@ -36,12 +37,13 @@ use vswitch_proto::wire::{ethernet, vnet_hdr};
 
 use crate::frame::headers::{Headers, PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::frame::{Frame, packet};
-use crate::tables::{Gateway, Network};
+use crate::tables::{EntryPoint, Gateway, Network, Tables};
 
 pub mod clients;
 pub mod dns;
 pub mod egress;
 pub mod fragments;
+pub mod guest;
 pub mod icmp;
 pub mod tcp;
 pub mod udp;
@@ -55,6 +57,17 @@ const ALL_NODES_MAC: MacAddr = MacAddr([0x33, 0x33, 0, 0, 0, 1]);
 
 /// Offset of the checksum in an ICMP or ICMPv6 message.
 const ICMP_CHECKSUM_AT: usize = 2;
+
+/// Like [`answer`], but also replies to the requests that only virtual machines may send (see [`guest`]). A DHCP reply can be much
+/// longer than its request.
+pub fn answer_port(
+    tables: &Tables,
+    entry: &EntryPoint<'_>,
+    frame: &Frame<'_>,
+    reply: &mut [u8],
+) -> Option<usize> {
+    answer(entry.network, frame, reply).or_else(|| guest::answer(tables, entry, frame, reply))
+}
 
 /// Writes the gateway's reply to `frame`, preceded by an empty virtio-net header, and returns its length.
 ///

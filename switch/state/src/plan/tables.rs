@@ -35,6 +35,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         networks: known.networks.clone(),
         ports: known.ports.clone(),
         resolvers: known.resolvers.clone(),
+        guests: known.guests.clone(),
         vteps: peers().map(|node| node.info.vtep).collect(),
         marked_vteps: peers().filter(takes_marks).map(|node| node.info.vtep).collect(),
         tunnel_mtu: settings.tunnel_mtu(new, Encapsulation::Vxlan),

@@ -1,0 +1,179 @@
+//! The gateway's DHCP server (RFC 2131, with the options of RFC 2132).
+//!
+//! DHCPDISCOVER gets an offer of the port's address. DHCPREQUEST is acknowledged for that address and refused for any other.
+//! DHCPINFORM gets the settings without a lease. DHCPRELEASE and DHCPDECLINE are ignored, because the address stays with the port.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+
+use super::{Client, LEASE_S, MESSAGE_BYTES_MAX, Message};
+use crate::frame::headers::{IPV4_HEADER_BYTES_MIN, UDP_HEADER_BYTES};
+use crate::gateway::udp::Ports;
+
+/// The UDP ports of a reply.
+pub(super) const PORTS: Ports = Ports { source: 67, destination: 68 };
+
+/// Length of the fixed fields and the magic cookie, which precede the options.
+const HEADER_BYTES: usize = 240;
+const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
+/// The `op`, `htype` and `hlen` fields of a request on Ethernet.
+const BOOT_REQUEST: [u8; 3] = [1, 1, 6];
+const BOOT_REPLY: [u8; 3] = [2, 1, 6];
+const FLAG_BROADCAST: u8 = 0x80;
+/// Minimum length of a message (RFC 1542 section 2.1).
+const MESSAGE_BYTES_MIN: usize = 300;
+/// Length of the largest IP packet that every client accepts (RFC 2131 section 2).
+const PACKET_BYTES_DEFAULT: usize = 576;
+
+const DISCOVER: u8 = 1;
+const OFFER: u8 = 2;
+const REQUEST: u8 = 3;
+const ACK: u8 = 5;
+const NAK: u8 = 6;
+const INFORM: u8 = 8;
+
+const PAD: u8 = 0;
+const SUBNET_MASK: u8 = 1;
+const ROUTER: u8 = 3;
+const DNS_SERVER: u8 = 6;
+const HOST_NAME: u8 = 12;
+const DOMAIN_NAME: u8 = 15;
+const INTERFACE_MTU: u8 = 26;
+const REQUESTED_ADDRESS: u8 = 50;
+const LEASE_TIME: u8 = 51;
+const MESSAGE_TYPE: u8 = 53;
+const SERVER_ID: u8 = 54;
+const MAXIMUM_SIZE: u8 = 57;
+const CLIENT_ID: u8 = 61;
+const CLASSLESS_ROUTES: u8 = 121;
+const END: u8 = 255;
+
+/// Writes the reply to a DHCP message, and returns its length. Returns `None` if there is no reply.
+pub(super) fn answer(client: &Client<'_>, request: &[u8], reply: &mut [u8]) -> Option<usize> {
+    let (address, server) = (client.port.ipv4?, client.gateway.ipv4?);
+    let (header, options) = request.split_first_chunk::<HEADER_BYTES>()?;
+    let (transaction, flags, relay, mac) = (&header[4..8], &header[10..12], &header[24..28], &header[28..34]);
+    let is_valid = header.starts_with(&BOOT_REQUEST) && header.ends_with(&MAGIC_COOKIE);
+    let is_for_other_server = find(options, SERVER_ID).is_some_and(|id| id != server.octets());
+    if !is_valid || is_for_other_server || relay != [0; 4] || mac != client.port.mac.0 {
+        return None;
+    }
+    let none = Ipv4Addr::UNSPECIFIED;
+    let current = Ipv4Addr::from(*header[12..].first_chunk::<4>()?);
+    // A client that renews its lease has no option for the requested address (RFC 2131 section 4.3.2).
+    let requested = find(options, REQUESTED_ADDRESS).unwrap_or(&header[12..16]);
+    let (kind, echoed, leased) = match *find(options, MESSAGE_TYPE)? {
+        [DISCOVER] => (OFFER, none, address),
+        [REQUEST] if requested == address.octets() => (ACK, current, address),
+        [REQUEST] => (NAK, none, none),
+        [INFORM] => (ACK, current, none),
+        _ => return None,
+    };
+
+    let mut writer = Writer { message: Message::new(), bytes_max: bytes_max(client, options) };
+    writer.message.put(&[&BOOT_REPLY, &[0], transaction, &[0; 2], flags])?;
+    writer.message.put(&[&echoed.octets(), &leased.octets(), &[0; 8], mac, &[0; 202], &MAGIC_COOKIE])?;
+    writer.option(MESSAGE_TYPE, &[kind]);
+    writer.option(SERVER_ID, &server.octets());
+    if leased != none {
+        writer.option(LEASE_TIME, &LEASE_S.to_be_bytes());
+    }
+    // RFC 6842.
+    writer.option(CLIENT_ID, find(options, CLIENT_ID).unwrap_or_default());
+    if kind != NAK {
+        writer.settings(client, address, server)?;
+    }
+    let mut message = writer.message;
+    message.put(&[&[END]])?;
+    message.length = message.length.max(MESSAGE_BYTES_MIN);
+
+    // RFC 2131 section 4.1.
+    let to = match (echoed == none, leased == none || flags[0] & FLAG_BROADCAST != 0) {
+        (false, _) => echoed,
+        (true, true) => Ipv4Addr::BROADCAST,
+        (true, false) => leased,
+    };
+    client.send(server.into(), to.into(), PORTS, &message, reply)
+}
+
+/// Returns the value of the first option with this code. The search ends at a truncated option.
+fn find(mut options: &[u8], wanted: u8) -> Option<&[u8]> {
+    loop {
+        options = match *options {
+            [PAD, ref rest @ ..] => rest,
+            [code, length, ref rest @ ..] if code != END => {
+                let (value, rest) = rest.split_at_checked(length.into())?;
+                if code == wanted {
+                    return Some(value);
+                }
+                rest
+            }
+            _ => return None,
+        };
+    }
+}
+
+/// Returns the maximum length of a reply that the client accepts.
+fn bytes_max(client: &Client<'_>, options: &[u8]) -> usize {
+    let accepted = find(options, MAXIMUM_SIZE).and_then(|value| value.try_into().ok());
+    let packet_bytes = u32::from(accepted.map_or(0, u16::from_be_bytes)).min(client.port.mtu) as usize;
+    (packet_bytes.max(PACKET_BYTES_DEFAULT) - IPV4_HEADER_BYTES_MIN - UDP_HEADER_BYTES).min(MESSAGE_BYTES_MAX)
+}
+
+/// Appends options to a reply, and omits those that the client has no room for.
+struct Writer {
+    message: Message,
+    bytes_max: usize,
+}
+
+impl Writer {
+    /// Returns the maximum length of the next option's value. This leaves room for its code and length, and for the end option.
+    fn room(&self) -> usize {
+        self.bytes_max.saturating_sub(self.message.length + 3).min(u8::MAX.into())
+    }
+
+    fn option(&mut self, code: u8, value: &[u8]) {
+        if (1..=self.room()).contains(&value.len()) {
+            self.message.put(&[&[code, value.len() as u8], value]);
+        }
+    }
+
+    fn settings(&mut self, client: &Client<'_>, address: Ipv4Addr, gateway: Ipv4Addr) -> Option<()> {
+        let IpNet::V4(subnet) = client.subnet(address.into())? else { return None };
+        let default_route = client.guest.has_default_ipv4.then_some((Ipv4Net::default(), gateway));
+        self.option(SUBNET_MASK, &subnet.netmask().octets());
+        if default_route.is_some() {
+            self.option(ROUTER, &gateway.octets());
+        }
+        self.option(DNS_SERVER, &gateway.octets());
+        self.option(INTERFACE_MTU, &u16::try_from(client.port.mtu).unwrap_or(u16::MAX).to_be_bytes());
+        self.option(HOST_NAME, client.guest.host_name.as_bytes());
+        self.option(DOMAIN_NAME, client.network.names.network.as_bytes());
+        let routes = client.network.routes.iter().filter_map(|route| match *route {
+            (IpNet::V4(prefix), IpAddr::V4(router)) if router != address => Some((prefix, router)),
+            _ => None,
+        });
+        if routes.clone().next().is_some() {
+            // A client that gets classless routes ignores the router option, so the default route must be among them.
+            self.routes(default_route.into_iter().chain(routes));
+        }
+        Some(())
+    }
+
+    /// Appends as many classless static routes (RFC 3442) as fit. A long list takes several options (RFC 3396). Each option holds
+    /// only whole routes, for clients that parse the options separately.
+    fn routes(&mut self, routes: impl Iterator<Item = (Ipv4Net, Ipv4Addr)>) {
+        let mut value = Message::new();
+        for (prefix, router) in routes {
+            let destination = &prefix.network().octets()[..prefix.prefix_len().div_ceil(8).into()];
+            let route: [&[u8]; 3] = [&[prefix.prefix_len()], destination, &router.octets()];
+            if value.length + route.iter().map(|part| part.len()).sum::<usize>() > self.room() {
+                self.option(CLASSLESS_ROUTES, &value.bytes[..value.length]);
+                value = Message::new();
+            }
+            value.put(&route);
+        }
+        self.option(CLASSLESS_ROUTES, &value.bytes[..value.length]);
+    }
+}
