@@ -30,6 +30,7 @@ mod containers;
 mod copied_nodes;
 mod daemon;
 mod demo;
+mod dhcp;
 mod diagnosis;
 mod docker;
 mod docker_flags;
