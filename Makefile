@@ -57,7 +57,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo test test-rootless test-kernels docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo test test-rootless test-kernels docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-vhost bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -217,6 +217,11 @@ bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and pl
 	@packaging/setup bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	PATH="/var/cache/vswitch/tunnels/usr/bin:$$PATH" $(RELEASE)/vswitch-perf encryption $(BENCH_ARGS)
+
+bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 2 minutes)
+	@packaging/setup bench dpdk
+	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
+	$(RELEASE)/vswitch-perf vhost $(BENCH_ARGS)
 
 bench-impairments: ## measure the accuracy of delay, rate and loss, and 100 impaired links at once (needs root; 8 minutes)
 	@packaging/setup test bench

@@ -129,7 +129,7 @@ impl Taking {
 }
 
 /// CPUs on which this process may run, at most `PAIRS_MAX + 1`.
-fn cpus() -> Vec<usize> {
+pub fn cpus() -> Vec<usize> {
     let Ok(allowed) = sched_getaffinity(Pid::from_raw(0)) else { return Vec::new() };
     let cpus = (0..CpuSet::count()).filter(|&cpu| allowed.is_set(cpu) == Ok(true));
     cpus.take(PAIRS_MAX + 1).collect()

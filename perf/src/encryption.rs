@@ -115,9 +115,7 @@ fn ratios(links: &[Results]) -> (Table, bool) {
         let cells = links.iter().zip(goals).map(|(results, goal)| {
             let Some(ratio) = results.ratio(Metric::TcpOne, peer, baseline) else { return "-".into() };
             meets_goals &= ratio.median >= goal;
-            let remark =
-                if ratio.median < goal { format!(" (goal of {goal} missed)") } else { String::new() };
-            number::ratio(&ratio) + &remark
+            number::ratio_with_goal(&ratio, goal)
         });
         table.push([title.to_owned()].into_iter().chain(cells));
     }

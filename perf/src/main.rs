@@ -9,6 +9,7 @@
 //! | [`cluster`] | Benchmarks of the replicated control plane |
 //! | [`captures`] | The effect of a packet capture on throughput |
 //! | [`encryption`] | An encrypted overlay network compared with other tunnels |
+//! | [`vhost`] | vhost-user ports compared with Open vSwitch and DPDK |
 //! | [`fairness`] | The effect of a container at full load on others |
 //! | [`impairments`] | The accuracy of configured delay, rate and loss |
 //! | [`mod@compare`] | Comparison of two runs |
@@ -47,6 +48,7 @@ mod results;
 mod run;
 mod stats;
 mod stop;
+mod vhost;
 
 #[derive(Debug, Parser)]
 #[command(version, about = "Measures vswitch and compares it with other virtual switches")]
@@ -93,6 +95,9 @@ enum Command {
     /// Compare an encrypted overlay network with wireguard-go, Nebula and unencrypted VXLAN (needs root)
     #[command(after_help = "Example: vswitch-perf encryption --rounds 3")]
     Encryption(encryption::Encryption),
+    /// Compare vhost-user ports with Open vSwitch with DPDK, and with DPDK's vhost driver (needs root)
+    #[command(after_help = "Example: vswitch-perf vhost --peers vswitch,ovs --only 64,1500 --rounds 3")]
+    Vhost(vhost::Vhost),
     #[command(hide = true)]
     Member(cluster::member::MemberArgs),
     #[command(hide = true)]
@@ -145,6 +150,10 @@ fn act(command: Command) -> anyhow::Result<bool> {
         Command::Encryption(args) => {
             stop::watch()?;
             return encryption::run(&args);
+        }
+        Command::Vhost(args) => {
+            stop::watch()?;
+            return vhost::run(&args);
         }
         Command::Member(args) => cluster::member::run(&args),
         Command::Inside(args) => lab::inside::become_command(args),

@@ -109,7 +109,7 @@ pub fn tcp_data(file: &Path, filter: &str) -> Vec<u8> {
     data
 }
 
-fn savefile(frames: &[Vec<u8>]) -> Vec<u8> {
+pub fn savefile(frames: &[Vec<u8>]) -> Vec<u8> {
     let version = 2u32 | 4 << 16;
     let head = [MAGIC, version, 0, 0, FRAME_BYTES_MAX, LINKTYPE_ETHERNET];
     let mut file: Vec<u8> = head.iter().flat_map(|word| word.to_ne_bytes()).collect();

@@ -39,6 +39,7 @@
 //! | [`capture`] | captures by `vswitchctl`, and dissection of frames with tshark |
 //! | [`overlay`] | two hosts with a container each, and a choice of switches between them |
 //! | [`ovs`] | Open vSwitch, as one of these switches |
+//! | [`dpdk`] | DPDK's testpmd, as a guest on vhost-user ports |
 //! | [`pages`] | the pages of the documentation, with the commands that they show |
 //! | [`flags`] | the flags of Docker, in its help and in our documentation |
 //! | [`flows`] | numbered datagrams that detect loss and reordering |
@@ -60,6 +61,7 @@ pub mod cni;
 mod control_group;
 pub mod ctl;
 pub mod docker;
+pub mod dpdk;
 pub mod endpoint;
 pub mod engines;
 pub mod flags;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
 use crate::stop;
@@ -75,6 +76,38 @@ impl Process {
         })
     }
 
+    /// Writes a line to the process, and returns what it prints until its next prompt.
+    pub fn ask(&mut self, line: &str, prompt: &str) -> anyhow::Result<String> {
+        self.check_running()?;
+        let offset = self.output.metadata()?.len();
+        writeln!(self.child.stdin.as_ref().expect("stdin is a pipe"), "{line}")?;
+        self.wait_for_prompt(prompt, offset)
+    }
+
+    /// Waits until the output after `offset` contains `prompt`, and returns that output.
+    pub fn wait_for_prompt(&mut self, prompt: &str, offset: u64) -> anyhow::Result<String> {
+        wait_until(&format!("the prompt of {}", self.name), SHORT, || {
+            self.check_running()?;
+            Ok(Some(self.text_from(offset)?).filter(|text| text.contains(prompt)))
+        })
+    }
+
+    /// Suspends the process until [`Process::resume`]. Returns once all of its threads have stopped.
+    pub fn suspend(&mut self) -> anyhow::Result<()> {
+        self.check_running()?;
+        let pid = Pid::from_raw(self.pid() as i32);
+        kill(pid, Signal::SIGSTOP)?;
+        waitid(Id::Pid(pid), WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT)?;
+        self.check_running()
+    }
+
+    pub fn resume(&self) {
+        if !self.ended {
+            // This fails only if the process has exited, which the next check reports.
+            let _ = kill(Pid::from_raw(self.pid() as i32), Signal::SIGCONT);
+        }
+    }
+
     /// Waits until the process exits successfully, and returns its output.
     pub fn finish(mut self, timeout: Duration) -> anyhow::Result<String> {
         let end = Instant::now() + timeout;
@@ -88,9 +121,13 @@ impl Process {
     }
 
     fn text(&self) -> anyhow::Result<String> {
-        let mut bytes = vec![0; self.output.metadata()?.len() as usize];
+        self.text_from(0)
+    }
+
+    fn text_from(&self, offset: u64) -> anyhow::Result<String> {
+        let mut bytes = vec![0; (self.output.metadata()?.len() - offset) as usize];
         // Read at an explicit offset, because the file position is shared with the writing process.
-        self.output.read_exact_at(&mut bytes, 0)?;
+        self.output.read_exact_at(&mut bytes, offset)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 }

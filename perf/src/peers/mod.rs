@@ -22,7 +22,7 @@ mod hosts;
 mod macvlan;
 mod nebula;
 pub mod outside;
-mod ovs;
+pub mod ovs;
 mod user;
 pub mod vswitch;
 mod vxlan;

@@ -10,7 +10,9 @@ use crate::lab::{Lab, Netns};
 
 const PACKAGE: &str = "openvswitch-switch";
 
-struct Ovs<'a> {
+/// The programs of Open vSwitch, for one namespace and run directory.
+#[derive(Debug)]
+pub struct Ovs<'a> {
     host: &'a Netns,
     dir: &'a Path,
     tool: PathBuf,
@@ -20,26 +22,13 @@ struct Ovs<'a> {
 }
 
 pub(super) fn set_up(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {
-    let ovs = Ovs {
-        host: host(lab, 0),
-        dir,
-        tool: need_program("ovsdb-tool", PACKAGE)?,
-        vsctl: need_program("ovs-vsctl", PACKAGE)?,
-        server: need_program("ovsdb-server", PACKAGE)?,
-        daemon: need_program("ovs-vswitchd", PACKAGE)?,
-    };
+    let ovs = Ovs::new(host(lab, 0), dir)?;
     let version = ovs.host.version(&ovs.daemon)?;
     let database = ovs.start_database()?;
     ovs.vsctl(&["--no-wait", "init"])?;
     ovs.vsctl(&["--no-wait", "set", "Open_vSwitch", ".", "other_config:userspace-tso-enable=true"])?;
     let mut daemon = ovs.start_daemon()?;
-    let bridge =
-        ["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev", "fail-mode=standalone"];
-    if let Err(error) = ovs.vsctl(&bridge) {
-        // If the daemon has exited, its own error is more helpful than the timeout.
-        daemon.check_running()?;
-        return Err(error);
-    }
+    ovs.add_bridge(&mut daemon)?;
     for index in 0..2 {
         ovs.plug(container(lab, index), &format!("port{index}"))?;
         configure(lab, index, 1500)?;
@@ -47,9 +36,20 @@ pub(super) fn set_up(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {
     Ok(Parts { version, switch: vec![daemon], helpers: vec![database] })
 }
 
-impl Ovs<'_> {
+impl<'a> Ovs<'a> {
+    pub fn new(host: &'a Netns, dir: &'a Path) -> anyhow::Result<Ovs<'a>> {
+        Ok(Ovs {
+            host,
+            dir,
+            tool: need_program("ovsdb-tool", PACKAGE)?,
+            vsctl: need_program("ovs-vsctl", PACKAGE)?,
+            server: need_program("ovsdb-server", PACKAGE)?,
+            daemon: need_program("ovs-vswitchd", PACKAGE)?,
+        })
+    }
+
     /// Builds an Open vSwitch command that keeps all of its files in the run directory.
-    fn command(&self, program: &Path) -> Command {
+    pub fn command(&self, program: &Path) -> Command {
         let mut command = self.host.command(program);
         for variable in ["OVS_RUNDIR", "OVS_LOGDIR", "OVS_DBDIR", "OVS_SYSCONFDIR"] {
             command.env(variable, self.dir);
@@ -57,17 +57,17 @@ impl Ovs<'_> {
         command
     }
 
-    fn socket(&self) -> String {
+    pub fn socket(&self) -> String {
         format!("unix:{}", self.dir.join("db.sock").display())
     }
 
-    fn vsctl(&self, args: &[&str]) -> anyhow::Result<String> {
+    pub fn vsctl(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command = self.command(&self.vsctl);
         command.arg(format!("--db={}", self.socket())).arg("--timeout=15").args(args);
         process::run(command, TIMEOUT + SHORT)
     }
 
-    fn start_database(&self) -> anyhow::Result<Process> {
+    pub fn start_database(&self) -> anyhow::Result<Process> {
         let file = self.dir.join("conf.db");
         let mut create = self.command(&self.tool);
         create.arg("create").arg(&file).arg("/usr/share/openvswitch/vswitch.ovsschema");
@@ -87,6 +87,16 @@ impl Ovs<'_> {
         let mut command = self.command(&self.daemon);
         command.arg(self.socket()).arg("--no-chdir");
         Process::start("ovs-vswitchd", command, self.dir)
+    }
+
+    /// Adds the learning switch `br0`, which uses the userspace datapath.
+    pub fn add_bridge(&self, daemon: &mut Process) -> anyhow::Result<()> {
+        let bridge =
+            ["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev", "fail-mode=standalone"];
+        let added = self.vsctl(&bridge);
+        // If the daemon has exited, its own error is more helpful than the timeout.
+        daemon.check_running()?;
+        added.map(drop)
     }
 
     /// Adds an internal port and moves it into a container as its interface.

@@ -143,7 +143,7 @@ pub(super) fn set_up(
 }
 
 /// Version that vswitchd reports.
-pub(super) fn version(host: &Netns, setting: &Setting) -> anyhow::Result<Option<String>> {
+pub fn version(host: &Netns, setting: &Setting) -> anyhow::Result<Option<String>> {
     host.version(&own_program("vswitchd", setting)?)
 }
 

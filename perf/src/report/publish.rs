@@ -112,7 +112,7 @@ const SUMMARY: [Comparison; 8] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 4] = ["captures", "encryption", "impairments", "impaired-links"];
+const SAVED: [&str; 5] = ["captures", "encryption", "impairments", "impaired-links", "vhost"];
 
 /// Prints a finished table and stores it in the directory of a run, where [`publish`] finds it.
 pub fn save(table: &Table, run: &Path, name: &str) -> anyhow::Result<()> {
@@ -188,13 +188,16 @@ pub fn machine(results: &Results) -> String {
     let mut versions: Vec<String> = known.collect();
     versions.sort_unstable();
     versions.dedup();
+    versions.insert(0, format!("TCP with {}", machine.congestion_control));
+    machine_with(machine, versions)
+}
+
+/// Formats a line that describes the machine, followed by `details`.
+pub fn machine_with(machine: &Machine, details: Vec<String>) -> String {
     // Drop the build suffix of the kernel version, such as -generic.
     let kernel = machine.kernel.split('-').next().unwrap_or_default().to_owned();
-    let mut facts = vec![
-        Machine { kernel, ..machine.clone() }.to_string(),
-        format!("TCP with {}", machine.congestion_control),
-    ];
-    facts.extend(versions);
+    let mut facts = vec![Machine { kernel, ..machine.clone() }.to_string()];
+    facts.extend(details);
     if machine.stolen_percent >= 0.5 {
         facts.push(format!("{:.0}% of CPU time stolen by the hypervisor", machine.stolen_percent));
     }
