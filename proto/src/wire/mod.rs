@@ -6,5 +6,6 @@ pub mod encrypted;
 pub mod ethernet;
 pub mod neighbor;
 pub mod pcapng;
+pub mod vhost_user;
 pub mod vnet_hdr;
 pub mod vxlan;
