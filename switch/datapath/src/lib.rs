@@ -10,6 +10,7 @@
 //! 6. [`gateway`]: the layer 3 side of a network: ARP, neighbor discovery, ping, DNS, DHCP and userspace NAT.
 //! 7. [`forward`]: port security, MAC learning and forwarding decisions, plus segmentation, coalescing and VXLAN.
 //! 8. [`encryption`]: key exchange, encryption and replay protection for tunnels between nodes.
+//! 9. [`vhost_user`]: the state of a connection to a virtual machine.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -23,3 +24,4 @@ pub mod gateway;
 pub mod link;
 mod recent;
 pub mod tables;
+pub mod vhost_user;
