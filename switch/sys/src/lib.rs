@@ -10,6 +10,7 @@
 //! | [`conntrack`] | the host's connection tracking table |
 //! | [`netlink`] | netlink requests and attributes |
 //! | [`tun`] | TAP devices |
+//! | [`vhost`] | the memory, rings and eventfds of a virtual machine |
 //! | [`packet`] | packet sockets |
 //! | [`ethtool`] | interface offload settings |
 //! | [`netns`] | network namespace handles, and running code inside a namespace |
@@ -59,6 +60,7 @@ pub mod tcp;
 pub mod text;
 pub mod tun;
 pub mod udp;
+pub mod vhost;
 pub mod vitals;
 
 /// Locks a mutex and ignores poisoning. Use it only for data that stays valid if a lock holder panics.
