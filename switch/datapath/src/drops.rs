@@ -216,6 +216,13 @@ drop_reasons! {
     /// The receiving container's interface rejected the frame (EINVAL and others).
     TapRefused = "tap_refused":
         "Undo any changes to the settings of the container's interface, and check the vswitchd log.",
+    /// The receiving virtual machine has no free receive buffer that is large enough, or does not read its stream socket.
+    VmFull = "vm_full":
+        "Occasional drops are normal. If they are frequent, give the guest more CPU time or a larger receive queue, such as \
+         `rx_queue_size=1024` in QEMU.",
+    /// The receiving virtual machine is not connected to its socket, or its network driver is not running.
+    VmDisconnected = "vm_disconnected":
+        "Start the virtual machine. `vswitchctl inspect` shows why its last connection was closed.",
 }
 
 impl DropReason {
