@@ -49,6 +49,7 @@ pub enum VnetError {
 impl VnetHdr {
     /// Splits data read from a TAP device into header and frame, and checks every field against the frame's
     /// length.
+    #[inline]
     pub fn parse(bytes: &[u8]) -> Result<(VnetHdr, &[u8]), VnetError> {
         let (raw, frame) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(VnetError::Short)?;
         let u16_at = |i: usize| u16::from_le_bytes([raw[i], raw[i + 1]]);
@@ -65,6 +66,7 @@ impl VnetHdr {
         Ok((hdr, frame))
     }
 
+    #[inline]
     fn check(&self, frame_bytes: usize) -> Result<(), VnetError> {
         let segments = match self.gso_type {
             GSO_NONE => false,

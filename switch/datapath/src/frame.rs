@@ -66,6 +66,7 @@ pub enum FrameError {
 
 impl<'a> Frame<'a> {
     /// Parses and validates the bytes read from a TAP.
+    #[inline]
     pub fn parse(raw: &'a [u8]) -> Result<Frame<'a>, FrameError> {
         let (vnet, bytes) = VnetHdr::parse(raw)?;
         if bytes.len() > FRAME_BYTES_MAX {
@@ -155,6 +156,7 @@ pub fn addresses(raw: &[u8]) -> Option<(MacAddr, MacAddr)> {
 
 /// Returns the length of the Ethernet payload, excluding one VLAN tag. As in the Linux bridge, that tag does not count against
 /// the MTU.
+#[inline]
 fn untagged_bytes(ethernet: &Ethernet<'_>) -> usize {
     let payload = ethernet.payload().len();
     if is_vlan(ethernet.ethertype()) { payload.saturating_sub(VLAN_TAG_BYTES) } else { payload }

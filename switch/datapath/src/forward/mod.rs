@@ -22,6 +22,7 @@
 //! | Topic | File |
 //! | --- | --- |
 //! | forwarding decision | `decide.rs` |
+//! | reuse of a decision within a burst | `run.rs` |
 //! | port security | `guard.rs` |
 //! | wires (point-to-point networks) | `wire.rs` |
 //! | frames to the host itself | `host_filter.rs` |
@@ -70,6 +71,7 @@ pub mod gso;
 mod guard;
 mod host_filter;
 pub mod neighbor;
+mod run;
 mod slots;
 pub mod stale;
 mod storm;
@@ -86,6 +88,7 @@ pub use crate::tables::{EntryPoint, Ingress, Side};
 pub use decide::{Budget, Decision, decide};
 pub use fdb::{Fdb, FdbConfig, FdbStats};
 pub use flow::{ClientClaim, PortRewrite};
+pub use run::Run;
 pub use storm::{ForwardConfig, StormLimit};
 pub use verdict::Verdict;
 pub use wire::wire_verdict;
