@@ -124,19 +124,19 @@ impl Counters {
 }
 
 impl WorkerCells {
-    /// Counts a frame received from a port.
-    pub fn received(&self, port: &PortCell, bytes: u64) {
-        self.traffic.add(TrafficCounter::RxFrames, 1);
+    /// Counts frames received from a port.
+    pub fn received(&self, port: &PortCell, frames: u64, bytes: u64) {
+        self.traffic.add(TrafficCounter::RxFrames, frames);
         self.traffic.add(TrafficCounter::RxBytes, bytes);
-        port.add(PortCounter::RxFrames, 1);
+        port.add(PortCounter::RxFrames, frames);
         port.add(PortCounter::RxBytes, bytes);
     }
 
-    /// Counts a frame written to a port's device.
-    pub fn sent(&self, port: &PortCell, bytes: u64) {
-        self.traffic.add(TrafficCounter::TxFrames, 1);
+    /// Counts frames written to a port's device.
+    pub fn sent(&self, port: &PortCell, frames: u64, bytes: u64) {
+        self.traffic.add(TrafficCounter::TxFrames, frames);
         self.traffic.add(TrafficCounter::TxBytes, bytes);
-        port.add(PortCounter::TxFrames, 1);
+        port.add(PortCounter::TxFrames, frames);
         port.add(PortCounter::TxBytes, bytes);
     }
 
@@ -170,8 +170,8 @@ mod tests {
         let cells = counters.add_port(PortId(1));
         for worker in 0..2 {
             let (own, port) = (counters.of_worker(worker), cells.of_worker(worker));
-            own.received(port, 100);
-            own.sent(port, 60);
+            own.received(port, 1, 100);
+            own.sent(port, 1, 60);
             own.dropped(Some(port), DropReason::Hairpin);
             own.not_sent(Some(port), DropReason::TapFull);
             port.add(PortCounter::RxOutputs, 3);

@@ -13,7 +13,8 @@
 //!
 //! An I/O engine (`engine`) reads and writes the frames. There are two engines, based on io_uring and on epoll. All other code is
 //! shared between them. An engine knows two kinds of input (`source`): descriptors from which it reads frames, and descriptors
-//! that only signal readiness. Each kind of [`Device`] uses one of the two. Every frame leaves through `output`.
+//! that only signal readiness. A TAP is of the first kind. A virtual machine's device ([`crate::vm`]) is of the second, and
+//! `vm_input` reads its frames. Every frame leaves through `output`.
 //!
 //! Ports and underlay receivers share a worker's time according to the cost of their frames rather than the frame count
 //! ([`budget`](vswitch_datapath::budget)). If a port floods, or its frames are segmented into hundreds of datagrams, the worker
@@ -86,6 +87,7 @@ use crate::counters::{Counters, Totals};
 use crate::drop_samples::DropSample;
 use crate::probe_log::ReceivedProbe;
 use crate::underlay::{SOURCE_PORTS, Underlay};
+use crate::vm::{self, Capture, VmDevice};
 use engine::{Engine, Wake};
 use impairments::Impairments;
 use output::{Output, PortLink};
@@ -108,6 +110,7 @@ mod port_input;
 mod source;
 mod tunnel;
 mod tunnel_admission;
+mod vm_input;
 mod worker_loop;
 
 /// Time limit for a worker to execute a command. A command normally takes microseconds, but a busy machine may delay the worker.
@@ -586,8 +589,29 @@ impl Dataplane {
     /// Writes a frame to a port's interface without updating any counter. Returns `None` if the port has no device.
     pub fn write_uncounted(&self, port: PortId, frame: &[u8]) -> Option<io::Result<()>> {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = output.get(port)?.device.send(&[&[0; vnet_hdr::HEADER_BYTES], frame].map(IoSlice::new));
+        let device = &output.get(port)?.device;
+        let written = device.send(&[&[0; vnet_hdr::HEADER_BYTES], frame].map(IoSlice::new));
+        if let Device::Vm(vm) = device {
+            vm.wake_worker();
+        }
         Some(written.map(drop))
+    }
+
+    /// Returns the status of a virtual machine's port, or `None` if the port has another device or none.
+    pub fn vm_status(&self, port: PortId) -> Option<vm::Status> {
+        self.with_vm(port, VmDevice::status)
+    }
+
+    /// Starts capturing the frames of a virtual machine's port. Returns `None` if the port has another device or none.
+    pub fn capture_vm(&self, port: PortId) -> Option<io::Result<Capture>> {
+        self.with_vm(port, VmDevice::capture)
+    }
+
+    fn with_vm<T>(&self, port: PortId, work: impl FnOnce(&VmDevice) -> T) -> Option<T> {
+        match &self.output.lock().unwrap_or_else(PoisonError::into_inner).get(port)?.device {
+            Device::Vm(vm) => Some(work(vm)),
+            Device::Tap(_) => None,
+        }
     }
 
     /// Returns the probes that this host has received for the probe run `run`.
@@ -621,12 +645,18 @@ impl Dataplane {
     /// Sends a gratuitous ARP or an unsolicited neighbor advertisement to a port, announcing that `ip` is at `mac`. Does nothing
     /// if the port has no device.
     pub fn announce(&self, port: PortId, ip: IpAddr, mac: MacAddr) {
+        let mut raw = [0; neighbor::REPLY_BYTES_MAX];
+        let length = neighbor::announcement(ip, mac, &mut raw);
+        self.emit(port, &raw[..length]);
+    }
+
+    /// Writes a frame, which starts with a virtio-net header, to a port. Does nothing if the port has no device.
+    fn emit(&self, port: PortId, raw: &[u8]) {
         // The lock ensures that the counters have a single writer and that the device is not detached during the write.
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         if output.get(port).is_some() {
-            let mut raw = [0; neighbor::REPLY_BYTES_MAX];
-            let length = neighbor::announcement(ip, mac, &mut raw);
-            output.emit(port, &[IoSlice::new(&raw[..length])]);
+            output.emit(port, &[IoSlice::new(raw)]);
+            output.flush(VmDevice::wake_worker);
         }
     }
 

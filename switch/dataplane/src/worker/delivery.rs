@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{
-    Decision, DropReason, EntryPoint, Forwarder, Ingress, PortRewrite, Verdict, flood, neighbor,
+    Decision, DropReason, EntryPoint, Forwarder, Ingress, PortRewrite, Run, Verdict, flood, neighbor,
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
@@ -60,6 +60,33 @@ impl<'a> Delivery<'a> {
                 self.refuse(port, cell, e.into(), raw);
                 Cost::default()
             }
+        };
+        cell.add(PortCounter::RxOutputs, cost.outputs);
+        cost
+    }
+
+    /// Forwards the first of `frames`, and any that follow it in the same [`Run`]. Removes them from `frames` and returns their
+    /// processing cost.
+    pub(super) fn forward_run(&mut self, port: PortId, cell: &PortCell, frames: &mut &[&[u8]]) -> Cost {
+        let all = *frames;
+        let Some((&first, later)) = all.split_first() else { return Cost::default() };
+        *frames = later;
+        let (raw, ingress) = (RawFrame::Scratch(first), Ingress::Port(port));
+        let Ok(frame) = Frame::parse(first) else { return self.forward_raw(port, cell, raw) };
+        let decision = self.decide(&frame, ingress);
+        let cost = match Run::start(&frame, &decision) {
+            Some(run) => {
+                let includes = |frame: Frame<'_>| {
+                    run.includes(&frame) && !self.gateway.is_hairpinned_reply(&decision, &frame)
+                };
+                let count = later.iter().take_while(|raw| Frame::parse(raw).is_ok_and(includes)).count();
+                *frames = &later[count..];
+                self.tx.output.emit_all(run.to, &all[..=count])
+            }
+            None => self.execute(
+                &decision,
+                &Inbound { frame: &frame, ingress, cell: Some(cell), form: Form::Raw(raw) },
+            ),
         };
         cell.add(PortCounter::RxOutputs, cost.outputs);
         cost

@@ -10,23 +10,16 @@ use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::ring::{Filled, SharedFd};
 
-use super::source::Source;
+use super::source::{Polled, Source};
 use crate::tap::{Offloads, Tap};
+use crate::vm::{SendError, VmDevice};
 
 /// The device of a port. Any worker may send to it, but only one worker receives from it. In both directions, each frame starts
 /// with a virtio-net header.
 #[derive(Debug)]
 pub enum Device {
     Tap(Tap),
-}
-
-/// The kinds of frames that a device accepts.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Capabilities {
-    /// Whether the device accepts partial checksums and GSO frames. If not, the worker completes and segments them.
-    pub(super) accepts_offloads: bool,
-    /// Whether the NAT gateway may combine UDP datagrams into one GSO frame.
-    pub(super) accepts_udp_gso: bool,
+    Vm(VmDevice),
 }
 
 /// A frame as an I/O engine read it, including the virtio-net header.
@@ -58,25 +51,46 @@ impl From<Tap> for Device {
     }
 }
 
+impl From<VmDevice> for Device {
+    fn from(vm: VmDevice) -> Device {
+        Device::Vm(vm)
+    }
+}
+
+impl From<SendError> for io::Error {
+    fn from(error: SendError) -> io::Error {
+        io::Error::from_raw_os_error(match error {
+            SendError::Disconnected => libc::ENOTCONN,
+            SendError::Full => libc::ENOSPC,
+            SendError::Offload => libc::EOPNOTSUPP,
+        })
+    }
+}
+
 impl Device {
     /// Returns how frames are received from the device, and the descriptor that the I/O engine waits on. The descriptor reports
     /// POLLERR once the device has been removed.
     pub(super) fn source(&self, port: PortId) -> (Source, &SharedFd) {
         match self {
             Device::Tap(tap) => (Source::Port(port), tap.descriptor()),
+            Device::Vm(vm) => (Source::Polled(Polled::Vm(port)), vm.descriptor()),
         }
     }
 
-    pub(super) fn capabilities(&self) -> Capabilities {
+    /// Whether the NAT gateway may combine UDP datagrams into one GSO frame.
+    pub(super) fn accepts_udp_gso(&self) -> bool {
         match self {
-            Device::Tap(tap) => Capabilities { accepts_offloads: true, accepts_udp_gso: tap.granted().uso() },
+            Device::Tap(tap) => tap.granted().uso(),
+            Device::Vm(_) => false,
         }
     }
 
-    /// Sends one frame, gathered from `pieces`, and returns its length.
+    /// Sends one frame, gathered from `pieces`, and returns its length. Fails with EOPNOTSUPP if the frame must first be
+    /// segmented or have its checksum completed.
     pub(super) fn send(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Device::Tap(tap) => tap.write_gathered(pieces),
+            Device::Vm(vm) => Ok(vm.send(pieces).map(|()| pieces.iter().map(|piece| piece.len()).sum())?),
         }
     }
 
@@ -88,6 +102,7 @@ impl Device {
             (Device::Tap(tap), RawFrame::RingBuffer(filled)) => {
                 filled.write(tap.descriptor(), port.0).transpose()
             }
+            (Device::Vm(_), _) => Some(self.send(&[IoSlice::new(raw.bytes())])),
         }
     }
 
@@ -98,12 +113,18 @@ impl Device {
                 let mut polled = [PollFd::new(tap.as_fd(), PollFlags::POLLIN)];
                 poll(&mut polled, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
             }
+            // The answer matters only for flows that are offloaded to the kernel, which a guest's flows never are.
+            Device::Vm(_) => false,
         }
     }
 
     pub(super) fn set_carrier(&self, has_carrier: bool) -> io::Result<()> {
         match self {
             Device::Tap(tap) => tap.set_carrier(has_carrier),
+            Device::Vm(vm) => {
+                vm.set_carrier(has_carrier);
+                Ok(())
+            }
         }
     }
 
@@ -115,6 +136,8 @@ impl Device {
         let no_csum = impairment.is_some_and(|impairment| impairment.corruption_ppm > 0);
         match self {
             Device::Tap(tap) => tap.set_offloads(Offloads { no_csum, no_tso: no_gso, no_uso: no_gso }),
+            // A guest's offloads cannot be changed, so the worker segments its frames instead.
+            Device::Vm(_) => Ok(()),
         }
     }
 
@@ -122,6 +145,7 @@ impl Device {
     pub(super) fn namespace(&self) -> Option<NetNs> {
         match self {
             Device::Tap(tap) => tap.namespace().ok(),
+            Device::Vm(_) => None,
         }
     }
 
@@ -129,6 +153,7 @@ impl Device {
     pub fn delete(self) -> io::Result<()> {
         match self {
             Device::Tap(tap) => tap.delete(),
+            Device::Vm(_) => Ok(()),
         }
     }
 }

@@ -127,6 +127,11 @@ impl Impairments {
         Some(taken.map(drop))
     }
 
+    /// Returns a port's impairment, or `None` if its frames bypass the impairment queue.
+    pub(super) fn of(&self, port: PortId) -> Option<&Impairment> {
+        self.ports.get(&port).map(|impaired| impaired.queue.impairment())
+    }
+
     /// Whether no port is impaired.
     pub(super) fn are_none(&self) -> bool {
         self.ports.is_empty()

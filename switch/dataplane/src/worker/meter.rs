@@ -55,11 +55,16 @@ impl Meter {
         self.bits_per_s.store(CLOSED, Ordering::Relaxed);
     }
 
+    /// Whether the meter admits every frame.
+    #[inline]
+    pub(super) fn is_unlimited(&self) -> bool {
+        self.bits_per_s.load(Ordering::Relaxed) == 0
+    }
+
     /// Whether a frame of this length is within the limit. If so, the frame is charged to the meter.
     #[inline]
     pub(super) fn admits(&self, bytes: impl FnOnce() -> u64) -> bool {
-        self.bits_per_s.load(Ordering::Relaxed) == 0
-            || self.admits_at(self.began.elapsed().as_nanos() as u64, bytes())
+        self.is_unlimited() || self.admits_at(self.began.elapsed().as_nanos() as u64, bytes())
     }
 
     fn admits_at(&self, now_ns: u64, bytes: u64) -> bool {

@@ -32,6 +32,7 @@ use crate::counters::{Counters, PortCell, PortCells, WorkerCells};
 use crate::drop_samples::{DropPlace, FramePrefix};
 use crate::probe_log::ReceivedProbe;
 use crate::underlay::{How, Sent, Underlay};
+use crate::vm::VmDevice;
 
 /// Maximum number of I/O slices in a frame written with complete checksums: one for the virtio-net header, plus the slices of an
 /// encapsulated frame.
@@ -79,17 +80,20 @@ impl PortLink {
             complete_checksums: config.complete_checksums,
         };
         link.set(&config.link);
+        if let Device::Vm(vm) = &link.device {
+            vm.set_carrier(!config.link.is_down);
+        }
         link
-    }
-
-    /// Whether frames to the port must be segmented and have their checksums completed.
-    fn needs_completion(&self) -> bool {
-        self.complete_checksums || !self.device.capabilities().accepts_offloads
     }
 
     /// Whether a frame of this length from the container is within the port's rate limit.
     pub(super) fn accepts(&self, bytes: u64) -> bool {
         self.from_container.admits(|| bytes)
+    }
+
+    /// Whether [`PortLink::accepts`] is true for every frame.
+    pub(super) fn accepts_all(&self) -> bool {
+        self.from_container.is_unlimited()
     }
 
     /// Replaces the rate limits and the link state. All frames are dropped while the link is down.
@@ -126,6 +130,8 @@ pub(super) struct Output {
     pub(super) segmenter: RefCell<Segmenter>,
     /// Buffer for assembling a frame from several slices.
     buffer: RefCell<Vec<u8>>,
+    /// The virtual machines that this thread has sent frames to and must flush.
+    unflushed: RefCell<Vec<PortId>>,
 }
 
 impl Output {
@@ -139,6 +145,7 @@ impl Output {
             send_buffer: RefCell::default(),
             segmenter: RefCell::default(),
             buffer: RefCell::default(),
+            unflushed: RefCell::default(),
         }
     }
 
@@ -189,8 +196,11 @@ impl Output {
         let bytes = pieces.iter().map(|piece| piece.len()).sum();
         let frame = FramePrefix { bytes: beginning(pieces), frame_bytes: frame_bytes(bytes) as usize };
         match self.admit(to, bytes, frame) {
-            Some(link) if link.needs_completion() => self.write_completed(to, link, pieces, frame),
-            Some(link) => self.count_written(to, link, link.device.send(pieces), frame),
+            Some(link) if link.complete_checksums => self.write_completed(to, link, pieces, frame),
+            Some(link) => match link.device.send(pieces) {
+                Err(e) if needs_completion(&e) => self.write_completed(to, link, pieces, frame),
+                result => self.count_written(to, link, result, frame),
+            },
             None => {}
         }
         Cost::written(bytes)
@@ -201,18 +211,51 @@ impl Output {
     pub(super) fn emit_raw(&self, to: PortId, raw: RawFrame<'_>) -> Cost {
         let bytes = raw.bytes().len();
         let frame = FramePrefix::from(raw.frame());
+        let complete = |link| self.write_completed(to, link, &[IoSlice::new(raw.bytes())], frame);
         match self.admit(to, bytes, frame) {
-            Some(link) if link.needs_completion() => {
-                self.write_completed(to, link, &[IoSlice::new(raw.bytes())], frame);
-            }
-            Some(link) => {
-                if let Some(result) = link.device.send_raw(to, raw) {
-                    self.count_written(to, link, result, frame);
-                }
-            }
+            Some(link) if link.complete_checksums => complete(link),
+            Some(link) => match link.device.send_raw(to, raw) {
+                Some(Err(e)) if needs_completion(&e) => complete(link),
+                Some(result) => self.count_written(to, link, result, frame),
+                None => {}
+            },
             None => {}
         }
         Cost::written(bytes)
+    }
+
+    /// Writes unmodified frames to a port. A virtual machine's ring is locked only once for all of them.
+    #[inline]
+    pub(super) fn emit_all(&self, to: PortId, mut frames: &[&[u8]]) -> Cost {
+        let mut cost = Cost::default();
+        if let Some(link) = self.links.get(&to)
+            && let Device::Vm(vm) = &link.device
+            && link.to_container.is_unlimited()
+            && !link.complete_checksums
+        {
+            let sent;
+            (sent, frames) = frames.split_at(vm.send_all(frames));
+            sent.iter().for_each(|raw| cost += Cost::written(raw.len()));
+            self.count_delivered(
+                to,
+                link,
+                sent.len() as u64,
+                sent.iter().map(|raw| frame_bytes(raw.len())).sum(),
+            );
+        }
+        frames.iter().fold(cost, |cost, raw| cost + self.emit_raw(to, RawFrame::Scratch(raw)))
+    }
+
+    /// Calls `flush` for each virtual machine that has frames from this thread which it cannot see yet. This must happen after
+    /// every burst, and before the thread sleeps.
+    #[inline]
+    pub(super) fn flush(&self, flush: impl Fn(&VmDevice)) {
+        let mut unflushed = self.unflushed.borrow_mut();
+        while let Some(port) = unflushed.pop() {
+            if let Some(Device::Vm(vm)) = self.get(port).map(|link| &link.device) {
+                flush(vm);
+            }
+        }
     }
 
     /// Returns the port's device and counters if a frame of this length may be written to the port. Counts a drop and returns
@@ -242,18 +285,32 @@ impl Output {
     fn write_completed(&self, to: PortId, link: &PortLink, pieces: &[IoSlice<'_>], whole: FramePrefix<'_>) {
         let buffer = &mut *self.buffer.borrow_mut();
         gather(pieces, buffer);
-        // Reuse the VXLAN segmenter, since tunnels also need segmented frames with complete checksums.
-        let completed = Frame::parse(buffer).ok().map(|frame| {
-            self.segmenter.borrow_mut().encapsulate(ANY_NETWORK, &frame, |datagrams| {
-                for datagram in datagrams.each() {
-                    self.count_written(to, link, write_inner(&link.device, datagram), whole);
-                }
-            })
-        });
-        if !matches!(completed, Some(Ok(()))) {
+        if self
+            .complete(buffer, |pieces| self.count_written(to, link, link.device.send(pieces), whole))
+            .is_err()
+        {
             // The frame is malformed, so the kernel could not complete it either. Write it unchanged.
             self.count_written(to, link, link.device.send(&[IoSlice::new(buffer)]), whole);
         }
+    }
+
+    /// Segments a frame and completes its checksums. Calls `each` with the pieces of every resulting frame, which start with an empty
+    /// virtio-net header.
+    pub(super) fn complete(
+        &self,
+        raw: &[u8],
+        mut each: impl FnMut(&[IoSlice<'_>]),
+    ) -> Result<(), DropReason> {
+        // Reuse the VXLAN segmenter, since tunnels also need segmented frames with complete checksums.
+        self.segmenter.borrow_mut().encapsulate(ANY_NETWORK, &Frame::parse(raw)?, |datagrams| {
+            for datagram in datagrams.each() {
+                let mut pieces = [IoSlice::new(&[0; vnet_hdr::HEADER_BYTES]); PIECES_MAX];
+                let count = datagram.len().min(PIECES_MAX - 1);
+                pieces[1..=count].copy_from_slice(&datagram[..count]);
+                pieces[1].advance(vxlan::HEADER_BYTES);
+                each(&pieces[..=count]);
+            }
+        })
     }
 
     /// Counts the result of a write that the engine has completed.
@@ -266,8 +323,17 @@ impl Output {
 
     fn count_written(&self, to: PortId, link: &PortLink, result: io::Result<usize>, frame: FramePrefix<'_>) {
         match result {
-            Ok(written) => self.cells().sent(self.cell_of(link), frame_bytes(written)),
+            Ok(written) => self.count_delivered(to, link, 1, frame_bytes(written)),
             Err(e) => self.not_sent(to, Some(link), device_refusal(&e), frame),
+        }
+    }
+
+    /// Counts frames that a device has accepted, and notes whether it must be flushed.
+    #[inline]
+    fn count_delivered(&self, to: PortId, link: &PortLink, frames: u64, bytes: u64) {
+        self.cells().sent(self.cell_of(link), frames, bytes);
+        if matches!(&link.device, Device::Vm(vm) if vm.claim_flush()) {
+            self.unflushed.borrow_mut().push(to);
         }
     }
 
@@ -397,7 +463,7 @@ impl Switch for Output {
     }
 
     fn accepts_udp_gso(&self, port: PortId) -> bool {
-        self.get(port).is_some_and(|link| link.device.capabilities().accepts_udp_gso)
+        self.get(port).is_some_and(|link| link.device.accepts_udp_gso())
     }
 
     fn has_unread_frames(&self, port: PortId) -> bool {
@@ -417,18 +483,9 @@ fn beginning<'p>(pieces: &'p [IoSlice<'_>]) -> &'p [u8] {
 }
 
 /// Replaces the contents of `buffer` with the concatenation of `pieces`.
-fn gather(pieces: &[IoSlice<'_>], buffer: &mut Vec<u8>) {
+pub(super) fn gather(pieces: &[IoSlice<'_>], buffer: &mut Vec<u8>) {
     buffer.clear();
     pieces.iter().for_each(|piece| buffer.extend_from_slice(piece));
-}
-
-/// Strips the VXLAN header from a datagram and writes the inner frame to a device.
-fn write_inner(device: &Device, datagram: &[IoSlice<'_>]) -> io::Result<usize> {
-    let mut pieces = [IoSlice::new(&[0; vnet_hdr::HEADER_BYTES]); PIECES_MAX];
-    let count = datagram.len().min(PIECES_MAX - 1);
-    pieces[1..=count].copy_from_slice(&datagram[..count]);
-    pieces[1].advance(vxlan::HEADER_BYTES);
-    device.send(&pieces[..=count])
 }
 
 /// Returns the length of a frame without its virtio-net header.
@@ -453,11 +510,18 @@ pub(super) fn underlay_refusal(error: &io::Error) -> DropReason {
     }
 }
 
+/// Whether a device refused a frame because of its offloads. See [`Device::send`].
+fn needs_completion(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::EOPNOTSUPP)
+}
+
 /// Maps a device error to a drop reason.
 fn device_refusal(error: &io::Error) -> DropReason {
     match error.raw_os_error() {
         Some(libc::EAGAIN | libc::ENOBUFS) => DropReason::TapFull,
         Some(libc::EBADFD | libc::EIO | libc::ENXIO) => DropReason::TapGone,
+        Some(libc::ENOSPC) => DropReason::VmFull,
+        Some(libc::ENOTCONN) => DropReason::VmDisconnected,
         _ => DropReason::TapRefused,
     }
 }

@@ -23,7 +23,9 @@ use super::port_input::PortInput;
 use super::source::Polled;
 use super::tunnel::{self, TunnelInput};
 use super::tunnel_admission::TunnelAdmission;
+use super::vm_input::VmInputs;
 use crate::underlay::Batch;
+use crate::vm::VmDevice;
 
 /// Maximum number of bytes by which a gateway reply can be longer than its request.
 const REPLY_MARGIN_BYTES: usize = 8;
@@ -44,6 +46,7 @@ pub(super) struct Pipeline {
     admissions: [Vec<TunnelAdmission>; Encapsulation::ALL.len()],
     pub(super) gateway: Gateway,
     pub(super) impairments: Impairments,
+    pub(super) vms: VmInputs,
     round: u64,
     on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
 }
@@ -70,6 +73,7 @@ impl Pipeline {
             admissions: Default::default(),
             gateway,
             impairments,
+            vms: VmInputs::default(),
             round: 0,
             on_port_death,
         }
@@ -113,6 +117,10 @@ impl Pipeline {
         let round = self.round;
         match input {
             Polled::Receiver(encapsulation, index) => self.receive(encapsulation, index),
+            Polled::Vm(port) => {
+                self.activate_vm(port);
+                Readiness::Drained
+            }
             Polled::Gateway => {
                 let (gateway, cx) = self.gateway(Instant::now());
                 gateway.serve(&cx, round)
@@ -185,17 +193,23 @@ impl Pipeline {
     pub(super) fn end_burst(&mut self, now: Instant) {
         let (gateway, cx) = self.gateway(now);
         gateway.end_burst(&cx);
+        self.output.flush(VmDevice::flush);
     }
 
-    /// Finishes a round. Forwards the delayed frames of impaired links that are due, and runs the NAT gateway's deferred work,
-    /// such as sending one ACK for many segments. If work remains, returns an input that the engine must treat as ready.
+    /// Finishes a round. Forwards the frames of virtual machines and the delayed frames of impaired links that are due, and runs the
+    /// NAT gateway's deferred work, such as sending one ACK for many segments. If work remains, returns an input that the engine must
+    /// treat as ready.
     pub(super) fn end_round(&mut self) -> Option<Polled> {
+        if !self.vms.are_idle() {
+            self.serve_vms();
+        }
         let mut has_more = !self.impairments.are_none() && self.release() == Readiness::Ready;
         if self.gateway.end_reading() {
             let round = self.round;
             let (gateway, cx) = self.gateway(Instant::now());
             has_more |= gateway.serve_ready(&cx, round) == Readiness::Ready;
         }
+        self.output.flush(VmDevice::flush);
         has_more.then_some(Polled::Gateway)
     }
 

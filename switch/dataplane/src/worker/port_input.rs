@@ -6,14 +6,17 @@ use vswitch_datapath::forward::{DropReason, Ingress, Tunnel};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::tunneled;
 use vswitch_proto::api::{PortCounter, TunnelCounter};
+use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;
+use vswitch_proto::wire::vnet_hdr::F_NEEDS_CSUM;
 use vswitch_proto::wire::vxlan::HEADER_BYTES;
 
 use super::delivery::{Delivery, Form, Inbound};
 use super::device::RawFrame;
 use super::impairments::Impairments;
-use super::output::{PortLink, frame_bytes};
+use super::output::{PortLink, frame_bytes, gather};
 use crate::counters::PortCell;
+use crate::vm::Burst;
 
 /// The state for forwarding one burst of frames from a port.
 pub(super) struct PortInput<'a> {
@@ -22,7 +25,7 @@ pub(super) struct PortInput<'a> {
     pub(super) cell: &'a PortCell,
     pub(super) delivery: Delivery<'a>,
     pub(super) impairments: &'a mut Impairments,
-    /// Buffer for restoring a frame that came from another host.
+    /// Buffer for restoring a frame that came from another host, or for one segment of a frame.
     pub(super) restored: &'a mut Vec<u8>,
 }
 
@@ -32,13 +35,79 @@ impl PortInput<'_> {
         if self.link.is_tunnel {
             return self.forward_tunneled(raw.bytes());
         }
-        let cells = self.delivery.tx.output.cells();
-        let bytes = frame_bytes(raw.bytes().len());
-        cells.received(self.cell, bytes);
-        if !self.link.accepts(bytes) {
-            self.delivery.refuse(self.port, self.cell, self.link.refusal(), raw);
-            return Cost::READ;
+        if self.admit(raw) { self.impair_or_deliver(raw) } else { Cost::READ }
+    }
+
+    /// Forwards frames from a virtual machine and returns their processing cost.
+    pub(super) fn forward_burst(&mut self, burst: &Burst) -> Cost {
+        self.delivery.forwarder.prefetch(self.delivery.tx.tables, burst.frames().map(|raw| (self.port, raw)));
+        let impairment = self.impairments.of(self.port);
+        if impairment.is_none() && self.link.accepts_all() {
+            return self.forward_unrestricted(burst);
         }
+        let needs_packets = impairment.is_some_and(Impairment::needs_packets);
+        let mut cost = Cost::default();
+        for raw in burst.frames() {
+            let has_offloads = raw.first().is_some_and(|flags| flags & F_NEEDS_CSUM != 0);
+            let raw = RawFrame::Scratch(raw);
+            cost +=
+                if needs_packets && has_offloads { self.forward_segments(raw) } else { self.forward(raw) };
+        }
+        cost
+    }
+
+    /// Forwards a burst from a port that has no rate limit or impairment. Consecutive frames with the same decision are written
+    /// together.
+    fn forward_unrestricted(&mut self, burst: &Burst) -> Cost {
+        let mut frames: [&[u8]; Burst::FRAMES_MAX] = Default::default();
+        let (mut cost, mut bytes) = (Cost::default(), 0);
+        for (slot, raw) in frames.iter_mut().zip(burst.frames()) {
+            *slot = raw;
+            bytes += frame_bytes(raw.len());
+            cost += Cost::READ;
+        }
+        let mut rest = &frames[..burst.frames().len()];
+        self.delivery.tx.output.cells().received(self.cell, rest.len() as u64, bytes);
+        while !rest.is_empty() {
+            cost += self.delivery.forward_run(self.port, self.cell, &mut rest);
+        }
+        cost
+    }
+
+    /// Segments a frame and completes its checksums, so that the port's impairment acts on each packet separately.
+    fn forward_segments(&mut self, raw: RawFrame<'_>) -> Cost {
+        let mut cost = Cost::READ;
+        if !self.admit(raw) {
+            return cost;
+        }
+        let mut segment = std::mem::take(self.restored);
+        let output = self.delivery.tx.output;
+        // The impairment holds or drops every segment, so none of them needs the segmenter while it is in use here.
+        let completed = output.complete(raw.bytes(), |pieces| {
+            gather(pieces, &mut segment);
+            cost += self.impair_or_deliver(RawFrame::Scratch(&segment));
+        });
+        *self.restored = segment;
+        if let Err(reason) = completed {
+            self.delivery.refuse(self.port, self.cell, reason, raw);
+        }
+        cost
+    }
+
+    /// Counts a frame from the port. Drops it and returns false if the link is down or the frame exceeds the rate limit.
+    #[inline]
+    fn admit(&self, raw: RawFrame<'_>) -> bool {
+        let bytes = frame_bytes(raw.bytes().len());
+        self.delivery.tx.output.cells().received(self.cell, 1, bytes);
+        let is_accepted = self.link.accepts(bytes);
+        if !is_accepted {
+            self.delivery.refuse(self.port, self.cell, self.link.refusal(), raw);
+        }
+        is_accepted
+    }
+
+    #[inline]
+    fn impair_or_deliver(&mut self, raw: RawFrame<'_>) -> Cost {
         match self.impairments.take(self.port, raw.bytes()) {
             None => Cost::READ + self.delivery.forward_raw(self.port, self.cell, raw),
             Some(Ok(())) => Cost::held(raw.bytes().len()),

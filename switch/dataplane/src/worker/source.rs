@@ -20,13 +20,19 @@ pub(super) enum Polled {
     Receiver(Encapsulation, usize),
     /// The NAT gateway's sockets and timers.
     Gateway,
+    /// The device of a virtual machine's port.
+    Vm(PortId),
 }
+
+/// The key of port 0. Ports with devices have numbers below 2^31, so their keys do not overflow.
+const FIRST_VM_KEY: u32 = 1 << 30;
 
 impl Polled {
     /// Returns the number that identifies this input in an engine's events. It is never `u32::MAX`.
     pub(super) fn key(self) -> u32 {
         match self {
             Polled::Gateway => 0,
+            Polled::Vm(port) => FIRST_VM_KEY + port.0,
             Polled::Receiver(encapsulation, index) => {
                 (1 + index * Encapsulation::ALL.len() + encapsulation as usize) as u32
             }
@@ -34,6 +40,9 @@ impl Polled {
     }
 
     pub(super) fn from_key(key: u32) -> Polled {
+        if let Some(port) = key.checked_sub(FIRST_VM_KEY) {
+            return Polled::Vm(PortId(port));
+        }
         let kinds = Encapsulation::ALL.len();
         let receiver = |number: usize| Polled::Receiver(Encapsulation::ALL[number % kinds], number / kinds);
         (key as usize).checked_sub(1).map_or(Polled::Gateway, receiver)

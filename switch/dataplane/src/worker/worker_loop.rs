@@ -19,6 +19,7 @@ use super::engine::{Engine, Wake};
 use super::pipeline::Pipeline;
 use super::source::{Polled, Source};
 use crate::underlay::Underlay;
+use crate::vm::VmDevice;
 
 /// Scheduler time slice of a worker. With the default slice of several milliseconds, frames would wait that long whenever a
 /// container keeps the CPU busy.
@@ -98,12 +99,13 @@ impl WorkerLoop {
         let mut sleeps_after = None;
         loop {
             let polls = sleeps_after.is_some_and(|then| Instant::now() < then);
-            let may_sleep = !polls && !self.pipeline.gateway.has_delayed_acks();
+            let may_sleep =
+                !polls && !self.pipeline.gateway.has_delayed_acks() && self.pipeline.vms.are_idle();
             let round = self.engine.run_round(&mut self.pipeline, may_sleep)?;
             if round.is_woken && self.follow_commands()?.is_break() {
                 return Ok(());
             }
-            if polls && !round.has_moved {
+            if polls && !round.has_moved && self.pipeline.vms.are_idle() {
                 // Yield, because the thread that sends the next frame may be waiting for this CPU.
                 thread::yield_now();
             }
@@ -120,6 +122,7 @@ impl WorkerLoop {
         let (gateway, cx) = self.pipeline.gateway(Instant::now());
         gateway.serve_queued(&cx, round);
         loop {
+            self.pipeline.output.flush(VmDevice::flush);
             match self.inbox.try_recv() {
                 Ok(command) => command(self),
                 Err(TryRecvError::Empty) => return Ok(ControlFlow::Continue(())),

@@ -1,0 +1,210 @@
+//! The control thread of a device. It makes one connection at a time, serves it until it ends, and records the reason.
+
+use std::convert::Infallible;
+use std::fs::OpenOptions;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, getsockopt, socket, sockopt};
+use vswitch_sys::lock;
+
+use super::close_reason::CloseReason;
+use super::stream::{StreamReader, StreamWriter};
+use super::vhost_user::Connection;
+use super::{Channel, Protocol, Shared, Socket, State, Status, readable, wake};
+
+/// Pause before dialing again, and after a violation.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Pause after a guest has blocked a worker. It limits the share of the worker's time that a guest can waste by doing that again.
+const BLOCKED_PAUSE: Duration = Duration::from_secs(2);
+
+struct Control {
+    shared: Arc<Shared>,
+    socket: Socket,
+    /// The process that was disconnected to take its carrier away. It is not served until the carrier returns. A new process is
+    /// served until its rings run, because QEMU does not start a guest before it has a connection.
+    disconnected_pid: Option<i32>,
+}
+
+/// Serves connections until the device is dropped.
+pub(super) fn run(shared: Arc<Shared>, protocol: Protocol, socket: Socket) {
+    let mut control = Control { shared, socket, disconnected_pid: None };
+    while !control.shared.is_removed.load(Relaxed) {
+        let reason = match control.connect() {
+            Ok(Some(stream)) => control.serve(protocol, stream),
+            Ok(None) => continue,
+            Err(reason) => reason,
+        };
+        control.record(&reason);
+        match reason {
+            CloseReason::Blocked => control.pause(BLOCKED_PAUSE),
+            CloseReason::HungUp | CloseReason::LinkDown if matches!(control.socket, Socket::Listen(_)) => {}
+            _ => control.pause(RETRY_PAUSE),
+        }
+    }
+}
+
+impl Control {
+    /// Waits for a connection. Returns `None` if the attempt must be repeated.
+    fn connect(&self) -> Result<Option<UnixStream>, CloseReason> {
+        let refused_pid = || self.disconnected_pid.filter(|_| !self.shared.has_carrier.load(Relaxed));
+        match &self.socket {
+            Socket::Listen(listener) => match listener.accept() {
+                Ok((stream, _)) => Ok(Some(stream).filter(|stream| Some(pid_of(stream)) != refused_pid())),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.wait(Some(listener.as_fd()), None);
+                    Ok(None)
+                }
+                Err(error) => Err(CloseReason::Connect(error)),
+            },
+            Socket::Dial { .. } if refused_pid().is_some() => {
+                self.wait(None, None);
+                Ok(None)
+            }
+            Socket::Dial { path, owner } => {
+                let stream = dial(path, *owner)?;
+                if stream.is_none() {
+                    self.pause(RETRY_PAUSE);
+                }
+                Ok(stream)
+            }
+        }
+    }
+
+    /// Serves a connection until it must be closed.
+    fn serve(&mut self, protocol: Protocol, stream: UnixStream) -> CloseReason {
+        self.shared.has_seen_mac.store(false, Relaxed);
+        {
+            let mut status = lock(&self.shared.status);
+            let Status { connections, violations, last_close, .. } = std::mem::take(&mut *status);
+            let (state, connections) = (State::Connected, connections + 1);
+            *status = Status { state, connections, violations, last_close, ..Status::default() };
+        }
+        let stream = Arc::new(stream);
+        let Err(reason) = match protocol {
+            Protocol::VhostUser => self.serve_vhost_user(&stream),
+            Protocol::Stream => self.serve_stream(&stream),
+        };
+        self.disconnected_pid = matches!(reason, CloseReason::LinkDown).then(|| pid_of(&stream));
+        // The channels are freed after their locks are released.
+        let _from_guest = std::mem::take(&mut *lock(&self.shared.from_guest));
+        let _to_guest = std::mem::take(&mut *lock(&self.shared.to_guest));
+        // A forked child may briefly hold the socket open, which would keep it in the set. A vhost-user socket is not a member.
+        let _ = self.shared.epoll.delete(&*stream);
+        reason
+    }
+
+    fn serve_vhost_user(&self, stream: &UnixStream) -> Result<Infallible, CloseReason> {
+        let mut connection = Connection::new(&self.shared, stream);
+        loop {
+            let is_readable = self.wait(Some(stream.as_fd()), None);
+            self.check()?;
+            if is_readable {
+                connection.read()?;
+            }
+            if !self.shared.has_carrier.load(Relaxed) && lock(&self.shared.status).state == State::Running {
+                return Err(CloseReason::LinkDown);
+            }
+        }
+    }
+
+    fn serve_stream(&self, stream: &Arc<UnixStream>) -> Result<Infallible, CloseReason> {
+        self.shared.epoll.add(&**stream, readable())?;
+        let (writer, reader) = (StreamWriter::new(Arc::clone(stream)), StreamReader::new(Arc::clone(stream)));
+        lock(&self.shared.to_guest).channel = Channel::Stream(writer);
+        lock(&self.shared.from_guest).channel = Channel::Stream(reader);
+        lock(&self.shared.status).state = State::Running;
+        wake(&self.shared.wake_worker);
+        // The worker reports the end of the stream after it has read the last frame.
+        loop {
+            self.wait(None, None);
+            self.check()?;
+        }
+    }
+
+    /// Fails if the device was dropped, or if a worker has found a channel unusable.
+    fn check(&self) -> Result<(), CloseReason> {
+        if self.shared.is_removed.load(Relaxed) {
+            return Err(CloseReason::Removed);
+        }
+        let failure = lock(&self.shared.from_guest).failure.take();
+        failure.or_else(|| lock(&self.shared.to_guest).failure.take()).map_or(Ok(()), Err)
+    }
+
+    fn record(&self, reason: &CloseReason) {
+        let text = Some(reason.to_string());
+        let mut status = lock(&self.shared.status);
+        status.state = State::Disconnected;
+        status.violations += u64::from(reason.is_violation());
+        let is_repeated = std::mem::replace(&mut status.last_close, text) == status.last_close;
+        let is_first = status.violations == 1;
+        drop(status);
+        // A guest that keeps reconnecting must not fill the log.
+        if reason.is_violation() && is_first {
+            tracing::warn!(socket = ?self.socket, "disconnected a virtual machine: {reason}");
+        } else if !is_repeated {
+            tracing::debug!(socket = ?self.socket, "a virtual machine is disconnected: {reason}");
+        }
+    }
+
+    /// Waits until the time has passed or the device is dropped.
+    fn pause(&self, time: Duration) {
+        let end = Instant::now() + time;
+        while !self.shared.is_removed.load(Relaxed)
+            && let Some(rest) = end.checked_duration_since(Instant::now())
+        {
+            self.wait(None, Some(rest));
+        }
+    }
+
+    /// Waits until the thread is woken, the time has passed or a descriptor is readable. Returns whether it is readable.
+    fn wait(&self, descriptor: Option<BorrowedFd<'_>>, time: Option<Duration>) -> bool {
+        let wake = &self.shared.wake_control;
+        let all = std::iter::once(wake.as_fd()).chain(descriptor);
+        let mut polled: Vec<_> = all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+        let timeout = PollTimeout::from(time.map(|time| time.as_millis() as u16 + 1));
+        // Every caller repeats the wait after an error such as EINTR.
+        let _ = poll(&mut polled, timeout);
+        if polled[0].any() == Some(true) {
+            let _ = wake.read();
+        }
+        polled.get(1).and_then(PollFd::any) == Some(true)
+    }
+}
+
+/// Returns the peer's process ID, or 0 if it is unknown.
+fn pid_of(stream: &UnixStream) -> i32 {
+    getsockopt(stream, sockopt::PeerCredentials).map_or(0, |peer| peer.pid())
+}
+
+/// Connects to a guest's socket without blocking. Returns `None` if the guest is not listening.
+///
+/// The file is checked before the connection is made. Otherwise, a user who can replace it could make the daemon connect to any
+/// socket on the host.
+fn dial(path: &Path, owner: Option<u32>) -> Result<Option<UnixStream>, CloseReason> {
+    let file = match OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened.map_err(CloseReason::Connect)?,
+    };
+    let metadata = file.metadata()?;
+    if !metadata.file_type().is_socket() || owner.is_some_and(|owner| owner != metadata.uid()) {
+        return Err(CloseReason::ForeignSocket);
+    }
+    let address = UnixAddr::new(format!("/proc/thread-self/fd/{}", file.as_raw_fd()).as_str())?;
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    match connect(socket.as_raw_fd(), &address) {
+        Ok(()) => Ok(Some(socket.into())),
+        Err(Errno::ECONNREFUSED | Errno::EAGAIN) => Ok(None),
+        Err(errno) => Err(CloseReason::Connect(errno.into())),
+    }
+}
