@@ -32,6 +32,7 @@
 //! | [`name_server`] | a DNS server with records that a test chooses |
 //! | [`c_library`] | name resolution by glibc and musl |
 //! | [`packet`] | raw Ethernet frames |
+//! | [`front_end`] | a simulated vhost-user guest |
 //! | [`xdp`] | an XDP program for the interfaces of containers |
 //! | [`pattern`] | pseudorandom data that reveals damage to a stream |
 //! | [`attack`] | containers that attack the switch |
@@ -67,6 +68,7 @@ pub mod engines;
 pub mod flags;
 pub mod flows;
 pub mod footprint;
+pub mod front_end;
 pub mod frr;
 pub mod fuzz;
 pub mod host;

@@ -111,7 +111,9 @@ targets!(
     tcp_flow,
     template,
     vxlan,
-    encrypted
+    encrypted,
+    vhost_user,
+    virtqueue
 );
 
 /// Checks new mutations in every run, and gives each fuzz function an equal share of the time.

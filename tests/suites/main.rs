@@ -93,5 +93,6 @@ mod trace;
 mod traffic;
 mod upgrades;
 mod verbs;
+mod vm_devices;
 mod vxlan_interop;
 mod wires;

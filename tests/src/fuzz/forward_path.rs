@@ -23,8 +23,8 @@ use smoltcp::wire::{
     Ipv4Repr, Ipv6Packet, Ipv6Repr,
 };
 use vswitch_datapath::forward::{
-    Decision, DropReason, Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, StormLimit, Verdict, flood,
-    neighbor,
+    Decision, DropReason, Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Run, StormLimit, Verdict,
+    decide, flood, neighbor,
 };
 use vswitch_datapath::frame::{BUFFER_BYTES, Frame};
 use vswitch_datapath::gateway;
@@ -152,6 +152,8 @@ impl ForwardWorld {
         let verdict = decision.verdict;
         self.check_verdict(&decision, port, &frame);
 
+        self.check_run(&decision, port, &frame);
+
         // A forwarder without caches must decide the same.
         let mut cold = Forwarder::new(self.fdb.clone(), ForwardConfig { storm: None, gateway: None });
         assert_eq!(cold.forward(&self.tables, &frame, ingress, self.now).verdict, verdict);
@@ -201,6 +203,20 @@ impl ForwardWorld {
 }
 
 impl ForwardWorld {
+    /// Checks that a frame joins the run of an ordinary packet with the same MAC addresses only if it gets the same decision.
+    fn check_run(&self, decision: &Decision<'_>, port: u8, frame: &Frame<'_>) {
+        let mut first = [&frame.bytes()[..12], &[8, 0, 0x45], &[0; 45]].concat();
+        first[26..30].copy_from_slice(&addresses(port).0.octets());
+        let first = Frame::complete(&first).expect("it has a header");
+        let start = decide(&self.tables, &self.fdb, &first, Ingress::Port(PortId(port.into())), self.now);
+        if let Some(run) = Run::start(&first, &start).filter(|run| run.includes(frame)) {
+            assert_eq!(
+                (decision.verdict, decision.learn, decision.charge),
+                (Verdict::Port(run.to), None, None)
+            );
+        }
+    }
+
     /// Checks that a forwarded frame does not use a source address that is registered to another active port.
     fn check_sender(&self, port: u8, ethernet: &Ethernet<'_>) {
         let other_ports = (0..PORTS).filter(|o| self.up[usize::from(*o)] && *o != port && o % 2 == port % 2);

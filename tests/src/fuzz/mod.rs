@@ -8,6 +8,7 @@ mod forward_path;
 mod tcp_flow;
 mod template;
 mod tunnel;
+mod vhost_user;
 
 pub use decoding::{api_decoding, stream_decoding};
 pub use docker::{dns, docker_calls};
@@ -16,3 +17,4 @@ pub use forward_path::forward_path;
 pub use tcp_flow::tcp_flow;
 pub use template::template;
 pub use tunnel::{gso, vxlan};
+pub use vhost_user::{vhost_user, virtqueue};
