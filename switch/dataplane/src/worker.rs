@@ -71,6 +71,7 @@ use vswitch_datapath::forward::{DropReason, Fdb, FdbConfig, ForwardConfig, Forwa
 use vswitch_datapath::frame::Datagrams;
 use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::gateway::dns::Servers;
+use vswitch_datapath::gateway::guest;
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
 use vswitch_fastpath::nat::Nat;
@@ -648,6 +649,14 @@ impl Dataplane {
         let mut raw = [0; neighbor::REPLY_BYTES_MAX];
         let length = neighbor::announcement(ip, mac, &mut raw);
         self.emit(port, &raw[..length]);
+    }
+
+    /// Sends the gateway's router advertisement to a virtual machine's port. Does nothing if the guest gets no advertisements.
+    pub fn advertise_router(&self, port: PortId) {
+        let mut raw = [0; guest::ADVERTISEMENT_BYTES];
+        if let Some(length) = guest::advertisement(&self.tables(), port, &mut raw) {
+            self.emit(port, &raw[..length]);
+        }
     }
 
     /// Writes a frame, which starts with a virtio-net header, to a port. Does nothing if the port has no device.

@@ -137,7 +137,8 @@ impl<'a> Delivery<'a> {
                 self.answer(entry, answer).unwrap_or_else(|| self.drop(inbound, DropReason::BadNeighbor))
             }
             Verdict::Gateway => {
-                let length = entry.and_then(|entry| gateway::answer(entry.network, frame, self.reply));
+                let length =
+                    entry.and_then(|entry| gateway::answer_port(tx.tables, &entry, frame, self.reply));
                 let answer = length.map(|length| &self.reply[..length]);
                 let cost = self.answer(entry, answer).unwrap_or_else(|| {
                     let handled =
