@@ -4,20 +4,22 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use vswitch_proto::address::overlap;
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{AddressHolder, DockerChange};
+use vswitch_proto::command::{AddressHolder, DockerChange, Envelope};
 use vswitch_proto::docker::{self, ADDRESS_SPACE, Address, Answer, NETWORK_OPTION, Pool};
 use vswitch_proto::id::{Name, NetworkId};
 
 use super::invalid;
-use super::network::take_subnets_from_forgotten;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::{commit, propose};
 use crate::control::order::Subject;
+use crate::endpoints::owned::report_reclaimed;
+use crate::networks::reclaim::remove_with_endpoints;
 use crate::networks::subnets;
-use crate::shared::{error, random_bytes};
-use vswitch_state::Applied;
+use crate::shared::{error, random_bytes, random_request_id, rejected};
+use vswitch_state::{Applied, State};
 
 const OPTIONS: &str = "vswitch.";
 
@@ -131,6 +133,36 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
         }
     })
     .await
+}
+
+/// Frees the `wanted` subnets by removing overlapping Docker networks that Docker Engine no longer has. Such orphaned networks
+/// are normally removed after a grace period, but Docker reuses their subnets much sooner. Nothing is removed if `change`, the
+/// command that needs the subnets, is itself invalid.
+pub async fn take_subnets_from_forgotten(
+    control: &Control,
+    wanted: &[IpNet],
+    change: &DockerChange,
+) -> Result<(), Error> {
+    let overlaps = |pool: &vswitch_state::Pool| wanted.iter().any(|other| overlap(*other, pool.subnet));
+    let state = control.state();
+    let now = std::time::Instant::now();
+    let conflicting: Vec<NetworkId> = state
+        .networks()
+        .filter(|network| state.belongs_to_docker(&network.id) && network.pools.iter().any(overlaps))
+        .map(|network| network.id)
+        .collect();
+    let is_forgotten = |network| control.daemon.engine_lists.is_forgotten(network, now);
+    if conflicting.is_empty() || !conflicting.iter().all(is_forgotten) {
+        return Ok(());
+    }
+    // Applying the change to an empty state reveals errors in the change itself.
+    let dry_run = Envelope { request_id: random_request_id(), at_ms: 0, command: change.clone().into() };
+    State::new().apply(&dry_run).map_err(|refusal| rejected(&refusal))?;
+    for network in conflicting {
+        remove_with_endpoints(control, &network, random_request_id()).await?;
+        report_reclaimed(&control.daemon.feed, "network", network.to_string());
+    }
+    Ok(())
 }
 
 /// Releases an address pool. A missing pool is not an error.

@@ -1,12 +1,19 @@
 //! Dispatches each Docker plugin call, either to a local change or, for an overlay network, to a cluster request
 //! ([`leased`](super::leased)).
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
-use vswitch_proto::docker::{Answer, Call};
+use vswitch_proto::docker::{Answer, Call, NETWORK_OPTION};
+use vswitch_proto::id::Name;
 
 use super::address::{self, PoolId, asked_network, check_request};
 use super::{Docker, connectivity, endpoint, leased, network};
+
+/// Period after daemon startup during which calls that need a cluster leader wait for one.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Executes a call from Docker Engine. Requests to the cluster time out at `until`.
 pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer, Error> {
@@ -45,5 +52,68 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
             PoolId::Local(subnet) => address::release_address(control, subnet, request.address).await,
             pool => leased::release_address(docker, pool, request.address, until).await,
         },
+    }
+}
+
+/// Delays a call that needs the cluster until the cluster has a leader. Calls are delayed only during the first `LEADER_TIMEOUT`
+/// after daemon startup.
+pub async fn wait_for_leader(docker: &Docker, call: &Call) {
+    let daemon = &docker.control.daemon;
+    let left = LEADER_TIMEOUT.saturating_sub(daemon.started_at.elapsed());
+    let is_known = |name: &Name| leased::shared_network(&daemon.snapshot(), name).is_some();
+    if !left.is_zero() && needs_leader(call, is_known) {
+        daemon.cluster.wait_for_leader(left).await;
+    }
+}
+
+/// Returns whether a call requires the cluster to create a network or a lease.
+fn needs_leader(call: &Call, is_known: impl Fn(&Name) -> bool) -> bool {
+    let is_unknown = |options: &BTreeMap<String, String>| {
+        let name = options.get(NETWORK_OPTION).and_then(|name| name.parse::<Name>().ok());
+        name.is_some_and(|name| !is_known(&name))
+    };
+    match call {
+        Call::RequestPool(request) => is_unknown(&request.options),
+        Call::CreateNetwork(request) => is_unknown(&request.options.generic),
+        Call::RequestAddress(request) => {
+            !request.options.is_gateway()
+                && request.pool.parse::<PoolId>().is_ok_and(|pool| !matches!(pool, PoolId::Local(_)))
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_the_cluster_makes_needs_its_leader() {
+        let network = "7".repeat(64);
+        let needs = |call: Call| needs_leader(&call, |name| name.as_str() == "known");
+        let pool = |options: &str| {
+            let json = format!(r#"{{"AddressSpace":"vswitch","Options":{options}}}"#);
+            needs(Call::RequestPool(serde_json::from_str(&json).unwrap()))
+        };
+        assert!(pool(r#"{"vswitch.network":"new"}"#));
+        assert!(!pool(r#"{"vswitch.network":"known"}"#) && !pool("{}") && !pool("null"));
+        let create = |name: &str| {
+            let generic = format!(r#"{{"com.docker.network.generic":{{"vswitch.network":"{name}"}}}}"#);
+            let json = format!(r#"{{"NetworkID":"{network}","Options":{generic}}}"#);
+            needs(Call::CreateNetwork(serde_json::from_str(&json).unwrap()))
+        };
+        assert!(create("new") && !create("known"));
+        let address = |pool: &str, key: &str, value: &str| {
+            let json = format!(r#"{{"PoolID":"{pool}","Options":{{"{key}":"{value}"}}}}"#);
+            needs(Call::RequestAddress(serde_json::from_str(&json).unwrap()))
+        };
+        let interface = ("com.docker.network.endpoint.macaddress", "02:42:00:00:00:07");
+        let cluster = String::from("cluster/blue/10.5.0.0/24");
+        assert!(address(&cluster, interface.0, interface.1));
+        assert!(address(&format!("cluster/{network}/4"), interface.0, interface.1));
+        assert!(!address(&cluster, "RequestAddressType", "com.docker.network.gateway"));
+        assert!(!address("local/10.8.0.0/24", interface.0, interface.1));
+        let leave = format!(r#"{{"NetworkID":"{network}","EndpointID":"{network}"}}"#);
+        assert!(!needs(Call::Leave(serde_json::from_str(&leave).unwrap())));
     }
 }

@@ -18,11 +18,11 @@ use vswitch_proto::command::{
 use vswitch_proto::docker::{
     self, Answer, EndpointCreated, Interface, InterfaceName, Joined, NEXT_HOP, StaticRoute,
 };
-use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
+use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
 use super::leased::{in_time, is_leased};
 use super::wire::free_wire_end;
-use super::{Docker, container_of, invalid, unknown_network};
+use super::{Docker, container_of, invalid, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
@@ -110,7 +110,7 @@ async fn lease_without_addresses(
         return Ok(());
     }
     let id = container_of(&request.endpoint);
-    let name = provisional_name(&request.endpoint);
+    let name = provisional_name(&request.endpoint.short());
     in_time(until, change.lease(id, &name, &attachment(bound, request)?, None)).await
 }
 
@@ -175,7 +175,7 @@ fn new_endpoint(turn: &Turn, request: &docker::CreateEndpoint) -> Result<CreateC
     };
     Ok(CreateContainer {
         id,
-        name: provisional_name(&request.endpoint),
+        name: provisional_name(&request.endpoint.short()),
         kind: ContainerKind::Owned(owner),
         attachments: vec![(attachment, new)],
     })
@@ -198,11 +198,6 @@ fn reserved_endpoint(control: &Control, wanted: &Attachment) -> Result<NewEndpoi
         )
     })?;
     Ok(NewEndpoint { id: found.endpoint, lease: Some(found.addresses) })
-}
-
-/// Returns a placeholder name for an endpoint's container, used until Docker Engine lists the real name.
-pub(super) fn provisional_name(endpoint: &EndpointId) -> Name {
-    format!("docker-{}", endpoint.short()).parse().expect("letters, digits and a dash make a name")
 }
 
 /// Removes orphaned endpoints that have the same addresses as a new endpoint. After a crash, Docker may never report an

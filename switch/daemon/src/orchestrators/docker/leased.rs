@@ -21,9 +21,8 @@ use vswitch_proto::docker::{self, Answer, Pool};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::address::{PoolId, given};
-use super::endpoint::provisional_name;
 use super::planned::Planned;
-use super::{Docker, invalid};
+use super::{Docker, invalid, provisional_name};
 use crate::control::leases::{self, settle_soon};
 use crate::networks::reclaim::adjust;
 use crate::networks::{overlay, subnets};
@@ -325,7 +324,7 @@ async fn reserve(docker: &Docker, attachment: Attachment, until: Instant) -> Res
         endpoint,
         // The container is not known yet.
         container: ContainerId(endpoint.0),
-        container_name: provisional_name(&endpoint),
+        container_name: provisional_name(&endpoint.short()),
         attachment,
     };
     let reserved = async { leases::reserve(&docker.control, request).await.map_err(cluster_failed) };

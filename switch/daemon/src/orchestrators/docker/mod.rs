@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, Semaphore};
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
+use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 
 use crate::control::Control;
 use crate::shared::error;
@@ -62,6 +62,11 @@ impl Docker {
 /// Returns the ID of the container record that represents a Docker endpoint in the state.
 fn container_of(endpoint: &EndpointId) -> ContainerId {
     ContainerId(endpoint.0)
+}
+
+/// Returns a placeholder name for a network or for an endpoint's container, used until Docker Engine lists the real name.
+fn provisional_name(short_id: &str) -> Name {
+    format!("docker-{short_id}").parse().expect("letters, digits and a dash make a name")
 }
 
 fn unknown_network(id: &NetworkId) -> Error {

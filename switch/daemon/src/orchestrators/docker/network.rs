@@ -6,28 +6,25 @@ use ipnet::IpNet;
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
 use vswitch_proto::command::{
-    CreateNetwork, DockerChange, DockerNetwork, Driver, Envelope, NetworkKind, PoolRequest, Scope,
-    SharedChange,
+    CreateNetwork, DockerChange, DockerNetwork, Driver, NetworkKind, PoolRequest, Scope, SharedChange,
 };
 use vswitch_proto::docker::{
     self, ADDRESS_SPACE, Answer, IpamData, NETWORK_OPTION, NO_ADDRESS_SPACE, WIRE_OPTION,
 };
 use vswitch_proto::id::{Name, NetworkId};
 
-use super::address::parse_name;
+use super::address::{parse_name, take_subnets_from_forgotten};
 use super::leased::{ask, make_network, search_shared, settle_by, shared_network};
 use super::planned::Planned;
-use super::{Docker, invalid};
+use super::{Docker, invalid, provisional_name};
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::order::Subject;
-use crate::endpoints::owned::report_reclaimed;
 use crate::networks::reclaim::remove_with_endpoints;
-use crate::shared::{random_request_id, rejected};
 use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::plan::Settings;
-use vswitch_state::{Network, Pool, Snapshot, State};
+use vswitch_state::{Network, Pool, Snapshot};
 
 /// Creates a Docker network, either as a local network or as a binding to an overlay network, which is created first if
 /// necessary. If the cluster responds, all nodes know about the binding when this returns.
@@ -141,42 +138,6 @@ async fn create_here(
     .await
 }
 
-/// Frees the `wanted` subnets by removing overlapping Docker networks that Docker Engine no longer has. Such orphaned networks
-/// are normally removed after a grace period, but Docker reuses their subnets much sooner. Nothing is removed if `change`, the
-/// command that needs the subnets, is itself invalid.
-pub async fn take_subnets_from_forgotten(
-    control: &Control,
-    wanted: &[IpNet],
-    change: &DockerChange,
-) -> Result<(), Error> {
-    let overlaps =
-        |pool: &Pool| wanted.iter().any(|other| other.contains(&pool.subnet) || pool.subnet.contains(other));
-    let state = control.state();
-    let now = std::time::Instant::now();
-    let conflicting: Vec<NetworkId> = state
-        .networks()
-        .filter(|network| state.belongs_to_docker(&network.id) && network.pools.iter().any(overlaps))
-        .map(|network| network.id)
-        .collect();
-    let is_forgotten = |network| control.daemon.engine_lists.is_forgotten(network, now);
-    if conflicting.is_empty() || !conflicting.iter().all(is_forgotten) {
-        return Ok(());
-    }
-    // Applying the change to an empty state reveals errors in the change itself.
-    let dry_run = Envelope { request_id: random_request_id(), at_ms: 0, command: change.clone().into() };
-    State::new().apply(&dry_run).map_err(|refusal| rejected(&refusal))?;
-    for network in conflicting {
-        remove_with_endpoints(control, &network, random_request_id()).await?;
-        report_reclaimed(&control.daemon.feed, "network", network.to_string());
-    }
-    Ok(())
-}
-
-/// Returns a placeholder name for a network, used until Docker Engine lists the real name.
-fn provisional_name(network: &NetworkId) -> Name {
-    format!("docker-{}", network.short()).parse().expect("letters, digits and a dash make a name")
-}
-
 /// Builds the command that creates a local network. The host's routes are not checked, since Docker chose the subnet and the host
 /// does not route it.
 fn local(
@@ -201,7 +162,7 @@ fn local(
     let pools = data.map(|data| pool(seen, data)).collect::<Result<_, _>>()?;
     Ok(CreateNetwork {
         id: request.network,
-        name: provisional_name(&request.network),
+        name: provisional_name(&request.network.short()),
         driver: Driver::Bridge,
         pools,
         internal: request.options.internal,

@@ -36,8 +36,7 @@ use vswitch_proto::docker::{
 };
 
 use super::Docker;
-use super::calls::call;
-use super::plugin::wait_for_leader;
+use super::calls::{call, wait_for_leader};
 use crate::admission::containers::refuse_container_client;
 use crate::admission::{Bounds, Class, Connection, Gate, SMALL_BODY_BYTES_MAX};
 use vswitch_sys::process;
