@@ -85,7 +85,8 @@ async fn replace_ports(
     let siblings: Vec<&Container> = siblings(&state, held).collect();
     let elsewhere: Vec<PublishedPort> = siblings.iter().flat_map(|sibling| sibling.ports.clone()).collect();
     let families = Families::of(options, &elsewhere);
-    let requests = wanted(options, families)?;
+    let requests = options.ports.iter().map(request).collect::<Result<Vec<_>, _>>()?;
+    let requests: Vec<_> = requests.into_iter().filter_map(|request| families.limit(request)).collect();
     let has_ipv6 = blocking(has_ipv6).await;
     if is_answered(&requests, &held.ports, has_ipv6) {
         return Ok(());
@@ -167,11 +168,6 @@ async fn reserve_for(
         }
         reserved => reserved,
     }
-}
-
-fn wanted(options: &Connectivity, families: Families) -> Result<Vec<PortRequest>, Error> {
-    let requests = options.ports.iter().map(request).collect::<Result<Vec<_>, _>>()?;
-    Ok(requests.into_iter().filter_map(|request| families.limit(request)).collect())
 }
 
 fn request(binding: &PortBinding) -> Result<PortRequest, Error> {
@@ -269,17 +265,8 @@ async fn has_ended(control: &Control, publisher: &Container, until: Instant) -> 
 
 #[cfg(test)]
 mod tests {
+    use super::super::families::tests::port;
     use super::*;
-
-    fn port(host_ip: &str, host_port: u16, container_port: u16) -> PublishedPort {
-        PublishedPort {
-            protocol: Protocol::Tcp,
-            host_ip: host_ip.parse().unwrap(),
-            host_port,
-            container_port,
-            mode: PublishMode::Host,
-        }
-    }
 
     #[test]
     fn a_binding_becomes_a_request() {

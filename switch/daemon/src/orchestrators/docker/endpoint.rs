@@ -22,7 +22,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
 use super::leased::{in_time, is_leased};
 use super::wire::free_wire_end;
-use super::{Docker, container_of, invalid, provisional_name, unknown_network};
+use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
@@ -87,11 +87,8 @@ pub(super) fn endpoint_in(
     let found = state.container(&container_of(endpoint));
     match found.and_then(Container::docker_network) {
         Some(held) if held != network => {
-            let endpoint = endpoint.short();
-            let theirs = network.short();
-            let ours = held.short();
-            let message = format!("endpoint {endpoint} belongs to network {ours}, not to {theirs}");
-            Err(error(ErrorKind::Conflict, message))
+            let (endpoint, ours, theirs) = (endpoint.short(), held.short(), network.short());
+            Err(conflict(format!("endpoint {endpoint} belongs to network {ours}, not to {theirs}")))
         }
         _ => Ok(found.and_then(Container::owner).cloned()),
     }
@@ -128,18 +125,12 @@ fn attachment(network: &DockerNetwork, request: &docker::CreateEndpoint) -> Resu
 }
 
 fn rate(options: &BTreeMap<String, String>) -> Result<Option<Rate>, Error> {
-    let mut rate = None;
-    for (option, value) in options.iter().filter(|(option, _)| option.starts_with("vswitch.")) {
-        if option != RATE_OPTION {
-            let message = format!("unknown endpoint option {option}: the only option is {RATE_OPTION}");
-            return Err(invalid(message));
-        }
-        let parsed = value
-            .parse::<Rate>()
-            .map_err(|error| invalid(format!("invalid {RATE_OPTION} {value:?}: {error}")));
-        rate = Some(parsed?);
+    let is_unknown = |option: &&String| option.starts_with("vswitch.") && *option != RATE_OPTION;
+    if let Some(option) = options.keys().find(is_unknown) {
+        return Err(invalid(format!("unknown endpoint option {option}: the only option is {RATE_OPTION}")));
     }
-    Ok(rate)
+    let Some(value) = options.get(RATE_OPTION) else { return Ok(None) };
+    value.parse().map(Some).map_err(|error| invalid(format!("invalid {RATE_OPTION} {value:?}: {error}")))
 }
 
 fn v4(ip: IpAddr) -> Result<std::net::Ipv4Addr, Error> {
@@ -191,12 +182,8 @@ fn reserved_endpoint(control: &Control, wanted: &Attachment) -> Result<NewEndpoi
     let seen = control.snapshot();
     let mut reserved = seen.local.reservations().filter(|r| r.network == wanted.network);
     let found = reserved.find(|reservation| fits(&reservation.addresses) && is_leased(&seen, reservation));
-    let found = found.ok_or_else(|| {
-        error(
-            ErrorKind::Conflict,
-            "the container's address is not reserved in the cluster; start the container again",
-        )
-    })?;
+    let message = "the container's address is not reserved in the cluster; start the container again";
+    let found = found.ok_or_else(|| conflict(message))?;
     Ok(NewEndpoint { id: found.endpoint, lease: Some(found.addresses) })
 }
 
@@ -240,7 +227,7 @@ async fn check_attached(control: &Control, endpoint: &ContainerId) -> Result<(),
          cluster health, and start the container again",
         endpoint.short()
     );
-    Err(error(ErrorKind::Conflict, message))
+    Err(conflict(message))
 }
 
 /// Returns the endpoint's addresses that Docker Engine did not specify. Docker rejects a response that repeats an address from

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::time::Duration;
@@ -187,16 +187,13 @@ impl EngineClient {
         }
         for container in self.json::<Vec<ListedContainer>>("/containers/json?all=true").await? {
             let Ok(id) = container.id.parse::<ContainerId>() else { continue };
-            let name = container
-                .names
-                .into_iter()
-                .flatten()
-                .find_map(|name| name.trim_start_matches('/').parse().ok());
-            let mut networks = container.settings.unwrap_or_default().checked(id, &name);
+            let names = container.names.unwrap_or_default();
+            let name = names.iter().find_map(|name| name.trim_start_matches('/').parse().ok());
+            let mut networks = container.network_settings.unwrap_or_default().checked(id, &name);
             if networks.iter().any(|(endpoint, _)| nameless(endpoint)) {
-                match self.json::<Inspected>(&format!("/containers/{id}/json")).await {
+                match self.json::<InspectedContainer>(&format!("/containers/{id}/json")).await {
                     Ok(inspected) => {
-                        networks = inspected.settings.unwrap_or_default().checked(id, &name);
+                        networks = inspected.network_settings.unwrap_or_default().checked(id, &name);
                         // The aliases were requested, so a missing list means that there are none.
                         networks
                             .values_mut()
@@ -226,9 +223,12 @@ impl EngineClient {
     }
 
     pub async fn first_process(&self, container: &ContainerId) -> Result<Option<InitProcess>, EngineError> {
-        let inspected = self.json::<InspectedState>(&format!("/containers/{container}/json")).await?;
+        let inspected: InspectedContainer = self.json(&format!("/containers/{container}/json")).await?;
         let engine = Some(self.process.load(Ordering::Relaxed)).filter(|pid| *pid > 0);
-        Ok(Some(inspected.state.pid).filter(|pid| *pid > 0).and_then(|pid| InitProcess::find(pid, engine)))
+        Ok(inspected
+            .state
+            .filter(|state| state.pid > 0)
+            .and_then(|state| InitProcess::find(state.pid, engine)))
     }
 
     async fn connect(&self) -> Result<Sender, EngineError> {
@@ -266,10 +266,6 @@ impl EngineClient {
         *lock(&self.kept) = Some(sender);
         checked(status, path)?;
         serde_json::from_slice(&body).map_err(|e| foreign(e.to_string()))
-    }
-
-    pub fn socket(&self) -> &Path {
-        &self.socket
     }
 }
 
@@ -379,25 +375,18 @@ impl InspectedNetwork {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
 struct ListedContainer {
-    #[serde(rename = "Id")]
     id: String,
-    #[serde(rename = "Names", default)]
     names: Option<Vec<String>>,
-    #[serde(rename = "NetworkSettings", default)]
-    settings: Option<Settings>,
+    network_settings: Option<Settings>,
 }
 
 #[derive(Deserialize)]
-struct Inspected {
-    #[serde(rename = "NetworkSettings", default)]
-    settings: Option<Settings>,
-}
-
-#[derive(Deserialize)]
-struct InspectedState {
-    #[serde(rename = "State")]
-    state: ProcessState,
+#[serde(rename_all = "PascalCase")]
+struct InspectedContainer {
+    network_settings: Option<Settings>,
+    state: Option<ProcessState>,
 }
 
 #[derive(Deserialize)]

@@ -139,13 +139,13 @@ pub fn missing_family(ports: &[PublishedPort], released: &[PublishedPort]) -> Ve
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::slice::from_ref;
 
     use super::*;
     use vswitch_proto::command::{Protocol, PublishMode};
 
-    fn port(host_ip: &str, host_port: u16, container_port: u16) -> PublishedPort {
+    pub fn port(host_ip: &str, host_port: u16, container_port: u16) -> PublishedPort {
         PublishedPort {
             protocol: Protocol::Tcp,
             host_ip: host_ip.parse().unwrap(),

@@ -63,7 +63,7 @@ pub async fn keep(docker: Docker) {
                     let is_missed =
                         !error.is_absence() || docker.control.state().docker_networks().next().is_some();
                     if is_missed && !std::mem::replace(&mut is_away, true) {
-                        let engine = engine.socket().display();
+                        let engine = config.docker_host.display();
                         tracing::warn!(%error, %engine, "cannot fetch container names from Docker");
                     }
                 }

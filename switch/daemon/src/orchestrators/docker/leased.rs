@@ -22,7 +22,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::address::{PoolId, given};
 use super::planned::Planned;
-use super::{Docker, invalid, provisional_name};
+use super::{Docker, conflict, invalid, provisional_name};
 use crate::control::leases::{self, settle_soon};
 use crate::networks::reclaim::adjust;
 use crate::networks::{overlay, subnets};
@@ -81,42 +81,36 @@ pub(super) fn shared_network<'a>(seen: &'a Snapshot, name: &Name) -> Option<&'a 
 /// particular subnet and the network's subnet overlaps with the host's `routes`. Docker would reject that subnet and repeat its
 /// request forever.
 fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]) -> Result<IpNet, Error> {
+    let name = &network.name;
     if !network.kind.has_addresses() {
         return Err(invalid(format!(
-            "network {} has no addresses: use --ipam-driver null instead of vswitch",
-            network.name
+            "network {name} has no addresses: use --ipam-driver null instead of vswitch"
         )));
     }
-    let pool = network.pool(request.v6).ok_or_else(|| no_ipv6(&network.name))?;
-    if request.pool.is_some_and(|asked| asked != pool.subnet) {
-        let message = format!(
-            "network {} has the subnet {}; omit --subnet, or specify that subnet",
-            network.name, pool.subnet
-        );
-        return Err(error(ErrorKind::Conflict, message));
+    let Some(pool) = network.pool(request.v6) else {
+        return Err(invalid(format!(
+            "network {name} has no IPv6 subnet; omit --ipv6, or recreate the overlay network with --ipv6"
+        )));
+    };
+    let subnet = pool.subnet;
+    if request.pool.is_some_and(|asked| asked != subnet) {
+        return Err(conflict(format!(
+            "network {name} has the subnet {subnet}; omit --subnet, or specify that subnet"
+        )));
     }
     if request.sub_pool.is_some() && request.sub_pool != pool.ip_range {
-        let range = pool.ip_range.unwrap_or(pool.subnet);
-        let message = format!(
-            "network {} assigns addresses from {range}; omit --ip-range, or specify that range",
-            network.name
-        );
-        return Err(error(ErrorKind::Conflict, message));
+        let range = pool.ip_range.unwrap_or(subnet);
+        return Err(conflict(format!(
+            "network {name} assigns addresses from {range}; omit --ip-range, or specify that range"
+        )));
     }
-    let subnet = pool.subnet;
-    if let Some(route) =
-        routes.iter().find(|route| overlap(**route, subnet)).filter(|_| request.pool.is_none())
-    {
-        return Err(error(
-            ErrorKind::Conflict,
-            format!(
-                "the subnet {subnet} of network {} overlaps with the route {route} of this host; add --subnet {subnet} to use \
-                 it anyway",
-                network.name
-            ),
-        ));
+    match routes.iter().find(|route| overlap(**route, subnet)) {
+        Some(route) if request.pool.is_none() => Err(conflict(format!(
+            "the subnet {subnet} of network {name} overlaps with the route {route} of this host; add --subnet {subnet} to use \
+             it anyway"
+        ))),
+        _ => Ok(subnet),
     }
-    Ok(subnet)
 }
 
 async fn plan_shared_pool(
@@ -156,8 +150,7 @@ pub async fn make_network(
         let is_there = is_taken && arrives(docker, name, until).await;
         return if is_there { Ok(None) } else { Err(refusal) };
     }
-    let seen = docker.control.snapshot();
-    Ok(shared_network(&seen, name).map(|network| network.id))
+    Ok(shared_network(&docker.control.snapshot(), name).map(|network| network.id))
 }
 
 async fn arrives(docker: &Docker, name: &Name, until: Instant) -> bool {
@@ -170,16 +163,6 @@ async fn arrives(docker: &Docker, name: &Name, until: Instant) -> bool {
     };
     let arrived = timeout_at(until.min(Instant::now() + ARRIVAL_TIMEOUT), arrival).await;
     matches!(arrived, Ok(Some(())))
-}
-
-pub async fn request_address(
-    docker: &Docker,
-    pool: PoolId,
-    request: &docker::RequestAddress,
-    until: Instant,
-) -> Result<Answer, Error> {
-    let (name, subnet) = find_pool(docker, pool)?;
-    request_known_address(docker, &name, subnet, request, until).await
 }
 
 fn find_pool(docker: &Docker, pool: PoolId) -> Result<(Name, IpNet), Error> {
@@ -204,27 +187,30 @@ fn is_out_of_view(docker: &Docker, seen: &Snapshot) -> bool {
     seen.node.is_none() && docker.control.daemon.cluster.node().is_some()
 }
 
-async fn request_known_address(
+pub async fn request_address(
     docker: &Docker,
-    name: &Name,
-    subnet: IpNet,
+    pool: PoolId,
     request: &docker::RequestAddress,
     until: Instant,
 ) -> Result<Answer, Error> {
+    let (name, subnet) = find_pool(docker, pool)?;
     let seen = docker.control.snapshot();
-    let network = shared_network(&seen, name);
+    let network = shared_network(&seen, &name);
     let found = network.and_then(|n| Some((n, n.pools.iter().find(|pool| pool.subnet == subnet)?)));
     let Some((network, pool)) = found else {
         if is_out_of_view(docker, &seen) {
             return Err(late());
         }
-        return planned_address(&docker.planned, name, subnet, request);
+        return planned_address(&docker.planned, &name, subnet, request);
     };
+    let gateway = pool.gateway;
     let address = match request.options.mac {
-        _ if request.options.is_gateway() => match request.address {
-            Some(address) if address != pool.gateway => return Err(other_gateway(network, pool.gateway)),
-            _ => pool.gateway,
-        },
+        _ if request.options.is_gateway() && request.address.is_none_or(|asked| asked == gateway) => gateway,
+        _ if request.options.is_gateway() => {
+            return Err(invalid(format!(
+                "network {name} has the gateway {gateway}; omit --gateway, or specify that gateway"
+            )));
+        }
         // The Docker network is bound to an earlier overlay network with the same name.
         Some(_) if !seen.local.docker_networks().any(|docker| docker.network == network.id) => {
             return Err(gone());
@@ -232,7 +218,10 @@ async fn request_known_address(
         Some(mac) => lease_address(docker, network, mac, pool.is_ipv6(), request.address, until).await?,
         None => {
             let aux = request.address.filter(|ip| pool.aux_addresses.values().any(|aux| aux == ip));
-            aux.ok_or_else(|| no_aux(network))?
+            let how = "omit --aux-address, or recreate the network";
+            aux.ok_or_else(|| {
+                invalid(format!("auxiliary addresses of network {name} are set when it is created; {how}"))
+            })?
         }
     };
     Ok(given(address, subnet))
@@ -277,11 +266,15 @@ async fn lease_address(
         if ipv6 { addresses.ipv6.map(IpAddr::V6) } else { addresses.ipv4.map(IpAddr::V4) }
     };
     let mut attachment = Attachment { mac: Some(mac), ..Attachment::to(network.id, Scope::Cluster) };
-    let before = reservation(docker, &network.id, |r| r.addresses.mac == mac);
+    let is_it = |reserved: &&Reservation| reserved.network == network.id && reserved.addresses.mac == mac;
+    let before = docker.control.state().reservations().find(is_it).copied();
     if let Some(before) = before {
         // If an endpoint already uses the reservation, this request is for a different endpoint with the same MAC address.
         if docker.control.state().endpoint(&before.endpoint).is_some() {
-            return Err(mac_in_use(network, mac));
+            let name = &network.name;
+            return Err(conflict(format!(
+                "MAC address {mac} is already in use in network {name}; choose another one"
+            )));
         }
         let seen = docker.control.snapshot();
         let is_leased = is_leased(&seen, &before);
@@ -296,7 +289,8 @@ async fn lease_address(
             // The lease was lost, so another endpoint may have the address by now.
             _ => {}
         }
-        return_to_host(docker, before.endpoint, until).await?;
+        adjust(&docker.control, DockerChange::Unreserve { endpoint: before.endpoint }).await?;
+        ask(docker, SharedChange::Release { endpoints: vec![before.endpoint] }, until).await?;
     }
     match wanted {
         Some(IpAddr::V4(ip)) => attachment.ipv4 = Some(ip),
@@ -305,14 +299,6 @@ async fn lease_address(
     }
     let reservation = reserve(docker, attachment, until).await?;
     family(&reservation).ok_or_else(gone)
-}
-
-fn reservation(
-    docker: &Docker,
-    network: &NetworkId,
-    is: impl Fn(&Reservation) -> bool,
-) -> Option<Reservation> {
-    docker.control.state().reservations().find(|r| r.network == *network && is(r)).copied()
 }
 
 async fn reserve(docker: &Docker, attachment: Attachment, until: Instant) -> Result<Reservation, Error> {
@@ -329,18 +315,13 @@ async fn reserve(docker: &Docker, attachment: Attachment, until: Instant) -> Res
     };
     let reserved = async { leases::reserve(&docker.control, request).await.map_err(cluster_failed) };
     let reservation = Reservation { endpoint, network, addresses: in_time(until, reserved).await? };
-    note(docker, DockerChange::Reserve(reservation)).await?;
+    adjust(&docker.control, DockerChange::Reserve(reservation)).await?;
     Ok(reservation)
 }
 
 pub(super) fn is_leased(seen: &Snapshot, reservation: &Reservation) -> bool {
     let lease = seen.shared.lease(&reservation.endpoint);
     lease.is_some_and(|lease| Some(lease.node) == seen.node && lease.addresses == reservation.addresses)
-}
-
-async fn return_to_host(docker: &Docker, endpoint: EndpointId, until: Instant) -> Result<(), Error> {
-    note(docker, DockerChange::Unreserve { endpoint }).await?;
-    ask(docker, SharedChange::Release { endpoints: vec![endpoint] }, until).await.map(|_| ())
 }
 
 /// Releases an address in an overlay network. If the cluster is unreachable, the address is released on this node at once and in
@@ -364,7 +345,7 @@ pub async fn release_address(
             && reservation.addresses.ips().any(|ip| Some(ip) == address)
     };
     if let Some(endpoint) = seen.local.reservations().find(is_it).map(|found| found.endpoint) {
-        note(docker, DockerChange::Unreserve { endpoint }).await?;
+        adjust(&docker.control, DockerChange::Unreserve { endpoint }).await?;
         settle_by(docker, until).await;
     }
     Ok(Answer::NOTHING)
@@ -388,11 +369,6 @@ pub async fn ask(docker: &Docker, change: SharedChange, until: Instant) -> Resul
     in_time(until, async { asked.await.map_err(failed) }).await
 }
 
-/// Records in this node's state that an address was reserved for Docker, or released.
-async fn note(docker: &Docker, change: DockerChange) -> Result<(), Error> {
-    adjust(&docker.control, change).await
-}
-
 pub(super) async fn in_time<T>(
     until: Instant,
     asked: impl Future<Output = Result<T, Error>>,
@@ -409,32 +385,6 @@ fn gone() -> Error {
         ErrorKind::NotFound,
         "the overlay network no longer exists; remove the Docker network and create it again",
     )
-}
-
-fn no_ipv6(name: &Name) -> Error {
-    invalid(format!(
-        "network {name} has no IPv6 subnet; omit --ipv6, or recreate the overlay network with --ipv6"
-    ))
-}
-
-fn other_gateway(network: &Network, gateway: IpAddr) -> Error {
-    invalid(format!(
-        "network {} has the gateway {gateway}; omit --gateway, or specify that gateway",
-        network.name
-    ))
-}
-
-fn mac_in_use(network: &Network, mac: MacAddr) -> Error {
-    let message =
-        format!("MAC address {mac} is already in use in network {}; choose another one", network.name);
-    error(ErrorKind::Conflict, message)
-}
-
-fn no_aux(network: &Network) -> Error {
-    invalid(format!(
-        "auxiliary addresses of network {} are set when it is created; omit --aux-address, or recreate the network",
-        network.name
-    ))
 }
 
 #[cfg(test)]

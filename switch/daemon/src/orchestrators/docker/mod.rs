@@ -77,6 +77,10 @@ fn unknown_network(id: &NetworkId) -> Error {
     error(ErrorKind::NotFound, message)
 }
 
+fn conflict(message: impl Into<String>) -> Error {
+    error(ErrorKind::Conflict, message)
+}
+
 fn invalid(message: impl Into<String>) -> Error {
     error(ErrorKind::Invalid, message)
 }

@@ -17,7 +17,6 @@ use super::address::{parse_name, take_subnets_from_forgotten};
 use super::leased::{ask, make_network, search_shared, settle_by, shared_network};
 use super::planned::Planned;
 use super::{Docker, invalid, provisional_name};
-use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::order::Subject;
@@ -45,7 +44,7 @@ pub async fn create(
         }
         None => None,
     };
-    let done = create_here(&docker.control, Arc::clone(&docker.planned), request, kind).await;
+    let done = create_here(docker, request, kind).await;
     let Some(name) = bound else { return done };
     if done.is_ok() {
         docker.planned.forget_network(&name);
@@ -54,12 +53,8 @@ pub async fn create(
         // The overlay network was created for this call, so no other node uses it.
         let remove = ask(docker, SharedChange::RemoveNetwork { network }, until).await;
         if let Err(error) = remove {
-            let network = network.short();
-            tracing::warn!(
-                network,
-                "cannot remove the overlay network of a failed Docker network: {}",
-                error.message
-            );
+            let (network, reason) = (network.short(), error.message);
+            tracing::warn!(network, "cannot remove the overlay network of a failed Docker network: {reason}");
         }
     } else {
         settle_by(docker, until).await;
@@ -104,12 +99,12 @@ pub async fn delete(docker: &Docker, network: NetworkId, until: Instant) -> Resu
 
 /// Creates a local network, or binds the Docker network to an overlay network.
 async fn create_here(
-    control: &Control,
-    planned: Arc<Planned>,
+    docker: &Docker,
     request: docker::CreateNetwork,
     kind: NetworkKind,
 ) -> Result<Answer, Error> {
-    in_turn(Change::new(control), Some(Subject::Network(request.network)), move |turn| async move {
+    let (change, planned) = (Change::new(&docker.control), Arc::clone(&docker.planned));
+    in_turn(change, Some(Subject::Network(request.network)), move |turn| async move {
         let control = &turn.control;
         let seen = control.snapshot();
         if seen.local.docker_network(&request.network).is_some() {
