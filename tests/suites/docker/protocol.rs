@@ -71,6 +71,8 @@ fn a_refused_network_does_not_replace_a_forgotten_one() {
         for (option, told) in [
             ("vswitch.egres=off", "vswitch.egres"),
             ("vswitch.route=10.9.0.0/16=10.1.0.1", "not in a subnet"),
+            ("vswitch.external-driver=other", "vswitch.external-driver is reserved"),
+            ("vswitch.external-ipam={}", "vswitch.external-ipam is reserved"),
         ] {
             assert_says(&create(&[ipam, "-o", option]).stderr, &[told]);
             assert!(exists(), "{ipam} {option}");

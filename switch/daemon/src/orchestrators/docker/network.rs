@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
+use vswitch_proto::command::options::is_reserved;
 use vswitch_proto::command::{
     CreateNetwork, DockerChange, DockerNetwork, Driver, NetworkKind, PoolRequest, Scope, SharedChange,
 };
@@ -32,6 +33,9 @@ pub async fn create(
     mut request: docker::CreateNetwork,
     until: Instant,
 ) -> Result<Answer, Error> {
+    if let Some(option) = request.options.generic.keys().find(|option| is_reserved(option)) {
+        return Err(invalid(format!("the option {option} is reserved for vswitchd; omit it")));
+    }
     check_prefix_options(&request.options.generic).map_err(invalid)?;
     normalize_options(&mut request.options.generic);
     let kind = take_kind(&mut request)?;
