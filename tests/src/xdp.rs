@@ -10,8 +10,9 @@ use vswitch_sys::netlink::encode;
 use crate::netns::inside;
 use crate::packet::ETHERTYPE;
 
-/// Value that the program writes to the first byte of the source MAC address of every frame.
-pub const STAMP: u8 = 0xee;
+/// Value that the program writes to the first byte of the source MAC address of every frame. No generated MAC address starts
+/// with it, because those have the locally administered bit (0x02) set.
+pub const STAMP: u8 = 0xec;
 
 /// Where the program runs (`XDP_FLAGS_*`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
