@@ -87,7 +87,7 @@ impl Worker {
     async fn carry_out(&mut self, order: Order) -> anyhow::Result<Answer> {
         match order {
             Order::Found => {
-                let founded = self.handle.init().await?;
+                let founded = self.handle.init(None).await?;
                 Ok(Answer::Founded { at: founded.address, token: founded.token.0 })
             }
             Order::Join { at, token } => {
@@ -97,7 +97,7 @@ impl Worker {
                     discard: false,
                     advertise_addr: None,
                 };
-                self.handle.join(&join).await?;
+                self.handle.join(&join, None).await?;
                 Ok(Answer::Done)
             }
             Order::CreateNetwork => self.create_network().await,

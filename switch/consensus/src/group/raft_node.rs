@@ -274,15 +274,8 @@ impl RaftNode {
         let own_entries: Vec<_> = entries.iter().map(entry_from_raft).collect();
         let written = if let Some(snapshot) = snapshot {
             let base = (snapshot.index, snapshot.term);
-            self.log.restart(
-                &Checkpoint {
-                    hard: self.current,
-                    snapshot: Some(Cow::Borrowed(snapshot)),
-                    base,
-                    entries: own_entries.into(),
-                },
-                level,
-            )?;
+            let (hard, snapshot) = (self.current, Some(Cow::Borrowed(snapshot)));
+            self.log.restart(&Checkpoint { hard, snapshot, base, entries: own_entries.into() }, level)?;
             self.raw.mut_store().reset(base);
             0
         } else {

@@ -174,11 +174,8 @@ impl Member {
         applicant: Applicant,
         has_token: impl Fn(&TokenSecret, &Applicant) -> bool,
     ) -> Result<(Joined, TokenSecret), Response> {
-        if !self.is_leader() {
-            return Err(self.not_leader());
-        }
         // A deposed leader could be unaware of a token rotation, so confirm leadership first.
-        if self.group.read().await.is_err() {
+        if !self.is_leader() || self.group.read().await.is_err() {
             return Err(self.not_leader());
         }
         let authority = self.present_authority().ok_or(Response::Busy)?;

@@ -107,16 +107,12 @@ impl RunningMember {
 
         let slot = TransportSlot::default();
         let outgoing = slot.clone();
-        let send = move |message| {
-            let transport = lock(&outgoing);
-            if let Some(transport) = transport.as_ref() {
-                transport.send(message);
-            }
-        };
         let runtime = tokio::runtime::Handle::current();
         let send = move |message| {
             let _context = runtime.enter();
-            send(message);
+            if let Some(transport) = lock(&outgoing).as_ref() {
+                transport.send(message);
+            }
         };
         let (group, thread) = GroupHandle::start(group, config.tick, config.vitals.clone(), send)
             .map_err(ClusterError::Thread)?;
@@ -156,7 +152,7 @@ impl RunningMember {
 
 async fn open_group(config: &Config, identity: &Identity) -> Result<Group<Shared>, ClusterError> {
     let path = config.dir.join(LOG);
-    if !exists(&path)? {
+    if !path.try_exists().map_err(|source| IdentityError::Io { path: path.clone(), source })? {
         return Err(ClusterError::LogMissing(config.dir.clone()));
     }
     let settings = Settings {
@@ -242,20 +238,16 @@ impl ClusterHandle {
 
     /// Creates a cluster with this node as its first member. If this node is already the only member of a cluster, returns that
     /// cluster and its join token.
-    pub async fn init(&self) -> Result<ClusterFounded, ClusterError> {
-        self.init_at(None).await
-    }
-
-    /// Creates a cluster like [`ClusterHandle::init`]. `chosen` is the address to use if the daemon's configuration specifies
-    /// none. If this node is already the only member of a cluster, it switches to that address.
-    pub async fn init_at(&self, chosen: Option<OwnAddress>) -> Result<ClusterFounded, ClusterError> {
+    ///
+    /// `chosen` is the address to use if the daemon's configuration specifies none. The only member of a cluster switches to it.
+    pub async fn init(&self, chosen: Option<OwnAddress>) -> Result<ClusterFounded, ClusterError> {
         let membership_lock = self.0.membership_lock.lock().await;
         if chosen.or(self.own_address()).is_none() {
             return Err(ClusterError::NotListening);
         }
         let Ok(member) = self.member() else {
             drop(membership_lock);
-            return self.create_cluster_at(Shared::new(), newest(), chosen).await;
+            return self.create_cluster(Shared::new(), newest(), chosen).await;
         };
         let identity = member.identity();
         if member.state().nodes().any(|node| node.id != member.node) {
@@ -293,7 +285,7 @@ impl ClusterHandle {
     }
 
     async fn create_for_network(&self) -> Result<(), ClusterError> {
-        match self.create_cluster(Shared::new(), newest()).await {
+        match self.create_cluster(Shared::new(), newest(), None).await {
             Ok(_) => {
                 tracing::warn!(
                     "created a single-node cluster for an overlay network: see `vswitchctl cluster init` to let other nodes \
@@ -309,29 +301,16 @@ impl ClusterHandle {
 
     /// Creates a cluster from the networks in a snapshot. All other nodes must rejoin. If the snapshot contains a node with this
     /// node's name, this node takes over its ID and its address allocations.
-    pub async fn restore(&self, bytes: &[u8]) -> Result<ClusterFounded, ClusterError> {
-        self.restore_at(bytes, None).await
-    }
-
-    /// Restores a cluster like [`ClusterHandle::restore`]. `chosen` is the address to use if the daemon's configuration specifies
-    /// none.
-    pub async fn restore_at(
+    /// `chosen` is the address to use if the daemon's configuration specifies none.
+    pub async fn restore(
         &self,
         bytes: &[u8],
         chosen: Option<OwnAddress>,
     ) -> Result<ClusterFounded, ClusterError> {
-        self.create_cluster_at(snapshot::read(bytes)?.state, newest(), chosen).await
+        self.create_cluster(snapshot::read(bytes)?.state, newest(), chosen).await
     }
 
     pub(super) async fn create_cluster(
-        &self,
-        state: Shared,
-        level: u8,
-    ) -> Result<ClusterFounded, ClusterError> {
-        self.create_cluster_at(state, level, None).await
-    }
-
-    async fn create_cluster_at(
         &self,
         mut state: Shared,
         level: u8,
@@ -396,12 +375,8 @@ impl ClusterHandle {
     }
 
     /// Joins the cluster that issued the token. The cluster state is available when this function returns.
-    pub async fn join(&self, request: &ClusterJoin) -> Result<ClusterJoined, ClusterError> {
-        self.join_at(request, None).await
-    }
-
-    /// Joins a cluster like [`ClusterHandle::join`]. `chosen` is the address to use if the daemon's configuration specifies none.
-    pub async fn join_at(
+    /// `chosen` is the address to use if the daemon's configuration specifies none.
+    pub async fn join(
         &self,
         request: &ClusterJoin,
         chosen: Option<OwnAddress>,
@@ -679,8 +654,4 @@ fn remove_files(dir: &Path, also_joining: bool) -> Result<(), ClusterError> {
         remove(&dir.join(JOINING))?;
     }
     Ok(())
-}
-
-fn exists(path: &Path) -> Result<bool, ClusterError> {
-    path.try_exists().map_err(|source| IdentityError::Io { path: path.into(), source }.into())
 }

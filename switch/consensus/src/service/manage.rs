@@ -26,11 +26,8 @@ const HEARING_TICKS: u32 = 16;
 impl Member {
     /// Executes an administrative request from `caller`, if this node is the leader.
     pub(super) async fn carry_out(&self, caller: NodeId, manage: ManagementRequest) -> Response {
-        if !self.is_leader() {
-            return self.not_leader();
-        }
         // A deposed leader could be unaware that the caller was demoted, so confirm leadership first.
-        if self.group.read().await.is_err() {
+        if !self.is_leader() || self.group.read().await.is_err() {
             return self.not_leader();
         }
         let leaves = matches!(manage, ManagementRequest::Remove { node, .. } if node == caller);
@@ -102,9 +99,7 @@ impl Member {
 
     async fn remove(&self, node: NodeId, force: bool) -> Result<Response, Response> {
         let view = self.view();
-        let Some(member) = view.state.node(node) else {
-            return Err(Response::Denied(Denied::NotAMember(node)));
-        };
+        let member = view.state.node(node).ok_or(Response::Denied(Denied::NotAMember(node)))?;
         if !force && (node == self.node || self.becomes_true(|view| is_reachable(view, node)).await) {
             return Err(Response::Denied(Denied::Reachable(node)));
         }
@@ -197,9 +192,7 @@ impl Member {
                 Ok(()) | Err(NotChanged::InProgress) => {}
                 Err(NotChanged::NotLeader { .. }) => return Err(self.not_leader()),
                 Err(NotChanged::BreaksQuorum { reachable, voters }) => {
-                    let reachable = reachable as u64;
-                    let voters = voters as u64;
-                    return Err(Response::Denied(Denied::BreaksQuorum { reachable, voters }));
+                    return Err(breaks_quorum(reachable, voters));
                 }
                 Err(NotChanged::TooManyVoters) => return Err(Response::Denied(Denied::TooManyVoters)),
                 // The reconciliation task or an earlier attempt has already made the change.
@@ -236,11 +229,7 @@ impl Member {
         }
         match count(&self.view()) {
             (_, 0) => Err(Response::Denied(Denied::NoSuccessor)),
-            (reachable, voters) => {
-                let reachable = reachable as u64;
-                let voters = voters as u64;
-                Err(Response::Denied(Denied::BreaksQuorum { reachable, voters }))
-            }
+            (reachable, voters) => Err(breaks_quorum(reachable, voters)),
         }
     }
 
@@ -250,6 +239,10 @@ impl Member {
         let deadline = Instant::now() + self.config.tick * HEARING_TICKS;
         self.wait_for(deadline, is_met).await.is_some()
     }
+}
+
+fn breaks_quorum(reachable: usize, voters: usize) -> Response {
+    Response::Denied(Denied::BreaksQuorum { reachable: reachable as u64, voters: voters as u64 })
 }
 
 pub(super) fn is_reachable(view: &View, node: NodeId) -> bool {

@@ -27,7 +27,7 @@ use crate::identity::SLACK_MS;
 use crate::lock;
 use crate::token::hex;
 use crate::transport::wire::{NodeReport, Progress, Request, Response};
-use crate::transport::{CallError, Counters, utc};
+use crate::transport::{CallError, utc};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time that a cluster-wide report waits for a quorum. Including the queries to the nodes, a report takes less than five
@@ -53,10 +53,7 @@ impl ClusterHandle {
     /// Returns this node's cluster status. If `stale` is true, the status is not confirmed with a quorum.
     pub async fn status(&self, stale: bool) -> ClusterStatus {
         let Ok(member) = self.member() else { return alone() };
-        let confirmed = match stale {
-            true => None,
-            false => Some(member.read().await.is_ok()),
-        };
+        let confirmed = if stale { None } else { Some(member.read().await.is_ok()) };
         let View { state, status, failure, .. } = member.view();
         let identity = member.identity();
         let fenced = member.fenced();
@@ -86,11 +83,7 @@ impl ClusterHandle {
 
     pub async fn nodes(&self) -> Result<Vec<Node>, ClusterError> {
         let member = self.member()?;
-        let progress = member.ask_progress().await;
-        let mut nodes = member.list(progress.as_ref());
-        let reports = member.collect_reports(&nodes).await;
-        attach_problems(&mut nodes, &reports);
-        Ok(nodes)
+        Ok(member.nodes_with_reports(member.ask_progress().await).await.0)
     }
 
     pub async fn levels(&self) -> Result<ClusterLevels, ClusterError> {
@@ -187,13 +180,13 @@ fn alone() -> ClusterStatus {
 impl Member {
     /// Queries the leader for the replication progress of all nodes. Returns `None` if no leader is reachable.
     async fn ask_progress(&self) -> Option<Progress> {
-        match self.progress() {
-            Some(progress) => Some(progress),
-            None => match self.ask_leader(Request::Progress, CALL_TIMEOUT).await {
-                Some(Response::Progress(progress)) => Some(progress),
-                _ => None,
-            },
+        if let Some(progress) = self.progress() {
+            return Some(progress);
         }
+        let Response::Progress(progress) = self.ask_leader(Request::Progress, CALL_TIMEOUT).await? else {
+            return None;
+        };
+        Some(progress)
     }
 
     fn list(&self, progress: Option<&Progress>) -> Vec<Node> {
@@ -281,18 +274,14 @@ impl ClusterHandle {
             progress = member.ask_progress().await;
         }
         let view = member.view();
-        let mut nodes = member.list(progress.as_ref());
-        let reports = member.collect_reports(&nodes).await;
-        attach_problems(&mut nodes, &reports);
+        let (nodes, reports) = member.nodes_with_reports(progress).await;
         let voters = view.status.members.voters.len() as u64;
         let is_ready =
             |id: &&NodeId| nodes.iter().any(|node| node.id == **id && node.state == NodeState::Ready);
         let reachable_voters = view.status.members.voters.iter().filter(is_ready).count() as u64;
         let identity = member.identity();
         let transport = member.transport();
-        let count = |counter: fn(&Counters) -> u64| {
-            transport.as_ref().map_or(0, |transport| counter(transport.counters()))
-        };
+        let counters = transport.as_ref().map(|transport| transport.counters());
         let mut health = ClusterHealth {
             has_quorum: read.is_ok(),
             voters,
@@ -302,8 +291,8 @@ impl ClusterHandle {
             sync_median_us: view.sync_times.median().map(micros),
             sync_max_us: view.sync_times.max().map(micros),
             certificate_expires_at_ms: Some(identity.issued.expires_at_ms),
-            messages_dropped: count(|counters| counters.dropped.load(Ordering::Relaxed)),
-            connections_refused: count(|counters| counters.refused.load(Ordering::Relaxed)),
+            messages_dropped: counters.map_or(0, |counters| counters.dropped.load(Ordering::Relaxed)),
+            connections_refused: counters.map_or(0, |counters| counters.refused.load(Ordering::Relaxed)),
             encryption: None,
             problems: Vec::new(),
             warnings: Vec::new(),
@@ -329,14 +318,6 @@ pub const IS_SILENT: &str = " does not answer";
 
 fn silent(name: &Name) -> String {
     format!("node {name}{IS_SILENT}: restart it, or run `vswitchctl node rm --force {name}`")
-}
-
-fn attach_problems(nodes: &mut [Node], reports: &BTreeMap<NodeId, NodeReport>) {
-    for node in nodes {
-        if let Some(reports) = reports.get(&node.id) {
-            node.problems.clone_from(&reports.problems);
-        }
-    }
 }
 
 /// Copies each node's problems into the cluster-wide lists of problems and warnings, prefixed with the node's name.
@@ -374,14 +355,11 @@ fn with_remedy(error: &ClusterError, is_clock: bool) -> String {
 }
 
 fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String> {
-    let mut problems = Vec::new();
-    for node in health.nodes.iter().filter(|node| node.state == NodeState::Down) {
-        // The cause is a wrong clock, which is reported separately.
-        if member.clocks.recent().contains_key(&node.id) {
-            continue;
-        }
-        problems.push(silent(&node.name));
-    }
+    // A node that is down because of a wrong clock is reported separately.
+    let clocks = member.clocks.recent();
+    let down =
+        health.nodes.iter().filter(|node| node.state == NodeState::Down && !clocks.contains_key(&node.id));
+    let mut problems: Vec<String> = down.map(|node| silent(&node.name)).collect();
     let is_rotating = view.state.authorities().is_some_and(|authorities| !authorities.former.is_empty());
     if is_rotating {
         let behind = view.state.behind_authority().filter_map(|id| view.state.node(id));
@@ -392,9 +370,7 @@ fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String>
             names.join(", ")
         ));
     }
-    if let Some(failure) = &view.failure {
-        problems.push(failure.to_string());
-    }
+    problems.extend(view.failure.as_deref().map(String::from));
     let now_ms = (member.config.clock)();
     let expires = member.identity().issued.expires_at_ms;
     if (now_ms..now_ms + EXPIRY_WARNING_MS).contains(&expires) {
@@ -479,7 +455,12 @@ impl Member {
         problems
     }
 
-    async fn collect_reports(self: &Arc<Member>, nodes: &[Node]) -> BTreeMap<NodeId, NodeReport> {
+    /// Lists the nodes with their problems, and returns their reports too.
+    async fn nodes_with_reports(
+        self: &Arc<Member>,
+        progress: Option<Progress>,
+    ) -> (Vec<Node>, BTreeMap<NodeId, NodeReport>) {
+        let mut nodes = self.list(progress.as_ref());
         let mut reports = BTreeMap::from([(self.node, self.report())]);
         let mut asked = JoinSet::new();
         for node in nodes.iter().filter(|node| !node.is_self && node.state == NodeState::Ready) {
@@ -493,7 +474,11 @@ impl Member {
                 reports.insert(id, told.bounded());
             }
         }
-        reports
+        for node in &mut nodes {
+            node.problems
+                .extend(reports.get(&node.id).into_iter().flat_map(|report| report.problems.clone()));
+        }
+        (nodes, reports)
     }
 
     /// Returns a message for each clock problem: a clock that is outside a certificate's validity period, or another node's clock

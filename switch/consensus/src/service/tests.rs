@@ -114,7 +114,7 @@ async fn wait_until_healthy(hosts: &[Host]) {
 async fn refused(host: &Host, request: &ClusterJoin, part: &str) -> ClusterError {
     let deadline = Instant::now() + LONG;
     loop {
-        let error = host.join(request).await.unwrap_err();
+        let error = host.join(request, None).await.unwrap_err();
         if error.to_string().contains(part) {
             return error;
         }
@@ -161,10 +161,10 @@ fn join(at: &Host, token: &JoinToken) -> ClusterJoin {
 
 async fn cluster(count: usize) -> Vec<Host> {
     let mut hosts = vec![Host::new("host1").await];
-    let founded = hosts[0].init().await.unwrap();
+    let founded = hosts[0].init(None).await.unwrap();
     for at in 2..=count {
         let host = Host::new(&format!("host{at}")).await;
-        let joined = host.join(&join(&hosts[0], &founded.token)).await.unwrap();
+        let joined = host.join(&join(&hosts[0], &founded.token), None).await.unwrap();
         assert_eq!((joined.cluster, joined.node), (founded.cluster, NodeId(at as u64)));
         hosts.push(host);
     }
@@ -203,7 +203,7 @@ async fn host_without_a_cluster_has_no_state() {
     assert!(std::net::TcpListener::bind(host.address()).is_ok(), "nothing listens");
     let silent = Config { listen: None, ..host.config.clone() };
     let silent = ClusterHandle::start(silent).await.unwrap();
-    assert!(matches!(silent.init().await, Err(ClusterError::NotListening)));
+    assert!(matches!(silent.init(None).await, Err(ClusterError::NotListening)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -303,7 +303,7 @@ async fn nodes_leave_including_the_leader() {
     rest[0].network("n2").await.unwrap();
     rest[0].leave(false).await.unwrap();
     assert_eq!(rest[0].status(true).await.membership, Membership::Alone);
-    rest[0].init().await.unwrap();
+    rest[0].init(None).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -322,7 +322,7 @@ async fn token_is_valid_for_one_cluster_and_role_until_rotated() {
     let error = refused(&fresh, &join(&hosts[0], &old), "wrong or was rotated").await;
     assert_eq!(hosts[0].state().nodes().count(), 1);
     assert!(!format!("{new:?}{error:?}").contains(&new.0));
-    fresh.join(&join(&hosts[0], &new)).await.unwrap();
+    fresh.join(&join(&hosts[0], &new), None).await.unwrap();
     eventually("the learner", async || hosts[0].status(true).await.learners == [NodeId(2)]).await;
 
     // A learner has no CA key and cannot change the membership.
@@ -345,26 +345,26 @@ async fn token_is_valid_for_one_cluster_and_role_until_rotated() {
 async fn join_is_refused_in_a_cluster_or_with_own_networks() {
     let hosts = cluster(2).await;
     let token = hosts[0].token(Role::Voter).await.unwrap().token;
-    let error = hosts[1].join(&join(&hosts[0], &token)).await.unwrap_err();
+    let error = hosts[1].join(&join(&hosts[0], &token), None).await.unwrap_err();
     assert!(matches!(error, ClusterError::InACluster(_)), "{error}");
-    assert!(matches!(hosts[1].init().await, Err(ClusterError::InACluster(_))));
+    assert!(matches!(hosts[1].init(None).await, Err(ClusterError::InACluster(_))));
 
     // A node name becomes available once its node is removed, and the rejected host can then retry.
     let third = Host::new("host2").await;
     let error = refused(&third, &join(&hosts[0], &token), "host2").await;
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     hosts[1].leave(false).await.unwrap();
-    third.join(&join(&hosts[0], &token)).await.unwrap();
-    hosts[1].join(&join(&hosts[0], &token)).await.unwrap_err();
+    third.join(&join(&hosts[0], &token), None).await.unwrap();
+    hosts[1].join(&join(&hosts[0], &token), None).await.unwrap_err();
 
     let own = Host::new("own").await;
-    own.init().await.unwrap();
+    own.init(None).await.unwrap();
     own.network("mine").await.unwrap();
     let mut request = join(&third, &token);
     let error = refused(&own, &request, "mine").await;
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     request.discard = true;
-    own.join(&request).await.unwrap();
+    own.join(&request, None).await.unwrap();
     assert_eq!(own.state().nodes().count(), 3);
     assert!(own.networks().is_empty());
 }
@@ -381,8 +381,8 @@ async fn certificates_are_renewed_in_time() {
         host.start().await;
         hosts.push(host);
     }
-    let founded = hosts[0].init().await.unwrap();
-    hosts[1].join(&join(&hosts[0], &founded.token)).await.unwrap();
+    let founded = hosts[0].init(None).await.unwrap();
+    hosts[1].join(&join(&hosts[0], &founded.token), None).await.unwrap();
     voters(&hosts, 2).await;
     let expiry = async |host: &Host| host.status(true).await.certificate_expires_at_ms.unwrap();
     assert_eq!(expiry(&hosts[1]).await, started_ms + 90 * DAY_MS);
@@ -411,7 +411,7 @@ async fn eighth_node_learns_until_a_voter_leaves() {
     let mut hosts = cluster(7).await;
     let token = hosts[0].token(Role::Voter).await.unwrap().token;
     let eighth = Host::new("host8").await;
-    eighth.join(&join(&hosts[0], &token)).await.unwrap();
+    eighth.join(&join(&hosts[0], &token), None).await.unwrap();
     eventually("the learner", async || hosts[0].status(true).await.learners == [NodeId(8)]).await;
     hosts[6].leave(false).await.unwrap();
     hosts.pop();
@@ -432,7 +432,7 @@ async fn files_of_a_failed_attempt_are_removed_and_a_lost_log_is_reported() {
     std::fs::remove_file(dir.join("identity")).unwrap();
     hosts[0].start().await;
     assert_eq!(hosts[0].status(true).await.membership, Membership::Alone);
-    hosts[0].init().await.unwrap();
+    hosts[0].init(None).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -443,7 +443,7 @@ async fn unreachable_joiner_is_removed_again() {
     // Nothing listens at this address.
     fresh.config.advertise = Some(address());
     fresh.start().await;
-    let error = fresh.join(&join(&hosts[0], &token)).await.unwrap_err();
+    let error = fresh.join(&join(&hosts[0], &token), None).await.unwrap_err();
     assert!(matches!(error, ClusterError::NotReached(_)), "{error}");
     assert_eq!(fresh.status(true).await.membership, Membership::Alone);
     assert_eq!(hosts[0].linearizable_read().await.unwrap().nodes().count(), 1);

@@ -45,7 +45,7 @@ pub(crate) async fn init(
     advertise_addr: Option<&str>,
 ) -> Result<ClusterFounded, Error> {
     let chosen = address::for_new_cluster(daemon, advertise_addr).await?;
-    let founded = daemon.cluster.init_at(chosen).await.map_err(cluster_failed)?;
+    let founded = daemon.cluster.init(chosen).await.map_err(cluster_failed)?;
     Ok(ClusterFounded { warnings: address::nat_warning(daemon).into_iter().collect(), ..founded })
 }
 
@@ -66,7 +66,7 @@ pub(crate) async fn restore(
         ),
         chosen => (chosen?, None),
     };
-    let founded = daemon.cluster.restore_at(snapshot, chosen).await.map_err(cluster_failed)?;
+    let founded = daemon.cluster.restore(snapshot, chosen).await.map_err(cluster_failed)?;
     Ok(ClusterFounded {
         warnings: unreachable.or(address::nat_warning(daemon)).into_iter().collect(),
         ..founded
@@ -81,12 +81,12 @@ pub(crate) async fn join(
 ) -> Result<Result<ClusterJoined, ClusterError>, Error> {
     if request.advertise_addr.is_some() || daemon.config.listen.is_some() {
         let chosen = address::specified(daemon, request.advertise_addr.as_deref()).await?;
-        return Ok(daemon.cluster.join_at(request, chosen).await);
+        return Ok(daemon.cluster.join(request, chosen).await);
     }
     // A host name can resolve to both IPv4 and IPv6 addresses. This node must use the IP version on which the cluster responds.
     let mut outcome = Err(ClusterError::NoAddress);
     for (chosen, addresses) in address::by_route(&request.addresses).await? {
-        outcome = daemon.cluster.join_at(&ClusterJoin { addresses, ..request.clone() }, Some(chosen)).await;
+        outcome = daemon.cluster.join(&ClusterJoin { addresses, ..request.clone() }, Some(chosen)).await;
         if !matches!(outcome, Err(ClusterError::Link(LinkError::Connect { .. } | LinkError::Silent(_)))) {
             break;
         }

@@ -18,8 +18,8 @@ async fn pair() -> (Vec<Host>, [Arc<AtomicI64>; 2]) {
         host.start().await;
         hosts.push(host);
     }
-    let founded = hosts[0].init().await.unwrap();
-    hosts[1].join(&join(&hosts[0], &founded.token)).await.unwrap();
+    let founded = hosts[0].init(None).await.unwrap();
+    hosts[1].join(&join(&hosts[0], &founded.token), None).await.unwrap();
     voters(&hosts, 2).await;
     // A voter needs the CA key to renew its own certificate.
     eventually("the key", async || hosts[1].config.dir.join("authority").exists()).await;

@@ -80,7 +80,7 @@ async fn backup_without_acknowledged_entries_is_refused() {
     hosts[other].remove(&name, true).await.unwrap();
     hosts[follower].leave(true).await.unwrap();
     let token = hosts[other].token(Role::Voter).await.unwrap();
-    hosts[follower].join(&join(&hosts[other], &token.token)).await.unwrap();
+    hosts[follower].join(&join(&hosts[other], &token.token), None).await.unwrap();
     voters(&hosts, 3).await;
     wait_until_healthy(&hosts).await;
 }

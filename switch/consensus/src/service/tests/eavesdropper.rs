@@ -99,7 +99,7 @@ async fn learner_that_answers_a_joining_voter_does_not_become_one() {
     let voters = hosts[0].token(Role::Voter).await.unwrap();
     let learners = hosts[0].token(Role::Learner).await.unwrap();
     let mut learner = Host::new("learner").await;
-    learner.join(&join(&hosts[0], &learners.token)).await.unwrap();
+    learner.join(&join(&hosts[0], &learners.token), None).await.unwrap();
     learner.stop().await;
     let trap = Eavesdropper::with_directory_of(&learner).await;
     let ((voters_token, secret), (learners_token, _)) = (token_of(&voters), token_of(&learners));
@@ -128,7 +128,7 @@ async fn learner_that_answers_a_joining_voter_does_not_become_one() {
         told.answer(Response::NotLeader { leader }).await;
         applicant
     };
-    let (joined, applicant) = tokio::join!(fresh.join(&request), attack);
+    let (joined, applicant) = tokio::join!(fresh.join(&request, None), attack);
     let node = joined.unwrap().node;
 
     // The learner knows the learner token and the ID of the request that added the other node.
@@ -166,7 +166,7 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
     let voters = hosts[0].token(Role::Voter).await.unwrap();
     let learners = hosts[0].token(Role::Learner).await.unwrap();
     let mut learner = Host::new("learner").await;
-    learner.join(&join(&hosts[0], &learners.token)).await.unwrap();
+    learner.join(&join(&hosts[0], &learners.token), None).await.unwrap();
     learner.stop().await;
     let trap = Eavesdropper::with_directory_of(&learner).await;
     let fresh = Host::new("fresh").await;
@@ -178,7 +178,7 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
     };
 
     let former = Levels::new(OLDEST, PROVED_JOINS - 1);
-    let (refused, told) = tokio::join!(fresh.join(&request), trap.listen(former));
+    let (refused, told) = tokio::join!(fresh.join(&request, None), trap.listen(former));
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("would reveal the join token"), "{refused}");
     assert_eq!(told.request, None);
@@ -201,7 +201,7 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
         let proof = learners.token.0.parse::<Token>().unwrap().secret.prove(Side::Cluster, &channel, &joined);
         told.answer(Response::Admitted { joined: Box::new(joined), proof }).await;
     };
-    let (refused, ()) = tokio::join!(fresh.join(&request), attack);
+    let (refused, ()) = tokio::join!(fresh.join(&request, None), attack);
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("did not prove that it knows the join token"), "{refused}");
     assert_eq!(fresh.status(true).await.membership, Membership::Alone);

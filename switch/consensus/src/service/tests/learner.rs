@@ -72,7 +72,7 @@ async fn messages_with_a_learners_certificate_change_nothing() {
     let mut hosts = cluster(3).await;
     let token = hosts[0].token(Role::Learner).await.unwrap();
     let mut learner = Host::new("learner").await;
-    learner.join(&join(&hosts[0], &token.token)).await.unwrap();
+    learner.join(&join(&hosts[0], &token.token), None).await.unwrap();
     eventually("the learner to be one", async || hosts[0].status(true).await.learners.len() == 1).await;
     learner.stop().await;
     let impostor = Impostor::with_directory_of(&learner, &hosts).await;

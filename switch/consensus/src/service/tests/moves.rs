@@ -71,7 +71,7 @@ async fn renamed_node_frees_its_former_name() {
         .await;
     let token = hosts[0].token(Role::Voter).await.unwrap().token;
     let third = Host::new("host2").await;
-    third.join(&join(&hosts[0], &token)).await.unwrap();
+    third.join(&join(&hosts[0], &token), None).await.unwrap();
 
     // If the new name is taken, the cluster still receives the other changes.
     move_away(&mut hosts[1]).await;

@@ -35,7 +35,7 @@ async fn rotation_of_the_authority_interrupts_nothing() {
     assert!(new.0.contains(&rotation.authority), "the token has the digest of the authority");
     let fresh = Host::new("fresh").await;
     refused(&fresh, &join(&hosts[0], &old), "the join token is current").await;
-    fresh.join(&join(&hosts[0], &new)).await.unwrap();
+    fresh.join(&join(&hosts[0], &new), None).await.unwrap();
     hosts.push(fresh);
     voters(&hosts, 4).await;
 
@@ -100,7 +100,7 @@ async fn node_that_missed_a_rotation_for_too_long_learns_what_to_do() {
     hosts[0].remove("host3", true).await.unwrap();
     hosts[2].leave(true).await.unwrap();
     let token = hosts[0].token(Role::Voter).await.unwrap().token;
-    hosts[2].join(&join(&hosts[1], &token)).await.unwrap();
+    hosts[2].join(&join(&hosts[1], &token), None).await.unwrap();
     hosts[2].network("n2").await.unwrap();
 }
 
@@ -109,7 +109,7 @@ async fn only_voters_get_keys_and_tokens() {
     let mut hosts = cluster(3).await;
     let token = hosts[0].token(Role::Learner).await.unwrap().token;
     let learner = Host::new("learner").await;
-    learner.join(&join(&hosts[0], &token)).await.unwrap();
+    learner.join(&join(&hosts[0], &token), None).await.unwrap();
     eventually("the learner", async || hosts[1].state().nodes().count() == 4).await;
     let ask = async |host: &Host, request: Request| {
         let members = (learner.member().unwrap(), host.member().unwrap().node);

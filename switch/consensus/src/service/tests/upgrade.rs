@@ -13,9 +13,9 @@ async fn fields_of_a_new_level_are_sent_after_it_was_raised() {
     let mut hosts = vec![Host::new("host1").await];
     let prefixes: Vec<IpNet> = vec!["10.0.0.0/24".parse().unwrap()];
     hosts[0].set_prefixes(prefixes.clone());
-    let founded = hosts[0].create_cluster(Shared::new(), former).await.unwrap();
+    let founded = hosts[0].create_cluster(Shared::new(), former, None).await.unwrap();
     let second = Host::new("host2").await;
-    second.join(&join(&hosts[0], &founded.token)).await.unwrap();
+    second.join(&join(&hosts[0], &founded.token), None).await.unwrap();
     hosts.push(second);
     voters(&hosts, 2).await;
 
