@@ -26,8 +26,6 @@
 use vswitch_sys::lock;
 
 #[cfg(test)]
-mod disk;
-#[cfg(test)]
 mod golden_tests;
 pub mod group;
 mod identity;
@@ -41,6 +39,7 @@ pub mod problems;
 mod replica;
 pub mod service;
 mod state_machine;
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod token;

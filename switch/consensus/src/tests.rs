@@ -14,11 +14,11 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{COMMAND_BYTES_MAX, Entry, Members, Payload, Snapshot};
 use vswitch_proto::stored::NEWEST;
 
-use super::disk::{Disk, Survives};
 use super::group::Status;
 use super::journal::Journal;
 use super::log::{Checkpoint, HardState, LogUpdate};
 use super::state_machine;
+use super::testing::{Disk, Full, Survives};
 use super::*;
 use vswitch_state::State;
 use vswitch_state::testing::{Lab, adopted, bridge, to};
@@ -176,7 +176,7 @@ fn snapshots_bound_the_log() {
         let _outcome = replica.propose(envelope);
         assert!(status(&replica).applied - snapshot_index(&replica) < SMALL.entries);
         if n == 100 {
-            length = disk.length();
+            length = disk.image().len();
         }
         if n % 10 == 0 {
             drop(replica);
@@ -185,7 +185,7 @@ fn snapshots_bound_the_log() {
             assert!(status(&replica).applied > n as u64);
         }
     }
-    assert!(disk.length() <= 2 * length, "the file grows with the state, not with time");
+    assert!(disk.image().len() <= 2 * length, "the file grows with the state, not with time");
     drop(replica);
     let by_bytes = SnapshotPolicy { entries: u64::MAX, worth_percent: 0, bytes: 2000, trailing: 0 };
     let mut replica = on(&disk, by_bytes).unwrap();
@@ -221,7 +221,7 @@ fn answered_proposal_survives_a_power_cut() {
     for cut in all {
         let disk = start.cut_power(|| Survives::All);
         let mut replica = on(&disk, SMALL).unwrap();
-        disk.fail(cut..u64::MAX);
+        disk.fail_calls(cut..u64::MAX);
         let answered = story.iter().take_while(|envelope| {
             matches!(replica.propose(envelope), Ok(_) | Err(ProposeError::Rejected(_)))
         });
@@ -251,7 +251,7 @@ fn outcome_after_a_temporary_failure_is_certain() {
     for call in calls(&start, &story) {
         let disk = start.cut_power(|| Survives::All);
         let mut replica = on(&disk, SMALL).unwrap();
-        disk.fail(call..call + 1);
+        disk.fail_calls(call..call + 1);
         let mut settled = false;
         for (n, envelope) in story.iter().enumerate() {
             let mut outcome = replica.propose(envelope);
@@ -282,7 +282,7 @@ fn full_disk_refuses_proposals_until_there_is_space() {
     for envelope in lab.builtin() {
         replica.propose(&envelope).unwrap();
     }
-    disk.limit(Some(disk.length()));
+    disk.fill(Full::Beyond(disk.image().len() as u64));
     let network = |lab: &mut Lab, n: u32| {
         let mut request = vswitch_state::testing::bridge(lab.network_id(), &format!("n{n}"));
         request.pools = vec![vswitch_state::testing::pool(&format!("10.{n}.0.0/16"))];
@@ -304,7 +304,7 @@ fn full_disk_refuses_proposals_until_there_is_space() {
             refused.push(envelope);
         }
     }
-    disk.limit(None);
+    disk.fill(Full::No);
     for envelope in &refused {
         replica.propose(envelope).unwrap();
     }
@@ -410,7 +410,7 @@ fn damaged_store_is_refused_or_unchanged() {
     let mut rng = StdRng::seed_from_u64(7);
     let (mut opened, mut refused) = (0, 0);
     for round in 0..600 {
-        let mut bytes = if round % 2 == 0 { killed.bytes() } else { ended.bytes() };
+        let mut bytes = if round % 2 == 0 { killed.image() } else { ended.image() };
         // Corrupt the header, both header copies, the last records, or any other bytes.
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let reach = [0..400, 0..4200, used - 3000..used, 0..bytes.len()][round % 4].clone();

@@ -3,9 +3,9 @@
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use vswitch_consensus::testing::Full;
 use vswitch_proto::id::NodeId;
 
-use super::disk::Full;
 use super::world::{Event, World};
 use super::{MILLISECOND, Time};
 

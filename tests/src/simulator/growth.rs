@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
+use vswitch_consensus::testing::Disk;
 use vswitch_consensus::{Group, InitialLog, Sender, Settings, StateMachine, Store, Unreadable, initialise};
 use vswitch_proto::command::{
     Attachment, PoolRequest, Reserve, Scope, SharedChange, SharedCommand, SharedEnvelope,
@@ -17,7 +18,6 @@ use vswitch_proto::peer::{MemberChange, Message, VOTERS_MAX};
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Shared, SharedApplied};
 
-use super::disk::Disk;
 use super::history::{add_node, create_network, id32};
 use super::{MILLISECOND, SECOND, Time};
 

@@ -31,7 +31,6 @@ use std::fmt;
 mod admin;
 mod chaos;
 mod clients;
-pub mod disk;
 mod growth;
 pub mod history;
 pub mod linear;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use vswitch_consensus::testing::{Call, Crash, Disk, Full};
 use vswitch_consensus::{
     Dropped, Failure, Group, InitialLog, InvalidMessage, Output, RaftRole, Sender, SenderRole, Settings,
     SnapshotPolicy, StateMachine as _, Store, initialise,
@@ -14,7 +15,6 @@ use vswitch_proto::peer::{Body, Members, Message};
 use super::admin::Admin;
 use super::chaos::Weather;
 use super::clients::Client;
-use super::disk::{Call, Crash, Disk, Full};
 use super::history::{ClientAnswer, History};
 use super::promises::Promises;
 use super::subject::{self, Subject, hash};

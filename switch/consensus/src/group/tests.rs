@@ -10,7 +10,7 @@ use vswitch_proto::peer::{
 };
 
 use super::*;
-use crate::disk::Disk;
+use crate::testing::Disk;
 use crate::{InitialLog, initialise};
 use vswitch_state::State;
 use vswitch_state::testing::{Lab, bridge};
@@ -205,7 +205,7 @@ fn former_configuration_elects_no_leader() {
 fn leader_with_a_full_disk_steps_down() {
     let mut net = TestCluster::of_three();
     let calls = net.disks[0].calls();
-    net.disks[0].fail(calls..u64::MAX);
+    net.disks[0].fail_calls(calls..u64::MAX);
     let envelope = net.envelope("refused");
     net.groups[0].propose(&envelope).unwrap();
     let outputs = net.settle();
@@ -213,7 +213,7 @@ fn leader_with_a_full_disk_steps_down() {
     assert!(outputs.iter().any(|output| matches!(output.failure, Some(Failure::Write(_)))));
     assert!(outputs.iter().any(|output| output.lost == [envelope.request_id]));
     assert_eq!(net.groups[0].propose(&envelope), Err(NotProposed::Down));
-    net.disks[0].fail(0..0);
+    net.disks[0].fail_calls(0..0);
     for _ in 0..10 {
         net.groups[0].tick();
     }

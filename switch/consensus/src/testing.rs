@@ -1,11 +1,14 @@
-//! A simulated disk that, on demand, loses unsynced data, tears writes, fails, or is full.
+//! A simulated disk for the tests of the log and for the cluster simulator. On demand, it loses unsynced data, tears writes, fails,
+//! or is full.
 
 use std::io::{Error, ErrorKind, Result};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use vswitch_consensus::Storage;
+
+use crate::Storage;
 
 #[derive(Debug, Default)]
 struct Content {
@@ -19,8 +22,10 @@ struct Content {
     frozen: bool,
     /// Number of modifying calls until the disk freezes.
     freezes_in: Option<u32>,
-    /// Number of modifying calls that will fail.
-    failing: u32,
+    /// Number of modifying calls so far, except while the disk was frozen.
+    calls: u64,
+    /// Numbers of the modifying calls that fail.
+    failing: Range<u64>,
     full: Full,
     /// Whether the disk acknowledges every other batch of syncs without performing them.
     lies: bool,
@@ -59,6 +64,8 @@ pub enum Full {
     No,
     /// The file cannot grow.
     ForGrowth,
+    /// The file cannot grow beyond this size.
+    Beyond(u64),
     /// Nothing can be written, as on a copy-on-write file system.
     ForAll,
 }
@@ -70,6 +77,14 @@ pub enum Crash {
     Kill,
     /// The host lost power: each unsynced write is preserved, lost, or torn into sectors.
     PowerCut,
+}
+
+/// How much of an unsynced write survives a power cut.
+#[derive(Debug, Clone, Copy)]
+pub enum Survives {
+    Nothing,
+    Half,
+    All,
 }
 
 /// A handle to a disk. Clones share its content.
@@ -109,6 +124,10 @@ fn tear(at: u64, data: &[u8], rng: &mut StdRng) -> Vec<Change> {
 }
 
 impl Disk {
+    pub fn holding(image: Vec<u8>) -> Disk {
+        Disk(Arc::new(Mutex::new(Content { synced: image.clone(), cached: image, ..Content::default() })))
+    }
+
     fn content(&self) -> MutexGuard<'_, Content> {
         self.0.lock().expect("no thread panicked while it held a disk")
     }
@@ -129,8 +148,23 @@ impl Disk {
         self.content().frozen
     }
 
+    /// Makes the next modifying calls fail.
     pub fn fail(&self, calls: u32) {
+        self.fail_calls(self.calls()..self.calls() + u64::from(calls));
+    }
+
+    /// Makes the modifying calls with these numbers fail.
+    pub fn fail_calls(&self, calls: Range<u64>) {
         self.content().failing = calls;
+    }
+
+    /// Returns the number of writes, resizes and syncs so far.
+    pub fn calls(&self) -> u64 {
+        self.content().calls
+    }
+
+    pub fn syncs(&self) -> u64 {
+        self.content().syncs
     }
 
     pub fn fill(&self, full: Full) {
@@ -140,7 +174,10 @@ impl Disk {
     /// Whether the disk has failed or is set up to fail.
     pub fn is_faulty(&self) -> bool {
         let content = self.content();
-        content.failing > 0 || content.full != Full::No || content.frozen || content.freezes_in.is_some()
+        content.calls < content.failing.end
+            || content.full != Full::No
+            || content.frozen
+            || content.freezes_in.is_some()
     }
 
     /// Returns the call during which the disk froze, if any.
@@ -156,6 +193,22 @@ impl Disk {
     pub fn put_image(&self, image: Vec<u8>) {
         let mut content = self.content();
         (content.synced, content.cached) = (image.clone(), image);
+    }
+
+    /// Returns a copy of the disk as it would be after a power cut. `survives` decides how much of each unsynced change reached it.
+    pub fn cut_power(&self, mut survives: impl FnMut() -> Survives) -> Disk {
+        let content = self.content();
+        let mut bytes = content.synced.clone();
+        for change in &content.pending {
+            match (survives(), change) {
+                (Survives::Nothing, _) => {}
+                (Survives::Half, Change::Write(at, data)) => {
+                    carry_out(&mut bytes, &Change::Write(*at, data[..data.len() / 2].to_vec()))
+                }
+                (Survives::Half | Survives::All, change) => carry_out(&mut bytes, change),
+            }
+        }
+        Disk::holding(bytes)
     }
 
     /// Restarts the disk after a crash, when no handle is in use.
@@ -180,7 +233,7 @@ impl Disk {
             }
             content.cached = content.synced.clone();
         }
-        (content.frozen, content.freezes_in, content.failing) = (false, None, 0);
+        (content.frozen, content.freezes_in, content.failing) = (false, None, 0..0);
         content.frozen_at = None;
         losses
     }
@@ -197,8 +250,8 @@ impl Content {
         if self.frozen {
             return Err(Error::other("the simulated host is down"));
         }
-        if self.failing > 0 {
-            self.failing -= 1;
+        self.calls += 1;
+        if self.failing.contains(&(self.calls - 1)) {
             return Err(Error::other("simulated failure"));
         }
         Ok(())
@@ -210,8 +263,13 @@ impl Content {
             Change::Resize(length) => (Call::Resize, *length),
         };
         self.call(call)?;
-        let grows = end > self.cached.len() as u64;
-        if self.full == Full::ForAll || (self.full == Full::ForGrowth && grows) {
+        let is_full = match self.full {
+            Full::No => false,
+            Full::ForGrowth => end > self.cached.len() as u64,
+            Full::Beyond(bytes) => end > bytes.max(self.synced.len() as u64),
+            Full::ForAll => true,
+        };
+        if is_full {
             return Err(ErrorKind::StorageFull.into());
         }
         carry_out(&mut self.cached, &change);
