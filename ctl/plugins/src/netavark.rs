@@ -12,14 +12,12 @@
 
 use std::collections::BTreeMap;
 use std::env;
-use std::io::Write;
 use std::net::IpAddr;
 use std::process::ExitCode;
 
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use vswitch_client::Error;
 use vswitch_proto::address;
 use vswitch_proto::api::{EndpointConfig, Interface, IpamConfig, NetworkCreate, Pool, Route};
 use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
@@ -27,7 +25,7 @@ use vswitch_proto::command::{PortRange, PortRequest, Protocol, RATE_OPTION, Rate
 use vswitch_proto::id::{InterfaceName, Name};
 
 use crate::input;
-use crate::switch::{Given, Switch, Wanted, container_id, container_name, value};
+use crate::switch::{Given, Switch, Wanted, container_id, container_name, finish, told, value};
 
 /// Version of netavark's plugin API.
 const API: &str = "1.0.0";
@@ -47,19 +45,13 @@ struct PodmanNetwork {
     internal: bool,
     #[serde(default)]
     ipv6_enabled: bool,
-    #[serde(default)]
     options: Option<BTreeMap<String, String>>,
-    #[serde(default)]
     subnets: Option<Vec<Subnet>>,
     /// Routes to add to the network's containers.
-    #[serde(default)]
     routes: Option<Vec<PodmanRoute>>,
     /// Host interface name given with Podman's `--interface-name` flag. The plugin rejects networks that set it.
-    #[serde(default)]
     network_interface: Option<String>,
-    #[serde(default)]
     ipam_options: Option<BTreeMap<String, String>>,
-    #[serde(default)]
     network_dns_servers: Option<Vec<IpAddr>>,
 }
 
@@ -89,7 +81,6 @@ struct LeaseRange {
 struct Attachment {
     container_id: String,
     container_name: String,
-    #[serde(default)]
     port_mappings: Option<Vec<NetavarkPort>>,
     network: PodmanNetwork,
     network_options: Options,
@@ -97,15 +88,11 @@ struct Attachment {
 
 #[derive(Deserialize)]
 struct Options {
-    #[serde(default)]
     aliases: Option<Vec<String>>,
     interface_name: String,
-    #[serde(default)]
     static_ips: Option<Vec<IpAddr>>,
-    #[serde(default)]
     static_mac: Option<String>,
     /// Driver-specific options, such as `host_interface_name`.
-    #[serde(default)]
     options: Option<BTreeMap<String, String>>,
 }
 
@@ -136,21 +123,11 @@ pub fn run() -> ExitCode {
         ["teardown", _] => read().and_then(|input| tear_down(&input)).map(|()| None),
         _ => Err("Podman calls this plugin with create, setup NETNS, teardown NETNS or info".into()),
     };
-    let (reply, code) = match done {
-        Ok(reply) => (reply, ExitCode::SUCCESS),
-        Err(reason) => (Some(json!({ "error": reason })), ExitCode::FAILURE),
-    };
-    let written = reply.map_or(Ok(()), |reply| writeln!(std::io::stdout(), "{reply}"));
-    if written.is_ok() { code } else { ExitCode::FAILURE }
+    finish(done.map_err(|reason| json!({ "error": reason })))
 }
 
 fn decode<T: serde::de::DeserializeOwned>(input: &[u8]) -> Result<T, String> {
     serde_json::from_slice(input).map_err(|error| format!("cannot parse the request: {error}"))
-}
-
-fn told(error: Error) -> String {
-    let remedy = if matches!(error, Error::Connect(_)) { "; start vswitchd" } else { "" };
-    format!("{error}{remedy}")
 }
 
 /// Creates the vswitch network for a Podman network, or reuses an existing one.

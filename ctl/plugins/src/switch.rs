@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 use std::env;
 use std::fs;
+use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use vswitch_client::{Call, Error, blocking};
 use vswitch_proto::api::{
@@ -145,20 +148,17 @@ impl Switch {
         let call = Call::post(&["networks", asked.name.as_str(), "compare"]).body(asked);
         // Ignore "not found". Either the daemon is too old to have this API route, or the network was removed, which the next
         // request will report.
-        unless_gone(self.client.perform(call).map(drop))
+        optional(self.client.perform(call)).map(drop)
     }
 
     /// Connects the host itself to a network, unless it is already connected.
     pub fn connect_host(&self, network: &Network) -> Result<(), Error> {
         let is_connected = || -> Result<bool, Error> {
             let call = Call::get(&["containers", HOST_NAMESPACE, "interfaces"]);
-            match self.client.fetch::<Interfaces>(call) {
-                Err(error) if error.is_not_found() => Ok(false),
-                found => {
-                    let mut interfaces = found?.interfaces.into_iter();
-                    Ok(interfaces.any(|interface| interface.network_id.to_string() == network.id))
-                }
-            }
+            let mut interfaces = optional(self.client.fetch::<Interfaces>(call))?
+                .into_iter()
+                .flat_map(|found| found.interfaces);
+            Ok(interfaces.any(|interface| interface.network_id.to_string() == network.id))
         };
         if is_connected()? {
             return Ok(());
@@ -174,10 +174,7 @@ impl Switch {
 
     /// Whether a network with this name exists.
     pub fn has_network(&self, name: &Name) -> Result<bool, Error> {
-        match self.client.fetch::<Network>(Call::get(&["networks", name.as_str()])) {
-            Err(error) if error.is_not_found() => Ok(false),
-            found => found.map(|_| true),
-        }
+        Ok(optional(self.client.fetch::<Network>(Call::get(&["networks", name.as_str()])))?.is_some())
     }
 
     /// Connects a container to a network. On failure, the container is left disconnected from that network.
@@ -208,11 +205,7 @@ impl Switch {
     fn place(&self, wanted: &Wanted) -> Result<(), Error> {
         let mut refused = None;
         for _ in 0..ARRIVAL_LOOKS {
-            let found = match self.interfaces(&wanted.container, false) {
-                Err(error) if error.is_not_found() => None,
-                found => Some(found?),
-            };
-            match (found, refused.take()) {
+            match (optional(self.interfaces(&wanted.container, false))?, refused.take()) {
                 // The daemon has not noticed yet that the container's previous namespace was removed.
                 (Some(found), _) if !is_same(&found.sandbox, &wanted.netns) => {
                     self.remove(&wanted.container)?;
@@ -268,10 +261,7 @@ impl Switch {
     /// Disconnects the interface that matches `is_it`. Removing the last interface also removes the container. It is not an error
     /// if the interface no longer exists.
     pub fn detach(&self, container: &ContainerId, is_it: impl Fn(&Interface) -> bool) -> Result<(), Error> {
-        let found = match self.interfaces(container, false) {
-            Err(error) if error.is_not_found() => return Ok(()),
-            found => found?,
-        };
+        let Some(found) = optional(self.interfaces(container, false))? else { return Ok(()) };
         let ending = found.interfaces.iter().find(|interface| is_it(interface));
         match ending {
             None if !found.interfaces.is_empty() => Ok(()),
@@ -279,11 +269,11 @@ impl Switch {
                 let network = ending.network_id.to_string();
                 let request = Disconnect { container: container.to_string(), force: false };
                 let call = Call::post(&["networks", &network, "disconnect"]).body(&request);
-                unless_gone(self.client.perform(call).map(drop))?;
+                optional(self.client.perform(call))?;
                 // Concurrent calls may have removed the other interfaces in the meantime.
                 match self.interfaces(container, false) {
                     Ok(left) if left.interfaces.is_empty() => self.remove(container),
-                    left => unless_gone(left.map(drop)),
+                    left => optional(left).map(drop),
                 }
             }
             _ => self.remove(container),
@@ -292,15 +282,28 @@ impl Switch {
 
     fn remove(&self, container: &ContainerId) -> Result<(), Error> {
         let call = Call::delete(&["containers", &container.to_string()]).query("force", "true");
-        unless_gone(self.client.perform(call).map(drop))
+        optional(self.client.perform(call)).map(drop)
     }
 }
 
-fn unless_gone(done: Result<(), Error>) -> Result<(), Error> {
+/// Turns the error "not found" into `None`.
+pub fn optional<T>(done: Result<T, Error>) -> Result<Option<T>, Error> {
     match done {
-        Err(error) if error.is_not_found() => Ok(()),
-        done => done,
+        Err(error) if error.is_not_found() => Ok(None),
+        done => done.map(Some),
     }
+}
+
+/// Formats the error of a daemon request, with a remedy if the daemon is not running.
+pub fn told(error: Error) -> String {
+    format!("{error}{}", if matches!(error, Error::Connect(_)) { "; start vswitchd" } else { "" })
+}
+
+/// Writes a plugin's result or error to standard output, and returns the exit code.
+pub fn finish(done: Result<Option<Value>, Value>) -> ExitCode {
+    let code = if done.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    let written = done.unwrap_or_else(Some).map_or(Ok(()), |reply| writeln!(io::stdout(), "{reply}"));
+    if written.is_ok() { code } else { ExitCode::FAILURE }
 }
 
 /// Whether the daemon has refused a request with an error of this kind.
@@ -309,7 +312,7 @@ pub fn has_kind(error: &Error, kind: ErrorKind) -> bool {
 }
 
 /// Deserializes a JSON value. The error message names `key` and shows the value.
-pub fn value<T: DeserializeOwned>(key: &str, value: serde_json::Value) -> Result<T, String> {
+pub fn value<T: DeserializeOwned>(key: &str, value: Value) -> Result<T, String> {
     let shown = value.to_string();
     serde_json::from_value(value).map_err(|error| format!("{key} is {shown}: {error}"))
 }

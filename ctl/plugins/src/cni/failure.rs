@@ -5,6 +5,7 @@ use vswitch_client::Error;
 use vswitch_proto::api::ErrorKind;
 
 use super::version::Version;
+use crate::switch::told;
 
 /// The error of a failed CNI command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,8 +57,7 @@ impl From<Error> for Failure {
             error if error.is_unreachable() => Failure::TRY_AGAIN,
             _ => Failure::OWN,
         };
-        let remedy = if matches!(error, Error::Connect(_)) { "; start vswitchd" } else { "" };
-        Failure::new(code, format!("{error}{remedy}"))
+        Failure::new(code, told(error))
     }
 }
 

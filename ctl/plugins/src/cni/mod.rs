@@ -15,7 +15,6 @@
 //!
 //! Another plugin can name this one as its `ipam.type`. This plugin then only allocates addresses.
 
-use std::io::Write;
 use std::process::ExitCode;
 
 use serde_json::Value;
@@ -26,6 +25,7 @@ use failure::Failure;
 use version::{Step, VERSIONS, Version};
 
 use crate::input;
+use crate::switch::finish;
 
 mod call;
 mod config;
@@ -41,12 +41,7 @@ pub fn run() -> ExitCode {
         Ok(config) => answer(&config),
         Err(error) => (Version::NEWEST, Err(Failure::new(Failure::IO, format!("standard input: {error}")))),
     };
-    let (reply, code) = match done {
-        Ok(reply) => (reply, ExitCode::SUCCESS),
-        Err(failure) => (Some(failure.json(version)), ExitCode::FAILURE),
-    };
-    let written = reply.map_or(Ok(()), |reply| writeln!(std::io::stdout(), "{reply}"));
-    if written.is_ok() { code } else { ExitCode::FAILURE }
+    finish(done.map_err(|failure| failure.json(version)))
 }
 
 /// Runs the command, and returns its result along with the specification version to report it in.

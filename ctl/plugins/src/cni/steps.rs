@@ -13,7 +13,7 @@ use super::failure::Failure;
 use super::ipam::{self, Allocated};
 use super::reply;
 use super::version::Step;
-use crate::switch::{Given, Switch, Wanted, container_id};
+use crate::switch::{Given, Switch, Wanted, container_id, optional};
 
 /// Label that holds the container ID assigned by the runtime.
 const CONTAINER_LABEL: &str = "cni.container";
@@ -36,31 +36,29 @@ fn add(switch: &Switch, call: &Call, mut config: Config) -> Result<Value, Failur
         let message = format!("CNI_NETNS is {}, which does not exist", call.netns);
         return Err(Failure::new(Failure::NO_CONTAINER, message));
     }
-    let delegate = match &config.addresses {
-        Addresses::Delegated(plugin) => Some(plugin.clone()),
-        Addresses::Own | Addresses::Allocator => None,
-    };
     // Copy the requested settings before the IPAM result is merged into them. An existing network only has to match what the user
     // configured.
     let asked = config.network.clone();
-    if let Some(plugin) = &delegate {
-        let allocated = ipam::allocate(plugin, call)?;
-        take_over(&mut config, &allocated).inspect_err(|_| {
-            // Ignore cleanup errors, so that the original failure is reported.
-            let _ = ipam::delegate(plugin, call, "DEL");
-        })?;
-    }
-    match attach(switch, call, &config, &asked) {
-        Ok(given) if config.addresses == Addresses::Allocator => Ok(reply::allocated(&config, &given)),
-        Ok(given) => Ok(reply::added(&config, &call.netns, &given)),
-        Err(failure) => {
-            if let Some(plugin) = &delegate {
-                // Ignore cleanup errors, so that the original failure is reported.
-                let _ = ipam::delegate(plugin, call, "DEL");
-            }
-            Err(failure)
+    let merged = match &config.addresses {
+        Addresses::Delegated(plugin) => {
+            let allocated = ipam::allocate(plugin, call)?;
+            take_over(&mut config, &allocated)
         }
+        Addresses::Own | Addresses::Allocator => Ok(()),
+    };
+    let given = merged.and_then(|()| attach(switch, call, &config, &asked));
+    // Ignore cleanup errors, so that the original failure is reported.
+    let given = given.inspect_err(|_| _ = pass_on(call, &config, "DEL"))?;
+    match config.addresses {
+        Addresses::Allocator => Ok(reply::allocated(&config, &given)),
+        Addresses::Own | Addresses::Delegated(_) => Ok(reply::added(&config, &call.netns, &given)),
     }
+}
+
+/// Runs a CNI command in the IPAM plugin, if the configuration names one.
+fn pass_on(call: &Call, config: &Config, command: &str) -> Result<(), Failure> {
+    let Addresses::Delegated(plugin) = &config.addresses else { return Ok(()) };
+    ipam::delegate(plugin, call, command).map(drop)
 }
 
 /// Adds the addresses from an IPAM plugin to the configuration, along with their subnets if none are configured.
@@ -142,10 +140,7 @@ fn del(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
         }
         done => done.map_err(Failure::from),
     };
-    match &config.addresses {
-        Addresses::Delegated(plugin) => ipam::delegate(plugin, call, "DEL").map(drop).and(detached),
-        Addresses::Own | Addresses::Allocator => detached,
-    }
+    pass_on(call, config, "DEL").and(detached)
 }
 
 fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
@@ -185,10 +180,7 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
             )));
         }
     }
-    match &config.addresses {
-        Addresses::Delegated(plugin) => ipam::delegate(plugin, call, "CHECK").map(drop),
-        Addresses::Own | Addresses::Allocator => Ok(()),
-    }
+    pass_on(call, config, "CHECK")
 }
 
 /// Implements `GC`: removes this network's interfaces that the runtime does not list as valid. Continues after a failure, and
@@ -198,11 +190,7 @@ fn collect(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure>
         let message = "cni.dev/valid-attachments is missing: without it, GC would remove every interface";
         return Err(Failure::config(message));
     };
-    let outcome = collect_invalid(switch, config, valid);
-    match &config.addresses {
-        Addresses::Delegated(plugin) => outcome.and(ipam::delegate(plugin, call, "GC").map(drop)),
-        Addresses::Own | Addresses::Allocator => outcome,
-    }
+    collect_invalid(switch, config, valid).and(pass_on(call, config, "GC"))
 }
 
 fn collect_invalid(switch: &Switch, config: &Config, valid: &[ValidAttachment]) -> Result<(), Failure> {
@@ -222,11 +210,8 @@ fn collect_invalid(switch: &Switch, config: &Config, valid: &[ValidAttachment]) 
                 switch.detach(&id, |interface| interface.endpoint_id == left.endpoint_id)
             })
         });
-        match removed {
-            // The container was removed in the meantime.
-            Err(error) if error.is_not_found() => {}
-            removed => outcome = outcome.and(removed.map_err(Failure::from)),
-        }
+        // The container may have been removed in the meantime.
+        outcome = outcome.and(optional(removed).map(drop).map_err(Failure::from));
     }
     outcome
 }
@@ -249,8 +234,5 @@ fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> 
         );
         return Err(Failure::new(Failure::NOT_AVAILABLE, message));
     }
-    match &config.addresses {
-        Addresses::Delegated(plugin) => ipam::delegate(plugin, call, "STATUS").map(drop),
-        Addresses::Own | Addresses::Allocator => Ok(()),
-    }
+    pass_on(call, config, "STATUS")
 }
