@@ -14,24 +14,21 @@ pub fn dot(diagram: &Diagram) -> String {
     let spanning = diagram.spanning();
     for (host, at) in diagram.hosts.iter().zip(0..) {
         let label = Label(&[&host.name, &host.detail, &host.problem]);
-        add_line(&mut out, format_args!("  subgraph cluster_h{at} {{\n    label={label}"));
+        add_line!(out, "  subgraph cluster_h{at} {{\n    label={label}");
         for network in host.all_networks() {
             let shown = &diagram.networks[network];
             let shape = shape(shown);
             let label = Label(&[&shown.name, &shown.detail]);
-            add_line(
-                &mut out,
-                format_args!("    h{at}n{network} [shape={shape}, style=solid, label={label}]"),
-            );
+            add_line!(out, "    h{at}n{network} [shape={shape}, style=solid, label={label}]");
         }
         for (node, number) in host.nodes.iter().zip(0..) {
             let ports = node.ports.join(", ");
             let label = Label(&[&node.name, &node.detail, &ports]);
-            add_line(&mut out, format_args!("    h{at}c{number} [label={label}]"));
+            add_line!(out, "    h{at}c{number} [label={label}]");
             for edge in &node.edges {
                 let network = edge.network;
                 let label = Label(&[&edge.label]);
-                add_line(&mut out, format_args!("    h{at}c{number} -- h{at}n{network} [label={label}]"));
+                add_line!(out, "    h{at}c{number} -- h{at}n{network} [label={label}]");
             }
         }
         out.push_str("  }\n");
@@ -40,9 +37,9 @@ pub fn dot(diagram: &Diagram) -> String {
         let shown = &diagram.networks[network];
         let shape = shape(shown);
         let label = Label(&[&shown.name]);
-        add_line(&mut out, format_args!("  n{network} [shape={shape}, style=bold, label={label}]"));
+        add_line!(out, "  n{network} [shape={shape}, style=bold, label={label}]");
         for (at, _) in diagram.hosts.iter().enumerate().filter(|(_, h)| h.all_networks().contains(&network)) {
-            add_line(&mut out, format_args!("  h{at}n{network} -- n{network} [style=bold]"));
+            add_line!(out, "  h{at}n{network} -- n{network} [style=bold]");
         }
     }
     out.push_str("}\n");

@@ -14,34 +14,31 @@ pub fn mermaid(diagram: &Diagram) -> String {
         // A subgraph title only has space for one line.
         let texts = [&*host.name, &host.detail, &host.problem];
         let title = texts.into_iter().filter(|text| !text.is_empty()).collect::<Vec<&str>>().join(", ");
-        add_line(&mut out, format_args!("  subgraph h{at}[{}]", QuotedText(&[&title])));
+        add_line!(out, "  subgraph h{at}[{}]", QuotedText(&[&title]));
         for network in host.all_networks() {
             let shown = &diagram.networks[network];
-            add_line(
-                &mut out,
-                format_args!("    h{at}n{network}([{}])", QuotedText(&[&shown.name, &shown.detail])),
-            );
+            add_line!(out, "    h{at}n{network}([{}])", QuotedText(&[&shown.name, &shown.detail]));
             if spanning[network] {
-                add_line(&mut edges, format_args!("  h{at}n{network} === n{network}"));
+                add_line!(edges, "  h{at}n{network} === n{network}");
             }
         }
         for (node, number) in host.nodes.iter().zip(0..) {
             let label = QuotedText(&[&node.name, &node.detail, &node.ports.join(", ")]);
-            add_line(&mut out, format_args!("    h{at}c{number}[{label}]"));
+            add_line!(out, "    h{at}c{number}[{label}]");
             for edge in &node.edges {
                 let label = if edge.label.is_empty() {
                     String::new()
                 } else {
                     format!("|{}|", QuotedText(&[&edge.label]))
                 };
-                add_line(&mut edges, format_args!("  h{at}c{number} ---{label} h{at}n{}", edge.network));
+                add_line!(edges, "  h{at}c{number} ---{label} h{at}n{}", edge.network);
             }
         }
         out.push_str("  end\n");
     }
     for (network, _) in spanning.iter().enumerate().filter(|(_, is_spanning)| **is_spanning) {
         let label = QuotedText(&[&diagram.networks[network].name]);
-        add_line(&mut out, format_args!("  n{network}([{label}])"));
+        add_line!(out, "  n{network}([{label}])");
     }
     out + &edges
 }

@@ -39,25 +39,23 @@ pub fn svg(diagram: &Diagram) -> String {
     let Picture { size: (width, height), cards, wires, blocks, dots, texts } = lay_out(diagram);
     let colors = colors(&diagram.networks);
     let mut out = String::new();
-    add_line(
-        &mut out,
-        format_args!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" width=\"{width}\" \
+    add_line!(
+        out,
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" width=\"{width}\" \
              height=\"{height}\" role=\"img\">\n<title>{}</title>",
-            summary(diagram)
-        ),
+        summary(diagram)
     );
     write_style(&mut out);
-    add_line(&mut out, format_args!("<rect class=\"ground\" width=\"100%\" height=\"100%\" rx=\"10\"/>"));
+    add_line!(out, "<rect class=\"ground\" width=\"100%\" height=\"100%\" rx=\"10\"/>");
     cards.iter().for_each(|card| write_block(&mut out, card));
     for wire in wires {
         let ((x1, y1), (x2, y2), color) = (wire.from, wire.to, colors[wire.network]);
-        add_line(&mut out, format_args!("<path class=\"wire n{color}\" d=\"M{x1} {y1}L{x2} {y2}\"/>"));
+        add_line!(out, "<path class=\"wire n{color}\" d=\"M{x1} {y1}L{x2} {y2}\"/>");
     }
     blocks.iter().for_each(|block| write_block(&mut out, block));
     for dot in dots {
         let ((x, y), color) = (dot.at, colors[dot.network]);
-        add_line(&mut out, format_args!("<circle class=\"dot n{color}\" cx=\"{x}\" cy=\"{y}\" r=\"4\"/>"));
+        add_line!(out, "<circle class=\"dot n{color}\" cx=\"{x}\" cy=\"{y}\" r=\"4\"/>");
     }
     texts.iter().for_each(|text| write_text(&mut out, text, &colors));
     out.push_str("</svg>\n");
@@ -108,13 +106,11 @@ fn write_style(out: &mut String) {
         }
     }
     let [light, dark] = rules;
-    add_line(
+    add_line!(
         out,
-        format_args!(
-            "<style>\ntext{{font-family:ui-monospace,Menlo,Consolas,\"DejaVu Sans Mono\",\"Liberation Mono\",monospace;\
+        "<style>\ntext{{font-family:ui-monospace,Menlo,Consolas,\"DejaVu Sans Mono\",\"Liberation Mono\",monospace;\
              white-space:pre}}\n.host,.network{{font-weight:bold}}.wire{{fill:none;stroke-width:2;stroke-linecap:round}}\n\
              {light}\n@media (prefers-color-scheme:dark){{{dark}}}\n</style>"
-        ),
     );
 }
 
@@ -125,11 +121,9 @@ fn write_block(out: &mut String, block: &Block) {
         Style::Port => ("port", 8),
         _ => ("block", 5),
     };
-    add_line(
+    add_line!(
         out,
-        format_args!(
-            "<rect class=\"{class}\" x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" rx=\"{radius}\"/>"
-        ),
+        "<rect class=\"{class}\" x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" rx=\"{radius}\"/>"
     );
 }
 
@@ -148,10 +142,7 @@ fn write_text(out: &mut String, text: &Text, colors: &[usize]) {
         "" => String::new(),
         title => format!("<title>{}</title>", Escaped(title, write_xml)),
     };
-    add_line(
-        out,
-        format_args!("<text class=\"{class}\" x=\"{x}\" y=\"{y}\" font-size=\"{size}\">{text}{title}</text>"),
-    );
+    add_line!(out, "<text class=\"{class}\" x=\"{x}\" y=\"{y}\" font-size=\"{size}\">{text}{title}</text>");
 }
 
 fn write_xml(c: char, f: &mut fmt::Formatter<'_>) -> fmt::Result {

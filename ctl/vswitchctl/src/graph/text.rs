@@ -1,6 +1,6 @@
 //! Escapes, measures and truncates user-supplied text for diagrams.
 
-use std::fmt::{self, Display, Write};
+use std::fmt::{self, Display};
 
 /// Wrapper that displays a string by passing each character through an escape function.
 pub struct Escaped<'a>(pub &'a str, pub fn(char, &mut fmt::Formatter<'_>) -> fmt::Result);
@@ -13,10 +13,13 @@ impl Display for Escaped<'_> {
     }
 }
 
-/// Appends a line.
-pub fn add_line(out: &mut String, line: fmt::Arguments<'_>) {
-    writeln!(out, "{line}").expect("a String takes what it is given");
+/// Appends a formatted line to a `String`.
+macro_rules! add_line {
+    ($out:expr, $($line:tt)+) => {
+        writeln!($out, $($line)+).expect("a String takes what it is given")
+    };
 }
+pub(super) use add_line;
 
 /// Returns the width of text in monospace columns. East Asian characters and symbols take two columns.
 pub fn columns(text: &str) -> i32 {
