@@ -551,7 +551,7 @@ macro_rules! read_from_text {
         }
     )*};
 }
-read_from_text!(IpPort, RaftStore, Destination, AddressPool);
+read_from_text!(IpPort, RaftStore, Destination, MetricsAddress, AddressPool);
 
 fn docker_host(url: Option<String>) -> Result<PathBuf, ConfigError> {
     let url = url.unwrap_or_else(|| "unix:///var/run/docker.sock".into());

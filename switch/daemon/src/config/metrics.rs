@@ -24,14 +24,6 @@ impl FromStr for MetricsAddress {
     }
 }
 
-impl TryFrom<String> for MetricsAddress {
-    type Error = NotAnAddress;
-
-    fn try_from(text: String) -> Result<MetricsAddress, NotAnAddress> {
-        text.parse()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::load;
