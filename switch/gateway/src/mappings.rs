@@ -168,21 +168,13 @@ impl Mappings {
     /// Returns the least recently used mapping among the first few in the container's queue.
     fn least_used(&mut self, port: PortId, last_use: impl Fn(FlowKey) -> Option<Instant>) -> Option<FlowKey> {
         let order = &mut self.queues.get_mut(&port)?.order;
-        let mut found = None;
-        let mut candidates = 0;
-        for _ in 0..order.len() {
-            if candidates == CANDIDATES {
-                break;
-            }
-            let Some(key) = order.pop_front() else { break };
-            let Some(used) = last_use(key) else { continue };
+        let in_turn = (0..order.len()).filter_map(|_| {
+            let key = order.pop_front()?;
+            let used = last_use(key)?;
             order.push_back(key);
-            candidates += 1;
-            if found.is_none_or(|(least, _)| used < least) {
-                found = Some((used, key));
-            }
-        }
-        found.map(|(_, key)| key)
+            Some((used, key))
+        });
+        in_turn.take(CANDIDATES).min_by_key(|(used, _)| *used).map(|(_, key)| key)
     }
 }
 

@@ -424,10 +424,8 @@ impl KernelNat {
         transport: &[u8],
         buffer: &mut [u8],
     ) -> io::Result<()> {
-        let gateway = connection.gateway_mac;
-        let container = connection.container_mac;
-        let source = connection.host.ip();
-        let destination = connection.remote.ip();
+        let Connection { gateway_mac: gateway, container_mac: container, host, remote, .. } = *connection;
+        let (source, destination) = (host.ip(), remote.ip());
         let ends = Envelope { gateway, container, source, destination };
         let at = ends.transport_at();
         let buffer = buffer.get_mut(..at + transport.len()).ok_or(ErrorKind::InvalidInput)?;

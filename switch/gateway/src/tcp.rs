@@ -255,13 +255,7 @@ fn connect(
             return Ok(());
         }
     };
-    let mtu = cx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu);
-    let machine = Machine::from_container(
-        syn,
-        initial_seq(&tuple, cx.now),
-        mss(mtu, tuple.container.is_ipv6()),
-        cx.now,
-    );
+    let machine = Machine::from_container(syn, initial_seq(&tuple, cx.now), mss_of(&tuple, cx), cx.now);
     let can_peek_from = gateway.proxy.can_peek_from[usize::from(ip.is_ipv6())];
     let mut flow = ProxiedConnection::new(tuple, addresses, socket, can_peek_from, machine, reason, cx.now);
     (flow.is_opening, flow.hairpin) = (true, hairpin);
@@ -285,9 +279,7 @@ pub(crate) fn open_inbound(
         // Reset the connection, because a normal close would look to the client as if it had been served.
         let _ = tcp::reset_on_close(&socket);
     })?;
-    let mtu = cx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu);
-    let mss = mss(mtu, tuple.container.is_ipv6());
-    let machine = Machine::to_container(initial_seq(&tuple, cx.now), mss, cx.now);
+    let machine = Machine::to_container(initial_seq(&tuple, cx.now), mss_of(&tuple, cx), cx.now);
     let can_peek_from = gateway.proxy.can_peek_from == [true; 2];
     let mut flow =
         ProxiedConnection::new(tuple, ends.addresses, socket, can_peek_from, machine, reason, cx.now);
@@ -296,6 +288,11 @@ pub(crate) fn open_inbound(
     gateway.flows.keep_claim(tuple, claim);
     gateway.io.scheduler.schedule(key, EpollFlags::empty());
     Ok(())
+}
+
+/// Returns the maximum segment size for the MTU of a flow's container.
+fn mss_of(tuple: &FlowTuple, cx: &Context<'_>) -> u16 {
+    mss(cx.tables.ports.get(&tuple.port).map_or(0, |port| port.mtu), tuple.container.is_ipv6())
 }
 
 /// Returns the initial sequence number for a connection (RFC 6528). Other hosts cannot guess it, and it increases between
@@ -611,12 +608,9 @@ impl ProxiedConnection {
                 // Ignore errors here, because they also trigger a socket event.
                 Action::Shut => _ = self.socket.as_ref().map(|socket| socket.shutdown(Shutdown::Write)),
                 Action::CheckPeer(check) => {
-                    let answer = self
-                        .socket
-                        .as_ref()
-                        .map(|socket| peer_liveness::has_responded(socket, &check, cx.now));
+                    let responded = |socket| peer_liveness::has_responded(socket, &check, cx.now);
                     // Ignore errors here, because they also trigger a socket event.
-                    if matches!(answer, Some(Ok(true))) {
+                    if matches!(self.socket.as_ref().map(responded), Some(Ok(true))) {
                         self.machine.peer_responded();
                     }
                 }

@@ -21,7 +21,7 @@ use vswitch_datapath::gateway::clients::{ClientAddresses, LocalClient};
 use vswitch_datapath::gateway::dns;
 use vswitch_datapath::gateway::egress::{self, Service};
 use vswitch_datapath::gateway::icmp::Problem;
-use vswitch_datapath::gateway::udp::{Client, Datagram, Peers, Ports};
+use vswitch_datapath::gateway::udp::{Client, Clients, Datagram, Peers, Ports};
 use vswitch_datapath::tables::Network;
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::tcp::LocalPorts;
@@ -36,7 +36,6 @@ use crate::offload::Offload;
 use crate::receive_buffer::ReceiveBuffer;
 use crate::{After, ContainerSide, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
 use offloaded::OffloadedFlows;
-use published::PublishedUdpPort;
 use send_batch::BatchKey;
 
 mod offloaded;
@@ -70,7 +69,8 @@ pub(crate) struct UdpMapping {
     /// uses to reach it.
     host: Option<(IpAddr, IpAddr)>,
     usage: MappingUsage,
-    published: Option<Box<PublishedUdpPort>>,
+    /// The clients, if this is a published port.
+    published: Option<Box<Clients>>,
     /// Hairpin table entry, present once the container has sent to a service on this host.
     hairpin: Option<Box<HairpinGuard>>,
     offloaded: OffloadedFlows,
@@ -154,16 +154,15 @@ pub(crate) fn external_addresses(
     let published = published::find(gateway, tuple.port, tuple.container.port(), seen);
     let key = published.or_else(|| Some(gateway.flows.find(&FlowTuple { remote: None, ..*tuple })?.0))?;
     let Flow::Udp(mapping) = gateway.flows.get_mut(key)? else { return None };
-    let (from, to, socket) =
-        match mapping.published.as_mut().and_then(|published| published.clients.find(seen)) {
-            Some(client) => (client.local, client.address, client.socket),
-            None => {
-                let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port())).ok()?;
-                let to = Some(SocketAddr::new(ip, seen.port()))
-                    .filter(|to| mapping.peers.contains(peer(cx, *to)))?;
-                (egress::source_for(ip), to, mapping.sockets.iter().position(|socket| socket.reaches(ip))?)
-            }
-        };
+    let (from, to, socket) = match mapping.published.as_mut().and_then(|clients| clients.find(seen)) {
+        Some(client) => (client.local, client.address, client.socket),
+        None => {
+            let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port())).ok()?;
+            let to =
+                Some(SocketAddr::new(ip, seen.port())).filter(|to| mapping.peers.contains(peer(cx, *to)))?;
+            (egress::source_for(ip), to, mapping.sockets.iter().position(|socket| socket.reaches(ip))?)
+        }
+    };
     let own = from.or_else(|| offloaded::own_address(to).ok())?;
     Some([SocketAddr::new(own.to_canonical(), mapping.sockets[socket].port()), to])
 }
@@ -270,32 +269,21 @@ impl UdpMapping {
         if let Some(route) = self.route.filter(|route| route.seen == seen && cx.now < route.until) {
             return Ok(route);
         }
-        let route = self.find_route(cx, network, seen)?;
-        self.route = Some(route);
-        Ok(route)
-    }
-
-    fn find_route(
-        &mut self,
-        cx: &Context<'_>,
-        network: &Network,
-        seen: SocketAddr,
-    ) -> Result<CachedRoute, DropReason> {
         let until = cx.now + ROUTE_TIME;
-        if let Some(client) = self.published.as_mut().and_then(|published| published.clients.find(seen)) {
+        if let Some(client) = self.published.as_mut().and_then(|clients| clients.find(seen)) {
             let Client { local: from, address: to, socket } = client;
-            return Ok(CachedRoute { seen, from, to, socket, until });
+            return Ok(*self.route.insert(CachedRoute { seen, from, to, socket, until }));
         }
         let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port()))?;
         if ip != seen.ip() {
             self.host = Some((ip, seen.ip()));
         }
-        self.peers.add(peer(cx, SocketAddr::new(ip, seen.port())));
+        let to = SocketAddr::new(ip, seen.port());
+        self.peers.add(peer(cx, to));
         self.usage.record_peer_port(seen.port());
         let socket = self.sockets.iter().position(|socket| socket.reaches(ip));
         let socket = socket.ok_or(DropReason::EgressUnreachable)?;
-        let from = egress::source_for(ip);
-        Ok(CachedRoute { seen, from, to: SocketAddr::new(ip, seen.port()), socket, until })
+        Ok(*self.route.insert(CachedRoute { seen, from: egress::source_for(ip), to, socket, until }))
     }
 
     /// Registers the socket in the hairpin table before its first datagram to this host, so that other workers can identify the
@@ -318,9 +306,9 @@ impl UdpMapping {
         socket: usize,
         message: &Received,
     ) -> Option<(SocketAddr, IpAddr)> {
-        if let Some(published) = &mut self.published {
+        if let Some(clients) = &mut self.published {
             let local = hairpins.sender(cx, message.source);
-            let (seen, container) = published.admit(fdb, cx, self.tuple, local, socket, message)?;
+            let (seen, container) = published::admit(clients, fdb, cx, self.tuple, local, socket, message)?;
             // Drop the cached route if the client has switched to another address of this host.
             self.route = self.route.filter(|route| route.seen != seen || route.from == message.local);
             return Some((seen, container));

@@ -18,59 +18,51 @@ use crate::datagram_socket::DatagramSocket;
 use crate::remote_containers::shared_network;
 use crate::{Context, Flow, FlowKey, FlowTuple, Gateway};
 
-/// The part of a [`UdpMapping`] that only published ports have.
-#[derive(Debug, Default)]
-pub(crate) struct PublishedUdpPort {
-    pub(super) clients: Clients,
-}
-
-impl PublishedUdpPort {
-    /// Registers the sender of a message as a client. `local` is set if the sender is a container on this host. Returns the
-    /// client's address as the server container sees it, and the server container's IP address.
-    pub fn admit(
-        &mut self,
-        fdb: &Fdb,
-        cx: &Context<'_>,
-        mapping: FlowTuple,
-        local: Option<LocalClient>,
-        socket: usize,
-        message: &Received,
-    ) -> Option<(SocketAddr, IpAddr)> {
-        let (port, address) = (mapping.port, message.source);
-        if address.port() == 0 || cx.tables.outside.is_tunnel_port(address.port()) {
-            // A reply to this port would reach a tunnel endpoint.
-            return None;
-        }
-        let client = Client { address, local: message.local, socket };
-        // Hide the client's real address if the server's replies to it would bypass the NAT gateway. Such replies would have to
-        // be diverted, and fragments cannot be distinguished from other traffic between the two containers.
-        let own = local.and_then(|local| match local.addresses_for(port, cx.tables)? {
-            (seen, ReplyPath::Routed) => Some((VisibleAs::Address(local.address), seen.container)),
-            (_, ReplyPath::Direct) => None,
-        });
-        let (visible_as, container) = match own {
-            Some(own) => own,
-            None => {
-                let seen = ClientAddresses::new(address.ip(), port, cx.tables)?;
-                let is_own = seen.client == address.ip();
-                (
-                    if is_own { VisibleAs::Address(address) } else { VisibleAs::Gateway(seen.client) },
-                    seen.container,
-                )
-            }
-        };
-        let Some(vni) = shared_network(cx, port) else {
-            return Some((self.clients.admit(client, visible_as), container));
-        };
-        // The container may already see the same address and port for a client that connects through another node.
-        let mut seen = match visible_as {
-            VisibleAs::Address(seen) => seen,
-            VisibleAs::Gateway(_) => self.clients.admit(client, visible_as),
-        };
-        let server = SocketAddr::new(container, mapping.container.port());
-        seen.set_port(fdb.place_udp_client(vni, server, seen, cx.now)?);
-        Some((self.clients.admit(client, VisibleAs::Address(seen)), container))
+/// Registers the sender of a message as a client. `local` is set if the sender is a container on this host. Returns the
+/// client's address as the server container sees it, and the server container's IP address.
+pub(super) fn admit(
+    clients: &mut Clients,
+    fdb: &Fdb,
+    cx: &Context<'_>,
+    mapping: FlowTuple,
+    local: Option<LocalClient>,
+    socket: usize,
+    message: &Received,
+) -> Option<(SocketAddr, IpAddr)> {
+    let (port, address) = (mapping.port, message.source);
+    if address.port() == 0 || cx.tables.outside.is_tunnel_port(address.port()) {
+        // A reply to this port would reach a tunnel endpoint.
+        return None;
     }
+    let client = Client { address, local: message.local, socket };
+    // Hide the client's real address if the server's replies to it would bypass the NAT gateway. Such replies would have to
+    // be diverted, and fragments cannot be distinguished from other traffic between the two containers.
+    let own = local.and_then(|local| match local.addresses_for(port, cx.tables)? {
+        (seen, ReplyPath::Routed) => Some((VisibleAs::Address(local.address), seen.container)),
+        (_, ReplyPath::Direct) => None,
+    });
+    let (visible_as, container) = match own {
+        Some(own) => own,
+        None => {
+            let seen = ClientAddresses::new(address.ip(), port, cx.tables)?;
+            let is_own = seen.client == address.ip();
+            (
+                if is_own { VisibleAs::Address(address) } else { VisibleAs::Gateway(seen.client) },
+                seen.container,
+            )
+        }
+    };
+    let Some(vni) = shared_network(cx, port) else {
+        return Some((clients.admit(client, visible_as), container));
+    };
+    // The container may already see the same address and port for a client that connects through another node.
+    let mut seen = match visible_as {
+        VisibleAs::Address(seen) => seen,
+        VisibleAs::Gateway(_) => clients.admit(client, visible_as),
+    };
+    let server = SocketAddr::new(container, mapping.container.port());
+    seen.set_port(fdb.place_udp_client(vni, server, seen, cx.now)?);
+    Some((clients.admit(client, VisibleAs::Address(seen)), container))
 }
 
 /// Returns the flow tuple of a published port's mapping. One mapping covers all addresses of the container.
@@ -90,8 +82,7 @@ pub(crate) fn find(
     let (key, flow) = gateway.flows.find(&tuple(port, container_port))?;
     let Flow::Udp(mapping) = flow else { return None };
     let is_reached = mapping.sockets.iter().any(|socket| socket.reaches(remote.ip()));
-    let mut is_client =
-        || mapping.published.as_mut().is_some_and(|published| published.clients.find(remote).is_some());
+    let mut is_client = || mapping.published.as_mut().is_some_and(|clients| clients.find(remote).is_some());
     (is_reached || is_client()).then_some(key)
 }
 
