@@ -36,7 +36,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const MANAGE_CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const OPEN_REQUESTS_MAX: usize = 1024;
 
-pub(super) type TransportSlot = Arc<Mutex<Option<Transport<Member>>>>;
+pub(super) type TransportSlot = Arc<Mutex<Option<Arc<Transport<Member>>>>>;
 
 pub(super) struct Member {
     pub(super) config: Arc<Config>,
@@ -143,7 +143,7 @@ impl Member {
         lock(&self.transport).take();
     }
 
-    pub(super) fn transport(&self) -> Option<Transport<Member>> {
+    pub(super) fn transport(&self) -> Option<Arc<Transport<Member>>> {
         lock(&self.transport).clone()
     }
 

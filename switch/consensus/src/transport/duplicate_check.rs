@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use vswitch_proto::id::NodeId;
 
 use super::wire::Refusal;
-use super::{Handler, TransportState, dial};
+use super::{Handler, Transport, dial};
 use crate::incarnations::{Incarnation, Recognition, StaleDirectory};
 use crate::lock;
 
@@ -20,14 +20,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Guard that registers an open connection to one running instance (incarnation) of a node. Dropping the guard unregisters the
 /// connection.
 pub(super) struct OpenConnection<S: Handler> {
-    transport: Arc<TransportState<S>>,
+    transport: Arc<Transport<S>>,
     node: NodeId,
     nonce: [u8; 16],
 }
 
 impl<S: Handler> OpenConnection<S> {
     pub(super) fn new(
-        transport: &Arc<TransportState<S>>,
+        transport: &Arc<Transport<S>>,
         node: NodeId,
         incarnation: &Incarnation,
     ) -> OpenConnection<S> {
@@ -50,7 +50,7 @@ impl<S: Handler> Drop for OpenConnection<S> {
 /// Checks that a connecting node is neither a duplicate nor restored from a backup. `from` is the address that the node
 /// announces.
 pub(super) async fn check_connecting<S: Handler>(
-    transport: &Arc<TransportState<S>>,
+    transport: &Arc<Transport<S>>,
     node: NodeId,
     incarnation: Incarnation,
     from: SocketAddr,
@@ -95,7 +95,7 @@ pub(super) async fn check_connecting<S: Handler>(
 }
 
 pub(super) fn check_answering<S: Handler>(
-    transport: &Arc<TransportState<S>>,
+    transport: &Arc<Transport<S>>,
     node: NodeId,
     incarnation: Incarnation,
     at: SocketAddr,
@@ -111,7 +111,7 @@ pub(super) fn check_answering<S: Handler>(
 }
 
 fn judge<S: Handler>(
-    transport: &Arc<TransportState<S>>,
+    transport: &Arc<Transport<S>>,
     node: NodeId,
     incarnation: &Incarnation,
     at: SocketAddr,

@@ -27,7 +27,7 @@ use super::wire::{
 };
 use super::{
     ALIVE_INTERVAL, CALLS_MAX, Caller, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HANDSHAKES_PER_HOST_MAX, Handler,
-    QUEUE_MAX, SILENCE_TIMEOUT, TransportState,
+    QUEUE_MAX, SILENCE_TIMEOUT, Transport,
 };
 use crate::group::Sender;
 use crate::identity::{Identity, node_of};
@@ -41,7 +41,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Delay before a join request is rejected, which slows down attempts to guess a token.
 const JOIN_DELAY: Duration = Duration::from_millis(500);
 
-pub(super) async fn run<S: Handler>(transport: Arc<TransportState<S>>, listener: TcpListener) {
+pub(super) async fn run<S: Handler>(transport: Arc<Transport<S>>, listener: TcpListener) {
     let handshakes = Arc::new(Mutex::new(Handshakes::default()));
     loop {
         match listener.accept().await {
@@ -109,7 +109,7 @@ impl From<FrameError> for ConnectionFailure {
 }
 
 async fn connection<S: Handler>(
-    transport: Arc<TransportState<S>>,
+    transport: Arc<Transport<S>>,
     tcp: TcpStream,
     from: SocketAddr,
     slot: HandshakeSlot,
@@ -164,7 +164,7 @@ struct Identified {
 }
 
 async fn introduce<S: Handler>(
-    transport: &Arc<TransportState<S>>,
+    transport: &Arc<Transport<S>>,
     tcp: TcpStream,
 ) -> Result<(TlsStream<TcpStream>, Identified, Hello), ConnectionFailure> {
     tcp.set_nodelay(true).map_err(FrameError::from)?;
@@ -212,7 +212,7 @@ async fn introduce<S: Handler>(
 
 /// Identifies the peer by its certificate, and decides whether to accept its introduction.
 async fn judge<S: Handler>(
-    transport: &Arc<TransportState<S>>,
+    transport: &Arc<Transport<S>>,
     identity: &Identity,
     node: Option<NodeId>,
     channel: Channel,
@@ -255,7 +255,7 @@ async fn close(mut stream: TlsStream<TcpStream>) {
 }
 
 async fn joiner_connection<S: Handler>(
-    transport: &TransportState<S>,
+    transport: &Transport<S>,
     mut stream: TlsStream<TcpStream>,
     from: SocketAddr,
     channel: Channel,
@@ -289,7 +289,7 @@ struct ConnectedNode<S: Handler> {
 
 impl<S: Handler> ConnectedNode<S> {
     /// Returns the reason to reject further frames from the peer, if there is one.
-    fn refusal(&self, transport: &TransportState<S>) -> Option<Refusal> {
+    fn refusal(&self, transport: &Transport<S>) -> Option<Refusal> {
         let node = self.sender.node;
         if let Err(refusal) = transport.handler.check_node(node) {
             return Some(refusal);
@@ -310,7 +310,7 @@ fn below_level(theirs: &Hello, level: u8) -> Refusal {
 }
 
 async fn node_connection<S: Handler>(
-    transport: &Arc<TransportState<S>>,
+    transport: &Arc<Transport<S>>,
     stream: TlsStream<TcpStream>,
     peer: ConnectedNode<S>,
     mut renewals: watch::Receiver<()>,
@@ -328,7 +328,7 @@ async fn node_connection<S: Handler>(
 }
 
 async fn read<S: Handler>(
-    transport: &Arc<TransportState<S>>,
+    transport: &Arc<Transport<S>>,
     mut reader: impl AsyncRead + Unpin,
     peer: ConnectedNode<S>,
     answers: mpsc::Sender<ServerFrame>,

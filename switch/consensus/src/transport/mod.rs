@@ -150,16 +150,8 @@ pub enum CallError {
     Stopped,
 }
 
-/// Handle to this node's connections. Clones share the same connections.
-pub struct Transport<S>(Arc<TransportState<S>>);
-
-impl<S> Clone for Transport<S> {
-    fn clone(&self) -> Transport<S> {
-        Transport(self.0.clone())
-    }
-}
-
-pub(super) struct TransportState<S> {
+/// This node's connections to the other nodes.
+pub struct Transport<S> {
     handler: Arc<S>,
     advertised: Mutex<SocketAddr>,
     accepting: Mutex<Option<Accepting>>,
@@ -221,10 +213,10 @@ impl<S: Handler> Transport<S> {
         credentials: Credentials,
         incarnation: Incarnation,
         handler: Arc<S>,
-    ) -> (Transport<S>, TransportGuard) {
+    ) -> (Arc<Transport<S>>, TransportGuard) {
         let (sender, stop) = watch::channel(());
         let (alive, ended) = mpsc::channel(1);
-        let transport = Arc::new(TransportState {
+        let transport = Arc::new(Transport {
             handler,
             advertised: Mutex::new(advertised),
             accepting: Mutex::default(),
@@ -240,18 +232,17 @@ impl<S: Handler> Transport<S> {
             stop,
             alive: alive.downgrade(),
         });
-        let transport = Transport(transport);
         transport.accept(listener, advertised);
         (transport, TransportGuard { stop: sender, alive, ended })
     }
 
     /// Accepts connections on `listener`, which other nodes reach at `advertised`. It replaces the previous listener.
-    pub fn accept(&self, listener: TcpListener, advertised: SocketAddr) {
+    pub fn accept(self: &Arc<Self>, listener: TcpListener, advertised: SocketAddr) {
         let ((stop, stopped), (closing, closed)) = (oneshot::channel(), oneshot::channel());
-        *lock(&self.0.advertised) = advertised;
-        *lock(&self.0.accepting) = Some(Accepting { stop, closed });
-        let transport = self.0.clone();
-        self.0.spawn(async move {
+        *lock(&self.advertised) = advertised;
+        *lock(&self.accepting) = Some(Accepting { stop, closed });
+        let transport = self.clone();
+        self.spawn(async move {
             tokio::select! {
                 () = incoming::run(transport, listener) => {}
                 _ = stopped => {}
@@ -263,34 +254,34 @@ impl<S: Handler> Transport<S> {
     /// Closes the listener, if there is one, and returns a receiver that completes when the port is free. Established
     /// connections stay open.
     pub fn stop_accepting(&self) -> Option<oneshot::Receiver<()>> {
-        let Accepting { stop, closed } = lock(&self.0.accepting).take()?;
+        let Accepting { stop, closed } = lock(&self.accepting).take()?;
         drop(stop);
         Some(closed)
     }
 
     /// Queues a Raft message. Delivery is not guaranteed.
-    pub fn send(&self, message: Message) {
+    pub fn send(self: &Arc<Self>, message: Message) {
         let node = message.to;
         let is_bulk = matches!(message.body, Body::Snapshot(_));
-        let peer = self.0.peer(node);
+        let peer = self.peer(node);
         let queue = if is_bulk { peer.bulk } else { peer.stream };
         if queue.try_send(OutgoingItem::Message(message.encode())).is_err() {
-            self.0.counters.dropped.fetch_add(1, Ordering::Relaxed);
+            self.counters.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     pub async fn call(
-        &self,
+        self: &Arc<Self>,
         node: NodeId,
         request: Request,
         timeout: Duration,
     ) -> Result<Response, CallError> {
-        if self.0.addresses(node).is_empty() {
+        if self.addresses(node).is_empty() {
             return Err(CallError::Unknown(node));
         }
         let (sender, answer) = oneshot::channel();
         let item = OutgoingItem::Call { request, answer: sender };
-        self.0.peer(node).stream.try_send(item).map_err(|_| CallError::Full(node))?;
+        self.peer(node).stream.try_send(item).map_err(|_| CallError::Full(node))?;
         match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err(CallError::Stopped),
@@ -299,62 +290,56 @@ impl<S: Handler> Transport<S> {
     }
 
     pub fn set_addresses(&self, addresses: HashMap<NodeId, SocketAddr>) {
-        self.0.book().set_replicated(addresses);
+        self.book().set_replicated(addresses);
     }
 
     /// Records the latest start of each node, as listed in the cluster state. From then on, instances of a node that were started
     /// earlier are rejected.
     pub fn learn_starts(&self, starts: impl Iterator<Item = (NodeId, NodeStart)>) {
-        let mut incarnations = lock(&self.0.incarnations);
+        let mut incarnations = lock(&self.incarnations);
         starts.for_each(|(node, start)| incarnations.learn(node, start));
     }
 
     /// Closes the connections to removed nodes.
     pub fn forget(&self, is_gone: impl Fn(NodeId) -> bool) {
-        lock(&self.0.peers).retain(|node, _| !is_gone(*node));
-        self.0.book().forget(&is_gone);
-        lock(&self.0.incarnations).forget(is_gone);
+        lock(&self.peers).retain(|node, _| !is_gone(*node));
+        self.book().forget(&is_gone);
+        lock(&self.incarnations).forget(is_gone);
     }
 
     /// Sets the signature with which this node proves to its peers that it is a voter. If the node had no proof before, all
     /// connections are reestablished so that every peer receives it.
     pub fn set_proof(&self, proof: Vec<u8>) {
         let shown = !proof.is_empty();
-        let before = std::mem::replace(&mut *lock(&self.0.proof), proof);
+        let before = std::mem::replace(&mut *lock(&self.proof), proof);
         if before.is_empty() && shown {
             self.reconnect();
         }
     }
 
-    pub(crate) fn book(&self) -> MutexGuard<'_, AddressBook> {
-        self.0.book()
-    }
-
     pub fn set_credentials(&self, credentials: Credentials) {
-        *lock(&self.0.credentials) = credentials;
+        *lock(&self.credentials) = credentials;
     }
 
     /// Closes all connections, so that both sides reconnect with their current credentials. This is necessary when a CA is no
     /// longer trusted.
     pub fn reconnect(&self) {
-        self.0.renewals.send_replace(());
+        self.renewals.send_replace(());
     }
 
     pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
-        self.0.addresses(node).first().copied()
+        self.addresses(node).first().copied()
     }
 
     pub fn counters(&self) -> &Counters {
-        &self.0.counters
+        &self.counters
     }
-}
 
-impl<S: Handler> TransportState<S> {
     fn credentials(&self) -> Credentials {
         lock(&self.credentials).clone()
     }
 
-    fn book(&self) -> MutexGuard<'_, AddressBook> {
+    pub(crate) fn book(&self) -> MutexGuard<'_, AddressBook> {
         lock(&self.book)
     }
 
@@ -380,7 +365,7 @@ impl<S: Handler> TransportState<S> {
         }
     }
 
-    fn peer(self: &Arc<TransportState<S>>, node: NodeId) -> PeerQueues {
+    fn peer(self: &Arc<Self>, node: NodeId) -> PeerQueues {
         let mut peers = lock(&self.peers);
         let peer = peers.entry(node).or_insert_with(|| {
             let (stream, stream_items) = mpsc::channel(QUEUE_MAX);

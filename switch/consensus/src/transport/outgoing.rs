@@ -19,8 +19,7 @@ use super::duplicate_check::{OpenConnection, check_answering};
 use super::frame::{self, FrameError};
 use super::wire::{ClientFrame, FRAME_BYTES_MAX, Refusal, Request, Response, ServerFrame, decode, encode};
 use super::{
-    ALIVE_INTERVAL, BACKOFF_MAX, BACKOFF_MIN, CallError, Handler, IDLE_TIMEOUT, SILENCE_TIMEOUT,
-    TransportState,
+    ALIVE_INTERVAL, BACKOFF_MAX, BACKOFF_MIN, CallError, Handler, IDLE_TIMEOUT, SILENCE_TIMEOUT, Transport,
 };
 use crate::lock;
 
@@ -43,7 +42,7 @@ enum ConnectionEnd {
 }
 
 pub(super) async fn run<S: Handler>(
-    transport: Arc<TransportState<S>>,
+    transport: Arc<Transport<S>>,
     node: NodeId,
     mut items: mpsc::Receiver<OutgoingItem>,
 ) {
@@ -87,7 +86,7 @@ pub(super) async fn run<S: Handler>(
     }
 }
 
-fn note_end<S: Handler>(transport: &TransportState<S>, node: NodeId, end: ConnectionEnd) {
+fn note_end<S: Handler>(transport: &Transport<S>, node: NodeId, end: ConnectionEnd) {
     match end {
         ConnectionEnd::Refused(refusal) => transport.handler.refused(node, refusal),
         ConnectionEnd::Malformed => {
@@ -109,7 +108,7 @@ async fn pause(backoff: &mut Duration) {
     *backoff = (*backoff * 2).min(BACKOFF_MAX);
 }
 
-fn drop_item<S: Handler>(transport: &TransportState<S>, node: NodeId, item: OutgoingItem, reason: &str) {
+fn drop_item<S: Handler>(transport: &Transport<S>, node: NodeId, item: OutgoingItem, reason: &str) {
     match item {
         OutgoingItem::Message(_) => _ = transport.counters.dropped.fetch_add(1, Ordering::Relaxed),
         // The caller may have stopped waiting.
@@ -119,7 +118,7 @@ fn drop_item<S: Handler>(transport: &TransportState<S>, node: NodeId, item: Outg
     }
 }
 
-async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -> Result<Link, LinkError> {
+async fn connect<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId) -> Result<Link, LinkError> {
     let mut last = None;
     // Try all known addresses in parallel, then the fallback addresses.
     for addresses in [transport.addresses(node), transport.guesses(node)] {
@@ -146,7 +145,7 @@ async fn connect<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId) -
 
 /// Checks that a newly opened connection reached the real `node`, and not a duplicate or an instance that was restored from a
 /// backup.
-fn take<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId, link: Link) -> Result<Link, LinkError> {
+fn take<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId, link: Link) -> Result<Link, LinkError> {
     match check_answering(transport, node, link.incarnation, link.address) {
         Ok(()) => Ok(link),
         Err(refusal) => {
@@ -157,7 +156,7 @@ fn take<S: Handler>(transport: &Arc<TransportState<S>>, node: NodeId, link: Link
 }
 
 async fn serve_connection<S: Handler>(
-    transport: &Arc<TransportState<S>>,
+    transport: &Arc<Transport<S>>,
     node: NodeId,
     link: Link,
     first: OutgoingItem,

@@ -102,7 +102,7 @@ impl Handler for Echo {
 struct TestNode {
     address: SocketAddr,
     echo: Arc<Echo>,
-    transport: Transport<Echo>,
+    transport: Arc<Transport<Echo>>,
     credentials: Credentials,
     _running: TransportGuard,
 }

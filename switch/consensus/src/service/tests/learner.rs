@@ -13,7 +13,7 @@ use crate::transport::{self, Transport};
 /// Host that uses a node's data directory to send messages as that node.
 struct Impostor {
     node: NodeId,
-    transport: Transport<Echo>,
+    transport: Arc<Transport<Echo>>,
     running: transport::TransportGuard,
 }
 
