@@ -27,8 +27,8 @@ use vswitch_proto::command::SharedChange;
 use vswitch_proto::id::NodeId;
 
 use super::STEP_TIMEOUT;
-use super::cluster_thread::{Proposed, View};
-use super::manage::is_reachable;
+use super::cluster_thread::View;
+use super::manage::{breaks_quorum, is_reachable};
 use super::member::Member;
 use crate::identity::{self, Authority, AuthorityKey};
 use crate::transport::wire::{Denied, Request, RequestStamp, Response, RotationStatus};
@@ -42,11 +42,8 @@ impl Member {
     /// Rotates the CA. Runs on the leader. A retried request resumes the rotation that it started.
     pub(super) async fn rotate_authority(&self, stamp: RequestStamp) -> Result<Response, Response> {
         if !self.state().is_settled(&stamp.request) {
-            let change = self.prepare_rotation().await?;
-            match self.group.propose(self.envelope(self.node, stamp, change)).await {
-                Proposed::Applied(Ok(_)) => tracing::info!("rotated the cluster's certificate authority"),
-                other => return Err(self.not_proposed(other)),
-            }
+            self.commit_stamped(stamp, self.prepare_rotation().await?).await?;
+            tracing::info!("rotated the cluster's certificate authority");
         }
         let deadline = Instant::now() + STEP_TIMEOUT;
         _ = self.wait_for(deadline, |view| waiting_for_reachable(view, self.node) == 0).await;
@@ -88,9 +85,7 @@ impl Member {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let reachable = have as u64;
-                let voters = voters.len() as u64;
-                return Err(Response::Denied(Denied::BreaksQuorum { reachable, voters }));
+                return Err(breaks_quorum(have, voters.len()));
             }
             tokio::time::sleep(self.config.tick).await;
         }

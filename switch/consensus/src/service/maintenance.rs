@@ -160,8 +160,7 @@ impl Member {
         let generation = authorities.generation;
         let is_behind = view.state.node(self.node).is_some_and(|node| node.authority < generation);
         if is_behind && self.identity().authority == authorities.current && view.status.leader.is_some() {
-            let change = SharedChange::TakeAuthority { generation };
-            self.propose_if_possible(change, RequestId(rand::random())).await?;
+            self.propose_if_possible(SharedChange::TakeAuthority { generation }).await?;
         }
         Ok(())
     }
@@ -195,11 +194,7 @@ impl Member {
         }
         let has_leader = view.status.leader.is_some() && view.status.role != RaftRole::Down;
         if known.info != info && has_leader {
-            self.propose_if_possible(
-                SharedChange::UpdateNode { node: self.node, info },
-                RequestId(rand::random()),
-            )
-            .await?;
+            self.propose_if_possible(SharedChange::UpdateNode { node: self.node, info }).await?;
         }
         Ok(())
     }
@@ -210,12 +205,8 @@ impl Member {
     }
 
     /// Proposes a change and ignores a missing quorum, because the next maintenance run retries.
-    async fn propose_if_possible(
-        &self,
-        change: SharedChange,
-        request: RequestId,
-    ) -> Result<(), ClusterError> {
-        match self.propose(change, request).await {
+    async fn propose_if_possible(&self, change: SharedChange) -> Result<(), ClusterError> {
+        match self.propose(change, RequestId(rand::random())).await {
             Ok(_) | Err(ClusterError::NoQuorum { .. } | ClusterError::Fenced(_)) => Ok(()),
             Err(error) => Err(error),
         }

@@ -165,16 +165,20 @@ impl Member {
     }
 
     async fn rotate_token(&self, role: Role, stamp: RequestStamp) -> Result<Response, Response> {
-        let change = SharedChange::RotateToken { role };
-        match self.group.propose(self.envelope(self.node, stamp, change)).await {
-            Proposed::Applied(Ok(_)) => self.show_token(role),
-            other => Err(self.not_proposed(other)),
-        }
+        self.commit_stamped(stamp, SharedChange::RotateToken { role }).await?;
+        self.show_token(role)
     }
 
     pub(super) async fn commit_change(&self, change: SharedChange) -> Result<(), Response> {
-        let envelope = self.envelope(self.node, self.new_stamp(RequestId(rand::random())), change);
-        match self.group.propose(envelope).await {
+        self.commit_stamped(self.new_stamp(RequestId(rand::random())), change).await
+    }
+
+    pub(super) async fn commit_stamped(
+        &self,
+        stamp: RequestStamp,
+        change: SharedChange,
+    ) -> Result<(), Response> {
+        match self.group.propose(self.envelope(self.node, stamp, change)).await {
             Proposed::Applied(Ok(_)) => Ok(()),
             other => Err(self.not_proposed(other)),
         }
@@ -241,7 +245,7 @@ impl Member {
     }
 }
 
-fn breaks_quorum(reachable: usize, voters: usize) -> Response {
+pub(super) fn breaks_quorum(reachable: usize, voters: usize) -> Response {
     Response::Denied(Denied::BreaksQuorum { reachable: reachable as u64, voters: voters as u64 })
 }
 
